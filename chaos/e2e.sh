@@ -1,0 +1,39 @@
+#!/usr/bin/env bash
+# Runs end-to-end suites against real outside software, installing what each needs. See docs/testing.md.
+# usage: chaos/e2e.sh SUITE...
+#
+# A suite is chaos/e2e/SUITE.sh. It is sourced in a subshell at the repository root, with the functions of
+# chaos/e2e/lib/install.sh, $CACHE, and $HOLDFAST: the binary under test (a debug build unless set).
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+
+usage() {
+    echo "usage: chaos/e2e.sh SUITE..."
+    echo "suites: $(basename -s .sh "$root"/chaos/e2e/*.sh | xargs)"
+}
+case "${1-}" in
+    -h | --help) usage; exit ;;
+    '') usage >&2; exit 64 ;;
+esac
+for suite in "$@"; do
+    [[ $suite != */* && -f $root/chaos/e2e/$suite.sh ]] || { echo "unknown suite: $suite"; usage; exit 64; } >&2
+done
+
+# shellcheck source=chaos/e2e/lib/install.sh
+source "$root/chaos/e2e/lib/install.sh"
+if [[ -z ${HOLDFAST-} ]]; then
+    cd "$root"
+    cargo build --locked -p holdfast-node --bin holdfast
+    HOLDFAST=${CARGO_TARGET_DIR:-target}/debug/holdfast
+fi
+HOLDFAST=$(realpath -e "$HOLDFAST")
+export HOLDFAST
+cd "$root"
+
+for suite in "$@"; do
+    echo "== $suite"
+    started=$SECONDS
+    # shellcheck source=/dev/null
+    (source "chaos/e2e/$suite.sh")
+    echo "== $suite passed in $((SECONDS - started)) s"
+done

@@ -1,0 +1,268 @@
+"""A temporary Holdfast cluster on loopback, for the end-to-end suites.
+
+with Cluster() as cluster:
+    cluster.add("--simulate", "2xh100")
+    cluster.add(env={"LD_LIBRARY_PATH": driver})
+    print(cluster.run("echo hello").stdout)
+"""
+
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from http.client import HTTPSConnection
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+T = TypeVar("T")
+Arg = str | int | Path
+Env = Mapping[str, str]
+Result = subprocess.CompletedProcess[str]
+
+HOST = "127.0.0.1"
+# Seconds. Only a failing test waits this long.
+TIMEOUT = 120.0
+
+
+def wait(condition: Callable[[], T | None], what: str, timeout: float = TIMEOUT) -> T:
+    """Polls `condition` and returns its first true value."""
+    deadline = time.monotonic() + timeout
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"timed out waiting for {what}")
+        time.sleep(0.2)
+    return value
+
+
+def free_ports() -> Iterator[int]:
+    """Yields ports below the ephemeral range, so that no client takes one while its node restarts."""
+    candidates = range(10000, 20000)
+    for port in random.sample(candidates, len(candidates)):
+        with suppress(OSError):
+            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+                with socket.socket(type=kind) as probe:
+                    probe.bind((HOST, port))
+            yield port
+
+
+def processes() -> dict[int, tuple[int, list[str]]]:
+    """Maps each live process to its parent and its arguments."""
+    found = {}
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, IndexError):
+            state, parent, *_ = (entry / "stat").read_text().rsplit(")", 1)[1].split()
+            if state != "Z":
+                found[int(entry.name)] = (int(parent), os.fsdecode((entry / "cmdline").read_bytes()).split("\0"))
+    return found
+
+
+@dataclass
+class Background:
+    """A background command whose stdout and stderr go to one file."""
+
+    process: subprocess.Popen[bytes]
+    path: Path
+
+    def output(self) -> str:
+        return self.path.read_text(errors="replace")
+
+    def alive(self) -> bool:
+        return self.process.poll() is None
+
+    def expect(self, text: str, timeout: float = TIMEOUT) -> None:
+        """Waits until the command has printed `text`."""
+        wait(lambda: text in self.output() or not self.alive(), repr(text), timeout)
+        if text not in self.output():
+            raise RuntimeError(f"exited without printing {text!r}:\n{self.output()}")
+
+
+class Node:
+    """One daemon. Changes to `binary` and `env` apply at its next start."""
+
+    daemon: Background
+
+    def __init__(self, cluster: "Cluster", name: str, env: Env) -> None:
+        self.cluster = cluster
+        self.name = name
+        self.env = dict(env)
+        self.binary = cluster.binary
+        self.data = cluster.root / name
+        self.ports = {flag: next(cluster.ports) for flag in ("--port", "--lease-port", "--bulk-port")}
+        self.address = f"{HOST}:{self.ports['--port']}"
+
+    def start(self, *command: Arg) -> None:
+        """Runs `command` (`serve` by default) and waits until the node is serving."""
+        args = [*(command or ["serve"]), "--data", self.data, "--bind", HOST, "--host", HOST]
+        args += [f"{flag}={port}" for flag, port in self.ports.items()]
+        self.daemon = self.cluster.spawn(*args, env=self.env, binary=self.binary)
+        self.daemon.expect("serves at")
+
+    def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
+        """Stops the daemon and leaves its workloads alone."""
+        self.daemon.process.send_signal(number)
+        self.daemon.process.wait(TIMEOUT)
+
+    def workload_pids(self) -> list[int]:
+        """Returns this node's supervisors and their descendants, parents first."""
+        live = processes()
+        pids = [pid for pid, (_, args) in live.items() if " ".join(args[1:3]).startswith(f"supervise {self.data}/")]
+        for pid in pids:
+            pids += [child for child, (parent, _) in live.items() if parent == pid and child not in pids]
+        return pids
+
+    def kill_workloads(self) -> None:
+        """Kills this node's supervisors and workloads, and removes their cgroups."""
+        cgroups: set[Path] = set()
+        for record in self.data.glob("executor/lease-*/supervisor.json"):
+            with suppress(OSError, ValueError):
+                cgroups |= {Path(seat["dir"]) for seat in json.loads(record.read_text())["group"]["seats"].values()}
+        pids = self.workload_pids()
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        for cgroup in cgroups:
+            # A v1 freezer holds SIGKILL back.
+            with suppress(OSError):
+                (cgroup / "freezer.state").write_text("THAWED")
+        wait(lambda: processes().keys().isdisjoint(pids), "workloads to exit")
+        for cgroup in [*cgroups, *{cgroup.parent for cgroup in cgroups}]:
+            with suppress(OSError):
+                cgroup.rmdir()
+
+
+class Cluster:
+    """Starts with no nodes. Leaving the `with` block kills everything it started and deletes its files."""
+
+    def __init__(self, binary: Path | None = None, env: Env | None = None) -> None:
+        self.binary = binary or Path(os.environ["HOLDFAST"])
+        self.root = Path(tempfile.mkdtemp(prefix="hf-")).resolve()
+        self.env = {"PATH": os.environ["PATH"], "HOME": str(self.root), **(env or {})}
+        self.ports = free_ports()
+        self.nodes: list[Node] = []
+        self.children: list[Background] = []
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for child in self.children:
+            child.process.kill()
+            child.process.wait()
+            # pytest shows this when a test fails.
+            print(f"--- {child.path.name}", *child.output().splitlines()[-20:], sep="\n")
+        for node in self.nodes:
+            node.kill_workloads()
+        shutil.rmtree(self.root, ignore_errors=True)
+
+    def add(self, *flags: Arg, env: Env | None = None, role: str = "replica", gpus: bool = True) -> Node:
+        """Starts node n0, n1, ... with `init` or `join`. With `gpus`, waits until it has registered some."""
+        index = len(self.nodes)
+        command = ["join", self.nodes[0].address, "--token", self.token(role)] if index else ["init"]
+        node = Node(self, f"n{index}", env or {})
+        self.nodes.append(node)
+        node.start(*command, "--name", node.name, "--zone", chr(ord("a") + index), *flags)
+        if role == "worker":
+            # A worker serves no API, yet `join` has put it first in the shared credentials.
+            self.env["HOLDFAST_ADDRESS"] = self.nodes[0].address
+        if gpus:
+            wait(lambda: self.view().get(node.name, {}).get("devices"), f"the GPUs of {node.name}")
+        return node
+
+    def cli(self, *args: Arg, env: Env | None = None, binary: Path | None = None, timeout: float = TIMEOUT) -> Result:
+        """Runs a CLI command, whatever its exit code."""
+        return subprocess.run(
+            [binary or self.binary, *map(str, args)],
+            env={**self.env, **(env or {})},
+            cwd=self.root,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
+
+    def ok(self, *args: Arg, env: Env | None = None, binary: Path | None = None) -> str:
+        """Runs a CLI command that must succeed and returns its stdout."""
+        result = self.cli(*args, env=env, binary=binary)
+        if result.returncode:
+            raise RuntimeError(f"{args} exited with {result.returncode}: {result.stdout}{result.stderr}")
+        return result.stdout
+
+    def json(self, *args: Arg, env: Env | None = None, binary: Path | None = None) -> Any:
+        return json.loads(self.ok("--json", *args, env=env, binary=binary))
+
+    def spawn(self, *args: Arg, env: Env | None = None, binary: Path | None = None) -> Background:
+        """Starts a CLI command in the background."""
+        path = self.root / f"{len(self.children)}-{args[0]}.log"
+        with path.open("w") as output:
+            process = subprocess.Popen(
+                [binary or self.binary, *map(str, args)],
+                env={**self.env, **(env or {})},
+                cwd=self.root,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        self.children.append(Background(process, path))
+        return self.children[-1]
+
+    def token(self, role: str, *flags: Arg) -> str:
+        return str(self.json("token", "create", "--role", role, *flags)["token"])
+
+    def http(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        token: str,
+        node: Node | None = None,
+        request_id: str | None = None,
+    ) -> tuple[int, str]:
+        """Sends an API request and returns the status and body of the response."""
+        node = node or self.nodes[0]
+        trust = ssl.create_default_context(cafile=node.data / "identity" / "ca.crt")
+        headers = {
+            "authorization": f"Bearer {token}",
+            "content-type": "application/json",
+            "holdfast-request-id": request_id or new_request_id(),
+        }
+        with closing(HTTPSConnection(node.address, context=trust, timeout=TIMEOUT)) as connection:
+            connection.request(method, path, None if body is None else json.dumps(body), headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def view(self) -> dict[str, Any]:
+        """Returns `holdfast nodes` by node name."""
+        return {node["label"]: node for node in self.json("nodes")["nodes"]}
+
+    def run(self, command: str | Sequence[Arg], *flags: Arg, gpus: str = "1xh100", binary: Path | None = None) -> Result:
+        """Runs a workload attached."""
+        return self.cli(*lease_args(command, *flags, gpus=gpus), binary=binary)
+
+    def lease(self, command: str | Sequence[Arg], *flags: Arg, gpus: str = "1xh100", binary: Path | None = None) -> str:
+        """Submits a workload and returns the lease ID."""
+        return self.ok(*lease_args(command, "--detach", *flags, gpus=gpus), binary=binary).strip()
+
+    def reaches(self, lease: str, status: str) -> Any:
+        """Waits until a lease has `status` and returns it."""
+        return wait(lambda: (shown := self.json("show", lease))["status"] == status and shown, f"{lease} {status}")
+
+
+def lease_args(command: str | Sequence[Arg], *flags: Arg, gpus: str = "1xh100") -> list[Arg]:
+    """Builds the arguments of `holdfast lease`. A string is a shell command."""
+    program = ["sh", "-c", command] if isinstance(command, str) else command
+    return ["lease", gpus, "--for", "1h", "--yes", *flags, "--", *program]
+
+
+def new_request_id() -> str:
+    return f"{time.time_ns() // 1_000_000}-{random.getrandbits(64):016x}"

@@ -1,0 +1,35 @@
+# shellcheck shell=bash
+# Installs test dependencies. Everything except Debian packages goes into $CACHE, which is safe to delete.
+
+CACHE=$(realpath -m "${CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/holdfast-e2e}")
+export CACHE
+mkdir -p "$CACHE"
+
+# need_apt PACKAGE...: installs the Debian packages that are missing.
+need_apt() {
+    local package missing=() apt=(env DEBIAN_FRONTEND=noninteractive apt-get -q -o DPkg::Lock::Timeout=300)
+    for package in "$@"; do
+        [[ $(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] || missing+=("$package")
+    done
+    ((${#missing[@]})) || return 0
+    echo "installing: ${missing[*]}"
+    ((EUID == 0)) || apt=(sudo "${apt[@]}")
+    "${apt[@]}" update
+    "${apt[@]}" install -y --no-install-recommends "${missing[@]}"
+}
+
+# need_venv NAME REQUIREMENT...: installs into the virtual environment $CACHE/venv-NAME and puts it first on PATH.
+need_venv() {
+    local venv=$CACHE/venv-$1
+    shift
+    (
+        flock 9
+        [[ -x $venv/bin/python && -f $venv/installed && $(<"$venv/installed") == "$*" ]] && exit
+        echo "installing: $*"
+        python3 -c 'import ensurepip' 2>/dev/null || need_apt python3-venv
+        python3 -m venv "$venv"
+        "$venv/bin/pip" install --quiet --no-compile --disable-pip-version-check "$@"
+        echo "$*" >"$venv/installed"
+    ) 9>"$venv.lock"
+    export PATH=$venv/bin:$PATH
+}
