@@ -245,7 +245,9 @@ class Cluster:
         """Returns `holdfast nodes` by node name."""
         return {node["label"]: node for node in self.json("nodes")["nodes"]}
 
-    def run(self, command: str | Sequence[Arg], *flags: Arg, gpus: str = "1xh100", binary: Path | None = None) -> Result:
+    def run(
+        self, command: str | Sequence[Arg], *flags: Arg, gpus: str = "1xh100", binary: Path | None = None
+    ) -> Result:
         """Runs a workload attached."""
         return self.cli(*lease_args(command, *flags, gpus=gpus), binary=binary)
 

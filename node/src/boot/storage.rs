@@ -129,3 +129,6 @@ fn refuse_diverged(folder: &DataFolder) -> Result<(), DaemonError> {
         Err(_) => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -518,6 +518,13 @@ impl World {
         self.records.lock().unwrap().extend(records.into_iter().map(Arc::new));
     }
 
+    /// Serves another cluster's state and history, read-only.
+    pub(crate) fn load(&self, state: State, records: Vec<Arc<EventRecord>>) {
+        self.leaderless.store(true, Ordering::SeqCst);
+        *self.machine.lock().unwrap() = Machine::new(state);
+        *self.records.lock().unwrap() = records;
+    }
+
     /// Drops events up to a position.
     pub(crate) fn compact(&self, through: Cursor) {
         *self.compacted.lock().unwrap() = Some(through);
