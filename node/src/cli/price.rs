@@ -67,8 +67,12 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         Plan::Spot => " as spot",
     };
     let unknown = match catalog::find(model.as_str()) {
-        Ok(_) => "",
-        Err(_) => "; Holdfast knows no GPU of that name, so some node has to declare it",
+        Ok(known) if known.name == model.as_str() => String::new(),
+        Ok(known) => format!(
+            "; this does not change the price of {}, as nodes name that GPU",
+            known.name
+        ),
+        Err(_) => "; it is not a built-in model, so check that `holdfast gpus` spells it this way".to_owned(),
     };
     console.show(&done, |_, _| {
         format!("{model} costs {costs} an hour{under} from now on{unknown}")

@@ -99,9 +99,12 @@ impl FromStr for Devices {
 /// Reads a MIG profile such as `1g.10gb` into the end of its instances' model: they are devices of their own.
 fn instance(profile: &str) -> Option<String> {
     let profile = profile.to_ascii_lowercase();
-    let (slices, memory) = profile.strip_suffix("gb")?.split_once("g.")?;
+    let (size, extension) = profile.split_once("gb")?;
+    let (slices, memory) = size.split_once("g.")?;
+    // Such as `+me`, for media engines.
+    let extension = (extension.is_empty() || extension.starts_with('+')).then(|| extension.replace(['+', '.'], "-"))?;
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    (digits(slices) && digits(memory)).then(|| format!("-{slices}g-{memory}gb"))
+    (digits(slices) && digits(memory)).then(|| format!("-{slices}g-{memory}gb{extension}"))
 }
 
 /// Reads one model, as it is named in a request.
@@ -191,6 +194,7 @@ mod tests {
             ("1xrtx-4090", 1, vec!["rtx-4090"]),
             ("1024xany", 1024, vec![]),
             ("2xa100:1g.10gb", 2, vec!["a100-1g-10gb"]),
+            ("1xh100-pcie:1g.10gb+me", 1, vec!["h100-pcie-1g-10gb-me"]),
             ("1x(h100|a100):3g.40GB", 1, vec!["h100-3g-40gb", "a100-3g-40gb"]),
         ] {
             assert_eq!(

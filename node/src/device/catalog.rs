@@ -3,9 +3,14 @@
 //! The command line and the API parse requests with it, the simulator makes cards from it, and `init` takes the first
 //! prices from it. The rule kept here: a model has one name; every alias and every driver string leads to it.
 
+mod product;
+
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tariff::{Price, Tariff};
+
+pub(crate) use product::is_instance;
+pub use product::model_of;
 
 /// How the cards of one machine reach each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +58,11 @@ pub struct GpuModel {
     pub micros_per_hour: u64,
 }
 
+/// Whether a compute capability is that of a compute chip with HBM. Only these report a memory temperature.
+const fn has_hbm(compute_capability: u16) -> bool {
+    matches!(compute_capability, 70 | 80 | 90 | 100 | 103)
+}
+
 /// A row of the table, so that the table reads as one.
 macro_rules! model {
     ($name:literal, $driver:literal, $aliases:expr, $memory:literal, $capability:literal, $fabric:ident, $ecc:literal,
@@ -66,7 +76,7 @@ macro_rules! model {
             compute_capability: $capability,
             fabric: Fabric::$fabric,
             ecc: $ecc,
-            memory_sensor: $ecc,
+            memory_sensor: has_hbm($capability),
             power_limit_mw: $power * 1000,
             power_idle_mw: $idle * 1000,
             slowdown_c: $slowdown,
@@ -92,43 +102,82 @@ macro_rules! part {
     };
 }
 
-/// All models, ordered by name. Memory, power, clocks and speed are the vendor's data sheets; prices are only defaults.
+/// All models, ordered by name. Prices are only defaults.
+///
+/// Slowdown temperatures of the A10G, A100, B200, GB200, H100, L40S, RTX 3090 and T4 are from `nvidia-smi` captures; the others
+/// are estimates from related GPUs. Clocks and idle power are approximate and serve only the simulator.
 pub static MODELS: &[GpuModel] = &[
-    model!("a10", "NVIDIA A10", ["a1024gb"], 23_028, 86, Pcie, true, 150 / 16 W, 98 C, 1695 / 6251 MHz, 976 GFLOPS, 600_000),
-    model!("a100", "NVIDIA A100-SXM4-80GB", ["a10080gb", "a100sxm", "a100sxm4"], 81_920, 80, NvLink, true,
-        400 / 55 W, 92 C, 1410 / 1593 MHz, 9_700 GFLOPS, 1_800_000),
-    part!("a100-1g-10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb", 9_728, 80, 1 / 7 of 400 W, 92 C, 1410 / 1593 MHz, 1_386 GFLOPS,
+    model!("a10", "NVIDIA A10", ["a1024gb"], 23_028, 86, Pcie, true, 150 / 16 W, 95 C, 1695 / 6251 MHz, 976 GFLOPS, 600_000),
+    model!("a100", "NVIDIA A100-SXM4-80GB", ["a10080gb", "a100sxm", "a100sxm4", "pg509210"], 81_920, 80, NvLink, true,
+        400 / 55 W, 89 C, 1410 / 1593 MHz, 9_700 GFLOPS, 1_800_000),
+    part!("a100-1g-10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb", 9_728, 80, 1 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 1_386 GFLOPS,
         260_000),
-    part!("a100-2g-20gb", "NVIDIA A100-SXM4-80GB MIG 2g.20gb", 19_968, 80, 2 / 7 of 400 W, 92 C, 1410 / 1593 MHz, 2_771 GFLOPS,
+    part!("a100-2g-20gb", "NVIDIA A100-SXM4-80GB MIG 2g.20gb", 19_968, 80, 2 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 2_771 GFLOPS,
         515_000),
-    part!("a100-3g-40gb", "NVIDIA A100-SXM4-80GB MIG 3g.40gb", 40_192, 80, 3 / 7 of 400 W, 92 C, 1410 / 1593 MHz, 4_157 GFLOPS,
+    part!("a100-3g-40gb", "NVIDIA A100-SXM4-80GB MIG 3g.40gb", 40_192, 80, 3 / 7 of 400 W, 89 C, 1410 / 1593 MHz, 4_157 GFLOPS,
         900_000),
-    model!("a100-40gb", "NVIDIA A100-SXM4-40GB", ["a10040gb", "a100sxm440gb"], 40_960, 80, NvLink, true,
-        400 / 50 W, 92 C, 1410 / 1215 MHz, 9_700 GFLOPS, 1_300_000),
+    model!("a100-40gb", "NVIDIA A100-SXM4-40GB", ["a10040gb", "a100sxm440gb", "a100pg509200"], 40_960, 80, NvLink, true,
+        400 / 50 W, 89 C, 1410 / 1215 MHz, 9_700 GFLOPS, 1_300_000),
+    model!("a100-pcie", "NVIDIA A100 80GB PCIe", ["a100pcie80gb"], 81_920, 80, Pcie, true,
+        300 / 45 W, 89 C, 1410 / 1512 MHz, 9_700 GFLOPS, 1_400_000),
+    model!("a100-pcie-40gb", "NVIDIA A100-PCIE-40GB", ["a10040gbpcie"], 40_960, 80, Pcie, true,
+        250 / 35 W, 89 C, 1410 / 1215 MHz, 9_700 GFLOPS, 1_100_000),
+    model!("a10g", "NVIDIA A10G", [], 23_028, 86, Pcie, true,
+        300 / 16 W, 95 C, 1710 / 6251 MHz, 500 GFLOPS, 700_000),
+    model!("a30", "NVIDIA A30", [], 24_576, 80, Pcie, true,
+        165 / 28 W, 89 C, 1440 / 1215 MHz, 5_200 GFLOPS, 550_000),
+    model!("a40", "NVIDIA A40", [], 46_068, 86, Pcie, true,
+        300 / 22 W, 95 C, 1740 / 7251 MHz, 585 GFLOPS, 650_000),
     model!("a6000", "NVIDIA RTX A6000", ["rtxa6000"], 49_140, 86, Pcie, true, 300 / 22 W, 93 C, 2100 / 8001 MHz, 605 GFLOPS, 800_000),
+    model!("a800", "NVIDIA A800-SXM4-80GB", ["a80080gb", "a800sxm"], 81_920, 80, NvLink, true,
+        400 / 55 W, 89 C, 1410 / 1593 MHz, 9_700 GFLOPS, 1_600_000),
     model!("b200", "NVIDIA B200", ["b200sxm"], 183_359, 100, NvLink, true,
-        1000 / 140 W, 95 C, 1965 / 3996 MHz, 37_000 GFLOPS, 5_500_000),
+        1000 / 140 W, 91 C, 1965 / 3996 MHz, 37_000 GFLOPS, 5_500_000),
+    model!("b300", "NVIDIA B300 SXM6 AC", ["b300sxm"], 275_040, 103, NvLink, true,
+        1400 / 140 W, 91 C, 2032 / 3996 MHz, 1_200 GFLOPS, 7_000_000),
+    model!("gb200", "NVIDIA GB200", [], 189_471, 100, NvLink, true,
+        1200 / 150 W, 89 C, 2062 / 3996 MHz, 40_000 GFLOPS, 6_500_000),
+    model!("gh200", "NVIDIA GH200 480GB", ["gh200120gb", "gh20096gb"], 97_871, 90, Pcie, true,
+        700 / 75 W, 89 C, 1980 / 2619 MHz, 34_000 GFLOPS, 3_200_000),
     model!("h100", "NVIDIA H100 80GB HBM3", ["h10080gb", "h100sxm", "h100sxm5"], 81_559, 90, NvLink, true,
-        700 / 70 W, 92 C, 1980 / 2619 MHz, 34_000 GFLOPS, 2_900_000),
-    part!("h100-1g-10gb", "NVIDIA H100 80GB HBM3 MIG 1g.10gb", 9_984, 90, 1 / 7 of 700 W, 92 C, 1980 / 2619 MHz, 4_857 GFLOPS,
+        700 / 70 W, 89 C, 1980 / 2619 MHz, 34_000 GFLOPS, 2_900_000),
+    part!("h100-1g-10gb", "NVIDIA H100 80GB HBM3 MIG 1g.10gb", 9_984, 90, 1 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 4_857 GFLOPS,
         420_000),
-    part!("h100-2g-20gb", "NVIDIA H100 80GB HBM3 MIG 2g.20gb", 20_096, 90, 2 / 7 of 700 W, 92 C, 1980 / 2619 MHz, 9_714 GFLOPS,
+    part!("h100-2g-20gb", "NVIDIA H100 80GB HBM3 MIG 2g.20gb", 20_096, 90, 2 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 9_714 GFLOPS,
         830_000),
-    part!("h100-3g-40gb", "NVIDIA H100 80GB HBM3 MIG 3g.40gb", 40_448, 90, 3 / 7 of 700 W, 92 C, 1980 / 2619 MHz, 14_571 GFLOPS,
+    part!("h100-3g-40gb", "NVIDIA H100 80GB HBM3 MIG 3g.40gb", 40_448, 90, 3 / 7 of 700 W, 89 C, 1980 / 2619 MHz, 14_571 GFLOPS,
         1_450_000),
+    model!("h100-nvl", "NVIDIA H100 NVL", [], 95_830, 90, Pcie, true,
+        400 / 60 W, 89 C, 1785 / 2619 MHz, 30_000 GFLOPS, 2_700_000),
+    model!("h100-pcie", "NVIDIA H100 PCIe", [], 81_559, 90, Pcie, true,
+        350 / 50 W, 89 C, 1755 / 1593 MHz, 25_600 GFLOPS, 2_300_000),
+    model!("h20", "NVIDIA H20", [], 97_871, 90, NvLink, true,
+        500 / 70 W, 89 C, 1980 / 2619 MHz, 1_000 GFLOPS, 1_500_000),
     model!("h200", "NVIDIA H200", ["h200sxm", "h200141gb"], 143_771, 90, NvLink, true,
-        700 / 75 W, 92 C, 1980 / 3201 MHz, 34_000 GFLOPS, 3_600_000),
-    model!("l4", "NVIDIA L4", ["l424gb"], 23_034, 89, Pcie, true, 72 / 12 W, 97 C, 2040 / 6251 MHz, 473 GFLOPS, 500_000),
-    model!("l40s", "NVIDIA L40S", ["l40s48gb"], 46_068, 89, Pcie, true, 350 / 33 W, 95 C, 2520 / 9001 MHz, 1_430 GFLOPS, 1_100_000),
+        700 / 75 W, 89 C, 1980 / 3201 MHz, 34_000 GFLOPS, 3_600_000),
+    model!("h200-nvl", "NVIDIA H200 NVL", [], 143_771, 90, Pcie, true,
+        600 / 70 W, 89 C, 1785 / 3201 MHz, 30_000 GFLOPS, 3_300_000),
+    model!("h800", "NVIDIA H800", ["h800sxm"], 81_559, 90, NvLink, true,
+        700 / 70 W, 89 C, 1980 / 2619 MHz, 1_000 GFLOPS, 2_500_000),
+    model!("l4", "NVIDIA L4", ["l424gb"], 23_034, 89, Pcie, true, 72 / 12 W, 90 C, 2040 / 6251 MHz, 473 GFLOPS, 500_000),
+    model!("l40", "NVIDIA L40", [], 46_068, 89, Pcie, true,
+        300 / 33 W, 90 C, 2490 / 9001 MHz, 1_400 GFLOPS, 1_000_000),
+    model!("l40s", "NVIDIA L40S", ["l40s48gb"], 46_068, 89, Pcie, true, 350 / 33 W, 90 C, 2520 / 9001 MHz, 1_430 GFLOPS, 1_100_000),
     model!("rtx3090", "NVIDIA GeForce RTX 3090", ["3090", "geforcertx3090"], 24_576, 86, Pcie, false,
         350 / 25 W, 95 C, 2100 / 9751 MHz, 556 GFLOPS, 250_000),
     model!("rtx4090", "NVIDIA GeForce RTX 4090", ["4090", "geforcertx4090"], 24_564, 89, Pcie, false,
         450 / 22 W, 95 C, 3105 / 10501 MHz, 1_290 GFLOPS, 450_000),
+    model!("rtx4090-d", "NVIDIA GeForce RTX 4090 D", ["4090d"], 24_564, 89, Pcie, false,
+        425 / 22 W, 95 C, 3105 / 10501 MHz, 1_150 GFLOPS, 400_000),
     model!("rtx5090", "NVIDIA GeForce RTX 5090", ["5090", "geforcertx5090"], 32_607, 120, Pcie, false,
         575 / 28 W, 95 C, 3090 / 14001 MHz, 1_640 GFLOPS, 650_000),
-    model!("t4", "Tesla T4", ["t416gb", "teslat4"], 15_360, 75, Pcie, true, 70 / 10 W, 96 C, 1590 / 5001 MHz, 253 GFLOPS, 250_000),
+    model!("rtx6000-ada", "NVIDIA RTX 6000 Ada Generation", ["6000ada"], 49_140, 89, Pcie, true,
+        300 / 25 W, 90 C, 3105 / 10001 MHz, 1_400 GFLOPS, 950_000),
+    model!("t4", "Tesla T4", ["t416gb", "teslat4"], 15_360, 75, Pcie, true, 70 / 10 W, 93 C, 1590 / 5001 MHz, 253 GFLOPS, 250_000),
     model!("v100", "Tesla V100-SXM2-32GB", ["v10032gb", "teslav100", "v100sxm2"], 32_768, 70, NvLink, true,
-        300 / 42 W, 90 C, 1530 / 877 MHz, 7_800 GFLOPS, 700_000),
+        300 / 42 W, 87 C, 1530 / 877 MHz, 7_800 GFLOPS, 700_000),
+    model!("v100-16gb", "Tesla V100-SXM2-16GB", [], 16_384, 70, NvLink, true,
+        300 / 40 W, 87 C, 1530 / 877 MHz, 7_800 GFLOPS, 550_000),
 ];
 
 /// A name that is no model's.
@@ -144,12 +193,20 @@ pub struct UnknownModel {
 /// # Errors
 /// When there is none; the error names those that exist.
 pub fn find(name: &str) -> Result<&'static GpuModel, UnknownModel> {
+    // The scheduler looks up canonical names in every pass.
+    if let Ok(at) = MODELS.binary_search_by(|model| model.name.cmp(name)) {
+        return Ok(&MODELS[at]);
+    }
     let wanted = plain(name);
     let is_it = |model: &&GpuModel| {
         plain(model.name) == wanted || plain(model.driver_name) == wanted || model.aliases.contains(&wanted.as_str())
     };
     let stripped = wanted.strip_prefix("nvidia").unwrap_or(&wanted).to_owned();
-    let by_stripped = |model: &&GpuModel| plain(model.name) == stripped || model.aliases.contains(&stripped.as_str());
+    let by_stripped = |model: &&GpuModel| {
+        plain(model.name) == stripped
+            || model.aliases.contains(&stripped.as_str())
+            || plain(model.driver_name).strip_prefix("nvidia") == Some(&stripped)
+    };
     let found = MODELS.iter().find(is_it).or_else(|| MODELS.iter().find(by_stripped));
     found.ok_or_else(|| UnknownModel { asked: printable(name) })
 }
@@ -172,7 +229,7 @@ impl WorkClass {
             _ if model.instance => false,
             Self::Training => linked && model.memory_mib >= 40_000,
             Self::Inference => !linked && model.ecc,
-            Self::Graphics => !linked && model.name != "t4",
+            Self::Graphics => !has_hbm(model.compute_capability) && model.name != "t4",
         }
     }
 
@@ -336,7 +393,10 @@ mod tests {
         let names = |names: &[&str]| names.iter().map(|name| name.parse().unwrap()).collect::<Vec<Name>>();
         let fast = |accepted: &[&str], gflops| fast_enough(&names(accepted), gflops);
         assert_eq!(fast(&["rtx4090", "h100", "a100"], 9_700), Ok(names(&["h100", "a100"])));
-        assert_eq!(fast(&[], 20_000), Ok(names(&["h100", "h200", "b200"])));
+        assert_eq!(
+            fast(&[], 31_000),
+            Ok(names(&["h100", "gh200", "h200", "b200", "gb200"]))
+        );
         let slow = fast(&["l4", "rtx4090"], 9_700).unwrap_err().to_string();
         assert!(
             slow.contains("does 9.7 TFLOPS with double precision; the fastest, rtx4090, does 1.2"),
@@ -349,6 +409,31 @@ mod tests {
         let preferred = |class: WorkClass| class.preferred().pop().unwrap().0;
         let best = [WorkClass::Training, WorkClass::Inference, WorkClass::Graphics].map(preferred);
         assert_eq!(best.map(|name| name.to_string()), ["a100-40gb", "t4", "rtx3090"]);
+    }
+
+    #[test]
+    fn lists_made_from_the_catalog_fit_in_a_request() {
+        assert!(fast_enough(&[], 1).unwrap().len() <= holdfast_proto::limits::REQUEST_MODELS_MAX);
+        for class in [WorkClass::Training, WorkClass::Inference, WorkClass::Graphics] {
+            assert!(class.preferred().len() <= holdfast_proto::condition::PREFERRED_MAX);
+        }
+    }
+
+    #[test]
+    fn slowdown_temperatures_and_memory_sensors_match_real_gpus() {
+        for (name, slowdown_c, sensor) in [
+            ("a100", 89, true),
+            ("a10g", 95, false),
+            ("b200", 91, true),
+            ("gb200", 89, true),
+            ("h100", 89, true),
+            ("l40s", 90, false),
+            ("rtx3090", 95, false),
+            ("t4", 93, false),
+        ] {
+            let model = find(name).unwrap();
+            assert_eq!((model.slowdown_c, model.memory_sensor), (slowdown_c, sensor), "{name}");
+        }
     }
 
     #[test]

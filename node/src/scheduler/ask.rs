@@ -166,10 +166,9 @@ fn models(
         return (request.models.iter().filter(offered).cloned().collect(), 1);
     }
     // Whoever takes any device means a whole one first.
-    let is_instance = |model: &ModelName| catalog::find(model.as_str()).is_ok_and(|known| known.instance);
     let mut priced: Vec<_> = any(state, conditions)
         .into_iter()
-        .filter_map(|model| Some(((is_instance(&model), price(&model)?), model)))
+        .filter_map(|model| Some(((catalog::is_instance(&model), price(&model)?), model)))
         .collect();
     priced.sort();
     let alike = priced.iter().take_while(|(order, _)| *order == priced[0].0).count();

@@ -70,7 +70,7 @@ fn a_hot_card_is_suspect_until_it_has_been_cool_for_a_while() {
     let edges = ward.pass(100);
     assert_eq!(grades(&edges), [Grade::Suspect]);
     assert!(edges[0].reason.contains("95 °C"), "{}", edges[0].reason);
-    ward.act(Action::Temperature(90));
+    ward.act(Action::Temperature(87));
     assert!(ward.pass(100).is_empty(), "just below the limit is not cool");
     ward.act(Action::Cool);
     assert!(ward.pass(59).is_empty());
