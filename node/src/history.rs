@@ -277,6 +277,14 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
             format!("{} is drained: leases may go on there until {until}", named(*node))
         }
         Event::NodeDrained { node } => format!("{} is drained: nothing is left on it", named(*node)),
+        Event::FieldsSet(set) => {
+            let names: Vec<&str> = set.fields.present().map(|(name, _)| name).collect();
+            format!(
+                "{} set {}",
+                set.node().map_or_else(|| "the lease".to_owned(), named),
+                names.join(", ")
+            )
+        }
         Event::NodeLabelled { node, labels: has } => format!("{} is labelled {}", named(*node), labels(has)),
         Event::NodeRemoved { node } => format!("{} was removed", named(*node)),
         Event::NodeQuieted { node, .. } => format!("{} announced that it will be silent for a while", named(*node)),

@@ -10,6 +10,7 @@
 pub mod ask;
 mod booking;
 pub mod calendar;
+mod demand;
 pub mod drain;
 mod elastic;
 pub mod explain;
@@ -43,6 +44,7 @@ use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
 use self::booking::Bookings;
+use self::demand::Demand;
 use self::drain::Drains;
 use self::elastic::Elastic;
 use self::limits::Limits;
@@ -51,10 +53,10 @@ use self::pack::knobs::LEASES;
 use self::pack::mix::Mix;
 use self::packing::counted;
 use self::picture::Picture;
-use self::plan::{Ask, find};
+use self::plan::find;
 use self::preempt::{Whom, outranked, take, victims};
 use self::reason::{Reason, why};
-use self::reserve::{Reserved, earliest};
+use self::reserve::{Reserved, earliest_for};
 use self::side::{Current, Side};
 
 /// Waiting leases that one step plans, from the head of the queue: bounds the work of a step when thousands wait.
@@ -375,7 +377,7 @@ impl Scheduler {
     }
 
     /// The place to keep for a lease that cannot be placed now, as what lies beside it.
-    fn reserve(&mut self, now_ms: u64, stamp: Timestamp, state: &State, now: &Side, ask: &Ask<'_>) -> Option<Kept> {
+    fn reserve(&mut self, now_ms: u64, stamp: Timestamp, state: &State, now: &Side, ask: &Demand<'_>) -> Option<Kept> {
         let known = self
             .reserved
             .get(&ask.lease)
@@ -385,7 +387,7 @@ impl Scheduler {
             // Less than it needs is granted to it in any case, so it waits for its quota and not for devices.
             None if ask.devices_max < ask.request.devices_min => None,
             None => {
-                let found = earliest(state, &now.picture, ask, stamp);
+                let found = earliest_for(state, &now.picture, ask, stamp);
                 self.reserved.insert(ask.lease, (now_ms, found.clone()));
                 found
             }
@@ -405,7 +407,7 @@ impl Scheduler {
         stamp: Timestamp,
         state: &State,
         (now, starts): (&Side, Option<Timestamp>),
-        ask: &Ask<'_>,
+        ask: &Demand<'_>,
         first: bool,
     ) -> Vec<Command> {
         let Some(right) = state.leases.get(&ask.lease).map(|lease| lease.right()) else {
@@ -493,7 +495,7 @@ enum Try<'a> {
     Placed(Vec<Allocation>),
     Waits(Reason),
     /// Why is found out only when it is to be told.
-    NoRoom(Ask<'a>),
+    NoRoom(Demand<'a>),
     /// There is room, but it is kept.
     Kept(Reason),
 }

@@ -7,6 +7,8 @@
 
 #[path = "cluster/edges.rs"]
 mod edges;
+#[path = "cluster/jobs.rs"]
+mod jobs;
 #[path = "cluster/leaders.rs"]
 mod leaders;
 #[path = "cluster/placing.rs"]

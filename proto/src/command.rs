@@ -6,26 +6,26 @@
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
 
-use crate::condition::{Condition, START_BY_LEVEL};
+use crate::condition::Condition;
 use crate::displacement::Cause;
 use crate::event::NodeWork;
+use crate::fields::Extended;
 use crate::id::{
     Attempt, ClusterId, Cursor, Digest, Epoch, Era, Fence, Generation, Incarnation, LeaseId, Name, NodeId, Nonce,
     ProjectId, RequestId, ReservationId, TenantId, TokenId,
 };
-use crate::label::{self, Label};
+use crate::label::Label;
 use crate::lease::{EndReason, LeaseKind, ResourceRequest, Terms};
 use crate::node::{BootProof, Inventory, NodeAddress, NodeRole, NodeSpec};
 use crate::placement::{Allocation, Exit};
-use crate::preemption::{self, Preemption};
-use crate::reservation::{self, MoveReservation, ReserveDevices, ReserveDevicesWith};
-use crate::silence;
-use crate::subscription::{self, Subscription, SubscriptionKey};
+use crate::preemption::Preemption;
+use crate::reservation::{MoveReservation, ReserveDevices, ReserveDevicesWith};
+use crate::subscription::{Subscription, SubscriptionKey};
 use crate::tariff::Tariff;
 use crate::telemetry::{HealthEdge, Rollup};
 use crate::tenant::{AccessToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
-use crate::webhook::{self, CreateWebhook, Delivery, RotateWebhook};
+use crate::webhook::{CreateWebhook, Delivery, RotateWebhook};
 use crate::workload::{Checkpoint, Workload};
 
 /// A command with what the cluster must know about where it comes from.
@@ -347,7 +347,7 @@ pub enum Command {
         /// The lease that waits for the devices.
         by: LeaseId,
     },
-    /// Tag 45. Makes a durable subscription; from level [`subscription::LEVEL`] on.
+    /// Tag 45. Makes a durable subscription; from level [`crate::subscription::LEVEL`] on.
     CreateSubscription(Box<Subscription>),
     /// Tag 46. Acknowledges all events up to a position. Needs no request id: saying it twice is saying it once.
     AcknowledgeEvents {
@@ -361,7 +361,7 @@ pub enum Command {
         /// The subscription.
         key: SubscriptionKey,
     },
-    /// Tag 48. Makes a webhook; from level [`webhook::LEVEL`] on.
+    /// Tag 48. Makes a webhook; from level [`crate::webhook::LEVEL`] on.
     CreateWebhook(Box<CreateWebhook>),
     /// Tag 49. Says what became of a webhook's events. Needs no request id: an old report changes nothing.
     ReportDelivery {
@@ -380,7 +380,7 @@ pub enum Command {
         /// The webhook.
         key: SubscriptionKey,
     },
-    /// Tag 60. Books devices for a window of time; from level [`reservation::LEVEL`] on.
+    /// Tag 60. Books devices for a window of time; from level [`crate::reservation::LEVEL`] on.
     ReserveDevices(Box<ReserveDevices>),
     /// Tag 61. The tenant gives a reservation back.
     CancelReservation {
@@ -424,12 +424,12 @@ pub enum Command {
     /// Tag 52. Has a webhook's events signed with another secret, and posted for as long as the speaker's token works.
     RotateWebhook(Box<RotateWebhook>),
     /// Tag 66. Lets leases of a higher priority displace those of a lower one, or no longer; from level
-    /// [`preemption::LEVEL`] on.
+    /// [`crate::preemption::LEVEL`] on.
     SetPreemption {
         /// On which terms; `None` for never.
         preemption: Option<Preemption>,
     },
-    /// Tag 67. A node says what its operator has labelled it with; from level [`label::LEVEL`] on.
+    /// Tag 67. A node says what its operator has labelled it with; from level [`crate::label::LEVEL`] on.
     ReportLabels {
         /// The node.
         node: NodeId,
@@ -438,11 +438,13 @@ pub enum Command {
         /// All of its labels, each key once.
         labels: Vec<Label>,
     },
-    /// Tag 68. Books devices under conditions; from level [`reservation::CONDITIONS_LEVEL`] on.
+    /// Tag 68. Books devices under conditions; from level [`crate::reservation::CONDITIONS_LEVEL`] on.
     ReserveDevicesWith(Box<ReserveDevicesWith>),
     /// Tag 69. Has no effect but the stamp of its entry: the log of a cluster with a leader is never silent for long; from
-    /// level [`silence::LEVEL`] on.
+    /// level [`crate::silence::LEVEL`] on.
     KeepTime,
+    /// Tag 70. Any other command, with optional fields.
+    Extended(Box<Extended>),
 }
 
 /// The first entry of a cluster.
@@ -492,53 +494,8 @@ pub struct CreateLeaseWith {
     pub conditions: Vec<Condition>,
 }
 
-impl Command {
-    /// Returns the level of the rules that a cluster needs before this command may be proposed: a replica of an older
-    /// build could not decode it.
-    #[must_use]
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::CreateLeaseWith(asked) => {
-                let levels = asked.conditions.iter().map(Condition::level);
-                levels.max().unwrap_or(crate::condition::LEVEL)
-            }
-            Self::SetLimits { limits, .. } => {
-                let levels = limits.iter().map(Limit::level);
-                levels.max().unwrap_or(crate::condition::LEVEL)
-            }
-            Self::DrainNode { .. } | Self::EvictLease { .. } | Self::FinishDrain { .. } | Self::PreemptLease { .. } => {
-                crate::condition::LEVEL
-            }
-            Self::CreateSubscription(_) | Self::AcknowledgeEvents { .. } | Self::RemoveSubscription { .. } => {
-                subscription::LEVEL
-            }
-            Self::CreateWebhook(_)
-            | Self::RotateWebhook(_)
-            | Self::ReportDelivery { .. }
-            | Self::TestWebhook { .. }
-            | Self::RetryDeliveries { .. } => webhook::LEVEL,
-            Self::ReserveDevices(_)
-            | Self::CancelReservation { .. }
-            | Self::MoveReservation(_)
-            | Self::EndReservation { .. }
-            | Self::ResizeLease { .. }
-            | Self::PassOverCheckpoint { .. } => reservation::LEVEL,
-            Self::DisplaceLease { cause, .. } => cause.level(),
-            Self::ReserveDevicesWith(_) => reservation::CONDITIONS_LEVEL,
-            Self::SetPreemption { .. } => preemption::LEVEL,
-            Self::ReportLabels { .. } => label::LEVEL,
-            Self::KeepTime => silence::LEVEL,
-            Self::EndLease {
-                reason: EndReason::NotStarted,
-                ..
-            } => START_BY_LEVEL,
-            _ => 1,
-        }
-    }
-}
-
 macro_rules! command_table {
-    ($($variant:ident $tag:literal $name:literal;)*) => {
+    ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
         impl Command {
             /// Every command's tag and name, for documents and coverage checks.
             pub const TABLE: &'static [(u16, &'static str)] = &[$(($tag, $name)),*];
@@ -547,6 +504,11 @@ macro_rules! command_table {
             #[must_use]
             pub fn tag(&self) -> u16 {
                 match self { $(Self::$variant { .. } => $tag,)* }
+            }
+
+            /// Returns the cluster version that introduced the variant.
+            pub(crate) fn introduced(&self) -> u32 {
+                match self { $(Self::$variant { .. } => crate::version::$version,)* }
             }
 
             /// Returns the public name.
@@ -559,63 +521,64 @@ macro_rules! command_table {
 }
 
 command_table! {
-    InitCluster 1 "init-cluster";
-    AdmitNode 2 "admit-node";
-    RegisterNode 3 "register-node";
-    ReportInventory 4 "report-inventory";
-    MarkNodeUnreachable 5 "mark-node-unreachable";
-    MarkNodeLost 6 "mark-node-lost";
-    ReturnNode 7 "return-node";
-    CordonNode 8 "cordon-node";
-    RemoveNode 9 "remove-node";
-    QuietNode 10 "quiet-node";
-    RecordVoters 11 "record-voters";
-    CreateJoinToken 12 "create-join-token";
-    CreateAccessToken 13 "create-access-token";
-    RevokeToken 14 "revoke-token";
-    SetTenant 15 "set-tenant";
-    SetTariff 16 "set-tariff";
-    CreateLease 17 "create-lease";
-    CommitPlacement 18 "commit-placement";
-    DeferPlacement 19 "defer-placement";
-    ReportPrepared 20 "report-prepared";
-    ReportStarted 21 "report-started";
-    ReportExited 22 "report-exited";
-    ReleaseLease 23 "release-lease";
-    RenewLease 24 "renew-lease";
-    EndLease 25 "end-lease";
-    CommitCheckpoint 26 "commit-checkpoint";
-    ReportHealth 27 "report-health";
-    ReportRollup 28 "report-rollup";
-    GradeDevice 29 "grade-device";
-    RecordStateHash 30 "record-state-hash";
-    RaiseMachineLevel 31 "raise-machine-level";
-    SetTime 32 "set-time";
-    ReportClockSuspect 33 "report-clock-suspect";
-    Annotate 34 "annotate";
-    CreateLeaseWith 35 "create-lease-with";
-    DrainNode 36 "drain-node";
-    EvictLease 37 "evict-lease";
-    FinishDrain 38 "finish-drain";
-    SetLimits 39 "set-limits";
-    PreemptLease 40 "preempt-lease";
-    CreateSubscription 45 "create-subscription";
-    AcknowledgeEvents 46 "acknowledge-events";
-    RemoveSubscription 47 "remove-subscription";
-    CreateWebhook 48 "create-webhook";
-    ReportDelivery 49 "report-delivery";
-    TestWebhook 50 "test-webhook";
-    RetryDeliveries 51 "retry-deliveries";
-    PassOverCheckpoint 59 "pass-over-checkpoint";
-    RotateWebhook 52 "rotate-webhook";
-    ReserveDevices 60 "reserve-devices";
-    CancelReservation 61 "cancel-reservation";
-    MoveReservation 62 "move-reservation";
-    EndReservation 63 "end-reservation";
-    DisplaceLease 64 "displace-lease";
-    ResizeLease 65 "resize-lease";
-    SetPreemption 66 "set-preemption";
-    ReportLabels 67 "report-labels";
-    ReserveDevicesWith 68 "reserve-devices-with";
-    KeepTime 69 "keep-time";
+    InitCluster 1 "init-cluster" INITIAL;
+    AdmitNode 2 "admit-node" INITIAL;
+    RegisterNode 3 "register-node" INITIAL;
+    ReportInventory 4 "report-inventory" INITIAL;
+    MarkNodeUnreachable 5 "mark-node-unreachable" INITIAL;
+    MarkNodeLost 6 "mark-node-lost" INITIAL;
+    ReturnNode 7 "return-node" INITIAL;
+    CordonNode 8 "cordon-node" INITIAL;
+    RemoveNode 9 "remove-node" INITIAL;
+    QuietNode 10 "quiet-node" INITIAL;
+    RecordVoters 11 "record-voters" INITIAL;
+    CreateJoinToken 12 "create-join-token" INITIAL;
+    CreateAccessToken 13 "create-access-token" INITIAL;
+    RevokeToken 14 "revoke-token" INITIAL;
+    SetTenant 15 "set-tenant" INITIAL;
+    SetTariff 16 "set-tariff" INITIAL;
+    CreateLease 17 "create-lease" INITIAL;
+    CommitPlacement 18 "commit-placement" INITIAL;
+    DeferPlacement 19 "defer-placement" INITIAL;
+    ReportPrepared 20 "report-prepared" INITIAL;
+    ReportStarted 21 "report-started" INITIAL;
+    ReportExited 22 "report-exited" INITIAL;
+    ReleaseLease 23 "release-lease" INITIAL;
+    RenewLease 24 "renew-lease" INITIAL;
+    EndLease 25 "end-lease" INITIAL;
+    CommitCheckpoint 26 "commit-checkpoint" INITIAL;
+    ReportHealth 27 "report-health" INITIAL;
+    ReportRollup 28 "report-rollup" INITIAL;
+    GradeDevice 29 "grade-device" INITIAL;
+    RecordStateHash 30 "record-state-hash" INITIAL;
+    RaiseMachineLevel 31 "raise-machine-level" INITIAL;
+    SetTime 32 "set-time" INITIAL;
+    ReportClockSuspect 33 "report-clock-suspect" INITIAL;
+    Annotate 34 "annotate" INITIAL;
+    CreateLeaseWith 35 "create-lease-with" CONDITIONS;
+    DrainNode 36 "drain-node" CONDITIONS;
+    EvictLease 37 "evict-lease" CONDITIONS;
+    FinishDrain 38 "finish-drain" CONDITIONS;
+    SetLimits 39 "set-limits" CONDITIONS;
+    PreemptLease 40 "preempt-lease" CONDITIONS;
+    CreateSubscription 45 "create-subscription" SUBSCRIPTIONS;
+    AcknowledgeEvents 46 "acknowledge-events" SUBSCRIPTIONS;
+    RemoveSubscription 47 "remove-subscription" SUBSCRIPTIONS;
+    CreateWebhook 48 "create-webhook" RESERVATIONS;
+    ReportDelivery 49 "report-delivery" RESERVATIONS;
+    TestWebhook 50 "test-webhook" RESERVATIONS;
+    RetryDeliveries 51 "retry-deliveries" RESERVATIONS;
+    PassOverCheckpoint 59 "pass-over-checkpoint" RESERVATIONS;
+    RotateWebhook 52 "rotate-webhook" RESERVATIONS;
+    ReserveDevices 60 "reserve-devices" RESERVATIONS;
+    CancelReservation 61 "cancel-reservation" RESERVATIONS;
+    MoveReservation 62 "move-reservation" RESERVATIONS;
+    EndReservation 63 "end-reservation" RESERVATIONS;
+    DisplaceLease 64 "displace-lease" RESERVATIONS;
+    ResizeLease 65 "resize-lease" RESERVATIONS;
+    SetPreemption 66 "set-preemption" LABELS;
+    ReportLabels 67 "report-labels" LABELS;
+    ReserveDevicesWith 68 "reserve-devices-with" RESERVATION_CONDITIONS;
+    KeepTime 69 "keep-time" UNBILLED_OUTAGES;
+    Extended 70 "extended" FIELDS;
 }

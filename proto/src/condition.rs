@@ -12,10 +12,10 @@ use crate::reservation;
 use crate::time::Timestamp;
 
 /// Level of the machine's rules from which on leases may have conditions.
-pub const LEVEL: u32 = 2;
+pub const LEVEL: u32 = crate::version::CONDITIONS;
 
 /// Level of the machine's rules from which on a lease may say by when it has to start.
-pub const START_BY_LEVEL: u32 = 5;
+pub const START_BY_LEVEL: u32 = crate::version::LABELS;
 
 /// Most models, and most zones, that one lease prefers.
 pub const PREFERRED_MAX: usize = 32;

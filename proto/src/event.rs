@@ -7,6 +7,7 @@
 
 use crate::condition::Condition;
 use crate::displacement::Cause;
+use crate::fields::FieldsSet;
 use crate::id::{
     Attempt, ClusterId, Cursor, Digest, Epoch, Era, Fence, FencingToken, Generation, Incarnation, LeaseId, Name,
     NodeId, ProjectId, RequestId, ReservationId, TenantId, TokenId,
@@ -604,6 +605,8 @@ pub enum Event {
         /// Time of the last entry before it.
         since: Timestamp,
     },
+    /// Tag 90. Optional fields of a lease or node were set; follows the events of the command that carried them.
+    FieldsSet(Box<FieldsSet>),
 }
 
 /// A lease as it was requested.
@@ -791,6 +794,7 @@ event_table! {
     NodeLabelled 87 "node-labelled" Node;
     ReservationConditioned 88 "reservation-conditioned" Lease;
     SilenceEnded 89 "silence-ended" Cluster;
+    FieldsSet 90 "fields-set" Cluster;
 }
 
 impl Event {
@@ -835,6 +839,7 @@ impl Event {
     pub fn lease(&self) -> Option<LeaseId> {
         match self {
             Self::LeaseRequested(requested) => Some(requested.lease),
+            Self::FieldsSet(set) => set.lease(),
             Self::LeaseCharged(line) => Some(line.lease),
             Self::PlacementCommitted { lease, .. }
             | Self::PlacementDeferred { lease, .. }

@@ -227,7 +227,7 @@ pub fn peek_kind(frame: &[u8]) -> Result<u16, FrameError> {
 }
 
 /// Level of the machine's rules from which on proposals go into the log [`trimmed`]: every replica can read them then.
-pub const TRIMMED_LEVEL: u32 = 8;
+pub const TRIMMED_LEVEL: u32 = crate::version::TRIMMED_FRAMES;
 
 /// Zeros are left off in pieces of so many bytes.
 const TRIM: usize = 16;

@@ -249,7 +249,7 @@ impl FromStr for Cursor {
 }
 text_serde!(Cursor);
 
-/// A device by its UUID, the same in NVML, in the log and in `CUDA_VISIBLE_DEVICES`; never an index.
+/// A device by its UUID, the same in NVML and in the log; never an index. Parses from `GPU-…` and `MIG-…`.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
@@ -278,7 +278,8 @@ impl FromStr for DeviceId {
             what: "a device UUID such as GPU-2f1c…",
             text: text.chars().take(64).collect(),
         };
-        let digits: String = text.strip_prefix("GPU-").unwrap_or(text).split('-').collect();
+        let bare = text.strip_prefix("GPU-").or_else(|| text.strip_prefix("MIG-"));
+        let digits: String = bare.unwrap_or(text).split('-').collect();
         let mut bytes = [0; 16];
         hex::decode_to_slice(digits, &mut bytes).map_err(|_| wrong())?;
         Ok(Self(bytes))

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use crate::id::{Name, ParseIdError};
 
 /// Level of the machine's rules from which on nodes have labels.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = crate::version::LABELS;
 
 /// Most labels of one node, and most that one lease asks for.
 pub const LABELS_MAX: usize = 32;

@@ -6,7 +6,7 @@
 //!
 //! # Versioning
 //! The archived layout of a type is fixed by `tests/golden.rs`. Tags of commands, events and rejections are written
-//! down beside the variants and never reused. A changed layout raises [`frame::VERSION`].
+//! down beside the variants and never reused. Records grow through [`fields`]; [`version`] says from which cluster version on.
 //!
 //! # Not here
 //! No IO, no clock, no randomness, no async: rules live in `holdfast-storage`, processes and sockets in `holdfast-node`.
@@ -19,7 +19,9 @@ pub mod condition;
 pub mod device;
 pub mod displacement;
 pub mod event;
+pub mod fields;
 pub mod frame;
+pub mod host;
 pub mod id;
 pub mod label;
 pub mod lease;
@@ -36,5 +38,6 @@ pub mod tariff;
 pub mod telemetry;
 pub mod tenant;
 pub mod time;
+pub mod version;
 pub mod webhook;
 pub mod workload;

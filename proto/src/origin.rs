@@ -30,6 +30,7 @@ pub enum Allowed<'a> {
 #[must_use]
 pub fn allowed(command: &Command) -> Allowed<'_> {
     match command {
+        Command::Extended(extended) => allowed(&extended.base),
         Command::InitCluster(_) => Allowed::Genesis,
         Command::CordonNode { .. }
         | Command::DrainNode { .. }
@@ -97,7 +98,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
 /// Whether only a member of the lease's placement may say it, and no person.
 fn is_of_member(command: &Command) -> bool {
     matches!(
-        command,
+        command.split().0,
         Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. }
     )
 }

@@ -1,6 +1,6 @@
 //! Placements: which devices of which nodes a lease has, and how the starts and ends of its members are told.
 
-use crate::id::{DeviceId, NodeId};
+use crate::id::{DeviceId, LeaseId, NodeId};
 
 /// The devices of one node granted to one lease.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -55,4 +55,16 @@ impl Exit {
     pub fn needs_a_start(&self) -> bool {
         matches!(self, Self::Code(_) | Self::Signal(_) | Self::OutOfMemory)
     }
+}
+
+/// Rendezvous ports: below Linux's ephemeral range, and clear of PyTorch's defaults 29400 and 29500.
+const MASTER_PORTS: std::ops::Range<u16> = 21_000..26_000;
+
+/// Returns the rendezvous port of a lease whose rank 0 is on `leader`, after `collisions` ports that were taken.
+#[must_use]
+pub fn master_port(lease: LeaseId, leader: NodeId, collisions: u16) -> u16 {
+    let count = MASTER_PORTS.len() as u64;
+    // The node id separates clusters and nodes that share a machine.
+    let offset = (lease.index % count + leader.0 % count + u64::from(collisions)) % count;
+    MASTER_PORTS.start + offset as u16
 }

@@ -6,7 +6,7 @@
 use crate::time::Span;
 
 /// Level of the machine's rules from which on priority may displace leases.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = crate::version::LABELS;
 
 /// Shortest time that a lease may be left its devices before it is displaced, 30 s: without any, two leases could keep
 /// each other from getting on.

@@ -1,6 +1,9 @@
 //! Rejections: why a command was refused. Replicated knowledge: every replica refuses the same command the same way.
 //!
 //! The code is stable and public; the text is for people and says what to do next where there is something to do.
+//!
+//! Parameters are stored and hashed; `#[error]` texts are not. New variants hold values only, never sentences, so that their
+//! wording can change.
 
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
@@ -425,6 +428,39 @@ pub enum Rejection {
         /// Until when it can last.
         until: Timestamp,
     },
+    /// The command carries an optional field that does not apply to it.
+    #[error("field {field} does not apply to this command")]
+    FieldUnexpected {
+        /// The field's name.
+        field: String,
+    },
+    /// The devices cannot be divided equally among the requested number of nodes.
+    #[error("cannot split {} evenly over {nodes} node(s); the GPU count is the total, and must be a fixed multiple of --nodes", device_range(*devices_min, *devices_max))]
+    NodesUneven {
+        /// Fewest devices requested.
+        devices_min: u32,
+        /// Most devices requested.
+        devices_max: u32,
+        /// Nodes requested.
+        nodes: u32,
+    },
+    /// Even an idle cluster has too few nodes of the requested size.
+    #[error("{nodes} node(s) with {} each requested, but the cluster has only {most} that match", devices(*per_node))]
+    NodesTooFew {
+        /// Nodes requested.
+        nodes: u32,
+        /// Devices needed on each.
+        per_node: u32,
+        /// Nodes that could provide them.
+        most: u32,
+    },
+}
+
+fn device_range(min: u32, max: u32) -> String {
+    match min == max {
+        true => devices(min),
+        false => format!("{min} to {max} devices"),
+    }
 }
 
 /// Micro-units as people read money: two decimals, more where there are any.
@@ -529,4 +565,7 @@ rejection_table! {
     ReservationUnknown "reservation-unknown";
     ReservationConflict "reservation-conflict";
     DevicesReserved "devices-reserved";
+    FieldUnexpected "field-unexpected";
+    NodesUneven "nodes-uneven";
+    NodesTooFew "nodes-too-few";
 }

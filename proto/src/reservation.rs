@@ -13,13 +13,13 @@ use crate::tariff::amount_micros;
 use crate::time::{Span, Timestamp};
 
 /// Level of the machine's rules from which on there are reservations.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = crate::version::RESERVATIONS;
 
 /// Level of the machine's rules from which on reservations may have conditions.
-pub const CONDITIONS_LEVEL: u32 = 6;
+pub const CONDITIONS_LEVEL: u32 = crate::version::RESERVATION_CONDITIONS;
 
 /// Level of the machine's rules from which on a lease is refused that claims a reservation without a model that it accepts.
-pub const CLAIM_LEVEL: u32 = 7;
+pub const CLAIM_LEVEL: u32 = crate::version::UNBILLED_OUTAGES;
 
 /// Most reservations that one tenant has at once.
 pub const RESERVATIONS_MAX: usize = 64;

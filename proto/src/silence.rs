@@ -5,7 +5,7 @@
 //! [`LEVEL`] on, when every replica concludes the same.
 
 /// Level of the machine's rules from which on time without a leader is not charged.
-pub const LEVEL: u32 = 7;
+pub const LEVEL: u32 = crate::version::UNBILLED_OUTAGES;
 
 /// Longest time without an entry while leases live and a leader is there, 2 s.
 pub const KEEP_TIME_MS: u64 = 2_000;

@@ -8,7 +8,7 @@ use crate::event::Topic;
 use crate::id::{Cursor, LeaseId, Name, NodeId, TenantId};
 
 /// Level of the machine's rules from which on there are subscriptions.
-pub const LEVEL: u32 = 3;
+pub const LEVEL: u32 = crate::version::SUBSCRIPTIONS;
 
 /// Most subscriptions of one tenant, and of the cluster itself.
 pub const SUBSCRIPTIONS_MAX: usize = 64;

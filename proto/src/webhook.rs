@@ -8,7 +8,7 @@ use crate::id::{Cursor, Digest, TokenId};
 use crate::subscription::{Subscription, SubscriptionKey};
 
 /// Level of the machine's rules from which on there are webhooks.
-pub const LEVEL: u32 = 4;
+pub const LEVEL: u32 = crate::version::RESERVATIONS;
 
 /// Longest URL of a receiver, in bytes.
 pub const URL_BYTES_MAX: usize = 2048;

@@ -9,6 +9,7 @@ mod decide;
 mod draft;
 mod encode;
 mod evolve;
+mod fields;
 mod hash;
 pub mod invariant;
 pub mod map;
@@ -40,7 +41,7 @@ use state::{Answer, RequestName};
 
 /// The highest [`state::ClusterState::level`] that this build knows the rules of. A replica whose state is above it
 /// must stop: it would decide otherwise than the others.
-pub const LEVEL_MAX: u32 = 8;
+pub const LEVEL_MAX: u32 = holdfast_proto::version::LATEST;
 
 /// The machine of one replica.
 #[derive(Debug, Clone, Default)]

@@ -19,6 +19,8 @@ struct Asked {
     request: ResourceRequest,
     /// Devices that count against the quota.
     devices: u64,
+    /// The exact number of nodes, if one was requested.
+    nodes: Option<u32>,
 }
 
 /// See the module.
@@ -45,6 +47,7 @@ impl Grants {
             tenant: tenant.clone(),
             request: request.clone(),
             devices,
+            nodes: None,
         };
         self.leases.insert(lease, asked);
         match devices > left {
@@ -67,7 +70,12 @@ impl Grants {
             .sum();
         let whole = (u64::from(request.devices_min)..=u64::from(request.devices_max)).contains(&devices);
         let together = !request.single_node || allocations.len() == 1;
-        if !whole || !together {
+        let even = |nodes: u32| {
+            allocations
+                .iter()
+                .all(|member| member.devices.len() as u64 * u64::from(nodes) == devices)
+        };
+        if !whole || !together || !asked.nodes.is_none_or(even) {
             return Err(format!(
                 "{lease} asked for {} to {} devices and got {devices} on {} nodes",
                 request.devices_min,
@@ -96,6 +104,11 @@ impl Grants {
                 return self.requested(requested.lease, &requested.tenant, &requested.request);
             }
             Event::PlacementCommitted { lease, allocations, .. } => return self.placed(*lease, allocations),
+            Event::FieldsSet(set) => {
+                if let Some(asked) = set.lease().and_then(|lease| self.leases.get_mut(&lease)) {
+                    asked.nodes = set.fields.nodes.or(asked.nodes);
+                }
+            }
             Event::LeaseEnded { lease, .. } => drop(self.leases.remove(lease)),
             _ => {}
         }

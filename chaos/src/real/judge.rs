@@ -11,6 +11,7 @@ use holdfast_node::wire::cluster::ClusterView;
 use holdfast_node::wire::event::EventPage;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
+use holdfast_proto::version::LATEST;
 use holdfast_storage::backup;
 
 use super::clients::{Clients, Counts, History, received, record};
@@ -108,7 +109,7 @@ async fn log_of(seat: &Seat, after: Cursor, through: Cursor) -> Result<Vec<Event
     let reading = async {
         let (mut records, mut next) = (Vec::new(), after);
         while next < through {
-            let path = format!("/v1/events?after={next}&limit=1000");
+            let path = format!("/v1/events?after={next}&limit=1000&version={LATEST}");
             let page = seat.client.get::<EventPage>(&path).await?.body;
             next = page.next;
             records.extend(page.events.into_iter().map(|event| record(event.into())));

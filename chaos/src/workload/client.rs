@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith, Envelope};
 use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::event::RequestKey;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{LeaseId, NodeId, RequestId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan, ResourceRequest, Spread, Terms};
 use holdfast_proto::tenant::{Principal, Quota, Role};
@@ -156,7 +157,7 @@ impl Client {
 
     /// A request was acknowledged: its command took effect at this index.
     pub fn acknowledged(&mut self, command: &Command, index: u64) -> Learnt {
-        match command {
+        match command.split().0 {
             Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
                 let lease = LeaseId::from_index(index);
                 self.leases.insert(lease, ());
@@ -290,7 +291,11 @@ impl Client {
             let conditions = vec![Condition::Share(Box::new(Share { milli }))];
             return Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }));
         }
-        Command::CreateLease(Box::new(lease))
+        // Derived from earlier draws, so that recorded seeds keep their sequence.
+        let mut fields = Fields::default();
+        fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
+        fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
+        Command::CreateLease(Box::new(lease)).with_fields(fields)
     }
 }
 

@@ -45,6 +45,7 @@ pub struct EventQuery {
     consistency: Option<String>,
     subscription: Option<String>,
     owner: Option<String>,
+    version: Option<u32>,
 }
 
 /// Reads events strictly after a position: as a stream, or with `limit` as a page.
@@ -65,6 +66,7 @@ pub struct EventQuery {
         ("lease" = Option<String>, Query, description = "Only about this lease"),
         ("tenant" = Option<String>, Query, description = "Only about this tenant"),
         ("node" = Option<String>, Query, description = "Only about this node"),
+        ("version" = Option<u32>, Query, description = "Cluster version whose events the reader understands; 8 when absent. Newer types are omitted unless named in `type`"),
         ("Last-Event-ID" = Option<String>, Header, description = "Where a broken stream ended")),
     responses((status = 200, description = "Events; a stream by default, NDJSON when it is accepted, a page with `limit`", content(
         (EventPage = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson")))))]
@@ -116,7 +118,10 @@ pub async fn asked(
     if let Beginning::After(after) = beginning {
         check_past(api, after).await?;
     }
-    Ok((filter, beginning.resolve(api, query.limit.is_some())))
+    Ok((
+        filter.for_reader(query.version),
+        beginning.resolve(api, query.limit.is_some()),
+    ))
 }
 
 /// The subscription that is read, whose filter is its own.

@@ -73,6 +73,7 @@ pub fn view(state: &Machine, slot: &Slot, caller: &Caller) -> GpuView {
         lease: Some(sharer.lease).filter(sees),
     };
     let holder = slot.holder.map(|holder| holder.lease);
+    let details = state.gpu_details(slot.device.id);
     GpuView {
         id: slot.device.id,
         kind: slot.device.kind,
@@ -88,5 +89,9 @@ pub fn view(state: &Machine, slot: &Slot, caller: &Caller) -> GpuView {
         leased: state.is_held(slot),
         lease: holder.filter(sees),
         parts: state.sharers(slot.device.id).iter().map(part).collect(),
+        uuid: details.map(|details| details.uuid()),
+        island: slot.device.island,
+        numa: slot.device.numa,
+        details: details.cloned(),
     }
 }

@@ -8,12 +8,14 @@ use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{Claim, Condition, Labelled, Only, Prefer, Share, StartBy, Weight};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Cursor, LeaseId, Name, TenantId};
 use holdfast_proto::lease::{ResourceRequest, Terms};
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version;
 use holdfast_proto::workload::Workload;
 use holdfast_storage::machine::state::{Lease, Member, Run, State as Machine};
 use serde::Deserialize;
@@ -31,7 +33,9 @@ use super::read::Reading;
 use crate::history::sentence;
 use crate::wire::cluster::Applied;
 use crate::wire::event::{HistoryLine, LeaseHistory};
-use crate::wire::lease::{LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView};
+use crate::wire::lease::{
+    LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView, NODE_SHARE,
+};
 
 /// Leases listed when the request names no limit.
 const LIST_DEFAULT: usize = 100;
@@ -53,7 +57,8 @@ pub async fn create(
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let (wanted, limits) = (resources(order.clone()), conditions(&order));
     powered(&api.parts().committed.state(), &wanted, &limits)?;
-    let done = issue(&api, &caller, request, command(order, tenant))
+    let shares = shares(&order, api.parts().committed.state().cluster.level);
+    let done = issue(&api, &caller, request, command(order, tenant).with_fields(shares))
         .await
         .map_err(|failure| limited(&api.parts().committed.state(), &wanted, &limits, failure))?;
     // The id is the log index of the request, also when an earlier copy of it was the one that took effect.
@@ -86,11 +91,29 @@ pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, F
 /// An order as the log takes it.
 pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
     let conditions = conditions(&order);
+    let fields = fields(&order);
     let lease = plain(order, tenant);
-    match conditions.is_empty() {
+    let base = match conditions.is_empty() {
         true => Command::CreateLease(Box::new(lease)),
         false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
-    }
+    };
+    base.with_fields(fields)
+}
+
+/// The optional fields that an order sets.
+pub(super) fn fields(order: &LeaseOrder) -> Fields {
+    let mut fields = Fields::default();
+    fields.nodes = order.nodes;
+    fields
+}
+
+/// Marks the limits that an order leaves open. Until the cluster is upgraded, the reserved amounts stay the limits.
+fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
+    let open = |amount| (amount == NODE_SHARE && cluster_version >= version::FIELDS).then_some(true);
+    let mut fields = Fields::default();
+    fields.cpu_share = open(order.cpu_milli_per_device);
+    fields.memory_share = open(order.memory_mib_per_device);
+    fields
 }
 
 /// An order but for its conditions.
@@ -163,14 +186,15 @@ pub fn conditions(order: &LeaseOrder) -> Vec<Condition> {
 
 /// Which devices an order asks for, as the log knows it.
 pub fn resources(order: LeaseOrder) -> ResourceRequest {
+    let (cpu_milli_per_device, memory_mib_per_device) = order.reserved_per_device();
     ResourceRequest {
         devices_min: order.devices,
         devices_max: order.devices_max.unwrap_or(order.devices),
         models: order.models,
         same_model: order.same_model,
         single_node: order.single_node,
-        cpu_milli_per_device: order.cpu_milli_per_device,
-        memory_mib_per_device: order.memory_mib_per_device,
+        cpu_milli_per_device,
+        memory_mib_per_device,
         zones: order.zones,
         spread: order.spread,
     }
@@ -331,6 +355,7 @@ pub async fn history(
     let name = |node| reading.state.nodes.get(&node).map(|node| node.spec.label.to_string());
     let lines = records
         .iter()
+        .filter(|record| record.event.reader_version() <= version::READER_DEFAULT)
         .map(|record| HistoryLine {
             cursor: record.cursor,
             at_ms: record.at.0,
@@ -379,16 +404,23 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         epoch: lease.epoch.0,
         attempt: placement.map_or(0, |placement| placement.attempt.0),
         members: placement
-            .map(|placement| placement.members.iter().map(|of| member(state, of)).collect())
+            .map(|placement| {
+                placement
+                    .members
+                    .iter()
+                    .map(|of| member(state, lease.id(), of))
+                    .collect()
+            })
             .unwrap_or_default(),
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),
     }
 }
 
-fn member(state: &Machine, member: &Member) -> MemberView {
+fn member(state: &Machine, lease: LeaseId, member: &Member) -> MemberView {
     let node = state.nodes.get(&member.allocation.node);
     let text =
         |of: &dyn Fn(&holdfast_storage::machine::state::Node) -> String| node.map(|node| of(node)).unwrap_or_default();
+    let limits = state.with_limits(lease, &member.allocation);
     MemberView {
         rank: member.allocation.rank,
         node: member.allocation.node,
@@ -403,5 +435,7 @@ fn member(state: &Machine, member: &Member) -> MemberView {
             (Run::Idle, None, Some(_)) => "prepared".to_owned(),
             (Run::Idle, None, None) => "preparing".to_owned(),
         },
+        cpu_limit_milli: Some(limits.cpu_milli).filter(|milli| *milli > 0),
+        memory_limit_mib: Some(limits.memory_mib).filter(|mib| *mib > 0),
     }
 }

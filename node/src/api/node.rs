@@ -149,5 +149,9 @@ pub fn view(state: &Machine, node: &Node, leader: Option<NodeId>) -> NodeView {
         version: inventory.map(|inventory| inventory.version.clone()),
         launch_failures: node.launch_failures,
         clock_offset_ms: node.clock_offset_ms,
+        host: state.host_of(id).cloned().map(|mut host| {
+            host.gpus.clear();
+            host
+        }),
     }
 }

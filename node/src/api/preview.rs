@@ -15,7 +15,7 @@ use super::Api;
 use super::auth::Caller;
 use super::body::Posted;
 use super::command::rehearse;
-use super::lease::{command, conditions, resources, tenant_of};
+use super::lease::{command, conditions, fields, resources, tenant_of};
 use super::problem::Failure;
 use super::quote::{limited, powered};
 use super::read::Reading;
@@ -38,10 +38,11 @@ pub async fn preview(
     let (plan, priority) = (order.plan, order.priority);
     let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
     let (wanted, conditions) = (resources(order.clone()), conditions(&order));
+    let fields = fields(&order);
     powered(&reading.state, &wanted, &conditions)?;
     rehearse(&api, &caller, &reading.state, command(order, tenant.clone()))
         .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
-    let explanation = explain::order(&reading.state, &tenant, &wanted, &conditions, right, length);
+    let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
     let preview = told(&reading.state, explanation);
     let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();
     reading.mark(&mut response);

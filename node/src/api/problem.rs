@@ -149,6 +149,9 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
         Rejection::OutOfRange { .. }
         | Rejection::ModelUnknown { .. }
         | Rejection::CannotFit { .. }
+        | Rejection::FieldUnexpected { .. }
+        | Rejection::NodesUneven { .. }
+        | Rejection::NodesTooFew { .. }
         | Rejection::PriceUnknown { .. }
         | Rejection::RequestTooOld { .. }
         | Rejection::RequestFromFuture { .. } => StatusCode::UNPROCESSABLE_ENTITY,

@@ -254,26 +254,7 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
             return Err(out_of_range("devices of which a share is asked", asked, "1".to_owned()));
         }
     }
-    let present = state.models();
-    let wanted = if order.models.is_empty() {
-        any(state, &conditions(order))
-    } else {
-        order.models.clone()
-    };
-    let known: Vec<Name> = wanted.iter().filter(|model| present.contains(model)).cloned().collect();
-    if known.is_empty() {
-        return Err(Rejection::ModelUnknown {
-            asked: order.models.clone(),
-            present,
-        });
-    }
-    let most = state.most_that_fits(&resources(order.clone()), &conditions(order));
-    if most < order.devices {
-        return Err(Rejection::CannotFit {
-            asked: order.devices,
-            most,
-        });
-    }
+    let known = offered(state, order)?;
     let empty = Tariff {
         version: 0,
         currency: String::new(),
@@ -292,6 +273,32 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
         offers,
         most_micros,
     })
+}
+
+/// The models to price, if the order could ever fit.
+fn offered(state: &Machine, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
+    let (request, conditions, present) = (resources(order.clone()), conditions(order), state.models());
+    let mut models = order.models.clone();
+    if models.is_empty() {
+        models = any(state, &conditions);
+        let priced = |model: &Name| state.price(state.cluster.tariff, model, order.plan).is_some();
+        if models.iter().any(priced) {
+            models.retain(priced);
+        }
+    }
+    models.retain(|model| present.contains(model));
+    if models.is_empty() {
+        let asked = order.models.clone();
+        return Err(Rejection::ModelUnknown { asked, present });
+    }
+    let (asked, most) = (order.devices, state.most_that_fits(&request, &conditions));
+    if most < asked {
+        return Err(Rejection::CannotFit { asked, most });
+    }
+    if let Some(nodes) = order.nodes {
+        state.check_node_count(&request, &conditions, nodes)?;
+    }
+    Ok(models)
 }
 
 fn offer(state: &Machine, tariff: &Tariff, order: &LeaseOrder, model: &Name) -> Result<Offer, Rejection> {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use holdfast_proto::command::Command;
 use holdfast_proto::id::Cursor;
+use holdfast_proto::version::LATEST;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -209,7 +210,9 @@ struct Seen {
 
 async fn read_lines(through: Cursor) -> Result<(u64, u64), BenchError> {
     let client = addressed().map_err(BenchError::Void)?;
-    let mut lines = client.open("/v1/events?from=start", true).await?;
+    let mut lines = client
+        .open(&format!("/v1/events?from=start&version={LATEST}"), true)
+        .await?;
     let broken = || BenchError::Void("the stream broke".to_owned());
     let (mut events, mut wrong, mut last) = (0, 0, Cursor::default());
     while last < through {

@@ -8,6 +8,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use holdfast_proto::command::Command;
+use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::time::Span;
@@ -23,7 +24,7 @@ use super::found::Beginning;
 use super::lease::NodeSurroundings;
 use super::link::{Link, NodeConsensus, keep_authority_key};
 use super::storage::Storage;
-use super::{ReadState, api, device, fleet, genesis, label, recover, scheduler, work};
+use super::{ReadState, api, device, fleet, genesis, host, recover, scheduler, work};
 use crate::cli::daemon::{DaemonError, Ready};
 use crate::config::Config;
 use crate::consensus::leadership::Lead;
@@ -80,6 +81,8 @@ pub(super) struct Shared {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) stopper: Stopper,
+    /// Each probe updates its own part; `host::report` replicates the whole.
+    pub(super) host: tokio::sync::watch::Sender<HostReport>,
 }
 
 /// Runs the node until it is told to stop, or cannot go on.
@@ -146,6 +149,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         clock,
         entropy,
         stopper,
+        host: Default::default(),
     };
     link.follow_members(&shared);
     link.look_for_others(&shared);
@@ -236,7 +240,7 @@ impl Running {
         let worker = work::start_executor(shared, beginning, &storage.disk, &keeper, &devices, &link.router)?;
         work::start_duties(shared, beginning, duties, &worker);
         device::report(config, &devices, shared);
-        label::report(config, shared);
+        host::report(config, shared);
         scheduler::start(shared);
         fleet::start(config, shared, &keeper, lease_runtime.handle())?;
         keep_authority_key(shared, beginning);

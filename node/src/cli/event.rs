@@ -7,6 +7,7 @@ use holdfast_proto::event::{Event, Topic};
 use holdfast_proto::id::{Cursor, LeaseId, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::subscription::EventFilter;
+use holdfast_proto::version::LATEST;
 
 use super::console::Console;
 use super::error::CliError;
@@ -165,7 +166,7 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
     let mut query = args.filter.query(labels)?;
     let mut expects_all = console.view == View::Fresh;
     loop {
-        let path = format!("/v1/events?limit={PAGE}&{position}&{query}");
+        let path = format!("/v1/events?limit={PAGE}&version={LATEST}&{position}&{query}");
         let Answer { body: page, age_ms, .. } = client.get::<EventPage>(&path).await?;
         if expects_all && age_ms.is_some() {
             expects_all = false;

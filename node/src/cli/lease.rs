@@ -180,6 +180,9 @@ impl LeaseArgs {
 pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     let (yes, detach) = (args.yes, args.detach);
     let order = args.order(console)?;
+    if order.devices > 1 && order.models.iter().any(is_mig_profile) {
+        console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
+    }
     if !yes {
         if !console.is_terminal {
             return Err(CliError::Usage(
@@ -209,6 +212,12 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
         console.print_json(&accepted)?;
     }
     attach(accepted.lease, client, console, &mut interrupts).await
+}
+
+/// Whether a model names a MIG profile, such as `a100-1g-10gb`.
+fn is_mig_profile(model: &Name) -> bool {
+    let mut parts = model.as_str().split('-');
+    parts.any(|part| matches!(part.as_bytes(), [b'1'..=b'8', b'g']))
 }
 
 fn priced(quote: &Quote, order: &LeaseOrder) -> String {

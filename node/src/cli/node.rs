@@ -79,6 +79,14 @@ fn row(node: &NodeView) -> Vec<String> {
     if node.simulated {
         notes.push("simulated".to_owned());
     }
+    if let Some(host) = &node.host {
+        notes.extend(host.driver_version.iter().map(|version| format!("driver {version}")));
+        notes.extend(host.cuda_version.iter().map(|version| format!("CUDA {version}")));
+        notes.extend(host.driver_problem.clone());
+        if !host.unenforced_limits.is_empty() {
+            notes.push(format!("limits not enforced: {}", host.unenforced_limits.join(" ")));
+        }
+    }
     if node.launch_failures > 0 {
         notes.push(format!("{} launches failed", node.launch_failures));
     }
@@ -121,7 +129,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
                 format!("{} MiB", gpu.memory_mib),
                 word(&gpu.grade),
                 held,
-                gpu.id.to_string(),
+                gpu.uuid.clone().unwrap_or_else(|| gpu.id.to_string()),
                 format!("{fault}{}", gpu.reason),
             ]
         });

@@ -11,7 +11,7 @@ use super::amount;
 use super::error::CliError;
 use super::resource::Devices;
 use crate::device::catalog::{self, WorkClass};
-use crate::wire::lease::{CPU_MILLI_DEFAULT, LeaseOrder, MEMORY_MIB_DEFAULT, PRIORITY_DEFAULT};
+use crate::wire::lease::{LeaseOrder, NODE_SHARE, PRIORITY_DEFAULT};
 
 /// Which devices are wanted, and where.
 #[derive(Debug, Clone, Args)]
@@ -22,10 +22,10 @@ pub struct PlaceArgs {
     /// Only in this zone; may be repeated.
     #[arg(long)]
     pub zone: Vec<Name>,
-    /// CPU for each device, such as 4, 0.5 or 500m [default: 1].
+    /// CPU cores per GPU, such as 4, 0.5 or 500m [default: up to the GPU's share of the node].
     #[arg(long, value_parser = amount::cpu)]
     pub cpu: Option<u32>,
-    /// Memory for each device, such as 16GiB [default: 1GiB].
+    /// Host memory per GPU, such as 16GiB [default: up to the GPU's share of the node].
     #[arg(long, value_parser = amount::memory)]
     pub memory: Option<u32>,
     /// All devices of one model.
@@ -77,6 +77,9 @@ pub struct ShapeArgs {
     /// Which devices, and where.
     #[command(flatten)]
     pub place: PlaceArgs,
+    /// Split the GPUs evenly over exactly N nodes: `16xh100 --nodes 2` is 8 on each.
+    #[arg(long, value_name = "N", aliases = ["nnodes", "num-nodes"], conflicts_with = "single_node", value_parser = clap::value_parser!(u32).range(1..))]
+    pub nodes: Option<u32>,
     /// Place in the queue; higher first.
     #[arg(long, default_value_t = PRIORITY_DEFAULT)]
     pub priority: u8,
@@ -102,8 +105,8 @@ impl PlaceArgs {
         order.same_model = self.same_model;
         order.single_node = self.single_node;
         order.zones = self.zone;
-        order.cpu_milli_per_device = self.cpu.unwrap_or(CPU_MILLI_DEFAULT);
-        order.memory_mib_per_device = self.memory.unwrap_or(MEMORY_MIB_DEFAULT);
+        order.cpu_milli_per_device = self.cpu.unwrap_or(NODE_SHARE);
+        order.memory_mib_per_device = self.memory.unwrap_or(NODE_SHARE);
         order.spread = if self.spread { Spread::Zones } else { Spread::Pack };
         order.device_memory_mib_min = self.gpu_memory.unwrap_or(0);
         order.compute_capability_min = self.compute_capability.unwrap_or(0);
@@ -133,6 +136,9 @@ impl ShapeArgs {
     pub fn order(self, length_ms: u64, command: Vec<String>) -> Result<LeaseOrder, CliError> {
         let mut order = self.place.order(length_ms, command)?;
         order.priority = self.priority;
+        // One node needs no even split, so it also suits an elastic lease.
+        order.single_node |= self.nodes == Some(1);
+        order.nodes = self.nodes.filter(|nodes| *nodes > 1);
         Ok(order)
     }
 }

@@ -15,7 +15,7 @@ use super::which::{self, Which};
 use crate::client::Client;
 use crate::history::micros;
 use crate::wire::cluster::Applied;
-use crate::wire::lease::{LeaseList, LeaseRenewal, LeaseSize, LeaseView};
+use crate::wire::lease::{LeaseList, LeaseRenewal, LeaseSize, LeaseView, MemberView};
 
 /// Which leases.
 #[derive(Debug, Args)]
@@ -244,15 +244,26 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
         ),
         ("command", render::command(&lease.command)),
     ]);
-    for member in &lease.members {
-        let devices: Vec<String> = member.devices.iter().map(ToString::to_string).collect();
-        let line = format!(
-            "  {} on {} (zone {}): {}\n",
-            member.rank, member.label, member.zone, member.state
-        );
-        text.push_str(&render::plain(line.trim_end()));
-        text.push_str(&format!("\n      {}\n", devices.join("\n      ")));
+    text.extend(lease.members.iter().map(member_lines));
+    text
+}
+
+fn member_lines(member: &MemberView) -> String {
+    let devices: Vec<String> = member.devices.iter().map(ToString::to_string).collect();
+    let line = format!(
+        "  {} on {} (zone {}): {}\n",
+        member.rank, member.label, member.zone, member.state
+    );
+    let mut text = render::plain(line.trim_end());
+    let cpu = member
+        .cpu_limit_milli
+        .map(|milli| format!("{} CPU", f64::from(milli) / 1000.0));
+    let memory = member.memory_limit_mib.map(|mib| format!("{mib} MiB of memory"));
+    let limits: Vec<String> = cpu.into_iter().chain(memory).collect();
+    if !limits.is_empty() {
+        text.push_str(&format!("\n      limits: {}", limits.join(", ")));
     }
+    text.push_str(&format!("\n      {}\n", devices.join("\n      ")));
     text
 }
 

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use holdfast_proto::id::{Cursor, Name};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::subscription::EventFilter;
+use holdfast_proto::version::LATEST;
 use reqwest::Method;
 use tokio::time::{Sleep, sleep, timeout};
 
@@ -211,7 +212,11 @@ async fn read_page_by_page(
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
     loop {
-        let page = format!("/v1/events?limit={PAGE}&{}&after={}", query(args), acks.seen);
+        let page = format!(
+            "/v1/events?limit={PAGE}&version={LATEST}&{}&after={}",
+            query(args),
+            acks.seen
+        );
         let page: EventPage = client.get(&page).await?.body;
         for event in &page.events {
             print(event, labels, console)?;

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{ClusterId, Cursor, RequestId};
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::LATEST;
 use serde::Deserialize;
 
 pub(crate) use self::frames::{Frames, Part};
@@ -207,7 +208,7 @@ impl EventStream<'_> {
     /// What is asked for next, in the words of `GET /v1/events?…`.
     fn query(&self) -> String {
         let after = self.after.map(|after| format!("&after={after}")).unwrap_or_default();
-        let query = format!("{}{after}", self.query);
+        let query = format!("{}{after}&version={LATEST}", self.query);
         query.trim_start_matches('&').to_owned()
     }
 

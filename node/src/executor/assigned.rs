@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_storage::machine::State;
-use holdfast_storage::machine::state::Run;
+use holdfast_storage::machine::state::{Lease, Run};
 use holdfast_storage::machine::view::Assignment;
 
 use super::duty::{Duties, Duty, MemberRun, Part, RunKey, Standing, Work};
@@ -52,8 +53,8 @@ fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
         prepared: member.prepared,
         lost: member.lost.is_some(),
         work: Arc::new(Work {
-            requested: Arc::clone(&lease.requested),
-            allocation: member.allocation.clone(),
+            requested: requested(state, lease),
+            allocation: state.with_limits(lease.id(), &member.allocation),
             members,
             leader_host: leader.map(|node| node.spec.address.host.clone()).unwrap_or_default(),
             restore: placement.restore.clone(),
@@ -61,6 +62,16 @@ fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
             part: part(state, assigned),
         }),
     }
+}
+
+/// The request, with a reassigned rendezvous port ahead of the tenant's own variables.
+fn requested(state: &State, lease: &Lease) -> Arc<LeaseRequested> {
+    let mut requested = Arc::clone(&lease.requested);
+    if let Some(port) = state.lease_fields(lease.id()).master_port {
+        let environment = &mut Arc::make_mut(&mut requested).workload.environment;
+        environment.insert(0, ("MASTER_PORT".to_owned(), port.to_string()));
+    }
+    requested
 }
 
 /// The part of its device that a member has, if it does not have all of it.

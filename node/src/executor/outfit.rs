@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::lease::Isolation;
 use holdfast_proto::limits::{self, DEVICE_MILLI};
+use holdfast_proto::placement::master_port;
 
-use super::duty::{Duty, Part, RunKey};
+use super::duty::{Duty, Part, RunKey, Work};
 use super::supervisor::spec::{DeadlinePolicy, GroupLimits, Spec};
 
 /// Where checkpoints of an attempt are saved, below its folder. A path of its own for each attempt: what a late
@@ -82,8 +83,11 @@ impl Outfit {
             ("PATH".to_owned(), self.path.clone()),
             ("HOME".to_owned(), home),
             ("LANG".to_owned(), "C.UTF-8".to_owned()),
+            // Python buffers output to a pipe, and loses the buffer when it is killed.
+            ("PYTHONUNBUFFERED".to_owned(), "1".to_owned()),
         ]);
         environment.extend(work.requested.workload.environment.iter().cloned());
+        rendezvous(&mut environment, run, work);
         let ours = [
             // By UUID: indexes change when a card falls off the bus.
             ("CUDA_VISIBLE_DEVICES", devices.clone()),
@@ -109,6 +113,22 @@ impl Outfit {
         environment.extend(ours.map(|(name, value)| (name.to_owned(), value)));
         environment.extend(part(work.part).map(|(name, value)| (name.to_owned(), value)));
         environment
+    }
+}
+
+/// Sets what PyTorch launchers read, unless the tenant has. torchrun takes the default of each flag from `PET_<FLAG>`.
+fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Work) {
+    let leader = work.members.first().copied().unwrap_or(work.allocation.node);
+    let mut default = |name: &str, value: String| environment.entry(name.to_owned()).or_insert(value).clone();
+    default("PET_NNODES", work.members.len().to_string());
+    default("PET_NPROC_PER_NODE", work.allocation.devices.len().to_string());
+    for (name, value) in [
+        ("MASTER_ADDR", work.leader_host.clone()),
+        ("MASTER_PORT", master_port(run.lease, leader, 0).to_string()),
+        ("NODE_RANK", work.allocation.rank.to_string()),
+    ] {
+        let value = default(name, value);
+        default(&format!("PET_{name}"), value);
     }
 }
 
@@ -147,7 +167,7 @@ mod tests {
     use holdfast_proto::id::{Attempt, DeviceId, Epoch, Era, FencingToken, LeaseId};
 
     use super::*;
-    use crate::executor::duty::{MemberRun, Standing, Work};
+    use crate::executor::duty::{MemberRun, Standing};
 
     #[test]
     fn the_clusters_words_win_over_the_tenants_and_devices_are_named_by_uuid() {

@@ -12,6 +12,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Member, Placement};
 
+use super::demand::Demand;
 use super::limits::Limits;
 use super::picture::Picture;
 use super::plan::Ask;
@@ -22,12 +23,13 @@ use crate::device::catalog;
 const YIELD_MS: u64 = 60_000;
 
 /// What a lease asks for. Its tenant's limits are not looked at.
-pub(super) fn of<'a>(state: &'a State, lease: &'a Lease) -> Ask<'a> {
+pub(super) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
     let requested = &lease.requested;
     let request = &requested.request;
     let conditions = state.conditions_of(lease.id());
     let (models, alike) = models(state, (request, conditions), requested.terms.plan, requested.tariff);
-    Ask {
+    let fields = state.lease_fields(lease.id());
+    let ask = Ask {
         lease: lease.id(),
         request,
         models,
@@ -38,7 +40,8 @@ pub(super) fn of<'a>(state: &'a State, lease: &'a Lease) -> Ask<'a> {
         prefer: preferred(conditions),
         only: only(conditions),
         labels: labels(conditions),
-    }
+    };
+    Demand { ask, fields }
 }
 
 /// No lease ever has this id, so nothing that is held counts as its own.
@@ -52,9 +55,9 @@ pub(super) fn of_order<'a>(
     state: &State,
     (request, conditions): (&'a ResourceRequest, &'a [Condition]),
     plan: Plan,
-) -> Ask<'a> {
+) -> Demand<'a> {
     let (models, alike) = models(state, (request, conditions), plan, state.cluster.tariff);
-    Ask {
+    Demand::from(Ask {
         lease: NOBODY,
         request,
         models,
@@ -65,11 +68,11 @@ pub(super) fn of_order<'a>(
         prefer: preferred(conditions),
         only: only(conditions),
         labels: labels(conditions),
-    }
+    })
 }
 
 /// The same within its tenant's limits, if the lease may be placed now.
-pub(super) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease) -> Result<Ask<'a>, Reason> {
+pub(super) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease) -> Result<Demand<'a>, Reason> {
     let label = |node| {
         let known = state.nodes.get(&node);
         known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
@@ -110,7 +113,7 @@ pub(super) fn yields_to(state: &State, lease: &Lease, now: Timestamp) -> Option<
 }
 
 /// Why a lease finds no place now: others still make room for it, or what the picture shows.
-pub(super) fn waits(state: &State, picture: &Picture, ask: &Ask<'_>) -> Reason {
+pub(super) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reason {
     let holds = |lease: &LeaseId| {
         let placement = state.leases.get(lease).and_then(|lease| lease.placement.as_ref());
         placement.is_some_and(|placement| placement.members.iter().any(|member| !member.released))

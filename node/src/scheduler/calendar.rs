@@ -17,8 +17,9 @@ use holdfast_storage::machine::calendar::Reserved;
 use holdfast_storage::machine::state::{Lease, Node};
 
 use super::ask;
+use super::demand::Demand;
 use super::picture::{Hold, Machine, Picture};
-use super::plan::{Ask, find};
+use super::plan::find;
 use super::reason::most_fitting;
 
 /// Stands in pictures for whoever has reserved something: no lease ever has this id.
@@ -132,7 +133,7 @@ pub fn book(
 }
 
 /// A begin after that of `window` at which what is asked for fits: when leases or reservations end.
-pub(super) fn later(state: &State, ask: &Ask<'_>, window: Window, now: Timestamp, end: End) -> Option<Timestamp> {
+pub(super) fn later(state: &State, ask: &Demand<'_>, window: Window, now: Timestamp, end: End) -> Option<Timestamp> {
     let leases = state.live_leases().filter(|lease| lease.placement.is_some());
     let ends = leases.map(|lease| end(lease, now));
     let reserved = state.reservations.values().map(|one| one.made.window.until);

@@ -5,6 +5,7 @@
 
 use holdfast_proto::condition::{Condition, LEVEL, claimed};
 use holdfast_proto::device::ModelName;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{NodeId, ReservationId, TenantId};
 use holdfast_proto::label::has_all;
 use holdfast_proto::lease::ResourceRequest;
@@ -15,16 +16,17 @@ use holdfast_storage::machine::calendar::START_MS;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{Right, State};
 
+use super::demand::Demand;
 use super::limits::{self, Limits};
 use super::pack::WHOLE;
 use super::pack::knobs::LEASES;
 use super::pack::mix::Mix;
 use super::packing::{Packing, counted};
 use super::picture::{NodePicture, Picture, Takes};
-use super::plan::{Ask, count, find, in_zone, narrowed};
+use super::plan::{count, find, in_zone, narrowed};
 use super::preempt::{Whom, outranked, victims};
 use super::reason::{Reason, most_fitting};
-use super::reserve::{Reserved, earliest, end};
+use super::reserve::{Reserved, earliest_for, end};
 use super::{RESERVE_TRIES_MAX, ask, calendar};
 
 /// What would come of a request.
@@ -58,6 +60,18 @@ pub fn order(
     right: Right,
     length: Span,
 ) -> Explanation {
+    extended_order(state, tenant, (request, conditions, Fields::NONE), right, length)
+}
+
+/// As [`order`], honouring optional fields.
+#[must_use]
+pub fn extended_order(
+    state: &State,
+    tenant: &TenantId,
+    (request, conditions, fields): (&ResourceRequest, &[Condition], &Fields),
+    right: Right,
+    length: Span,
+) -> Explanation {
     let before = state.queue_before(state.applied.stamp, tenant, right.plan, right.priority);
     let plan = right.plan;
     let quota = state
@@ -65,6 +79,7 @@ pub fn order(
         .get(tenant)
         .map_or(u32::MAX, |tenant| tenant.quota.devices_max.saturating_sub(tenant.held));
     let mut ask = ask::of_order(state, (request, conditions), plan);
+    ask.fields = fields;
     ask.devices_max = ask.devices_max.min(quota);
     let claim = claimed(conditions);
     let limited = match claim {
@@ -112,14 +127,14 @@ fn kept(state: &State, picture: &Picture, turn: &Turn, now: Timestamp) -> Option
         let mut ask = ask::of(state, waiting);
         let limited = Limits::default().narrow(state, waiting, &mut ask).is_err();
         let helps = !limited && state.claim_of(waiting.id()).is_none() && ask.devices_max >= ask.request.devices_min;
-        helps.then(|| earliest(state, picture, &ask, now)).flatten()
+        helps.then(|| earliest_for(state, picture, &ask, now)).flatten()
     });
     place.filter(|place| now.plus(turn.length) > place.from)
 }
 
 fn explain(
     state: &State,
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
     (right, limited): (Right, Option<Reason>),
     claim: Option<ReservationId>,
     turn: &Turn,
@@ -171,7 +186,7 @@ fn explain(
             // The ends of other tenants' leases do not help it.
             (None, Some(_)) => begins,
             (None, None) => {
-                let ends = earliest(state, &picture, ask, now).map(|place| place.from);
+                let ends = earliest_for(state, &picture, ask, now).map(|place| place.from);
                 let opens = after_reservations(state, ask, claim, Window { from: now, until });
                 ends.into_iter().chain(opens).min()
             }
@@ -187,7 +202,7 @@ fn explain(
 }
 
 /// How many leases would give way to a request: spot alone, if that suffices.
-fn give_way(state: &State, picture: &Picture, ask: &Ask<'_>, right: Right, now: Timestamp) -> u32 {
+fn give_way(state: &State, picture: &Picture, ask: &Demand<'_>, right: Right, now: Timestamp) -> u32 {
     if state.cluster.level < LEVEL {
         return 0;
     }
@@ -200,7 +215,12 @@ fn give_way(state: &State, picture: &Picture, ask: &Ask<'_>, right: Right, now: 
 }
 
 /// When a lease could start that has to wait for the end of reservations, too.
-fn after_reservations(state: &State, ask: &Ask<'_>, claim: Option<ReservationId>, window: Window) -> Option<Timestamp> {
+fn after_reservations(
+    state: &State,
+    ask: &Demand<'_>,
+    claim: Option<ReservationId>,
+    window: Window,
+) -> Option<Timestamp> {
     let helps = claim.is_none() && !state.reservations.is_empty();
     helps
         .then(|| calendar::later(state, ask, window, window.from, end))
@@ -208,12 +228,16 @@ fn after_reservations(state: &State, ask: &Ask<'_>, claim: Option<ReservationId>
 }
 
 /// Goes over the nodes constraint by constraint, each time with those that are left.
-fn removed(picture: &Picture, ask: &Ask<'_>) -> Vec<(&'static str, u32)> {
+fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
     let request = ask.request;
     let accepted = |node: &NodePicture| node.devices.iter().any(|device| ask.models.contains(&device.model));
     let free = |node: &NodePicture| count(node.free_for(ask.lease, ask.milli, &ask.models));
     let machine = |node: &NodePicture| node.left(ask.lease);
-    let together = if request.single_node { request.devices_min } else { 1 };
+    let together = if request.single_node {
+        request.devices_min
+    } else {
+        ask.per_node().unwrap_or(1)
+    };
     let times = |each: u32| each.saturating_mul(together);
     type Rule<'a> = (&'static str, &'a dyn Fn(&NodePicture) -> bool);
     let whole: [Rule<'_>; 6] = [

@@ -54,6 +54,27 @@ pub fn lay(offers: &[Offer<'_>], want: Want) -> Option<Vec<(NodeId, u32)>> {
     })
 }
 
+/// As [`lay`], but with exactly `per_node` devices on each node when that is given.
+pub(super) fn lay_evenly(mut offers: Vec<Offer<'_>>, want: Want, per_node: Option<u32>) -> Option<Vec<(NodeId, u32)>> {
+    let Some(per_node) = per_node else {
+        return lay(&offers, want);
+    };
+    // Lay out nodes instead of devices.
+    for offer in &mut offers {
+        offer.fits = u32::from(offer.fits >= per_node);
+    }
+    let nodes = want.least / per_node;
+    let laid = lay(
+        &offers,
+        Want {
+            least: nodes,
+            most: nodes,
+            ..want
+        },
+    )?;
+    Some(laid.into_iter().map(|(node, _)| (node, per_node)).collect())
+}
+
 /// The node that holds all and is left with least.
 fn tightest<'a, 'b>(offers: &[&'a Offer<'b>], count: u32) -> Option<&'a Offer<'b>> {
     let holding = offers.iter().filter(|offer| offer.fits >= count);

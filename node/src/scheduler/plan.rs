@@ -18,7 +18,8 @@ use holdfast_proto::label::{Label, has_all};
 use holdfast_proto::lease::{ResourceRequest, Spread};
 use holdfast_proto::placement::Allocation;
 
-use super::gang::{Offer, Want, lay};
+use super::demand::Demand;
+use super::gang::{Offer, Want, lay_evenly};
 use super::pack::WHOLE;
 use super::pack::mix::Mix;
 use super::packing::Packing;
@@ -56,12 +57,13 @@ pub struct Ask<'a> {
 /// # Errors
 /// The reason for which it must wait, for a person.
 pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason> {
+    let ask = &Demand::from(ask.clone());
     let mut packing = Packing::of(picture, &Mix::new());
     find(picture, Some(&mut packing), ask).ok_or_else(|| why(picture, ask))
 }
 
 /// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
-pub(super) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Ask<'_>) -> Option<Vec<Allocation>> {
+pub(super) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
     match ask.only {
         None => search(picture, packing, ask),
         // The packer knows models only.
@@ -71,7 +73,7 @@ pub(super) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Ask<'
 
 /// The picture without the devices that a lease's constraint rules out, and of each node one island when they have to be
 /// together: the smallest that suffices.
-pub(super) fn narrowed<'a>(picture: &'a Picture, ask: &Ask<'_>) -> Cow<'a, Picture> {
+pub(super) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Picture> {
     let Some(only) = ask.only else {
         return Cow::Borrowed(picture);
     };
@@ -84,7 +86,9 @@ pub(super) fn narrowed<'a>(picture: &'a Picture, ask: &Ask<'_>) -> Cow<'a, Pictu
             for device in node.free_for(ask.lease, ask.milli, &ask.models) {
                 *free.entry(device.island).or_default() += 1;
             }
-            let enough = free.iter().filter(|(_, count)| **count >= ask.request.devices_min);
+            let enough = free
+                .iter()
+                .filter(|(_, count)| **count >= ask.per_node().unwrap_or(ask.request.devices_min));
             let best = enough.min_by_key(|(_, count)| **count);
             let best = best.or_else(|| free.iter().max_by_key(|(_, count)| **count));
             let island = best.map(|(island, _)| *island);
@@ -101,7 +105,7 @@ pub(super) fn narrowed<'a>(picture: &'a Picture, ask: &Ask<'_>) -> Cow<'a, Pictu
 /// Devices of nodes, by rank.
 type Shares = Vec<(NodeId, u32)>;
 
-fn want(ask: &Ask<'_>) -> Want {
+fn want(ask: &Demand<'_>) -> Want {
     Want {
         least: ask.request.devices_min.max(1),
         most: ask.devices_max.max(ask.request.devices_min).max(1),
@@ -110,14 +114,14 @@ fn want(ask: &Ask<'_>) -> Want {
     }
 }
 
-fn search(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Ask<'_>) -> Option<Vec<Allocation>> {
+fn search(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
     let want = want(ask);
     // What its earlier epoch holds is free for this lease alone, which the packer does not know.
     let together = want.single_node || want.spread == Spread::Pack || want.most == 1;
     if picture.holds(ask.lease) {
         packing = None;
     }
-    let packs = together && want.least == want.most;
+    let packs = together && want.least == want.most && ask.per_node().is_none();
     let preferring;
     let ask = match ask.prefer {
         None => ask,
@@ -163,7 +167,7 @@ fn search(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Ask<'_>) -
                 return packed;
             }
             let offers: Vec<Offer<'_>> = tier.iter().map(|(id, node)| offer(**id, node, ask, models)).collect();
-            if let Some(shares) = lay(&offers, want) {
+            if let Some(shares) = lay_evenly(offers, want, ask.per_node()) {
                 let devices: u32 = shares.iter().map(|(_, here)| here).sum();
                 let worth = (devices, spread_over(picture, want, &shares));
                 if largest.as_ref().is_none_or(|(most, _)| worth > *most) {
@@ -188,14 +192,14 @@ fn search(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Ask<'_>) -
 }
 
 /// Over how many zones a gang that is to be spread can be at most; 0 for all others, which want none.
-fn reach(tiers: &[Tier<'_>], ask: &Ask<'_>, want: Want) -> usize {
+fn reach(tiers: &[Tier<'_>], ask: &Demand<'_>, want: Want) -> usize {
     if want.spread == Spread::Pack || want.single_node {
         return 0;
     }
     let open = tiers.iter().flatten();
     let zones = open.filter(|(id, node)| offer(**id, node, ask, &ask.models).fits > 0);
     let zones: BTreeSet<&ZoneId> = zones.map(|(_, node)| &node.zone).collect();
-    zones.len().min(want.most as usize)
+    zones.len().min(ask.fields.nodes.unwrap_or(want.most) as usize)
 }
 
 /// Over how many zones these shares are, where that matters.
@@ -211,7 +215,7 @@ fn spread_over(picture: &Picture, want: Want, shares: &[(NodeId, u32)]) -> usize
 fn packed(
     picture: &Picture,
     packing: &mut Packing,
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
     devices: u32,
     models: &[ModelName],
     may: &dyn Fn(NodeId) -> bool,
@@ -226,7 +230,7 @@ fn packed(
 }
 
 /// The same with the models that are preferred before the others.
-fn best_first<'a>(ask: &Ask<'a>, prefer: &Prefer) -> Ask<'a> {
+fn best_first<'a>(ask: &Demand<'a>, prefer: &Prefer) -> Demand<'a> {
     let mut ask = ask.clone();
     if !prefer.models.is_empty() {
         ask.models.sort_by_key(|model| Reverse(prefer.of_model(model)));
@@ -237,7 +241,7 @@ fn best_first<'a>(ask: &Ask<'a>, prefer: &Prefer) -> Ask<'a> {
 
 /// Models and the least weight of zones to try, in the order of what is preferred: weights of model and zone add up, and
 /// of a set of models the least preferred one counts.
-fn choices<'a>(picture: &Picture, ask: &'a Ask<'_>) -> Vec<(&'a [ModelName], u16)> {
+fn choices<'a>(picture: &Picture, ask: &'a Demand<'_>) -> Vec<(&'a [ModelName], u16)> {
     let Some(prefer) = ask.prefer else {
         return model_sets(ask).map(|models| (models, 0)).collect();
     };
@@ -253,7 +257,7 @@ fn choices<'a>(picture: &Picture, ask: &'a Ask<'_>) -> Vec<(&'a [ModelName], u16
 }
 
 /// The nodes of a tier in zones of at least this weight.
-fn in_zones<'t, 'a>(tier: &'t Tier<'a>, ask: &Ask<'_>, least: u16) -> Cow<'t, Tier<'a>> {
+fn in_zones<'t, 'a>(tier: &'t Tier<'a>, ask: &Demand<'_>, least: u16) -> Cow<'t, Tier<'a>> {
     if least == 0 {
         return Cow::Borrowed(tier);
     }
@@ -264,7 +268,7 @@ fn in_zones<'t, 'a>(tier: &'t Tier<'a>, ask: &Ask<'_>, least: u16) -> Cow<'t, Ti
 
 /// Sets of models to try in order: each alone when all devices must be of one; else the best, the best two, and so on,
 /// so that a lesser model is mixed in only when it must be.
-pub(super) fn model_sets<'a>(ask: &'a Ask<'_>) -> impl Iterator<Item = &'a [ModelName]> {
+pub(super) fn model_sets<'a>(ask: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {
     let same = ask.request.same_model;
     let first = if same { 0 } else { ask.alike.saturating_sub(1) };
     (first..ask.models.len()).map(move |at| if same { &ask.models[at..=at] } else { &ask.models[..=at] })
@@ -273,22 +277,22 @@ pub(super) fn model_sets<'a>(ask: &'a Ask<'_>) -> impl Iterator<Item = &'a [Mode
 type Tier<'a> = Vec<(&'a NodeId, &'a NodePicture)>;
 
 /// Whether a node is of the first tier, in a zone of at least this weight.
-fn is_best(id: NodeId, node: &NodePicture, ask: &Ask<'_>, least: u16) -> bool {
+fn is_best(id: NodeId, node: &NodePicture, ask: &Demand<'_>, least: u16) -> bool {
     let weight = ask.prefer.map_or(0, |prefer| prefer.of_zone(&node.zone));
     is_open(node, ask) && !node.votes && !ask.failed_on.contains(&id) && weight >= least
 }
 
-fn is_open(node: &NodePicture, ask: &Ask<'_>) -> bool {
+fn is_open(node: &NodePicture, ask: &Demand<'_>) -> bool {
     node.takes == Takes::Work && is_accepted(node, ask)
 }
 
 /// Whether the request takes a node where it is and as it is labelled.
-pub(super) fn is_accepted(node: &NodePicture, ask: &Ask<'_>) -> bool {
+pub(super) fn is_accepted(node: &NodePicture, ask: &Demand<'_>) -> bool {
     in_zone(node, ask.request) && has_all(&node.labels, ask.labels)
 }
 
 /// Nodes to try in order: the best ones alone, then also those that failed or vote.
-fn tiers<'a>(picture: &'a Picture, ask: &Ask<'_>) -> Vec<Tier<'a>> {
+fn tiers<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Vec<Tier<'a>> {
     let all: Tier<'a> = picture.each().filter(|(_, node)| is_open(node, ask)).collect();
     let willing: Tier<'a> = all
         .iter()
@@ -305,12 +309,12 @@ pub(super) fn in_zone(node: &NodePicture, request: &ResourceRequest) -> bool {
     request.zones.is_empty() || request.zones.contains(&node.zone)
 }
 
-pub(super) fn offer<'a>(id: NodeId, node: &'a NodePicture, ask: &Ask<'_>, models: &[ModelName]) -> Offer<'a> {
+pub(super) fn offer<'a>(id: NodeId, node: &'a NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Offer<'a> {
     let fits = count(node.free_for(ask.lease, ask.milli, models));
     Offer {
         node: id,
         zone: &node.zone,
-        fits: fits.min(node.left(ask.lease).carries(ask.request)),
+        fits: ask.usable(fits.min(node.left(ask.lease).carries(ask.request))),
         free: count(node.free_for(ask.lease, ask.milli, &ask.models)),
     }
 }
@@ -319,7 +323,7 @@ pub(super) fn count<T>(items: impl Iterator<Item = T>) -> u32 {
     u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
-fn allocations(picture: &Picture, ask: &Ask<'_>, models: &[ModelName], shares: &[(NodeId, u32)]) -> Vec<Allocation> {
+fn allocations(picture: &Picture, ask: &Demand<'_>, models: &[ModelName], shares: &[(NodeId, u32)]) -> Vec<Allocation> {
     let allocation = |(rank, (node, here)): (u32, &(NodeId, u32))| Allocation {
         node: *node,
         rank,
@@ -338,7 +342,7 @@ fn allocations(picture: &Picture, ask: &Ask<'_>, models: &[ModelName], shares: &
 }
 
 /// The device of a node that has least left of those that have the part.
-fn fullest(node: &NodePicture, ask: &Ask<'_>, models: &[ModelName]) -> Vec<DeviceId> {
+fn fullest(node: &NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Vec<DeviceId> {
     let fits = node.free_for(ask.lease, ask.milli, models);
     let fullest = fits.min_by_key(|device| (device.left(ask.lease), device.id));
     fullest.map(|device| device.id).into_iter().collect()

@@ -16,8 +16,9 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{Right, State};
 
+use super::demand::Demand;
 use super::picture::{NodePicture, Picture};
-use super::plan::{Ask, find};
+use super::plan::find;
 use super::room::RESUMED_MS;
 
 /// Leases that are looked at for one lease at most, those that cost least first.
@@ -44,7 +45,7 @@ pub(super) enum Whom {
 pub(super) fn victims(
     state: &State,
     picture: &Picture,
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
     (right, whom): (Right, Whom),
     now: Timestamp,
 ) -> Vec<Candidate> {
@@ -58,7 +59,7 @@ pub(super) fn victims(
 pub(super) fn outranked(
     state: &State,
     picture: &Picture,
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
     right: Right,
     now: Timestamp,
 ) -> Vec<Candidate> {
@@ -107,7 +108,7 @@ pub(super) fn cost(set: &[Candidate]) -> u64 {
 pub(super) fn choices(
     state: &State,
     picture: &Picture,
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
     candidates: &[Candidate],
 ) -> Vec<Vec<Candidate>> {
     if candidates.is_empty() {
@@ -159,7 +160,7 @@ fn candidate(state: &State, lease: &Lease, right: Right, now: Timestamp) -> Opti
 }
 
 /// Of the cheapest that suffice those that are needed.
-fn chosen(picture: &Picture, ask: &Ask<'_>, candidates: &[Candidate]) -> Option<Vec<Candidate>> {
+fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Option<Vec<Candidate>> {
     let fits = |ended: &[Candidate]| {
         let mut without = picture.clone();
         ended.iter().for_each(|candidate| without.end(candidate.lease));
@@ -188,7 +189,12 @@ fn chosen(picture: &Picture, ask: &Ask<'_>, candidates: &[Candidate]) -> Option<
 }
 
 /// The same for each node alone: the cheapest of all are often scattered over many.
-fn on_single_nodes(state: &State, picture: &Picture, ask: &Ask<'_>, candidates: &[Candidate]) -> Vec<Vec<Candidate>> {
+fn on_single_nodes(
+    state: &State,
+    picture: &Picture,
+    ask: &Demand<'_>,
+    candidates: &[Candidate],
+) -> Vec<Vec<Candidate>> {
     let mut on: BTreeMap<NodeId, Vec<Candidate>> = BTreeMap::new();
     for candidate in candidates {
         let lease = state.leases.get(&candidate.lease);

@@ -10,8 +10,9 @@ use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
 
 use super::calendar::SOMEBODY;
+use super::demand::Demand;
 use super::picture::{Hold, Machine, NodePicture, Picture, SharedNode, Takes};
-use super::plan::{Ask, count, is_accepted, model_sets, narrowed, offer};
+use super::plan::{count, is_accepted, model_sets, narrowed, offer};
 
 /// Why a lease waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,6 +122,15 @@ pub enum Reason {
         /// Labels of their nodes.
         nodes: Vec<String>,
     },
+    /// Enough devices are free, but too few nodes have room for an even share.
+    TooFewNodes {
+        /// Nodes requested.
+        nodes: u32,
+        /// Devices needed on each.
+        each: u32,
+        /// Nodes that have room now.
+        fit: u32,
+    },
 }
 
 impl fmt::Display for Reason {
@@ -129,6 +139,7 @@ impl fmt::Display for Reason {
             Self::NoModel { asked, present } => {
                 write!(out, "no node has model {}; there are {}", list(asked), list(present))
             }
+            Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
             Self::NeverFits { asked, most } => write!(out, "{asked} devices asked, max {most} possible"),
             Self::Fragmented {
                 asked,
@@ -243,7 +254,7 @@ fn list(models: &[ModelName]) -> String {
 }
 
 /// Finds the reason for which nothing fits.
-pub(super) fn why(picture: &Picture, ask: &Ask<'_>) -> Reason {
+pub(super) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
     let picture = &*narrowed(picture, ask);
     let asked = ask.request.devices_min;
     let accepted = |node: &SharedNode| node.devices.iter().any(|device| ask.models.contains(&device.model));
@@ -272,6 +283,10 @@ pub(super) fn why(picture: &Picture, ask: &Ask<'_>) -> Reason {
         .map(|(id, node)| offer(**id, node, ask, &ask.models))
         .collect();
     let carried = offers.iter().fold(0_u32, |sum, offer| sum.saturating_add(offer.fits));
+    if let Some(each) = ask.per_node().filter(|_| carried < asked) {
+        let (nodes, fit) = (asked / each, carried / each);
+        return Reason::TooFewNodes { nodes, each, fit };
+    }
     if carried < asked {
         return Reason::MachineFull { asked, free, carried };
     }
@@ -292,12 +307,12 @@ pub(super) fn why(picture: &Picture, ask: &Ask<'_>) -> Reason {
     }
 }
 
-fn nodes<'a>(picture: &'a Picture, ask: &'a Ask<'_>) -> impl Iterator<Item = (&'a NodeId, &'a NodePicture)> {
+fn nodes<'a>(picture: &'a Picture, ask: &'a Demand<'_>) -> impl Iterator<Item = (&'a NodeId, &'a NodePicture)> {
     picture.each().filter(|(_, node)| is_accepted(node, ask))
 }
 
 /// Most devices that the request could get of what a picture offers.
-pub(super) fn most_fitting(picture: &Picture, ask: &Ask<'_>) -> u32 {
+pub(super) fn most_fitting(picture: &Picture, ask: &Demand<'_>) -> u32 {
     most(&narrowed(picture, ask), ask, |id, node, models| match node.takes {
         Takes::Work => offer(id, node, ask, models).fits,
         _ => 0,
@@ -306,7 +321,7 @@ pub(super) fn most_fitting(picture: &Picture, ask: &Ask<'_>) -> u32 {
 
 /// The same with nothing granted and every node heard. Devices that are out stay out. Nothing is copied for it: with ten
 /// thousand nodes that would take longer than the plan.
-fn most_ever(picture: &Picture, ask: &Ask<'_>) -> u32 {
+fn most_ever(picture: &Picture, ask: &Demand<'_>) -> u32 {
     most(picture, ask, |_, node, models| {
         let sound = node.devices.iter().filter(|device| device.hold != Hold::Out);
         let machine = Machine {
@@ -318,9 +333,9 @@ fn most_ever(picture: &Picture, ask: &Ask<'_>) -> u32 {
 }
 
 /// Most devices of one set of models, when each node gives what `fits` says.
-fn most(picture: &Picture, ask: &Ask<'_>, fits: impl Fn(NodeId, &NodePicture, &[ModelName]) -> u32) -> u32 {
+fn most(picture: &Picture, ask: &Demand<'_>, fits: impl Fn(NodeId, &NodePicture, &[ModelName]) -> u32) -> u32 {
     let of = |models| {
-        let fits = nodes(picture, ask).map(|(id, node)| fits(*id, node, models));
+        let fits = nodes(picture, ask).map(|(id, node)| ask.usable(fits(*id, node, models)));
         match ask.request.single_node {
             true => fits.max().unwrap_or(0),
             false => fits.fold(0, u32::saturating_add),
@@ -329,7 +344,7 @@ fn most(picture: &Picture, ask: &Ask<'_>, fits: impl Fn(NodeId, &NodePicture, &[
     model_sets(ask).map(of).max().unwrap_or(0)
 }
 
-fn busy(picture: &Picture, ask: &Ask<'_>, free: u32) -> Reason {
+fn busy(picture: &Picture, ask: &Demand<'_>, free: u32) -> Reason {
     let (mut total, mut out, mut dark, mut reserved, mut away) = (0_u32, 0_u32, 0_u32, 0_u32, 0_u32);
     let mut kinds = [0_u32; 3];
     for (_, node) in nodes(picture, ask) {

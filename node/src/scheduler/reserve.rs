@@ -11,6 +11,7 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
+use super::demand::Demand;
 use super::picture::Picture;
 use super::plan::{Ask, find};
 
@@ -37,6 +38,11 @@ impl Reserved {
 /// their ends do not help: nodes are away, or its own bounds are in the way.
 #[must_use]
 pub fn earliest(state: &State, picture: &Picture, ask: &Ask<'_>, now: Timestamp) -> Option<Reserved> {
+    earliest_for(state, picture, &ask.clone().into(), now)
+}
+
+/// As [`earliest`], honouring optional fields.
+pub(super) fn earliest_for(state: &State, picture: &Picture, ask: &Demand<'_>, now: Timestamp) -> Option<Reserved> {
     let ends = ends(state, now);
     let (ended, allocations) = fewest(picture, &ends, ask)?;
     let from = ended.checked_sub(1).map_or(now, |last| ends[last].0);
@@ -52,7 +58,7 @@ pub fn earliest(state: &State, picture: &Picture, ask: &Ask<'_>, now: Timestamp)
 pub(super) fn fewest(
     picture: &Picture,
     ends: &[(Timestamp, LeaseId)],
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
 ) -> Option<(usize, Vec<Allocation>)> {
     let mut allocations = find(&after(picture, ends), None, ask)?;
     // The fewer have ended the less is free, so the first that suffices is found by halves; each picture goes on from the

@@ -13,9 +13,10 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
 use super::ask;
+use super::demand::Demand;
 use super::limits::Limits;
 use super::picture::Picture;
-use super::plan::{Ask, find};
+use super::plan::find;
 use super::preempt::{Candidate, choices, cost};
 
 /// What going on from a saved state loses, 1 min.
@@ -36,7 +37,7 @@ const WORTH: u64 = 4;
 pub(super) fn make(
     state: &State,
     picture: &Picture,
-    ask: &Ask<'_>,
+    ask: &Demand<'_>,
     starts: Option<Timestamp>,
     now: Timestamp,
 ) -> Vec<Command> {
@@ -78,7 +79,7 @@ fn candidate(state: &State, lease: &Lease, now: Timestamp) -> Option<Candidate> 
 }
 
 /// Whether each of the set has a place, on its fewest devices at least, after `ask` has got its own.
-fn all_go_on(state: &State, picture: &Picture, ask: &Ask<'_>, set: &[Candidate]) -> bool {
+fn all_go_on(state: &State, picture: &Picture, ask: &Demand<'_>, set: &[Candidate]) -> bool {
     let mut after = picture.clone();
     set.iter().for_each(|candidate| after.end(candidate.lease));
     let Some(place) = find(&after, None, ask) else {

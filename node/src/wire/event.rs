@@ -181,6 +181,7 @@ fn subject(event: &Event) -> Option<String> {
         | Event::NodeLabelled { node, .. }
         | Event::RollupReported { node, .. }
         | Event::ClockSuspected { node, .. } => Some(node.to_string()),
+        Event::FieldsSet(set) => set.node().map(|node| node.to_string()),
         Event::DeviceGraded { edge, .. } => Some(edge.device.to_string()),
         Event::JoinTokenCreated(token) => Some(token.token.to_string()),
         Event::AccessTokenCreated(token) => Some(token.token.to_string()),

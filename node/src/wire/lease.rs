@@ -9,9 +9,11 @@ use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, Plan, Spread};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// CPU for each device when an order names none: one core.
+/// CPU or memory that an order leaves out: the default is reserved, and the workload may use its GPUs' share of the node.
+pub const NODE_SHARE: u32 = u32::MAX;
+/// CPU reserved for each device when an order names none: one core.
 pub const CPU_MILLI_DEFAULT: u32 = 1_000;
-/// Memory for each device when an order names none, in MiB.
+/// Memory reserved for each device when an order names none, in MiB.
 pub const MEMORY_MIB_DEFAULT: u32 = 1_024;
 /// Time between SIGTERM and SIGKILL when an order names none, in milliseconds.
 pub const GRACE_MS_DEFAULT: u64 = 10_000;
@@ -86,11 +88,22 @@ pub struct LeaseOrder {
     /// All devices must be on one node.
     #[serde(default)]
     pub single_node: bool,
-    /// CPU for each device, in thousandths of a core.
-    #[serde(default = "default_cpu")]
+    /// Exactly this many nodes, each with the same number of devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<u32>,
+    /// CPU for each device, in thousandths of a core; the devices' share of the node when absent.
+    #[serde(
+        default = "node_share",
+        deserialize_with = "amount",
+        skip_serializing_if = "is_node_share"
+    )]
     pub cpu_milli_per_device: u32,
-    /// Memory for each device, in MiB.
-    #[serde(default = "default_memory")]
+    /// Memory for each device, in MiB; the devices' share of the node when absent.
+    #[serde(
+        default = "node_share",
+        deserialize_with = "amount",
+        skip_serializing_if = "is_node_share"
+    )]
     pub memory_mib_per_device: u32,
     /// Accepted zones; empty accepts any.
     #[serde(default)]
@@ -141,6 +154,18 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+fn node_share() -> u32 {
+    NODE_SHARE
+}
+fn is_node_share(amount: &u32) -> bool {
+    *amount == NODE_SHARE
+}
+fn amount<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    match u32::deserialize(deserializer)? {
+        NODE_SHARE => Err(serde::de::Error::custom("CPU or memory per device is too large")),
+        amount => Ok(amount),
+    }
+}
 fn default_kind() -> LeaseKind {
     LeaseKind::Job
 }
@@ -167,6 +192,15 @@ fn default_grace() -> u64 {
 }
 
 impl LeaseOrder {
+    /// The CPU (thousandths of a core) and memory (MiB) that the scheduler reserves for each device.
+    pub fn reserved_per_device(&self) -> (u32, u32) {
+        let or = |amount, default| if amount == NODE_SHARE { default } else { amount };
+        (
+            or(self.cpu_milli_per_device, CPU_MILLI_DEFAULT),
+            or(self.memory_mib_per_device, MEMORY_MIB_DEFAULT),
+        )
+    }
+
     /// An order of `devices` devices of any model for `duration_ms`, with every default.
     pub fn new(devices: u32, duration_ms: u64, command: Vec<String>) -> Self {
         Self {
@@ -188,8 +222,9 @@ impl LeaseOrder {
             models: Vec::new(),
             same_model: false,
             single_node: false,
-            cpu_milli_per_device: CPU_MILLI_DEFAULT,
-            memory_mib_per_device: MEMORY_MIB_DEFAULT,
+            nodes: None,
+            cpu_milli_per_device: NODE_SHARE,
+            memory_mib_per_device: NODE_SHARE,
             zones: Vec::new(),
             spread: default_spread(),
             duration_ms,
@@ -337,6 +372,12 @@ pub struct MemberView {
     pub devices: Vec<DeviceId>,
     /// `waiting`, `preparing`, `starting`, `running`, `lost`, or how it ended.
     pub state: String,
+    /// CPU limit on this node, in thousandths of a core.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_limit_milli: Option<u32>,
+    /// Memory limit on this node, in MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_limit_mib: Option<u32>,
 }
 
 /// A list of leases.

@@ -1,6 +1,7 @@
 //! Nodes and devices as clients see them.
 
 use holdfast_proto::device::{DeviceKind, Grade};
+use holdfast_proto::host::{GpuDetails, HostReport};
 use holdfast_proto::id::{DeviceId, LeaseId, Name, NodeId};
 use holdfast_proto::label::Label;
 use holdfast_proto::node::{IsolationLevel, NodeRole, NodeStatus};
@@ -58,6 +59,9 @@ pub struct NodeView {
     pub launch_failures: u32,
     /// How far its wall clock was off when that was last noticed.
     pub clock_offset_ms: Option<i64>,
+    /// Its driver and unenforced limits; its GPUs are listed by `/v1/gpus`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostReport>,
 }
 
 /// A list of nodes.
@@ -160,6 +164,18 @@ pub struct GpuView {
     /// Leases that hold parts of it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parts: Vec<PartView>,
+    /// Its UUID as the driver spells it: `MIG-…` for a MIG instance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<String>,
+    /// Devices of one node with the same number are connected by NVLink.
+    #[serde(default)]
+    pub island: u16,
+    /// Its NUMA node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub numa: Option<u16>,
+    /// What the driver reports; absent for simulated and declared devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<GpuDetails>,
 }
 
 /// A part of a device that a lease holds.

@@ -89,6 +89,7 @@ pub struct ReservationOrder {
 impl ReservationOrder {
     /// The reservation of what a lease of this shape would have.
     pub fn of(shape: LeaseOrder, from_ms: Option<u64>) -> Self {
+        let (cpu_milli_per_device, memory_mib_per_device) = shape.reserved_per_device();
         Self {
             tenant: shape.tenant,
             label: shape.label,
@@ -98,8 +99,8 @@ impl ReservationOrder {
             models: shape.models,
             same_model: shape.same_model,
             single_node: shape.single_node,
-            cpu_milli_per_device: shape.cpu_milli_per_device,
-            memory_mib_per_device: shape.memory_mib_per_device,
+            cpu_milli_per_device,
+            memory_mib_per_device,
             zones: shape.zones,
             spread: shape.spread,
             device_kind: shape.device_kind,

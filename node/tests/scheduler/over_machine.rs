@@ -25,6 +25,8 @@ mod asked;
 mod booked;
 #[path = "over_machine/cases.rs"]
 mod cases;
+#[path = "over_machine/fields.rs"]
+mod fields;
 #[path = "over_machine/fleet.rs"]
 mod fleet;
 #[path = "over_machine/forecast.rs"]

@@ -28,6 +28,7 @@ pub fn all() -> Vec<Command> {
     all.extend(subscriptions());
     all.extend(reservations());
     all.extend(labels());
+    all.push(Command::CreateLease(Box::new(create())).with_fields(super::values::fields()));
     all.sort_by_key(Command::tag);
     all
 }

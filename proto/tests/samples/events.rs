@@ -5,6 +5,7 @@
 use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::displacement::{Cause, ReservedCause};
 use holdfast_proto::event::{Event, LeaseRequested};
+use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::id::{Attempt, ClusterId, Cursor, Epoch, Era, Generation, Incarnation, LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, LeaseKind};
 use holdfast_proto::node::NodeRole;
@@ -29,6 +30,10 @@ pub fn all() -> Vec<Event> {
     all.extend(placements());
     all.extend(subscriptions());
     all.extend(reservations());
+    all.push(Event::FieldsSet(Box::new(FieldsSet {
+        entity: Entity::Node(NODE),
+        fields: super::values::fields(),
+    })));
     all.sort_by_key(Event::tag);
     all
 }

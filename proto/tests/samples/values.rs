@@ -6,6 +6,7 @@ use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::condition::{Condition, Labelled};
 use holdfast_proto::device::{Device, DeviceKind, Grade};
 use holdfast_proto::event::{Event, EventRecord, NodeWork, RequestKey, Topic};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{
     Attempt, BootId, Cursor, DeviceId, Digest, Epoch, Era, Fence, FencingToken, LeaseId, Name, NodeId, RequestId,
     ReservationId, TokenId,
@@ -334,4 +335,20 @@ pub fn charge_line() -> ChargeLine {
         amount_micros: 19_198_667,
         opened_at: Cursor { index: 4200, sub: 1 },
     }
+}
+
+/// Every field of cluster version 9, with text that JSON escapes.
+pub fn fields() -> Fields {
+    let id = DeviceId([0x61; 16]);
+    let gpu = serde_json::json!({
+        "id": id, "product_name": "NVIDIA A100", "pci_bus_id": "00000000:3B:00.0", "index": 1, "mig_parent": id,
+        "power_limit_mw": 400_000, "slowdown_c": 89, "shutdown_c": 92,
+    });
+    let host = serde_json::json!({
+        "unenforced_limits": ["swap"], "driver_version": "550.54.15", "cuda_version": "12.4",
+        "driver_problem": "\"é\" \\ / \u{1}", "gpus": [gpu],
+    });
+    let all =
+        serde_json::json!({"nodes": 2, "cpu_share": true, "memory_share": true, "master_port": 21_001, "host": host});
+    serde_json::from_value(all).unwrap()
 }

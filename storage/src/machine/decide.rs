@@ -9,6 +9,7 @@ mod cluster;
 mod device;
 mod displace;
 mod drain;
+mod fields;
 mod gang;
 mod lease;
 mod node;
@@ -29,15 +30,24 @@ use super::draft::Draft;
 /// Decides one command.
 pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejection> {
     access::check(draft, envelope)?;
+    fields::check(draft, &envelope.command)?;
+    let (command, fields) = envelope.command.split();
+    route(draft, envelope, command)?;
+    fields::store(draft, command, fields);
+    Ok(())
+}
+
+fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<(), Rejection> {
     let who = &envelope.principal;
-    match &envelope.command {
+    match command {
+        Command::Extended(_) => unreachable!("nested extended commands do not decode"),
         Command::InitCluster(_)
         | Command::RecordVoters { .. }
         | Command::RecordStateHash { .. }
         | Command::RaiseMachineLevel { .. }
         | Command::KeepTime
         | Command::SetTime { .. }
-        | Command::Annotate { .. } => cluster::decide(draft, &envelope.command),
+        | Command::Annotate { .. } => cluster::decide(draft, command),
         Command::AdmitNode { .. }
         | Command::RegisterNode { .. }
         | Command::MarkNodeUnreachable { .. }
@@ -46,9 +56,9 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
         | Command::CordonNode { .. }
         | Command::RemoveNode { .. }
         | Command::QuietNode { .. }
-        | Command::ReportClockSuspect { .. } => node::decide(draft, &envelope.command),
+        | Command::ReportClockSuspect { .. } => node::decide(draft, command),
         Command::DrainNode { .. } | Command::EvictLease { .. } | Command::FinishDrain { .. } => {
-            drain::decide(draft, &envelope.command)
+            drain::decide(draft, command)
         }
         Command::PreemptLease { lease, epoch, by } => preempt::preempt(draft, *lease, *epoch, *by),
         Command::SetPreemption { preemption } => preempt::set(draft, *preemption),
@@ -56,37 +66,35 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
         | Command::ReportHealth { .. }
         | Command::ReportRollup { .. }
         | Command::ReportLabels { .. }
-        | Command::GradeDevice { .. } => device::decide(draft, &envelope.command),
+        | Command::GradeDevice { .. } => device::decide(draft, command),
         Command::CreateJoinToken { .. }
         | Command::CreateAccessToken(_)
         | Command::RevokeToken { .. }
         | Command::SetTenant { .. }
         | Command::SetLimits { .. }
-        | Command::SetTariff(_) => tenant::decide(draft, &envelope.command),
+        | Command::SetTariff(_) => tenant::decide(draft, command),
         Command::CreateLease(create) => lease::create(draft, envelope.project.as_ref(), create),
         Command::CreateLeaseWith(create) => lease::create_with(draft, envelope.project.as_ref(), create),
         Command::ReserveDevices(_)
         | Command::ReserveDevicesWith(_)
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
-        | Command::EndReservation { .. } => {
-            reservation::decide(draft, who, envelope.project.as_ref(), &envelope.command)
-        }
+        | Command::EndReservation { .. } => reservation::decide(draft, who, envelope.project.as_ref(), command),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {
-            subscription::decide(draft, &envelope.command)
+            subscription::decide(draft, command)
         }
         Command::CreateWebhook(_)
         | Command::RotateWebhook(_)
         | Command::ReportDelivery { .. }
         | Command::TestWebhook { .. }
-        | Command::RetryDeliveries { .. } => webhook::decide(draft, who, &envelope.command),
+        | Command::RetryDeliveries { .. } => webhook::decide(draft, who, command),
         Command::ReleaseLease { .. }
         | Command::RenewLease { .. }
         | Command::EndLease { .. }
         | Command::CommitCheckpoint { .. }
-        | Command::PassOverCheckpoint { .. } => lease::decide(draft, who, &envelope.command),
+        | Command::PassOverCheckpoint { .. } => lease::decide(draft, who, command),
         Command::CommitPlacement {
             lease,
             epoch,
@@ -94,7 +102,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
         } => placement::commit(draft, *lease, *epoch, allocations),
         Command::DeferPlacement { lease, reason } => placement::defer(draft, *lease, reason),
         Command::ReportPrepared { .. } | Command::ReportStarted { .. } | Command::ReportExited { .. } => {
-            attempt::decide(draft, &envelope.command)
+            attempt::decide(draft, command)
         }
     }
 }

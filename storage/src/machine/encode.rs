@@ -42,6 +42,7 @@ mod kind {
     pub(super) const PREEMPTION: u16 = DISK + 0x123;
     pub(super) const LABELS: u16 = DISK + 0x124;
     pub(super) const RESERVED_WITH: u16 = DISK + 0x125;
+    pub(super) const FIELDS: u16 = DISK + 0x126;
     pub(super) const END: u16 = DISK + 0x10f;
     pub(super) const WEBHOOKS: u16 = DISK + 0x118;
 }
@@ -168,6 +169,7 @@ impl State {
         put(out, kind::WEBHOOKS, &self.webhooks, |hook| (**hook).clone())?;
         put(out, kind::TARIFFS, &self.tariffs, |tariff| (**tariff).clone())?;
         put(out, kind::REQUESTS, &self.requests, Clone::clone)?;
+        put(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())?;
         out(&frame::encode_payload(kind::END, &[]))
     }
 
@@ -227,6 +229,7 @@ impl State {
             kind::WEBHOOKS => take(&mut self.webhooks, payload, Arc::new)?,
             kind::TARIFFS => take(&mut self.tariffs, payload, Arc::new)?,
             kind::REQUESTS => take(&mut self.requests, payload, |answer| answer)?,
+            kind::FIELDS => take(&mut self.fields, payload, Arc::new)?,
             _ => return Ok(false),
         }
         Ok(true)

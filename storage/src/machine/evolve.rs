@@ -16,6 +16,7 @@ mod webhook;
 use std::sync::Arc;
 
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::FieldsSet;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::{REQUEST_MEMORY_MS, REQUESTS_REMEMBERED_MAX};
@@ -99,12 +100,21 @@ impl State {
             | Event::ReservationConditioned { .. }
             | Event::ReservationMoved { .. }
             | Event::ReservationEnded { .. } => reservation::fold(self, record),
+            Event::FieldsSet(set) => self.set_fields(set),
             // Facts for subscribers; the rules do not look at them.
             Event::RollupReported { .. }
             | Event::Annotated { .. }
             | Event::CheckpointPassedOver { .. }
             | Event::ReservationCharged(_)
             | Event::RequestRefused { .. } => {}
+        }
+    }
+
+    fn set_fields(&mut self, set: &FieldsSet) {
+        if self.has_entity(&set.entity) {
+            let mut fields = self.fields_of(&set.entity).clone();
+            fields.merge(&set.fields);
+            self.fields.insert(set.entity.clone(), Arc::new(fields));
         }
     }
 

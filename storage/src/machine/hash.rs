@@ -81,6 +81,12 @@ impl State {
             desk.digest(&(*name, answer.clone()))
         }));
         self.hash_later_parts(&desk, &mut hasher);
+        if !self.fields.is_empty() {
+            hasher.update(b"fields");
+            hasher.update(&sum(&self.fields, |entity, fields| {
+                desk.digest(&(entity.clone(), (**fields).clone()))
+            }));
+        }
         Digest(*hasher.finalize().as_bytes())
     }
 

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, Epoch, Era};
 use holdfast_proto::lease::LeaseStatus;
 
@@ -42,6 +43,9 @@ impl State {
             },
             ..self.clone()
         };
+        for node in self.nodes.keys() {
+            state.fields.remove(&Entity::Node(*node));
+        }
         for lease in self.leases.values().filter(|lease| !lease.status.is_ended()) {
             state.set_down(lease);
         }

@@ -10,6 +10,7 @@ use holdfast_proto::condition::Condition;
 use holdfast_proto::device::{Device, Grade, ModelName};
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::{LeaseRequested, RequestKey};
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{
     Attempt, ClusterId, Cursor, DeviceId, Digest, Epoch, Era, FencingToken, Generation, Incarnation, LeaseId, NodeId,
     RequestId, ReservationId, TenantId, TokenId, ZoneId,
@@ -98,6 +99,8 @@ pub struct State {
     pub tariffs: Map<u32, Arc<Tariff>>,
     /// Answers to the requests of the last 24 hours, oldest first.
     pub requests: Map<RequestName, Answer>,
+    /// Optional fields of all entities.
+    pub fields: Map<Entity, Arc<Fields>>,
     /// What is found by other ways than its id. It follows from the maps above, so it is neither written nor hashed.
     pub index: Index,
 }

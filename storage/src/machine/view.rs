@@ -348,6 +348,38 @@ impl State {
         most_of(shapes.iter().map(|shape| (shape, 1)), request)
     }
 
+    /// Returns how many nodes of an idle cluster could each give `per_node` devices to a request.
+    pub(super) fn nodes_that_fit(&self, request: &ResourceRequest, conditions: &[Condition], per_node: u32) -> u32 {
+        let only = condition::only(conditions).cloned().unwrap_or_default();
+        let labelled = |node: &&Arc<Node>| has_all(self.labels_of(node.spec.node), condition::labels(conditions));
+        let count = |request: &ResourceRequest| {
+            let shapes = self
+                .present_nodes()
+                .filter(labelled)
+                .map(|node| self.shape_of(node, request, &only));
+            shapes
+                .filter(|shape| most_of([(shape, 1)].into_iter(), request) >= per_node)
+                .count()
+        };
+        let of_model = |model| {
+            count(&ResourceRequest {
+                models: vec![model],
+                ..request.clone()
+            })
+        };
+        let most = match request.same_model {
+            true => self
+                .models()
+                .into_iter()
+                .filter(|model| accepts(request, model))
+                .map(of_model)
+                .max()
+                .unwrap_or(0),
+            false => count(request),
+        };
+        u32::try_from(most).unwrap_or(u32::MAX)
+    }
+
     /// What a node offers of the devices that a constraint takes: one island of them when they have to be together.
     fn shape_of(&self, node: &Node, request: &ResourceRequest, only: &Only) -> Shape {
         let mut islands: BTreeMap<u16, BTreeMap<ModelName, u32>> = BTreeMap::new();

@@ -131,6 +131,8 @@ impl World {
         }
         let command = self.command(words)?;
         let (principal, origin) = self.speaker(words, &command)?;
+        let fields = serde_json::from_str(&words.opt("fields").unwrap_or("{}").replace('\'', "\""));
+        let command = command.with_fields(fields.map_err(|error| error.to_string())?);
         let request = match words.opt("request") {
             Some(text) => {
                 let (number, at) = text.split_once('@').unwrap_or((text, ""));

@@ -16,6 +16,9 @@ use crate::wire::deliver;
 /// The tag of a token's revocation.
 const REVOKED: u16 = 14;
 
+/// The tag of a rejected request, whose code may be newer than the reader.
+const REJECTED: u16 = 42;
+
 /// What became of some events.
 pub(super) struct Taken {
     /// Those that pass, as one frame; none when none does.
@@ -27,7 +30,12 @@ pub(super) struct Taken {
 }
 
 /// Takes what passes of events that follow one another. A frame that is no event is an error.
-pub(super) fn take(events: &[RawEvent], wanted: &BTreeSet<u16>, token: TokenId) -> Result<Taken, frame::FrameError> {
+pub(super) fn take(
+    events: &[RawEvent],
+    wanted: &BTreeSet<u16>,
+    token: TokenId,
+    too_new: impl Fn(&Event) -> bool,
+) -> Result<Taken, frame::FrameError> {
     let bytes = events
         .iter()
         .map(|event| event.frame.len() + deliver::LENGTH_BYTES)
@@ -44,7 +52,7 @@ pub(super) fn take(events: &[RawEvent], wanted: &BTreeSet<u16>, token: TokenId) 
             taken.token_ended = true;
             break;
         }
-        if wanted.contains(&tag) {
+        if wanted.contains(&tag) && !(tag == REJECTED && too_new(&EventRecord::decode(&event.frame)?.event)) {
             deliver::put(&event.frame, &mut out);
         }
         taken.last = Some(event.cursor);
@@ -98,13 +106,13 @@ mod tests {
             raw(5, level()),
         ];
         let all = BTreeSet::from([REVOKED, level().tag()]);
-        let taken = take(&events, &all, TokenId(9)).unwrap();
+        let taken = take(&events, &all, TokenId(9), |_| false).unwrap();
         assert_eq!((told(&taken), taken.token_ended), (vec![1, 2, 3, 4, 5], false));
         let few = BTreeSet::from([level().tag()]);
-        let taken = take(&events, &few, TokenId(7)).unwrap();
+        let taken = take(&events, &few, TokenId(7), |_| false).unwrap();
         assert_eq!((told(&taken), taken.token_ended), (vec![1, 3], true));
         assert_eq!(taken.last, Some(Cursor { index: 3, sub: 0 }));
-        let none = take(&events, &BTreeSet::new(), TokenId(9)).unwrap();
+        let none = take(&events, &BTreeSet::new(), TokenId(9), |_| false).unwrap();
         assert!(none.piece.is_none() && none.last == Some(events[4].cursor));
     }
 }

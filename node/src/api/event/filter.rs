@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use holdfast_proto::event::{Event, EventRecord, Topic};
 use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::subscription::EventFilter;
+use holdfast_proto::version;
 use holdfast_storage::machine::state::State as Machine;
 use serde::Deserialize;
 
@@ -54,6 +55,8 @@ pub struct Filter {
     passed: BTreeSet<LeaseId>,
     /// The tags that pass, where nothing but the tag decides; no event has to be looked into.
     tags: Option<BTreeSet<u16>>,
+    /// Newer events are omitted unless named by type: the reader could not decode them.
+    reader_version: u32,
 }
 
 impl Filter {
@@ -82,9 +85,21 @@ impl Filter {
             no_bookkeeping: false,
             passed: BTreeSet::new(),
             tags: None,
+            reader_version: version::READER_DEFAULT,
             caller,
         };
         filter.with_tags()
+    }
+
+    /// The same for a reader that decodes events up to a cluster version.
+    pub(super) fn for_reader(mut self, version: Option<u32>) -> Self {
+        self.reader_version = self.reader_version.max(version.unwrap_or(0));
+        self.with_tags()
+    }
+
+    /// Whether an event's content is too new for the reader, although its type is wanted.
+    pub(super) fn is_too_new(&self, event: &Event) -> bool {
+        event.reader_version() > self.reader_version.max(version::of_event_tag(event.tag()))
     }
 
     fn with_tags(mut self) -> Self {
@@ -136,6 +151,7 @@ impl Filter {
     fn wants(&self, state: &Machine, record: &EventRecord) -> bool {
         let event = &record.event;
         self.wants_kind(event.tag(), event.topic())
+            && !self.is_too_new(event)
             && self.lease.is_none_or(|lease| event.lease() == Some(lease))
             && self.node.is_none_or(|node| mentions(event, node))
             && self.tenant.as_ref().is_none_or(|tenant| match event {
@@ -151,7 +167,10 @@ impl Filter {
     fn wants_kind(&self, tag: u16, topic: Topic) -> bool {
         (self.topics.is_empty() || self.topics.contains(&topic))
             && match self.types.is_empty() {
-                true => !(self.no_bookkeeping && BOOKKEEPING.contains(&tag)),
+                true => {
+                    version::of_event_tag(tag) <= self.reader_version
+                        && !(self.no_bookkeeping && BOOKKEEPING.contains(&tag))
+                }
                 false => self.types.contains(&tag),
             }
     }
@@ -235,6 +254,7 @@ fn mentions(event: &Event, wanted: NodeId) -> bool {
         Event::PlacementCommitted { allocations, .. } | Event::ReservationMoved { allocations, .. } => {
             allocations.iter().any(|member| member.node == wanted)
         }
+        Event::FieldsSet(set) => set.node() == Some(wanted),
         Event::VotersChanged { voters } => voters.contains(&wanted),
         Event::NodeRegistered { node, .. }
         | Event::InventoryReported { node, .. }

@@ -315,7 +315,10 @@ impl Feed {
         let Some(wanted) = self.filter.judges_by_tag() else {
             return Err(Stop::Broken);
         };
-        let taken = far::take(events, wanted, self.filter.caller().token).map_err(|_| Stop::Broken)?;
+        let taken = far::take(events, wanted, self.filter.caller().token, |event| {
+            self.filter.is_too_new(event)
+        })
+        .map_err(|_| Stop::Broken)?;
         let any = taken.piece.is_some();
         if let Some(bytes) = taken.piece {
             self.send(Piece { bytes, _place: place }).await?;

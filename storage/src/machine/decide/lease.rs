@@ -12,6 +12,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{CLAIM_LEVEL, LEVEL};
 use holdfast_proto::tenant::{Limit, Principal};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version;
 use holdfast_proto::workload::Checkpoint;
 
 use super::super::draft::Draft;
@@ -209,10 +210,12 @@ fn models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
         return Err(Rejection::ModelUnknown { asked, present });
     }
     let plan = create.terms.plan;
-    match accepted
-        .iter()
-        .find(|model| state.price(state.cluster.tariff, model, plan).is_none())
-    {
+    let priced = |model: &ModelName| state.price(state.cluster.tariff, model, plan).is_some();
+    // One unpriced GPU must not block every request for any model; the scheduler skips it.
+    if asked.is_empty() && state.cluster.level >= version::FIELDS && accepted.iter().any(priced) {
+        return Ok(());
+    }
+    match accepted.iter().find(|model| !priced(model)) {
         Some(model) => Err(Rejection::PriceUnknown { model: model.clone() }),
         None => Ok(()),
     }

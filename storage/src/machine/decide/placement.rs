@@ -20,6 +20,7 @@ use super::super::draft::Draft;
 use super::super::state::{Lease, Node, Slot};
 use super::super::view::MachineLeft;
 use super::attempt::wrong_state;
+use super::fields::assign_master_port;
 use super::gang::Gang;
 use super::settle::release;
 use super::shape;
@@ -62,6 +63,9 @@ pub(super) fn commit(
         micros_per_hour,
         restore,
     });
+    if let Some(first) = allocations.first() {
+        assign_master_port(draft, id, first.node);
+    }
     Ok(())
 }
 
@@ -83,6 +87,18 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
         refuse: &|problem| conflict(lease, problem),
     };
     let slots = gang.check(allocations)?;
+    if let Some(nodes) = draft.state().lease_fields(lease.id()).nodes
+        && allocations
+            .iter()
+            .any(|member| member.devices.len() * nodes as usize != slots.len())
+    {
+        let (devices_min, devices_max) = (gang.request.devices_min, gang.request.devices_max);
+        return Err(Rejection::NodesUneven {
+            devices_min,
+            devices_max,
+            nodes,
+        });
+    }
     quota(draft, lease, u32::try_from(slots.len()).unwrap_or(u32::MAX))?;
     calendar(draft, lease, allocations)?;
     Ok(slots)

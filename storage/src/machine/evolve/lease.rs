@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Epoch, LeaseId, TenantId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::time::{Span, Timestamp};
@@ -146,6 +147,7 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
         state.ended.remove(&cursor);
         state.leases.remove(&oldest);
         state.conditions.remove(&oldest);
+        state.fields.remove(&Entity::Lease(oldest));
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::event::{Event, EventRecord, NodeWork};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Generation, Incarnation, NodeId, TokenId};
 use holdfast_proto::label::Label;
 use holdfast_proto::node::{BootProof, Inventory, NodeAddress, NodeSpec, NodeStatus};
@@ -49,6 +50,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             removed(state, *node, at);
             state.drains.remove(node);
             state.labels.remove(node);
+            state.fields.remove(&Entity::Node(*node));
         }
         Event::NodeLabelled { node, labels } => labelled(state, *node, labels),
         Event::NodeQuieted { node, until } => state.change_node(*node, |node| node.quiet_until = Some(*until)),

@@ -1,0 +1,185 @@
+//! Optional fields: how commands, events and entities grow without changing a released layout.
+//!
+//! rkyv layouts are positional, so released structs are frozen. Everything added since is a member of [`Fields`], which is
+//! stored by name and takes no bytes while unset. Adding a member therefore changes no existing frame or state hash.
+//!
+//! A command carries fields as [`Command::Extended`]. Its rule emits the released events and then a [`FieldsSet`], which the
+//! state machine merges into the entity's fields.
+
+mod archive;
+
+use serde::{Deserialize, Serialize};
+
+use self::archive::{Unnested, archive_as_json};
+use crate::command::Command;
+use crate::host::HostReport;
+use crate::id::{LeaseId, NodeId};
+use crate::version;
+
+/// Declares [`Fields`]: each member with the cluster version that introduced it.
+macro_rules! fields {
+    ($($(#[$doc:meta])* $name:ident: $kind:ty = $version:expr;)*) => {
+        /// Optional fields of a command or an entity.
+        #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+        #[non_exhaustive]
+        pub struct Fields {
+            $($(#[$doc])* #[serde(default, skip_serializing_if = "Option::is_none")] pub $name: Option<$kind>,)*
+        }
+
+        impl Fields {
+            /// No field is set.
+            pub const NONE: &'static Self = &Self { $($name: None,)* };
+
+            /// Overwrites the fields that are set in `newer`.
+            pub fn merge(&mut self, newer: &Self) {
+                $(if newer.$name.is_some() { self.$name.clone_from(&newer.$name); })*
+            }
+
+            /// Returns the name and cluster version of each field that is set.
+            pub fn present(&self) -> impl Iterator<Item = (&'static str, u32)> {
+                [$(self.$name.is_some().then_some((stringify!($name), $version)),)*].into_iter().flatten()
+            }
+        }
+    };
+}
+
+// Append only: names and order are hashed. No floats or hash maps, whose encoding is not canonical.
+fields! {
+    /// Lease: the exact number of nodes, each with the same number of devices.
+    nodes: u32 = version::FIELDS;
+    /// Lease: the CPU limit is its GPUs' share of the node rather than the requested amount.
+    cpu_share: bool = version::FIELDS;
+    /// Lease: the memory limit is its GPUs' share of the node rather than the requested amount.
+    memory_share: bool = version::FIELDS;
+    /// Lease: the rendezvous port, set when the default one was taken on the node of rank 0.
+    master_port: u16 = version::FIELDS;
+    /// Node: its driver, GPUs and unenforced limits.
+    host: Box<HostReport> = version::FIELDS;
+}
+
+/// What a set of fields belongs to.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Entity {
+    /// A lease.
+    Lease(LeaseId),
+    /// A node.
+    Node(NodeId),
+}
+
+/// Fields of an entity were set. Those not named keep their values.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldsSet {
+    /// Whose fields.
+    pub entity: Entity,
+    /// The new values.
+    pub fields: Fields,
+}
+
+impl FieldsSet {
+    /// Returns the lease, if the entity is one.
+    #[must_use]
+    pub fn lease(&self) -> Option<LeaseId> {
+        match self.entity {
+            Entity::Lease(lease) => Some(lease),
+            Entity::Node(_) => None,
+        }
+    }
+
+    /// Returns the node, if the entity is one.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        match self.entity {
+            Entity::Node(node) => Some(node),
+            Entity::Lease(_) => None,
+        }
+    }
+}
+
+// A replica must never drop a field that it does not know. A subscriber may.
+archive_as_json!(Fields, archive::exact);
+archive_as_json!(Entity, archive::exact);
+archive_as_json!(FieldsSet, serde_json::from_str);
+
+/// A command with optional fields.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Serialize, Deserialize)]
+pub struct Extended {
+    /// The command itself; never an extended one.
+    #[rkyv(with = Unnested)]
+    pub base: Command,
+    /// Its fields.
+    pub fields: Fields,
+}
+
+impl Command {
+    /// Attaches fields. Without any, the command keeps its released encoding.
+    #[must_use]
+    pub fn with_fields(self, fields: Fields) -> Self {
+        match self {
+            Self::Extended(mut extended) => {
+                extended.fields.merge(&fields);
+                Self::Extended(extended)
+            }
+            base if fields == *Fields::NONE => base,
+            base => Self::Extended(Box::new(Extended { base, fields })),
+        }
+    }
+
+    /// Returns the base command and its fields.
+    #[must_use]
+    pub fn split(&self) -> (&Self, &Fields) {
+        match self {
+            Self::Extended(extended) => (&extended.base, &extended.fields),
+            base => (base, Fields::NONE),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::{decode, encode};
+
+    fn two_nodes() -> Fields {
+        Fields {
+            nodes: Some(2),
+            ..Fields::default()
+        }
+    }
+
+    #[test]
+    fn unset_fields_take_no_bytes() {
+        assert_eq!(encode(1, &two_nodes()), encode(1, &r#"{"nodes":2}"#.to_owned()));
+        assert_eq!(Command::KeepTime.with_fields(Fields::default()), Command::KeepTime);
+    }
+
+    #[test]
+    fn an_unknown_field_fails_a_replica_but_not_a_subscriber() {
+        let newer = r#"{"nodes":2,"future":1}"#;
+        assert!(decode::<Fields>(1, &encode(1, &newer.to_owned())).is_err());
+        let event = format!(r#"{{"entity":{{"lease":"lease-4"}},"fields":{newer}}}"#);
+        assert_eq!(decode::<FieldsSet>(1, &encode(1, &event)).unwrap().fields, two_nodes());
+    }
+
+    #[test]
+    fn extended_commands_do_not_nest() {
+        let base = Command::KeepTime.with_fields(two_nodes());
+        let port = Fields {
+            master_port: Some(9),
+            ..Fields::default()
+        };
+        let merged = base.clone().with_fields(port.clone());
+        let (command, fields) = merged.split();
+        assert_eq!(
+            (command, fields.nodes, fields.master_port),
+            (&Command::KeepTime, Some(2), Some(9))
+        );
+        assert_eq!(decode(1, &encode(1, &merged)), Ok(merged));
+        let nested = Command::Extended(Box::new(Extended { base, fields: port }));
+        assert!(decode::<Command>(1, &encode(1, &nested)).is_err());
+    }
+}

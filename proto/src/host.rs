@@ -1,0 +1,70 @@
+//! What a node reports about its host beyond the inventory.
+//!
+//! Stored as an optional field (see [`crate::fields`]): append members only, and skip them while unset.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::DeviceId;
+
+/// A node's driver, GPUs and unenforced limits.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HostReport {
+    /// Workload limits that this node cannot enforce, such as `memory`, `swap`, `cpu` or `pids`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unenforced_limits: Vec<String>,
+    /// NVIDIA driver version, such as `550.54.15`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub driver_version: Option<String>,
+    /// Newest CUDA version that the driver supports, such as `12.4`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cuda_version: Option<String>,
+    /// Why the driver cannot be used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub driver_problem: Option<String>,
+    /// GPUs and MIG instances discovered through NVML.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<GpuDetails>,
+}
+
+/// What the driver reports about one GPU or MIG instance.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GpuDetails {
+    /// The device in the inventory.
+    pub id: DeviceId,
+    /// Product name, such as `NVIDIA H100 80GB HBM3`.
+    pub product_name: String,
+    /// PCI address, such as `00000000:3B:00.0`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pci_bus_id: Option<String>,
+    /// Index in `nvidia-smi`; for a MIG instance, its parent's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub index: Option<u32>,
+    /// The GPU that this MIG instance is part of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mig_parent: Option<DeviceId>,
+    /// Enforced power limit, in milliwatts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub power_limit_mw: Option<u32>,
+    /// Temperature at which the GPU throttles, in °C.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slowdown_c: Option<i32>,
+    /// Temperature at which the GPU shuts down, in °C.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_c: Option<i32>,
+}
+
+impl GpuDetails {
+    /// Returns the UUID as the driver spells it: `GPU-…`, or `MIG-…` for a MIG instance.
+    #[must_use]
+    pub fn uuid(&self) -> String {
+        let uuid = self.id.to_string();
+        match self.mig_parent {
+            Some(_) => uuid.replacen("GPU-", "MIG-", 1),
+            None => uuid,
+        }
+    }
+}

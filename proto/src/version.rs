@@ -1,0 +1,95 @@
+//! Cluster versions: which commands, events and rules every replica must know.
+//!
+//! The leader raises the cluster version through the log once all nodes support the next one. A released version is never
+//! extended: new replicated behaviour gets a new number.
+
+use crate::command::Command;
+use crate::condition::Condition;
+use crate::event::Event;
+use crate::lease::EndReason;
+use crate::rejection::Rejection;
+use crate::tenant::Limit;
+
+/// Nodes, tenants, leases, checkpoints and bills.
+pub const INITIAL: u32 = 1;
+/// Lease conditions, tenant limits, drains and spot preemption.
+pub const CONDITIONS: u32 = 2;
+/// Durable subscriptions.
+pub const SUBSCRIPTIONS: u32 = 3;
+/// Reservations, webhooks, elastic leases and device constraints.
+pub const RESERVATIONS: u32 = 4;
+/// Node labels, priority preemption and start deadlines.
+pub const LABELS: u32 = 5;
+/// Conditions on reservations.
+pub const RESERVATION_CONDITIONS: u32 = 6;
+/// Time without a quorum is not billed; a claim must accept a reserved model.
+pub const UNBILLED_OUTAGES: u32 = 7;
+/// Log entries omit trailing zeros.
+pub const TRIMMED_FRAMES: u32 = 8;
+/// Optional fields, rendezvous ports, and leases of any model beside unpriced GPUs.
+pub const FIELDS: u32 = 9;
+/// The newest version that this build supports.
+pub const LATEST: u32 = FIELDS;
+
+/// What an event reader is assumed to understand unless it states a version: that of the first release.
+pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
+
+impl Command {
+    /// Returns the cluster version required to propose this command: an older replica could not decode it.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        let content = match self {
+            Self::Extended(extended) => {
+                let fields = extended.fields.present().map(|(_, version)| version);
+                fields.chain([extended.base.level()]).max()
+            }
+            Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
+            Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
+            Self::DisplaceLease { cause, .. } => Some(cause.level()),
+            Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
+            _ => None,
+        };
+        self.introduced().max(content.unwrap_or(INITIAL))
+    }
+}
+
+impl Event {
+    /// Returns the version that a reader needs to decode this event.
+    #[must_use]
+    pub fn reader_version(&self) -> u32 {
+        match self {
+            Self::RequestRefused { rejection } => of_rejection(rejection.code()),
+            event => of_event_tag(event.tag()),
+        }
+    }
+}
+
+/// Returns the version that a reader needs to decode events with this tag.
+#[must_use]
+pub fn of_event_tag(tag: u16) -> u32 {
+    match tag {
+        ..=89 => READER_DEFAULT,
+        90 => FIELDS,
+        91.. => u32::MAX,
+    }
+}
+
+fn of_rejection(code: &str) -> u32 {
+    match Rejection::CODES.iter().position(|known| *known == code) {
+        Some(..50) => READER_DEFAULT,
+        Some(50..53) => FIELDS,
+        Some(53..) | None => u32::MAX,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_event_and_rejection_has_a_version() {
+        assert!(Event::TABLE.iter().all(|(tag, ..)| of_event_tag(*tag) <= LATEST));
+        assert!(Rejection::CODES.iter().all(|code| of_rejection(code) <= LATEST));
+        assert_eq!(["devices-reserved", "field-unexpected"].map(of_rejection), [8, 9]);
+    }
+}

@@ -1,0 +1,106 @@
+//! Decides optional fields: which command accepts which, their limits, and the entity that stores them.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::host::HostReport;
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::limits::NODE_DEVICES_MAX;
+use holdfast_proto::placement::master_port;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version;
+
+use super::super::draft::Draft;
+use super::shape;
+
+/// More than a cgroup has controllers.
+const UNENFORCED_LIMITS_MAX: usize = 16;
+
+/// Returns the entity that stores a command's fields, and the fields that the command accepts.
+fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'static str])> {
+    match command {
+        Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
+            let lease = LeaseId::from_index(draft.index());
+            Some((Entity::Lease(lease), &["nodes", "cpu_share", "memory_share"]))
+        }
+        Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
+        _ => None,
+    }
+}
+
+/// Checks a command's fields, before its rule emits anything.
+pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
+    let Command::Extended(extended) = command else {
+        return Ok(());
+    };
+    shape::level(draft.state().cluster.level, command.level(), "fields")?;
+    let (base, fields) = (&extended.base, &extended.fields);
+    let accepted = target(draft, base).map_or(&[][..], |(_, accepted)| accepted);
+    if let Some((field, _)) = fields.present().find(|(field, _)| !accepted.contains(field)) {
+        let field = field.to_owned();
+        return Err(Rejection::FieldUnexpected { field });
+    }
+    let (request, conditions) = match base {
+        Command::CreateLease(create) => (&create.request, &[][..]),
+        Command::CreateLeaseWith(create) => (&create.lease.request, &create.conditions[..]),
+        _ => return fields.host.as_deref().map_or(Ok(()), check_host),
+    };
+    shape::request(request)?;
+    match fields.nodes {
+        // A request that fits in no shape is left to the base rule, which names the model or the size.
+        Some(nodes) if draft.state().most_that_fits(request, conditions) >= request.devices_min => {
+            draft.state().check_node_count(request, conditions, nodes)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_host(host: &HostReport) -> Result<(), Rejection> {
+    shape::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
+    shape::within(
+        "unenforced_limits",
+        host.unenforced_limits.len(),
+        0..=UNENFORCED_LIMITS_MAX,
+    )?;
+    let driver = [&host.driver_version, &host.cuda_version, &host.driver_problem];
+    let gpus = host
+        .gpus
+        .iter()
+        .flat_map(|gpu| gpu.pci_bus_id.iter().chain([&gpu.product_name]));
+    let mut texts = driver.into_iter().flatten().chain(&host.unenforced_limits).chain(gpus);
+    texts.try_for_each(|text| shape::text("host", text))
+}
+
+/// Stores the fields of an accepted command.
+pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
+    if let Some((entity, _)) = target(draft, command) {
+        set(draft, entity, fields.clone());
+    }
+}
+
+fn set(draft: &mut Draft, entity: Entity, fields: Fields) {
+    let stored = draft.state().fields_of(&entity);
+    let mut merged = stored.clone();
+    merged.merge(&fields);
+    if merged != *stored {
+        draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
+    }
+}
+
+/// Moves a newly placed lease to a free rendezvous port if another lease on its rank 0 node has the same one.
+pub(super) fn assign_master_port(draft: &mut Draft, lease: LeaseId, leader: NodeId) {
+    let state = draft.state();
+    if state.cluster.level < version::FIELDS {
+        return;
+    }
+    let others = state.leases_on(leader).into_iter().filter(|other| *other != lease);
+    let taken: BTreeSet<u16> = others.map(|other| state.master_port(other, leader)).collect();
+    if taken.contains(&state.master_port(lease, leader)) {
+        let mut candidates = (0..=u16::MAX).map(|collisions| master_port(lease, leader, collisions));
+        let mut fields = Fields::default();
+        fields.master_port = candidates.find(|port| !taken.contains(port));
+        set(draft, Entity::Lease(lease), fields);
+    }
+}

@@ -1,0 +1,113 @@
+//! Queries over the optional fields of leases and nodes.
+
+use holdfast_proto::condition::{Condition, share_of};
+use holdfast_proto::device::Device;
+use holdfast_proto::fields::{Entity, Fields};
+use holdfast_proto::host::{GpuDetails, HostReport};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::placement::{Allocation, master_port};
+use holdfast_proto::rejection::Rejection;
+
+use super::State;
+
+impl State {
+    /// Returns an entity's optional fields.
+    #[must_use]
+    pub fn fields_of(&self, entity: &Entity) -> &Fields {
+        self.fields.get(entity).map_or(Fields::NONE, |fields| fields)
+    }
+
+    /// Returns a lease's optional fields.
+    #[must_use]
+    pub fn lease_fields(&self, lease: LeaseId) -> &Fields {
+        self.fields_of(&Entity::Lease(lease))
+    }
+
+    pub(super) fn has_entity(&self, entity: &Entity) -> bool {
+        match entity {
+            Entity::Lease(lease) => self.leases.contains_key(lease),
+            Entity::Node(node) => self.nodes.contains_key(node),
+            _ => false,
+        }
+    }
+
+    /// Returns what a node last reported about its host.
+    #[must_use]
+    pub fn host_of(&self, node: NodeId) -> Option<&HostReport> {
+        self.fields_of(&Entity::Node(node)).host.as_deref()
+    }
+
+    /// Returns what the driver reports about a GPU; `None` for simulated and declared devices.
+    #[must_use]
+    pub fn gpu_details(&self, device: DeviceId) -> Option<&GpuDetails> {
+        let host = self.host_of(self.devices.get(&device)?.node)?;
+        host.gpus.iter().find(|gpu| gpu.id == device)
+    }
+
+    /// Returns a lease's rendezvous port while its rank 0 is on `leader`.
+    #[must_use]
+    pub fn master_port(&self, lease: LeaseId, leader: NodeId) -> u16 {
+        let assigned = self.lease_fields(lease).master_port;
+        assigned.unwrap_or_else(|| master_port(lease, leader, 0))
+    }
+
+    /// Returns an allocation with the CPU and memory limits to enforce, which may exceed what the scheduler reserved.
+    #[must_use]
+    pub fn with_limits(&self, lease: LeaseId, allocation: &Allocation) -> Allocation {
+        let mut limits = allocation.clone();
+        let Some(inventory) = self
+            .nodes
+            .get(&allocation.node)
+            .and_then(|node| node.inventory.as_ref())
+        else {
+            return limits;
+        };
+        // Weighted by device memory, so that a MIG instance counts for less than a whole GPU beside it.
+        let weight = |device: &Device| u64::from(device.memory_mib.max(1));
+        let all: u64 = inventory.devices.iter().map(weight).sum();
+        let own = inventory
+            .devices
+            .iter()
+            .filter(|device| allocation.devices.contains(&device.id));
+        let own: u64 = own.map(weight).sum();
+        let share = |total: u32| {
+            let whole = u64::from(total).saturating_mul(own) / all.max(1);
+            u32::try_from(share_of(whole, self.milli_of(lease))).unwrap_or(total)
+        };
+        let fields = self.lease_fields(lease);
+        if fields.cpu_share == Some(true) {
+            limits.cpu_milli = limits.cpu_milli.max(share(inventory.cpu_milli));
+        }
+        if fields.memory_share == Some(true) {
+            limits.memory_mib = limits.memory_mib.max(share(inventory.memory_mib));
+        }
+        limits
+    }
+
+    /// Checks that an idle cluster could split a request evenly over exactly `nodes` nodes.
+    ///
+    /// # Errors
+    /// When the device count does not divide, or too few nodes are large enough.
+    pub fn check_node_count(
+        &self,
+        request: &ResourceRequest,
+        conditions: &[Condition],
+        nodes: u32,
+    ) -> Result<(), Rejection> {
+        let (devices_min, devices_max) = (request.devices_min, request.devices_max);
+        let even = nodes > 0 && devices_min == devices_max && devices_min.is_multiple_of(nodes);
+        if !even || (request.single_node && nodes > 1) {
+            return Err(Rejection::NodesUneven {
+                devices_min,
+                devices_max,
+                nodes,
+            });
+        }
+        let per_node = devices_min / nodes;
+        match self.nodes_that_fit(request, conditions, per_node) {
+            most if most < nodes => Err(Rejection::NodesTooFew { nodes, per_node, most }),
+            _ => Ok(()),
+        }
+    }
+}
