@@ -1,0 +1,170 @@
+"""Rolls a busy three-node cluster from the last release to this build."""
+
+import json
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cluster import wait
+from scenario import config_flags, populate, reject_requests, released_cluster, webhook_receiver
+
+OLD = Path(os.environ["HOLDFAST_RELEASED"])
+NEW = Path(os.environ["HOLDFAST"])
+READS = [
+    *["nodes", "gpus", "leases", "leases --ended", "queue", "reservations", "subscriptions", "events"],
+    *["webhook list", "tenant list", "token list", "price list", "cluster status", "cluster state"],
+    "plan 1xh100 --for 1h",
+]
+
+
+def version(cluster):
+    return cluster.json("cluster", "status")["machine_level"]
+
+
+def supported_versions(cluster):
+    """The highest cluster version that each node advertises."""
+    return {int(re.search(r"\+rules\.(\d+)", node["version"])[1]) for node in cluster.view().values()}
+
+
+@pytest.fixture
+def webhook():
+    with webhook_receiver() as receiver:
+        yield receiver
+
+
+@pytest.fixture
+def cluster(webhook):
+    with released_cluster(OLD) as cluster:
+        for _ in range(3):
+            cluster.add("--simulate", "4xh100", *config_flags(cluster))
+        wait(lambda: len(cluster.json("cluster", "status")["voters"]) == 3, "three voters")
+        populate(cluster, "blue", webhook[0])
+        yield cluster
+
+
+def restart(cluster, node, binary, token):
+    node.stop()
+    node.binary = binary
+    node.start("serve", *config_flags(cluster))
+    for each in cluster.nodes:
+        wait(lambda each=each: cluster.http("GET", "/readyz", token=token, node=each)[0] == 200, "readiness")
+
+
+def assert_replicas_agree(cluster):
+    def backups_at_one_index():
+        file = cluster.root / "backup"
+        backups = []
+        for node in cluster.nodes:
+            assert node.daemon.alive(), node.daemon.output()
+            backups.append(cluster.json("cluster", "backup", file, "--address", node.address, binary=NEW))
+            file.unlink()
+        return len({backup["index"] for backup in backups}) == 1 and backups
+
+    backups = wait(backups_at_one_index, "an idle log")
+    assert len({backup["state_hash"] for backup in backups}) == 1, backups
+
+
+def assert_readable(cluster, lease, output):
+    """Both CLIs read a lease through every node."""
+    for binary in (OLD, NEW):
+        for node in cluster.nodes:
+            via = {"binary": binary, "env": {"HOLDFAST_ADDRESS": node.address}}
+            assert output in cluster.ok("logs", lease, **via)
+            assert lease in cluster.ok("show", lease, **via)
+            assert "h100" in cluster.ok("why", lease, **via).lower()
+            assert cluster.json("bill", lease, **via)["lease"] == lease
+
+
+def assert_clis_work(cluster):
+    for binary in (OLD, NEW):
+        # n0 is upgraded first and n2 last, so a mixed cluster is driven through both versions.
+        for node in (cluster.nodes[0], cluster.nodes[2]):
+            via = ["--address", node.address]
+            result = cluster.run("echo héllo; exit 7", "--zone", "b", *via, binary=binary)
+            assert (result.returncode, result.stdout) == (7, "héllo\n"), result.stderr
+            for command in READS:
+                assert cluster.ok(*command.split(), *via, binary=binary)
+        assert_readable(cluster, cluster.json("leases", "--ended")["leases"][0]["id"], "héllo")
+
+
+def has_tcp_socket(pid):
+    inodes = {line.split()[9] for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()}
+    files = {fd.resolve().name for fd in Path(f"/proc/{pid}/fd").iterdir()}
+    return any(f"socket:[{inode}]" in files for inode in inodes)
+
+
+def event_ids(cluster, *flags):
+    return [json.loads(line)["id"] for line in cluster.ok("events", "--json", *flags, binary=NEW).splitlines()]
+
+
+def assert_complete(cluster, follower):
+    """`events -f` has printed every event once and in order."""
+    expected = event_ids(cluster)
+    follower.expect(f'"{expected[-1]}"')
+    assert [json.loads(line)["id"] for line in follower.output().splitlines()[: len(expected)]] == expected
+
+
+def follow(cluster, binary):
+    return cluster.spawn("events", "-f", "--after", "0.0", "--json", binary=binary)
+
+
+def follows_over_quic(cluster, binary):
+    """Whether a new follower reads the whole log over QUIC. After a slow handshake it falls back to HTTPS."""
+    follower = follow(cluster, binary)
+    assert_complete(cluster, follower)
+    # It fetches node names over HTTPS first. The node closes that connection unless it carries the stream.
+    with suppress(TimeoutError):
+        wait(lambda: not has_tcp_socket(follower.process.pid), "an idle connection to close", timeout=30)
+    return follower.alive() and not has_tcp_socket(follower.process.pid)
+
+
+def test_rolling_upgrade(cluster, webhook):
+    token = cluster.token("operator")
+    old_version = version(cluster)
+    done = cluster.root / "done"
+    script = f"echo started; until [ -e {done} ]; do sleep 1; done; echo finished"
+    leases = [cluster.lease(script, "--zone", zone) for zone in "abc"]
+    before = [cluster.reaches(lease, "active") for lease in leases]
+    bills = [cluster.json("bill", lease["id"]) for lease in cluster.json("leases", "--ended")["leases"]]
+    followers = [follow(cluster, binary) for binary in (OLD, NEW)]
+    rejected = reject_requests(cluster, "blue", token)
+    assert_clis_work(cluster)
+    wait(lambda: follows_over_quic(cluster, NEW), "the new CLI to read events over QUIC")
+
+    # Until the last node is upgraded, any node can be rolled back.
+    n0, n1, n2 = cluster.nodes
+    for node, binary in [(n0, NEW), (n0, OLD), (n0, NEW), (n1, NEW), (n2, NEW)]:
+        assert version(cluster) == old_version
+        restart(cluster, node, binary, token)
+        # A new leader must replicate to an old follower at least once.
+        while node is n1 and cluster.view()[n2.name]["leader"]:
+            n2.stop()
+            wait(lambda: not cluster.view()[n2.name]["leader"], "an election")
+            restart(cluster, n2, OLD, token)
+        if node is n2:
+            wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
+        rejected += reject_requests(cluster, "blue", token)
+        assert_clis_work(cluster)
+        assert_replicas_agree(cluster)
+
+    # A retry gets the stored response, whichever version stored it.
+    for request, response in rejected:
+        assert json.loads(cluster.http(**request, token=token)[1]) == response, request
+    assert [cluster.json("bill", bill["lease"]) for bill in bills] == bills
+
+    done.touch()
+    for lease, running in zip(leases, before, strict=True):
+        ended = cluster.reaches(lease, "ended")
+        assert (ended["exit_code"], ended["epoch"]) == (0, running["epoch"])
+        assert cluster.ok("logs", lease) == "started\nfinished\n"
+        assert_readable(cluster, lease, "started\nfinished\n")
+
+    for follower in followers:
+        assert_complete(cluster, follower)
+    wait(lambda: follows_over_quic(cluster, OLD), "the old CLI to read events over QUIC")
+    endings = set(event_ids(cluster, "--type", "lease-ended"))
+    wait(lambda: endings <= {event["id"] for event in webhook[1]}, "webhook deliveries")
+    assert_replicas_agree(cluster)
