@@ -14,6 +14,7 @@ mod fleet;
 mod found;
 mod genesis;
 mod host;
+mod isolation;
 mod kept;
 pub mod lease;
 mod link;

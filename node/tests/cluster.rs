@@ -482,7 +482,10 @@ async fn a_stopped_lease_takes_its_whole_process_group_along() {
         "setsid sh -c 'trap \"\" TERM; echo $$ > {}; while :; do sleep 1; done' & wait",
         mark.display()
     );
-    let lease = lease(&cluster, "1xa100", &["sh", "-c", &script]).await;
+    // The grandchild ignores SIGTERM, so it lasts for the whole grace period.
+    let words = "lease 1xa100 --for 10m --grace 1s --yes --detach -- sh -c".split(' ');
+    let leased = cluster.json(&words.chain([&*script]).collect::<Vec<_>>()).await;
+    let lease = leased.unwrap()["lease"].as_str().unwrap().to_owned();
     until(&cluster, &["show", &lease], |_| mark.exists().then_some(())).await;
     run(&cluster, &["release", &lease]).await;
     status(&cluster, &lease, "ended").await;

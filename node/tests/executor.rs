@@ -26,6 +26,11 @@ use holdfast_node::executor::{isolation, procfs};
 use holdfast_proto::placement::Exit;
 use rustix::process::Signal;
 
+#[path = "executor/grace.rs"]
+mod grace;
+#[path = "executor/limits.rs"]
+mod limits;
+
 /// Longer than any of these tests takes on a machine that is ten times overloaded.
 const HANG: Duration = Duration::from_secs(120);
 /// A deadline that no test reaches.
@@ -115,6 +120,10 @@ impl Bench {
     fn exit(&self, run: &str) -> ExitRecord {
         let folder = self.launcher.folder_of(run);
         wait_until("an exit record", || record::read(&folder, record::EXIT_FILE).unwrap())
+    }
+
+    fn output(&self, run: &str) -> String {
+        String::from_utf8(read_output(&self.launcher.folder_of(run), 0, 100_000).unwrap().bytes).unwrap()
     }
 
     fn leftovers(&self) -> Vec<String> {
@@ -660,6 +669,8 @@ fn a_memory_limit_holds_and_the_kill_is_counted_though_the_shell_exits_cleanly()
     bench.launcher.launch(&spec).unwrap();
     let exit = bench.exit(&spec.run);
     assert_eq!((exit.code, exit.oom_kills > 0), (Some(0), true), "{exit:?}");
+    let output = bench.output(&spec.run);
+    assert!(output.contains("(limit 64 MiB; raise it with --memory)"), "{output}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Device;
 use holdfast_proto::id::{Incarnation, NodeId};
-use holdfast_proto::node::{Inventory, IsolationLevel};
+use holdfast_proto::node::Inventory;
 use holdfast_storage::machine::LEVEL_MAX;
 use holdfast_storage::source::Subscription;
 use openraft_rt::{AsyncRuntime, Select2};
@@ -21,9 +21,6 @@ use crate::config::Config;
 use crate::consensus::Propose;
 use crate::device::declared::{Declaration, Declared};
 use crate::device::sim::{SimDevices, SimSpec};
-use crate::executor::isolation;
-use crate::executor::outfit::Outfit;
-use crate::executor::supervisor::record::Namespace;
 use crate::executor::worker::AtWork;
 use crate::telemetry::task::{Sampler, SharedTelemetry, report as report_telemetry};
 
@@ -93,7 +90,7 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let task = InventoryTask {
         me,
         incarnation,
-        measured: measure(config, me, devices.simulated, rules),
+        measured: measure(config, shared, devices.simulated, rules),
         state: state.clone(),
         propose: propose.clone(),
     };
@@ -153,16 +150,10 @@ impl InventoryTask {
 }
 
 /// What the machine has besides devices.
-fn measure(config: &Config, me: NodeId, simulated: bool, rules: u32) -> Inventory {
+fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inventory {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let all_mib = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total() / (1 << 20));
-    let level = match std::env::current_exe().map(|program| isolation::report(&program, &Outfit::group_root_of(me))) {
-        Ok(Ok(found)) => level_of(&found),
-        Ok(Err(error)) | Err(error) => {
-            tracing::warn!(%error, "which isolation holds here could not be tried");
-            IsolationLevel::Descendants
-        }
-    };
+    let level = super::isolation::probe(shared);
     let memory = u32::try_from(all_mib - all_mib / MEMORY_KEPT).unwrap_or(u32::MAX);
     tracing::info!(?level, "measured this machine");
     Inventory {
@@ -190,11 +181,3 @@ fn simulated_cpu(cores: usize, simulated: bool) -> u32 {
 
 /// CPU that a simulated host claims at least: 128 cores, as hosts of eight cards have.
 const SIMULATED_CPU_MILLI: u32 = 128_000;
-
-fn level_of(found: &isolation::Isolation) -> IsolationLevel {
-    match (found.namespace, found.freezer) {
-        (Namespace::Pid | Namespace::UserPid, Some(_)) => IsolationLevel::Cgroup,
-        (Namespace::Pid | Namespace::UserPid, None) => IsolationLevel::PidNamespace,
-        (Namespace::None, _) => IsolationLevel::Descendants,
-    }
-}

@@ -17,12 +17,17 @@ use serde::{Deserialize, Serialize};
 
 use super::supervisor::spec::{GroupChoice, GroupLimits};
 
+pub(super) mod delegation;
 pub mod hierarchy;
 
 use hierarchy::{Hierarchies, Version};
 
 /// The controllers that a lease's group uses, where the machine has them.
 const CONTROLLERS: [&str; 4] = ["freezer", "memory", "cpu", "pids"];
+
+/// Processes and threads per lease. Eight ranks with 16 DataLoader workers each and a thread per core on 256 cores need
+/// about half of it.
+pub(super) const PIDS_PER_LEASE: u64 = 65_536;
 
 /// Pause between two looks at a state that the kernel is changing.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
@@ -249,9 +254,34 @@ impl Group {
             }
         });
         set("pids", limits.pids_max, &|seat, max| {
-            fs::write(seat.dir.join("pids.max"), max.to_string())
+            fs::write(seat.dir.join("pids.max"), max.min(host_tasks_max() / 2).to_string())
         });
+        if let (Some(seat), Some(bytes)) = (self.seats.get("memory"), limits.memory_bytes)
+            && let Err(error) = forbid_swap(seat, bytes)
+            && nix::sys::sysinfo::sysinfo().is_ok_and(|host| host.swap_total() > 0)
+        {
+            self.missing.push(format!("swap: {error}; boot with swapaccount=1"));
+        }
     }
+}
+
+/// Without this, a workload at its memory limit thrashes in swap and is not killed.
+fn forbid_swap(seat: &Seat, memory_bytes: u64) -> io::Result<()> {
+    match seat.version {
+        Version::V1 => fs::write(seat.dir.join("memory.memsw.limit_in_bytes"), memory_bytes.to_string()),
+        Version::V2 => fs::write(seat.dir.join("memory.swap.max"), "0"),
+    }
+}
+
+/// How many tasks the kernel allows in all. One lease gets at most half, so that the daemon can still start threads.
+fn host_tasks_max() -> u64 {
+    let limit = |name| {
+        read(Path::new("/proc/sys/kernel"), name)
+            .trim()
+            .parse()
+            .unwrap_or(u64::MAX)
+    };
+    limit("pid_max").min(limit("threads-max"))
 }
 
 /// The kernel's default bandwidth period.
@@ -262,13 +292,9 @@ const CPU_QUOTA_MIN_US: u64 = 1_000;
 /// The groups below `root` in the freezer hierarchy (or the first one that has it) that hold processes, by name.
 /// With it a daemon finds work of which it has no record.
 pub fn inhabited(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
-    let hierarchies = Hierarchies::read();
     let mut groups: BTreeMap<String, Group> = BTreeMap::new();
-    for controller in CONTROLLERS {
-        let Some((version, base)) = hierarchies.base(controller, choice) else {
-            continue;
-        };
-        for entry in fs::read_dir(base.join(root)).into_iter().flatten().flatten() {
+    for (controller, version, dir) in roots(choice, root) {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 continue;
             }
@@ -287,7 +313,46 @@ pub fn inhabited(choice: GroupChoice, root: &str) -> BTreeMap<String, Group> {
     groups
 }
 
+/// Every directory in which a node's groups can be, by controller.
+fn roots(choice: GroupChoice, root: &str) -> Vec<(&'static str, Version, PathBuf)> {
+    let hierarchies = Hierarchies::read();
+    let scopes = delegation::scopes(&hierarchies);
+    let mut roots = Vec::new();
+    for controller in CONTROLLERS {
+        if let Some((version, base)) = hierarchies.base(controller, choice) {
+            let bases = scopes.iter().filter(|_| version == Version::V2).chain([&base]);
+            roots.extend(bases.map(|base| (controller, version, base.join(root))));
+        }
+    }
+    roots
+}
+
+/// Checks that the children of a v2 cgroup can hold processes and use `controller`.
+fn check_parent(base: &Path, controller: &str) -> io::Result<()> {
+    // Only the root cgroup has no type, and it is exempt from the rule against processes in inner cgroups.
+    let kind = read(base, "cgroup.type");
+    let problem = if !matches!(kind.trim(), "" | "domain") {
+        "is threaded"
+    } else if controller == "freezer" {
+        return Ok(());
+    } else if !kind.is_empty() && !pids_in(base).is_empty() {
+        // The kernel would accept `cpu` and `pids` here, and then let no process enter any child.
+        "contains processes"
+    } else if !read(base, "cgroup.controllers")
+        .split_whitespace()
+        .any(|name| name == controller)
+    {
+        "was not delegated this controller"
+    } else {
+        return Ok(());
+    };
+    Err(io::Error::other(format!("cgroup {} {problem}", base.display())))
+}
+
 fn make_dir(base: &Path, root: &str, name: &str, version: Version, controller: &str) -> io::Result<PathBuf> {
+    if version == Version::V2 {
+        check_parent(base, controller)?;
+    }
     let dir = base.join(root).join(name);
     let mut result = Ok(());
     // Another lease of this node may remove the empty root between our two steps.
@@ -307,11 +372,13 @@ fn make_dir(base: &Path, root: &str, name: &str, version: Version, controller: &
     Ok(dir)
 }
 
+fn pids_in(dir: &Path) -> Vec<i32> {
+    let members = read(dir, "cgroup.procs");
+    members.lines().filter_map(|line| line.parse().ok()).collect()
+}
+
 fn pids_below(dir: &Path) -> Vec<i32> {
-    let mut pids: Vec<i32> = read(dir, "cgroup.procs")
-        .lines()
-        .filter_map(|line| line.parse().ok())
-        .collect();
+    let mut pids = pids_in(dir);
     for below in sub_groups(dir) {
         pids.extend(pids_below(&below));
     }
@@ -320,11 +387,8 @@ fn pids_below(dir: &Path) -> Vec<i32> {
 
 /// Removes everything below `root` and itself, in every hierarchy; only what is empty goes.
 pub fn remove_all(choice: GroupChoice, root: &str) {
-    let hierarchies = Hierarchies::read();
-    for controller in CONTROLLERS {
-        if let Some((_, base)) = hierarchies.base(controller, choice) {
-            remove_below(&base.join(root));
-        }
+    for (_, _, dir) in roots(choice, root) {
+        remove_below(&dir);
     }
 }
 

@@ -9,9 +9,9 @@ use std::process::{Command, ExitCode, Stdio};
 
 use serde::{Deserialize, Serialize};
 
-use super::cgroup::Group;
 use super::cgroup::hierarchy::Version;
-use super::supervisor::process::enter_namespace;
+use super::cgroup::{Group, delegation};
+use super::supervisor::process::{become_work, enter_namespace, try_in_child};
 use super::supervisor::record::Namespace;
 use super::supervisor::spec::{GroupChoice, GroupLimits, NamespaceChoice};
 
@@ -33,6 +33,19 @@ pub struct Isolation {
 }
 
 impl Isolation {
+    /// The limits that workloads can exceed on this host, out of `memory`, `swap`, `cpu` and `pids`. `missing` says why.
+    pub fn unenforced_limits(&self) -> Vec<String> {
+        let swap = self.memory && !self.missing.iter().any(|reason| reason.starts_with("swap"));
+        let limits = [
+            ("memory", self.memory),
+            ("swap", swap),
+            ("cpu", self.cpu),
+            ("pids", self.pids),
+        ];
+        let unenforced = limits.into_iter().filter(|(_, enforced)| !enforced);
+        unenforced.map(|(name, _)| name.to_owned()).collect()
+    }
+
     /// A few words for a table.
     pub fn summary(&self) -> String {
         let namespace = match self.namespace {
@@ -58,17 +71,23 @@ impl Isolation {
     }
 }
 
-/// Asks a child process what holds here. Blocking; some milliseconds.
+/// Asks a child process what holds here. Blocking; on cgroup v2 the first call also asks systemd for a scope.
 pub fn report(program: &Path, group_root: &str) -> io::Result<Isolation> {
-    let output = Command::new(program)
+    let mut command = Command::new(program);
+    command
         .args(["supervise", "--probe", group_root])
         .env_clear()
-        .stdin(Stdio::null())
-        .output()?;
+        .stdin(Stdio::null());
+    let undelegated = delegation::assign(&mut command)?;
+    let output = command.output()?;
     if !output.status.success() {
         return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()));
     }
-    serde_json::from_slice(&output.stdout).map_err(io::Error::other)
+    let mut isolation: Isolation = serde_json::from_slice(&output.stdout).map_err(io::Error::other)?;
+    if let Some(reason) = undelegated.filter(|_| !isolation.missing.is_empty()) {
+        isolation.missing.insert(0, format!("no delegated cgroup: {reason}"));
+    }
+    Ok(isolation)
 }
 
 /// The child's side: tries, cleans up, prints.
@@ -79,21 +98,28 @@ pub(super) fn print_probe(group_root: &str) -> ExitCode {
         pids_max: Some(64),
     };
     let name = format!("probe-{}", std::process::id());
-    let group = Group::create(GroupChoice::Auto, group_root, &name, &limits);
+    let mut group = Group::create(GroupChoice::Auto, group_root, &name, &limits);
+    let parent = nix::unistd::getpid();
+    let entered = try_in_child(|| become_work(&group.entrances()?, parent));
+    group.remove();
+    if let Err(error) = entered {
+        group.seats.clear();
+        group
+            .missing
+            .push(format!("a process cannot enter its cgroup: {error}"));
+    }
     let holds = |controller: &str| {
         let refused = group.missing.iter().any(|text| text.starts_with(controller));
         group.seats.contains_key(controller) && !refused
     };
-    let mut isolation = Isolation {
-        namespace: Namespace::None,
+    let isolation = Isolation {
+        namespace: enter_namespace(NamespaceChoice::Auto),
         freezer: group.seats.get("freezer").map(|seat| seat.version),
         memory: holds("memory"),
         cpu: holds("cpu"),
         pids: holds("pids"),
         missing: group.missing.clone(),
     };
-    group.remove();
-    isolation.namespace = enter_namespace(NamespaceChoice::Auto);
     match serde_json::to_string(&isolation) {
         Ok(text) => {
             println!("{text}");

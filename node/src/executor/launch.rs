@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use holdfast_storage::planted;
 
 use super::attach::{AttachError, Found, attach};
+use super::cgroup::delegation;
 use super::supervisor::record::{self, CLAIM_FILE, SPEC_FILE};
 use super::supervisor::spec::{Spec, SpecError};
 
@@ -88,7 +89,8 @@ impl Launcher {
     fn start(&self, folder: &Path) -> Result<(), LaunchError> {
         let complaints = folder.join(COMPLAINTS_FILE);
         let stderr = File::create(&complaints).map_err(|error| LaunchError::Folder(folder.to_owned(), error))?;
-        let status = Command::new(&self.program)
+        let mut command = Command::new(&self.program);
+        command
             .arg("supervise")
             .arg(folder)
             .env_clear()
@@ -96,8 +98,9 @@ impl Launcher {
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(stderr)
-            .status()
+            .stderr(stderr);
+        let status = delegation::assign(&mut command)
+            .and_then(|_| command.status())
             .map_err(|error| LaunchError::Program(self.program.clone(), error))?;
         // One that was claimed may have run for a moment and died; `attach` finds out.
         if status.success() || folder.join(CLAIM_FILE).exists() && record_exists(folder) {

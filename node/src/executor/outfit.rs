@@ -69,7 +69,7 @@ impl Outfit {
         spec.limits = GroupLimits {
             memory_bytes: nonzero(u64::from(work.allocation.memory_mib) << 20),
             cpu_millis: nonzero(u64::from(work.allocation.cpu_milli)),
-            pids_max: None,
+            pids_max: Some(super::cgroup::PIDS_PER_LEASE),
         };
         spec
     }

@@ -27,22 +27,28 @@ pub(super) mod clock;
 pub mod control;
 pub mod course;
 mod guard;
+mod oom;
 pub mod output;
 pub(super) mod process;
 mod reach;
 pub mod record;
+mod rlimits;
 pub mod spec;
+mod termination;
 
 use control::{Answer, ControlServer, Status};
 use course::{Act, Course, EndCause, Phase};
 use guard::{FromGuard, Guard, NEVER, ToGuard};
+use oom::OomWatch;
 use output::OutputWriter;
 use process::Side;
 use reach::Reach;
 use record::{ExitRecord, Identity, Namespace};
 use spec::{DeadlinePolicy, Spec};
+use termination::Termination;
 
 use super::cgroup::Group;
+use super::cgroup::delegation::{self, STOP_SIGNAL};
 use super::{isolation, procfs};
 use crate::env::{Entropy, OsEntropy};
 
@@ -54,6 +60,15 @@ const SWEEP_AGAIN_MS: u64 = 5;
 const REMOVE_ROUNDS: u32 = 400;
 /// Output copied in one turn of the loop: orders and deadlines wait no longer than this takes.
 const COPY_BYTES: usize = 64 << 10;
+
+/// Read through a descriptor.
+const SIGNALS: [Signal; 5] = [
+    Signal::SIGCHLD,
+    Signal::SIGTERM,
+    Signal::SIGINT,
+    Signal::SIGHUP,
+    STOP_SIGNAL,
+];
 
 /// Why a supervisor could not take up its work. The text ends up in the folder's `supervisor.log`.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +87,10 @@ enum SuperviseError {
 
 /// The hidden `holdfast supervise` command: `FOLDER` supervises, `--probe ROOT` prints what isolation holds here.
 pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
+    if let Err(error) = delegation::enter_assigned() {
+        eprintln!("could not enter the delegated cgroup: {error}");
+        return ExitCode::FAILURE;
+    }
     match arguments {
         [probe, root] if probe == "--probe" => isolation::print_probe(&root.to_string_lossy()),
         [folder] => supervise(Path::new(folder)),
@@ -119,6 +138,7 @@ fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
         }
         Side::Child => {
             drop(ready);
+            rlimits::raise();
             let mut supervisor = Supervisor::prepare(folder, spec, tell_ready)?;
             supervisor.run();
             Ok(ExitCode::SUCCESS)
@@ -156,6 +176,8 @@ struct Supervisor {
     started_boot_ms: Option<u64>,
     main_status: (Option<i32>, Option<i32>),
     launch_error: Option<String>,
+    termination: Option<Termination>,
+    oom: OomWatch,
 }
 
 impl Supervisor {
@@ -164,8 +186,7 @@ impl Supervisor {
         let _ = nix::sys::prctl::set_name(c"holdfast-superv");
         // The guard's orphans come here when it has no PID namespace and dies.
         nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
-        let signals = process::signals(&[Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP])
-            .map_err(os("take signals"))?;
+        let signals = process::signals(&SIGNALS).map_err(os("take signals"))?;
         make_work_dir(folder).map_err(system("make the working folder"))?;
 
         let group = Group::create(spec.group, &spec.group_root, &spec.run, &spec.limits);
@@ -207,10 +228,10 @@ impl Supervisor {
         if namespace == Namespace::None {
             missing.push("PID namespace".into());
         }
-        let writer = OutputWriter::new(folder, spec.output);
         Ok(Self {
             folder: folder.to_owned(),
             course: Course::new(&spec),
+            writer: OutputWriter::new(folder, spec.output),
             spec,
             reach: Reach {
                 namespaced: namespace != Namespace::None,
@@ -223,7 +244,6 @@ impl Supervisor {
             orders,
             reports,
             output: Some(output),
-            writer,
             control,
             signals,
             timer: clock::Timer::new().map_err(os("make a timer"))?,
@@ -233,6 +253,8 @@ impl Supervisor {
             started_boot_ms: None,
             main_status: (None, None),
             launch_error: None,
+            termination: None,
+            oom: OomWatch::default(),
         })
     }
 
@@ -245,7 +267,6 @@ impl Supervisor {
         }
         loop {
             self.wait();
-            self.take_signals();
             self.take_reports();
             self.reap();
             self.serve();
@@ -253,6 +274,8 @@ impl Supervisor {
             let act = self.course.tick(clock::boot_ms());
             self.carry_out(act);
             self.tell_watch();
+            self.terminate();
+            self.report_oom(clock::boot_ms());
             if matches!(self.course.phase(), Phase::Killing { .. }) {
                 self.sweep();
             }
@@ -267,7 +290,8 @@ impl Supervisor {
         let wake = if killing {
             Some(clock::boot_ms() + SWEEP_AGAIN_MS)
         } else {
-            self.course.next_wake()
+            let scan = self.termination.as_ref().map(|termination| termination.next_ms);
+            self.course.next_wake().into_iter().chain(scan).min()
         };
         self.timer.set(wake.unwrap_or(NEVER));
         let mut fds: Vec<BorrowedFd<'_>> = vec![self.timer.as_fd(), self.signals.as_fd()];
@@ -282,7 +306,7 @@ impl Supervisor {
     fn take_signals(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             // A supervisor is told to leave only when the machine goes down; hang-ups and ^C are not for it.
-            if signal.ssi_signo == Signal::SIGTERM as u32 {
+            if [Signal::SIGTERM as u32, STOP_SIGNAL as u32].contains(&signal.ssi_signo) {
                 let act = self.course.shutdown(clock::boot_ms());
                 self.carry_out(act);
             }
@@ -291,6 +315,8 @@ impl Supervisor {
 
     fn take_reports(&mut self) {
         let (reports, _) = guard::drain_reports(&mut self.reports);
+        // Between reading an exit and acting on it: a shutdown that caused the exit must be seen first.
+        self.take_signals();
         let now = clock::boot_ms();
         for report in reports {
             match report {
@@ -305,8 +331,11 @@ impl Supervisor {
                 }
                 FromGuard::Exited { code, signal } => {
                     self.main_status = (code, signal);
-                    let act = self.course.main_ended(EndCause::Exited, now);
-                    self.carry_out(act);
+                    // During a stop the other processes keep their grace period; the guard exits after the last one.
+                    if !matches!(self.course.phase(), Phase::Stopping { .. }) {
+                        let act = self.course.main_ended(EndCause::Exited, now);
+                        self.carry_out(act);
+                    }
                 }
                 FromGuard::Froze => self.course.frozen_by_guard(now),
                 // It acts only when we are late, so time itself names the cause.
@@ -396,8 +425,26 @@ impl Supervisor {
                 self.tell_watch();
                 self.reach.thaw();
             }
-            Act::Terminate => self.tell_guard(ToGuard::Terminate),
+            Act::Terminate => self.terminate(),
             Act::Kill => self.reach.kill(),
+        }
+    }
+
+    /// Begins or continues the delivery of SIGTERM.
+    fn terminate(&mut self) {
+        let now = clock::boot_ms();
+        if let Phase::Stopping { kill_at_boot_ms, .. } = self.course.phase()
+            && self.termination.as_ref().is_none_or(|stop| now >= stop.next_ms)
+        {
+            let members = self.reach.processes();
+            let begin = || Termination::new(self.guard.as_raw(), &members, now, kill_at_boot_ms);
+            self.termination.get_or_insert_with(begin).advance(&members, now);
+        }
+    }
+
+    fn report_oom(&mut self, now: u64) {
+        if let Some(line) = self.oom.check(&self.reach.group, self.spec.limits.memory_bytes, now) {
+            self.writer.append(line.as_bytes());
         }
     }
 
@@ -451,7 +498,7 @@ impl Supervisor {
     fn finish(&mut self, cause: EndCause) {
         let ended_boot_ms = clock::boot_ms();
         self.drain_output();
-        let oom_kills = self.reach.group.oom_kills();
+        self.report_oom(NEVER);
         for _ in 0..REMOVE_ROUNDS {
             if self.reach.group.remove() {
                 break;
@@ -464,7 +511,7 @@ impl Supervisor {
             cause,
             code,
             signal,
-            oom_kills,
+            oom_kills: self.oom.kills,
             launch_error: self.launch_error.clone(),
             started_boot_ms: self.started_boot_ms,
             ended_boot_ms,

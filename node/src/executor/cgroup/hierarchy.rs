@@ -1,7 +1,7 @@
 //! Where this machine mounts its cgroup hierarchies, and where in them this process is.
 //!
-//! Called by `cgroup` only. The rule: a lease's group is made below the group of the process that makes it, so that
-//! limits set on the daemon from outside (systemd, a container) also bind its leases.
+//! A lease's group is created below the cgroup of its supervisor, or beside it where that is a leaf of a delegated
+//! subtree.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,6 +28,7 @@ struct Hierarchy {
     controllers: Vec<String>,
     /// The group of this process in it.
     own: PathBuf,
+    mount: PathBuf,
 }
 
 /// All hierarchies of this machine, version 1 and 2.
@@ -36,7 +37,9 @@ pub struct Hierarchies(Vec<Hierarchy>);
 
 /// With systemd's `DelegateSubgroup=daemon` the daemon sits in a leaf of its unit's group, because the unified
 /// hierarchy gives controllers only to groups without processes. Leases are then its siblings.
-const DAEMON_LEAF: &str = "daemon";
+pub(super) const DAEMON_LEAF: &str = "daemon";
+/// The leaf that holds the supervisors in a delegated scope.
+pub(super) const SUPERVISORS_LEAF: &str = "supervisors";
 
 impl Hierarchies {
     /// Reads them from `/proc`. Empty when there are none.
@@ -85,9 +88,17 @@ impl Hierarchies {
                 version,
                 controllers,
                 own,
+                mount: mount.to_owned(),
             });
         }
         Self(found)
+    }
+
+    /// The mount point and this process's cgroup, unless the host keeps its memory controller in cgroup v1.
+    pub(super) fn unified(&self) -> Option<(&Path, &Path)> {
+        let unified = self.0.iter().find(|hierarchy| hierarchy.version == Version::V2)?;
+        let legacy = self.base("memory", GroupChoice::V1);
+        legacy.is_none().then_some((&unified.mount, &unified.own))
     }
 
     /// The directory below which a group with this controller is to be made, and its interface.
@@ -108,7 +119,8 @@ impl Hierarchies {
         candidates.sort_by_key(|hierarchy| hierarchy.version == Version::V2);
         let hierarchy = candidates.first()?;
         let own = &hierarchy.own;
-        let delegated = hierarchy.version == Version::V2 && own.file_name().is_some_and(|name| name == DAEMON_LEAF);
+        let delegated =
+            hierarchy.version == Version::V2 && (own.ends_with(DAEMON_LEAF) || own.ends_with(SUPERVISORS_LEAF));
         let base = if delegated {
             own.parent().unwrap_or(own).to_owned()
         } else {

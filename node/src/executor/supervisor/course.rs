@@ -31,7 +31,7 @@ pub enum EndCause {
     Killed,
     /// The guard of the work ended unexpectedly, and the work with it.
     GuardLost,
-    /// The machine is shutting down (the supervisor received SIGTERM).
+    /// The machine is shutting down (the supervisor received SIGTERM, or systemd is stopping its scope).
     Shutdown,
 }
 
@@ -74,7 +74,7 @@ pub enum Act {
     Freeze,
     /// Let it run again.
     Thaw,
-    /// SIGTERM to the main process.
+    /// SIGTERM to every process.
     Terminate,
     /// SIGKILL to the whole group first, then thaw it.
     Kill,

@@ -18,8 +18,8 @@ use nix::poll::PollTimeout;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::signalfd::SignalFd;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use rustix::process::{WaitOptions, wait};
 
 use super::reach::Reach;
 use super::spec::Spec;
@@ -39,8 +39,6 @@ pub(super) enum ToGuard {
     Watch { freeze_at: u64, kill_at: u64 },
     /// Start the program.
     Go,
-    /// SIGTERM to the main process.
-    Terminate,
 }
 
 /// What the guard tells the supervisor.
@@ -63,7 +61,6 @@ impl ToGuard {
         match self {
             Self::Watch { freeze_at, kill_at } => encode([1, freeze_at, kill_at]),
             Self::Go => encode([2, 0, 0]),
-            Self::Terminate => encode([3, 0, 0]),
         }
     }
 
@@ -71,7 +68,6 @@ impl ToGuard {
         match decode(bytes) {
             [1, freeze_at, kill_at] => Some(Self::Watch { freeze_at, kill_at }),
             [2, ..] => Some(Self::Go),
-            [3, ..] => Some(Self::Terminate),
             _ => None,
         }
     }
@@ -166,6 +162,7 @@ struct Watch {
     freeze_at: u64,
     kill_at: u64,
     main: Option<Pid>,
+    exited: bool,
     froze: bool,
 }
 
@@ -184,12 +181,13 @@ impl Guard<'_> {
             freeze_at: NEVER,
             kill_at: NEVER,
             main: None,
+            exited: false,
             froze: false,
         };
         loop {
             let (orders, closed) = drain(&mut self.orders, ToGuard::decode);
             if closed {
-                return self.end(&watch);
+                return self.end(&mut watch);
             }
             for order in orders {
                 match order {
@@ -200,22 +198,16 @@ impl Guard<'_> {
                         Ok(main) => watch.main = Some(main),
                         Err(status) => return status,
                     },
-                    ToGuard::Terminate => {
-                        if let Some(main) = watch.main {
-                            // Not reaped yet, so the number is still its own.
-                            let _ = kill(main, Signal::SIGTERM);
-                        }
-                    }
                 }
             }
-            if self.reap(&watch) {
-                // As init, leaving ends the rest of the namespace; otherwise the supervisor sweeps.
+            // Other processes may outlive the main one: the supervisor decides whether they get a grace period.
+            if self.reap(&mut watch) && watch.exited {
                 return 0;
             }
             let now = clock::boot_ms();
             if now >= watch.kill_at {
                 self.report(FromGuard::Killed);
-                return self.end(&watch);
+                return self.end(&mut watch);
             }
             if now >= watch.freeze_at && !watch.froze {
                 self.freeze();
@@ -284,20 +276,20 @@ impl Guard<'_> {
         Ok(Pid::from_raw(child.id().cast_signed()))
     }
 
-    /// Reaps whatever has ended. True when the main process was among it; it has then been reported.
-    fn reap(&mut self, watch: &Watch) -> bool {
+    /// Reaps whatever has ended and reports the exit of the main process. True when no child is left.
+    fn reap(&mut self, watch: &mut Watch) -> bool {
         loop {
-            let ended = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid, Some(code), None),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => (pid, None, Some(signal as i32)),
-                _ => return false,
+            // rustix, because nix discards the status of a process that died of a real-time signal.
+            let (pid, status) = match wait(WaitOptions::NOHANG) {
+                Ok(Some(ended)) => ended,
+                other => return other.is_err(),
             };
-            if Some(ended.0) == watch.main {
+            if Some(Pid::from_raw(pid.as_raw_pid())) == watch.main {
                 self.report(FromGuard::Exited {
-                    code: ended.1,
-                    signal: ended.2,
+                    code: status.exit_status(),
+                    signal: status.terminating_signal(),
                 });
-                return true;
+                (watch.main, watch.exited) = (None, true);
             }
         }
     }
@@ -337,10 +329,10 @@ impl Guard<'_> {
     }
 
     /// Ends everything and leaves no cgroup behind. Never returns before the work is dead: that is what it is for.
-    fn end(&mut self, watch: &Watch) -> i32 {
+    fn end(&mut self, watch: &mut Watch) -> i32 {
         loop {
             self.kill_round();
-            if self.reap(watch) || waitpid(None, Some(WaitPidFlag::WNOHANG)).is_err() {
+            if self.reap(watch) {
                 let empty = if self.is_init {
                     self.group.pids().is_empty()
                 } else {
@@ -383,7 +375,6 @@ mod tests {
                 kill_at: NEVER,
             },
             ToGuard::Go,
-            ToGuard::Terminate,
         ] {
             assert_eq!(ToGuard::decode(&message.encode()), Some(message));
         }

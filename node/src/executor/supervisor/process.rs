@@ -14,6 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, getgid, getppid, getuid, pipe2, setsid};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
@@ -66,15 +67,34 @@ pub(in crate::executor) fn enter_namespace(choice: NamespaceChoice) -> Namespace
     if unshare(CloneFlags::CLONE_NEWPID).is_ok() {
         return Namespace::Pid;
     }
-    let (uid, gid) = (getuid(), getgid());
-    if unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID).is_err() {
-        return Namespace::None;
+    // Ubuntu's AppArmor policy can allow the namespace and deny its id maps. There is no way back out, so a child tries first.
+    match try_in_child(enter_user_namespace).and_then(|()| enter_user_namespace()) {
+        Ok(()) => Namespace::UserPid,
+        Err(_) => Namespace::None,
     }
+}
+
+fn enter_user_namespace() -> io::Result<()> {
+    let (uid, gid) = (getuid(), getgid());
+    unshare(CloneFlags::CLONE_NEWUSER)?;
     // Same numbers inside as outside, so that files belong to whom they did.
-    let _ = std::fs::write("/proc/self/setgroups", "deny");
-    let _ = std::fs::write("/proc/self/uid_map", format!("{uid} {uid} 1"));
-    let _ = std::fs::write("/proc/self/gid_map", format!("{gid} {gid} 1"));
-    Namespace::UserPid
+    std::fs::write("/proc/self/setgroups", "deny")?;
+    std::fs::write("/proc/self/uid_map", format!("{uid} {uid} 1"))?;
+    std::fs::write("/proc/self/gid_map", format!("{gid} {gid} 1"))?;
+    Ok(unshare(CloneFlags::CLONE_NEWPID)?)
+}
+
+/// Runs an irreversible step in a fork of this single-threaded process and returns its result.
+pub(in crate::executor) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let Side::Parent(child) = split()? else {
+        let errno = step().err().map(|error| error.raw_os_error().unwrap_or(nix::libc::EIO));
+        std::process::exit(errno.unwrap_or(0));
+    };
+    match waitpid(child, None)? {
+        WaitStatus::Exited(_, 0) => Ok(()),
+        WaitStatus::Exited(_, errno) => Err(io::Error::from_raw_os_error(errno)),
+        _ => Err(io::Error::other("the trial process was killed")),
+    }
 }
 
 /// Where the work starts.
@@ -83,7 +103,7 @@ pub(super) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
 }
 
 /// Turns the forked child into the work: its own session, inside its cgroup, dying with its guard.
-pub(super) fn become_work(entrances: &[File], guard: Pid) -> io::Result<()> {
+pub(in crate::executor) fn become_work(entrances: &[File], guard: Pid) -> io::Result<()> {
     // `Command` leaves the mask as it is, and the guard blocks what it reads through a descriptor.
     SigSet::empty().thread_set_mask()?;
     setsid()?;

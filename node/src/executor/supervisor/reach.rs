@@ -40,6 +40,17 @@ impl Reach {
         Some(found)
     }
 
+    /// The workload's processes, from its cgroup where it has one: that is far cheaper than a scan of the host.
+    pub(super) fn processes(&self) -> BTreeMap<i32, ProcessStat> {
+        let pids = self.group.pids();
+        if pids.is_empty() {
+            return self.members().unwrap_or_default();
+        }
+        pids.into_iter()
+            .filter_map(|pid| Some((pid, procfs::stat(pid)?)))
+            .collect()
+    }
+
     /// Stops everything from executing and returns once that is so.
     pub(super) fn freeze(&self, bound_ms: u64) -> Result<(), FreezeError> {
         if self.group.can_freeze() {

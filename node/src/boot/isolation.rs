@@ -1,0 +1,33 @@
+//! Probes workload isolation at startup and publishes the limits that are not enforced.
+
+use holdfast_proto::node::IsolationLevel;
+
+use super::node::Shared;
+use crate::executor::isolation::{self, Isolation};
+use crate::executor::outfit::Outfit;
+use crate::executor::supervisor::record::Namespace;
+
+/// Fills in the host report and returns the level for the inventory.
+pub(super) fn probe(shared: &Shared) -> IsolationLevel {
+    let root = Outfit::group_root_of(shared.me);
+    let found = std::env::current_exe().and_then(|program| isolation::report(&program, &root));
+    let found = found.unwrap_or_else(|error| Isolation {
+        namespace: Namespace::None,
+        freezer: None,
+        memory: false,
+        cpu: false,
+        pids: false,
+        missing: vec![format!("the isolation probe failed: {error}")],
+    });
+    let unenforced = found.unenforced_limits();
+    if !unenforced.is_empty() {
+        let (limits, reason) = (unenforced.join(", "), found.missing.join("; "));
+        tracing::warn!(limits, reason, "workload limits are not enforced");
+    }
+    shared.host.send_modify(|host| host.unenforced_limits = unenforced);
+    match (found.namespace, found.freezer) {
+        (Namespace::Pid | Namespace::UserPid, Some(_)) => IsolationLevel::Cgroup,
+        (Namespace::Pid | Namespace::UserPid, None) => IsolationLevel::PidNamespace,
+        (Namespace::None, _) => IsolationLevel::Descendants,
+    }
+}

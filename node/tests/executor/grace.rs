@@ -1,0 +1,82 @@
+//! SIGTERM and the grace period reach a trainer however it was started.
+
+use super::*;
+
+/// Saves on SIGTERM, but only when the test lets it.
+const TRAINER: &str = "
+trap 'touch $DIR/signalled; until [ -e $DIR/go ]; do sleep 0.02; done; echo saved; exit 0' TERM
+touch $DIR/up
+while :; do sleep 0.02; done";
+
+fn start(bench: &Bench, spec: &Spec) -> Box<Attached> {
+    fs::write(bench.file("train"), TRAINER).unwrap();
+    let attached = bench.launch(spec);
+    bench.wait_for("up");
+    attached
+}
+
+fn saves(bench: &Bench, spec: &Spec, attached: &mut Attached) -> ExitRecord {
+    bench.wait_for("signalled");
+    assert!(matches!(attached.send(None).unwrap().phase, Phase::Stopping { .. }));
+    fs::write(bench.file("go"), "").unwrap();
+    let exit = bench.exit(&spec.run);
+    let output = bench.output(&spec.run);
+    assert!(output.contains("saved\n") && !output.contains("next"), "{output}");
+    bench.wait_for_nothing_left();
+    exit
+}
+
+#[test]
+fn a_trainer_behind_a_shell_saves_within_the_grace_period() {
+    for script in [
+        "sh $DIR/train; echo next",
+        "bash -c 'sh $DIR/train; echo next'; echo next",
+        "setsid sh $DIR/train & wait",
+        "(setsid sh $DIR/train &); exec sleep 1000",
+        "(until [ -e log ]; do sleep 0.02; done; sh $DIR/train) | tee log",
+        "trap exit TERM; sh $DIR/train; echo next",
+        "trap exit TERM; sh $DIR/train & wait",
+        "trap '' TERM; env --default-signal=TERM sh $DIR/train; exit",
+    ] {
+        println!("script: {script}");
+        in_every_way("1-1-e1-a1", script, |bench, spec| {
+            let mut attached = start(bench, &spec);
+            attached.send(Some(Order::Stop { grace_ms: FAR_MS })).unwrap();
+            assert_eq!(saves(bench, &spec, &mut attached).cause, EndCause::Stopped);
+        });
+    }
+}
+
+#[test]
+fn a_process_that_handles_sigterm_keeps_its_workers_while_it_saves() {
+    let bench = Bench::new();
+    let script = format!("sh -c '{TICKER}' & . $DIR/train");
+    let spec = bench.spec("1-1-e1-a1", &script);
+    let mut attached = start(&bench, &spec);
+    bench.wait_for("ticks");
+    attached.send(Some(Order::Stop { grace_ms: FAR_MS })).unwrap();
+    wait_until("the worker runs on", || grows(&bench.file("ticks")).then_some(()));
+    saves(&bench, &spec, &mut attached);
+}
+
+#[test]
+fn a_clean_exit_during_a_shutdown_does_not_complete_the_job() {
+    for signal in [Signal::TERM, Signal::URG] {
+        let bench = Bench::new();
+        let mut spec = bench.spec("1-1-e1-a1", "exec sh $DIR/train");
+        spec.grace_ms = FAR_MS;
+        let mut attached = start(&bench, &spec);
+        procfs::signal(attached.identity().pid, attached.identity().start_ticks, signal);
+        let exit = saves(&bench, &spec, &mut attached);
+        assert_eq!((exit.code, exit_of(&exit)), (Some(0), Exit::Vanished));
+    }
+}
+
+#[test]
+fn a_job_that_ends_by_itself_does_not_wait_for_its_children() {
+    in_every_way("1-1-e1-a1", "sleep 1000 & kill -40 $$", |bench, spec| {
+        bench.launcher.launch(&spec).unwrap();
+        assert_eq!(exit_of(&bench.exit(&spec.run)), Exit::Signal(40));
+        bench.wait_for_nothing_left();
+    });
+}
