@@ -15,6 +15,7 @@ pub mod drain;
 pub mod duration;
 pub mod error;
 pub mod event;
+pub mod gpu;
 pub mod init;
 pub mod interrupt;
 pub mod join;

@@ -84,6 +84,8 @@ pub struct NodeConfig {
 pub struct DeviceConfig {
     /// Simulate devices, such as `8xh100`; real ones are looked for when absent.
     pub simulate: Option<String>,
+    /// File of faults to inject into the simulated devices.
+    pub simulate_script: Option<PathBuf>,
     /// Devices that no probe finds, such as FPGAs.
     pub declared: Vec<Declaration>,
     /// CPU for tenants, in thousandths of a core; all of it when absent.

@@ -1,7 +1,7 @@
 //! Devices: the seam between a node and its cards, real or simulated.
 //!
 //! [`DeviceProbe`] is what the executor (inventory, preflight) and telemetry (samples, faults) see. [`sim`] is the
-//! simulator that ships in the product; NVML is a later form of the same seam. The rule kept here: results come for
+//! simulator that ships in the product; [`nvml`] pushes the same samples instead. The rule kept here: results come for
 //! each card and each field on their own, so that one card off the bus, or one field that a card does not have,
 //! hides nothing of the others. Cards are named by UUID only; index order changes when a card falls off the bus.
 //!
@@ -9,17 +9,19 @@
 
 pub mod catalog;
 pub mod declared;
+pub mod nvml;
 pub mod script;
 pub mod sim;
 
 use holdfast_proto::device::Device;
 use holdfast_proto::id::DeviceId;
+use serde::{Deserialize, Serialize};
 
 /// One reading of one field: its value, or why there is none.
 pub type Reading<T> = Result<T, Unread>;
 
 /// Why a field could not be read.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Unread {
     /// This card does not have it; it is null for ever, not an alarm.
     #[error("the card does not report this")]
@@ -30,7 +32,7 @@ pub enum Unread {
 }
 
 /// Why a whole card gave no sample. Each is a signal of its own for its health.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DeviceFault {
     /// The driver says that the card is gone.
     #[error("the card is not on the bus any more")]
@@ -44,7 +46,7 @@ pub enum DeviceFault {
 }
 
 /// What one card reads at one moment. Counters are totals since the driver was loaded.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     /// Core temperature, °C.
     pub temperature_c: Reading<i32>,

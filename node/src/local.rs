@@ -85,7 +85,7 @@ pub struct LocalSpec {
     pub label: String,
     /// Failure domain.
     pub zone: String,
-    /// Simulated devices, for example `8xa100`.
+    /// Simulated devices, for example `8xa100`; empty to discover GPUs.
     pub simulate: String,
     /// Configuration file, when there is one.
     pub config: Option<PathBuf>,
@@ -212,7 +212,9 @@ impl LocalCluster {
             ("--zone", &spec.zone),
             ("--simulate", &spec.simulate),
         ] {
-            arguments.extend([flag.to_owned(), value.clone()]);
+            if !value.is_empty() {
+                arguments.extend([flag.to_owned(), value.clone()]);
+            }
         }
         if let Some(hosts) = &spec.model_hosts {
             arguments.extend(["--model-hosts".to_owned(), hosts.to_string_lossy().into_owned()]);

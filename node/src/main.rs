@@ -1,7 +1,8 @@
-//! The `holdfast` program: the command line, the daemon behind it, and two small programs that it starts itself.
+//! The `holdfast` program: the command line, the daemon behind it, and the small programs that it starts itself.
 
 use std::process::ExitCode;
 
+use holdfast_node::device::nvml;
 use holdfast_node::{boot, cli, executor, trainer};
 
 /// A committed write makes hundreds of small allocations: a quarter of its CPU went into the system's allocator.
@@ -18,6 +19,7 @@ fn main() -> ExitCode {
         Some("supervise") => executor::supervisor::supervise_command(&arguments.collect::<Vec<_>>()),
         // The work that the demo leases devices for.
         Some("trainer") => trainer::main(std::iter::once(first).chain(arguments)),
+        Some(nvml::PROBE_COMMAND) => nvml::probe_main(),
         _ => cli::main(&boot::RealDaemon),
     }
 }

@@ -6,6 +6,7 @@
 //!
 //! Sans-io: [`Telemetry`] takes samples and the time and returns what is due; [`task`] moves them.
 
+pub(crate) mod condition;
 pub mod dcgm;
 pub mod exposition;
 pub mod health;
@@ -19,10 +20,13 @@ use std::collections::BTreeMap;
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::id::DeviceId;
 use holdfast_proto::telemetry::{HealthEdge, Rollup};
+use holdfast_storage::machine::state::Slot;
 
+use self::condition::Condition;
 use self::health::Watch;
 use self::ring::Ring;
 use self::rollup::Digest;
+use crate::device::nvml::view::Discovered;
 use crate::device::{DeviceEvent, DeviceFault, DeviceSample, Sample};
 
 /// Time between samples.
@@ -42,6 +46,8 @@ const EDGE_EVERY_MS: u64 = 100;
 #[derive(Debug)]
 struct Track {
     identity: Device,
+    /// What NVML says about it; `None` if it is simulated or declared.
+    discovered: Option<Discovered>,
     ring: Ring,
     digest: Digest,
     watch: Watch,
@@ -74,17 +80,47 @@ impl Telemetry {
         }
     }
 
+    /// Takes in a GPU that NVML found. The driver's temperature limit replaces the catalog's.
+    pub(crate) fn describe(&mut self, found: &Discovered) {
+        let track = self
+            .tracks
+            .entry(found.device.id)
+            .or_insert_with(|| Track::new(found.device.clone()));
+        track.watch.slowdown_c = found.gpu.slowdown_c.unwrap_or(track.watch.slowdown_c);
+        track.discovered = Some(found.clone());
+    }
+
+    /// Sets or clears a GPU's condition. `stored` is the GPU in the applied state.
+    pub(crate) fn set_condition(&mut self, device: DeviceId, condition: Option<&Condition>, stored: Option<&Slot>) {
+        let Some(track) = self.tracks.get_mut(&device) else {
+            return;
+        };
+        track.watch.set_condition(condition);
+        if let Some(slot) = stored {
+            track.watch.inherit(slot);
+        }
+    }
+
+    /// Takes in an Xid. The driver's recovery action, if given, overrides the Xid table.
+    pub(crate) fn announce(&mut self, event: DeviceEvent, recovery: Option<u32>) {
+        let Some(track) = self.tracks.get_mut(&event.device) else {
+            return;
+        };
+        let known = xid::is_known(event.xid).then_some(event.xid);
+        *track.xids.entry(known).or_default() += 1;
+        track.last_xid = event.xid;
+        match recovery {
+            Some(action) => track.watch.announce_recovery(event.xid, action),
+            None => track.watch.announce(event.xid),
+        }
+    }
+
     /// Takes in one round of samples, and the faults announced since the last one.
     pub fn observe(&mut self, now_ms: u64, samples: Vec<DeviceSample>, events: &[DeviceEvent]) {
         self.rolled_ms.get_or_insert(now_ms);
         self.observed_ms = Some(now_ms);
         for event in events {
-            if let Some(track) = self.tracks.get_mut(&event.device) {
-                let known = xid::is_known(event.xid).then_some(event.xid);
-                *track.xids.entry(known).or_default() += 1;
-                track.last_xid = event.xid;
-                track.watch.announce(event.xid);
-            }
+            self.announce(*event, None);
         }
         for DeviceSample { device, sample } in samples {
             let Some(track) = self.tracks.get_mut(&device) else {
@@ -167,6 +203,7 @@ impl Track {
         let watch = Watch::new(&identity);
         Self {
             identity,
+            discovered: None,
             ring: Ring::default(),
             digest: Digest::default(),
             watch,

@@ -11,6 +11,8 @@ mod edges;
 mod jobs;
 #[path = "cluster/leaders.rs"]
 mod leaders;
+#[path = "cluster/nvml.rs"]
+mod nvml;
 #[path = "cluster/placing.rs"]
 mod placing;
 #[path = "cluster/return.rs"]

@@ -1,13 +1,13 @@
 //! Connects the devices: the probe that the configuration asks for, its telemetry, and the inventory in the log.
 
-use std::io;
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Device;
 use holdfast_proto::id::{Incarnation, NodeId};
-use holdfast_proto::node::Inventory;
+use holdfast_proto::node::{Inventory, NodeRole};
 use holdfast_storage::machine::LEVEL_MAX;
 use holdfast_storage::source::Subscription;
 use openraft_rt::{AsyncRuntime, Select2};
@@ -16,12 +16,18 @@ use tokio::sync::watch;
 
 use super::ReadState;
 use super::envelope::by_node;
+use super::found::Beginning;
 use super::node::Shared;
 use crate::config::Config;
 use crate::consensus::Propose;
-use crate::device::declared::{Declaration, Declared};
+use crate::device::DeviceProbe;
+use crate::device::declared::Declared;
+use crate::device::nvml::monitor::{Gpus, Wiring};
+use crate::device::nvml::owner::leftover;
 use crate::device::sim::{SimDevices, SimSpec};
 use crate::executor::worker::AtWork;
+use crate::telemetry::SAMPLE_PERIOD_MS;
+use crate::telemetry::condition::Condition;
 use crate::telemetry::task::{Sampler, SharedTelemetry, report as report_telemetry};
 
 /// Wait before an inventory that was not taken is reported again.
@@ -32,7 +38,10 @@ const MEMORY_KEPT: u64 = 8;
 /// The devices of this node.
 pub(super) struct Devices {
     telemetry: SharedTelemetry,
-    sampler: Sampler,
+    inventory: watch::Receiver<Vec<Device>>,
+    /// Exactly one of these two samples the devices.
+    gpus: Option<Gpus>,
+    _sampler: Option<Sampler>,
     cards: SimDevices,
     simulated: bool,
 }
@@ -40,7 +49,24 @@ pub(super) struct Devices {
 impl Devices {
     /// The devices that are here now.
     pub(super) fn inventory(&self) -> watch::Receiver<Vec<Device>> {
-        self.sampler.inventory.clone()
+        self.inventory.clone()
+    }
+
+    /// The NVML monitor, unless the devices are simulated.
+    pub(super) fn gpus(&self) -> Option<Gpus> {
+        self.gpus.clone()
+    }
+
+    /// Waits for discovery, prints its result and returns the number of devices.
+    pub(super) async fn announce(&self, config: &Config) -> u32 {
+        if let Some(gpus) = self.gpus() {
+            let summary = gpus.discovered().await.summary();
+            match config.log.json {
+                true => tracing::info!("found {summary}"),
+                false => drop(writeln!(io::stderr(), "Found {summary}")),
+            }
+        }
+        self.inventory.borrow().len() as u32
     }
 
     /// Their readings.
@@ -54,20 +80,54 @@ impl Devices {
     }
 }
 
-/// Starts sampling. Without simulated devices this version finds none: the node has those that are declared.
-pub(super) fn start(simulate: Option<&SimSpec>, declared: &[Declaration], shared: &Shared) -> io::Result<Devices> {
+/// Starts sampling, through NVML unless the devices are simulated. Does not wait for the driver.
+pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Devices> {
     let telemetry = SharedTelemetry::new(shared.clock.clone());
+    let (config, simulate) = (&beginning.config, beginning.simulate.as_ref());
     let none = SimSpec { groups: Vec::new() };
-    let script = "".parse().map_err(|error| io::Error::other(format!("{error}")))?;
-    let probe = SimDevices::new(shared.me, simulate.unwrap_or(&none), script);
-    let all = Declared::beside(probe.clone(), shared.me, declared);
-    let sampler = Sampler::start(Box::new(all), telemetry.clone())?;
+    let cards = SimDevices::new(shared.me, simulate.unwrap_or(&none), beginning.script.clone());
+    let mut probe = Declared::beside(cards.clone(), shared.me, &config.devices.declared);
+    let (inventory, gpus, sampler) = if simulate.is_some() || beginning.role == NodeRole::Witness {
+        let sampler = Sampler::start(Box::new(probe), telemetry.clone())?;
+        tokio::spawn(report_leaks(cards.clone(), telemetry.clone(), shared.state.clone()));
+        (sampler.inventory.clone(), None, Some(sampler))
+    } else {
+        let declared = probe.inventory(shared.clock.boot_ms());
+        telemetry.lock().set_inventory(&declared);
+        let (found, inventory) = watch::channel(declared.clone());
+        let gpus = Gpus::start(Wiring {
+            node: shared.me,
+            data: config.data.canonicalize()?,
+            declared,
+            state: shared.state.clone(),
+            telemetry: telemetry.clone(),
+            host: shared.host.clone(),
+            inventory: found,
+        })?;
+        (inventory, Some(gpus), None)
+    };
     Ok(Devices {
         telemetry,
-        sampler,
-        cards: probe,
+        inventory,
+        gpus,
+        _sampler: sampler,
+        cards,
         simulated: simulate.is_some(),
     })
+}
+
+/// Treats memory that a script leaks like leftover memory on a real GPU.
+async fn report_leaks(cards: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
+        let state = state();
+        for (id, mib) in cards.leaks() {
+            let condition = leftover(mib).map(Condition::InUse);
+            telemetry
+                .lock()
+                .set_condition(id, condition.as_ref(), state.devices.get(&id).map(Arc::as_ref));
+        }
+    }
 }
 
 /// Reports telemetry, and the inventory whenever it is not what the state shows for this start.
@@ -94,7 +154,16 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
         state: state.clone(),
         propose: propose.clone(),
     };
-    tokio::spawn(task.run::<TokioRuntime>(devices.inventory(), source.applied()));
+    let (gpus, reporting) = (
+        devices.gpus(),
+        task.run::<TokioRuntime>(devices.inventory(), source.applied()),
+    );
+    tokio::spawn(async move {
+        if let Some(gpus) = gpus {
+            gpus.discovered().await;
+        }
+        reporting.await;
+    });
 }
 
 /// Reports the inventory of one start of a node.
@@ -123,7 +192,10 @@ impl InventoryTask {
             let shown = now.nodes.get(&self.me);
             let registered = shown.is_some_and(|node| node.incarnation == Some(self.incarnation));
             let told = shown.is_some_and(|node| node.inventory_known() && node.inventory.as_ref() == Some(&inventory));
-            if registered && !told {
+            // The state machine rejects an empty list from a node that had devices; health reports cover that case.
+            let previous = shown.and_then(|node| node.inventory.as_ref());
+            let emptied = inventory.devices.is_empty() && previous.is_some_and(|previous| !previous.devices.is_empty());
+            if registered && !told && !emptied {
                 let command = Command::ReportInventory {
                     node: self.me,
                     incarnation: self.incarnation,

@@ -17,6 +17,7 @@ use super::envelope::by_node;
 use super::node::NodeKeeper;
 use super::view::authority;
 use crate::consensus::Propose;
+use crate::device::nvml::monitor::Gpus;
 use crate::executor::assigned::duties;
 use crate::executor::core::{Authority, PrepareOrder};
 use crate::executor::duty::{Duties, RunKey};
@@ -34,6 +35,8 @@ pub(super) struct ExecutorSurroundings {
     pub(super) starts: Starts,
     /// Devices that are here now.
     pub(super) devices: watch::Receiver<Vec<Device>>,
+    /// `None` with simulated devices.
+    pub(super) gpus: Option<Gpus>,
     /// Their readings.
     pub(super) telemetry: SharedTelemetry,
     pub(super) folder: PathBuf,
@@ -59,7 +62,12 @@ impl Surroundings for ExecutorSurroundings {
     fn computed_ms(&self, device: DeviceId) -> Option<u64> {
         let telemetry = self.telemetry.lock();
         let (at_ms, sample) = telemetry.newest(device)?;
-        matches!(sample.utilisation_percent, Ok(1..)).then_some(at_ms)
+        let computed = match sample.utilisation_percent {
+            Ok(percent) => percent > 0,
+            // MIG reports no utilization, so any CUDA context may be running kernels.
+            Err(_) => self.gpus.as_ref().is_some_and(|gpus| gpus.has_context(device)),
+        };
+        computed.then_some(at_ms)
     }
 
     fn propose(&mut self, command: Command) {
@@ -72,10 +80,17 @@ impl Surroundings for ExecutorSurroundings {
     }
 
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
-        let here: Vec<DeviceId> = self.devices.borrow().iter().map(|device| device.id).collect();
+        let (gpus, inventory) = (self.gpus.clone(), self.devices.clone());
         let preparing = self.starts.preparing();
-        self.runtime
-            .spawn(async move { done.done(prepare(&preparing, &order, &here).await) });
+        self.runtime.spawn(async move {
+            if let Some(gpus) = gpus
+                && let Err(obstacle) = gpus.preflight(&order.work.allocation.devices).await
+            {
+                return done.done(Err(obstacle));
+            }
+            let here: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
+            done.done(prepare(&preparing, &order, &here).await);
+        });
     }
 }
 

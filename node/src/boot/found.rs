@@ -19,6 +19,7 @@ use crate::bearer::Bearer;
 use crate::cli::daemon::DaemonError;
 use crate::cli::error::{chain, code};
 use crate::config::{Config, ZONE};
+use crate::device::script::Script;
 use crate::device::sim::SimSpec;
 use crate::env::{Clock, Entropy, OsClock, OsEntropy};
 use crate::identity::authority::NodeKey;
@@ -42,6 +43,7 @@ pub(super) struct Beginning {
     /// Nodes to begin with.
     pub(super) peers: Vec<Peer>,
     pub(super) simulate: Option<SimSpec>,
+    pub(super) script: Script,
     /// What was said now, and in every place of which nothing was said, what was kept.
     pub(super) config: Config,
 }
@@ -85,7 +87,7 @@ pub(super) fn found_as(
     cluster: ClusterId,
     prepare: impl FnOnce(&DataFolder, NodeId, &NodeAddress) -> Result<(), IdentityError>,
 ) -> Result<Beginning, FoundError> {
-    let (label, zone, simulate) = names(config)?;
+    let (label, zone, simulate, script) = names(config)?;
     let sockets = open_sockets(config, None)?;
     let folder = DataFolder::create(&config.data, None)?;
     let kept = kept(config, &sockets, zone.clone(), NodeRole::Replica, true, Vec::new());
@@ -106,6 +108,7 @@ pub(super) fn found_as(
         founds: true,
         peers: Vec::new(),
         simulate,
+        script,
         config: config.clone(),
     })
 }
@@ -121,7 +124,7 @@ fn unfinished(config: &Config) -> Option<Result<Beginning, DaemonError>> {
 
 /// Has this machine admitted to the cluster behind `address`.
 pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<Beginning, DaemonError> {
-    let (label, zone, simulate) = names(config)?;
+    let (label, zone, simulate, script) = names(config)?;
     let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
     let sockets = open_sockets(config, toward)?;
     let folder = DataFolder::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
@@ -146,6 +149,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
         founds: false,
         peers: answer.nodes,
         simulate,
+        script,
         config: config.clone(),
     })
 }
@@ -157,7 +161,7 @@ pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
     let kept = Kept::read(&folder)?;
     let label = file.label.parse().map_err(|error| DaemonError::failed(&error))?;
     let config = kept.under(config, &label)?;
-    let (label, zone, simulate) = names(&config)?;
+    let (label, zone, simulate, script) = names(&config)?;
     let sockets = open_sockets(&config, None)?;
     Ok(Beginning {
         label,
@@ -167,6 +171,7 @@ pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
         founds: kept.founds && !file.established,
         peers: kept.peers,
         simulate,
+        script,
         config,
         folder,
         file,
@@ -235,7 +240,7 @@ fn kept(config: &Config, sockets: &Sockets, zone: Name, role: NodeRole, founds: 
 }
 
 /// The label, the zone and the devices that the configuration names, checked.
-fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>), DaemonError> {
+fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
     let host = || {
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         let name = name.unwrap_or_default().to_lowercase().replace('.', "-");
@@ -255,11 +260,14 @@ fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>), DaemonError> 
         .as_deref()
         .map(str::parse::<SimSpec>)
         .transpose();
-    Ok((
-        label,
-        zone,
-        simulate.map_err(|error| usage(format!("--simulate: {error}")))?,
-    ))
+    let simulate = simulate.map_err(|error| usage(format!("--simulate: {error}")))?;
+    let script = match (&config.devices.simulate_script, &simulate) {
+        (None, _) => Script::default(),
+        (Some(_), None) => return Err(usage("--simulate-script needs --simulate".to_owned())),
+        (Some(path), Some(spec)) => Script::read(path, spec.groups.iter().map(|(count, _)| count).sum())
+            .map_err(|error| usage(format!("--simulate-script {}: {error}", path.display())))?,
+    };
+    Ok((label, zone, simulate, script))
 }
 
 /// Why nobody was asked: most often the token is of another cluster, and then the error says so.

@@ -165,6 +165,7 @@ pub(super) async fn serving(
     parts: &Shared,
     beginning: &Beginning,
     operator: Option<Bearer>,
+    devices: u32,
 ) -> Result<Serving, DaemonError> {
     let address = beginning.sockets.address.to_string();
     let join_line = match &operator {
@@ -197,12 +198,7 @@ pub(super) async fn serving(
         authority: beginning.identity.authority().clone(),
         address,
         role: beginning.role,
-        devices: beginning
-            .simulate
-            .iter()
-            .flat_map(|spec| &spec.groups)
-            .map(|(count, _)| *count)
-            .sum(),
+        devices,
         operator,
         join_line,
     })

@@ -167,7 +167,8 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         Running::start(&config, &beginning, &shared, &storage, &link, &lease_runtime)?
     };
     genesis::wait_member(&shared, &beginning, &mut stopped).await?;
-    let serving = genesis::serving(&shared, &beginning, operator).await?;
+    let devices = running.devices.announce(&config).await;
+    let serving = genesis::serving(&shared, &beginning, operator, devices).await?;
     match ready(&serving) {
         Ok(()) => beginning.operator_delivered(),
         Err(error) => tracing::error!(error = %error.told(), "cannot tell that the node is ready"),
@@ -216,7 +217,7 @@ struct Running {
     keeper: Arc<NodeKeeper>,
     worker: Arc<Worker>,
     /// Sampling ends when this is dropped, and with it the inventory.
-    _devices: device::Devices,
+    devices: device::Devices,
     stop_api: watch::Sender<bool>,
 }
 
@@ -229,7 +230,7 @@ impl Running {
         link: &Link,
         lease_runtime: &LeaseRuntime,
     ) -> Result<Self, DaemonError> {
-        let devices = device::start(beginning.simulate.as_ref(), &config.devices.declared, shared);
+        let devices = device::start(beginning, shared);
         let devices = devices.map_err(|error| DaemonError::failed(&error))?;
         let (keeper, duties) = work::start_keeper(shared, lease_runtime);
         link.router.register(Class::Lease, keeper.clone());
@@ -249,7 +250,7 @@ impl Running {
         Ok(Self {
             keeper,
             worker,
-            _devices: devices,
+            devices,
             stop_api,
         })
     }

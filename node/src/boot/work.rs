@@ -100,6 +100,7 @@ pub(super) fn start_executor(
         journal,
     )
     .map_err(|error| failed(&error))?;
+    core.gpus = devices.gpus();
     core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
         .map_err(|error| failed(&error))?;
     let store = Store::open(Arc::new(PrivateDisk), beginning.folder.part("checkpoints"));
@@ -126,6 +127,7 @@ pub(super) fn start_executor(
         propose: parts.propose.clone(),
         starts: Starts::new(courier, known, Arc::new(move |task| drop(spawn.spawn(task)))),
         devices: devices.inventory(),
+        gpus: devices.gpus(),
         telemetry: devices.telemetry(),
         folder,
         runtime,

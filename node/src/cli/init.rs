@@ -18,7 +18,7 @@ use crate::scheduler::power;
 
 /// What a join line leaves open, because only whoever types it knows.
 pub const JOIN_HINT: &str =
-    "add --zone NAME in another failure domain, and --simulate 8xh100, say, for devices: no real cards are read yet";
+    "add --zone NAME in another failure domain, and --simulate 8xh100 on a machine without GPUs";
 
 /// What `init` is given.
 #[derive(Debug, Args)]
@@ -47,9 +47,12 @@ pub struct NodeFlags {
     /// of all nodes with the same rack=NAME together draw no more than their rack-watts=40000 says.
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
-    /// Simulate devices, such as 8xh100 or 4xa100,4xt4.
+    /// Simulate devices, such as 8xh100 or 4xa100,4xt4 [default: discover NVIDIA GPUs].
     #[arg(long, value_name = "DEVICES")]
     pub simulate: Option<String>,
+    /// Inject faults into the simulated devices, one per line, such as `10s gpu3 xid 79`.
+    #[arg(long, value_name = "FILE")]
+    pub simulate_script: Option<PathBuf>,
     /// Carry models of the hosts in a file of nodes, for measurements.
     #[arg(long, value_name = "FILE", hide = true)]
     pub model_hosts: Option<PathBuf>,
@@ -113,6 +116,7 @@ impl NodeFlags {
             return Err(CliError::Usage(format!("a node has {LABELS_MAX} labels at most")));
         }
         config.devices.simulate = self.simulate.or(config.devices.simulate);
+        config.devices.simulate_script = self.simulate_script.or(config.devices.simulate_script);
         config.devices.model_hosts = self.model_hosts;
         Ok(config)
     }
@@ -164,9 +168,7 @@ pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliE
         "join": serving.join_line,
     });
     if serving.devices == 0 && serving.role != NodeRole::Witness {
-        console.tell(
-            "this node has no devices, because no real cards are read yet: stop it and give --simulate 8xh100, say, for work to run here",
-        );
+        console.tell("this node has no devices; run `holdfast doctor`, or restart it with --simulate 8xh100");
     }
     console.show(&said, |_, _| {
         let mut text = format!("cluster {} serves at {}\n", serving.cluster, serving.address);

@@ -39,6 +39,8 @@ pub enum NodeCommand {
     Drain(DrainArgs),
     /// Take a node out for good.
     Remove(NodeArgs),
+    /// Return a quarantined or suspect GPU to service after a reset or repair.
+    ClearGpu(super::gpu::ClearArgs),
 }
 
 /// Lists nodes.
@@ -171,6 +173,7 @@ pub async fn uncordon(args: NodeArgs, client: &Client, console: &mut Console<'_>
 pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let args = match command {
         NodeCommand::Drain(args) => return drain::drain(args, client, console).await,
+        NodeCommand::ClearGpu(args) => return super::gpu::clear(args, client, console).await,
         NodeCommand::Remove(args) => args,
     };
     let path = format!("/v1/nodes/{}", segment(&args.node));

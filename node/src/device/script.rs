@@ -4,7 +4,14 @@
 //! from the simulator's start. The rule kept here: a script is checked whole before any of it happens, and an error
 //! names the line.
 
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
 use std::str::FromStr;
+
+use crate::cli::duration;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// What happens to one card.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,13 +78,33 @@ impl FromStr for Script {
     type Err = ScriptError;
 
     fn from_str(text: &str) -> Result<Self, ScriptError> {
+        Self::parse(text, None)
+    }
+}
+
+impl Script {
+    /// Reads a script for a node with `gpus` simulated GPUs.
+    pub(crate) fn read(path: &Path, gpus: u32) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other("the file is larger than 1 MiB"));
+        }
+        Self::parse(&decode(&bytes), Some(gpus)).map_err(io::Error::other)
+    }
+
+    fn parse(text: &str, gpus: Option<u32>) -> Result<Self, ScriptError> {
+        let exists = |cue: Cue| match gpus.filter(|count| cue.slot >= *count) {
+            Some(count) => Err(format!("there is no gpu{}: the last is gpu{}", cue.slot, count - 1)),
+            None => Ok(cue),
+        };
+        let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
         let mut cues = Vec::new();
-        for (index, line) in text.lines().enumerate() {
+        for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
             let line = line.split('#').next().unwrap_or_default().trim();
             if line.is_empty() {
                 continue;
             }
-            let cue = parse_cue(line).map_err(|problem| ScriptError {
+            let cue = parse_cue(line).and_then(exists).map_err(|problem| ScriptError {
                 line: index + 1,
                 problem,
             })?;
@@ -86,6 +113,16 @@ impl FromStr for Script {
         cues.sort_by_key(|cue| cue.at_ms);
         Ok(Self { cues })
     }
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. Only comments can be non-ASCII.
+fn decode(bytes: &[u8]) -> String {
+    let unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8_lossy(bytes).into_owned(),
+    };
+    String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
 }
 
 fn parse_cue(line: &str) -> Result<Cue, String> {
@@ -106,15 +143,14 @@ fn parse_cue(line: &str) -> Result<Cue, String> {
 }
 
 fn parse_time(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit_ms = match &text[digits.len()..] {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return None,
+    let text = text.trim_start_matches('+');
+    let Some((whole, rest)) = text.split_once('.') else {
+        return Some(duration::parse(text).ok()?.0);
     };
-    digits.parse::<u64>().ok()?.checked_mul(unit_ms)
+    // 1.5s is 15s / 10.
+    let decimals = rest.trim_end_matches(char::is_alphabetic);
+    format!("{whole}{decimals}").parse::<u64>().ok()?;
+    Some(duration::parse(&format!("{whole}{rest}")).ok()?.0 / 10_u64.checked_pow(decimals.len() as u32)?)
 }
 
 fn parse_action(action: &str, value: Option<&str>) -> Result<Action, String> {
@@ -150,7 +186,10 @@ fn parse_valued(action: &str, value: Option<&str>) -> Result<Action, String> {
 
 fn number<T: FromStr>(action: &str, value: Option<&str>) -> Result<T, String> {
     value
-        .and_then(|value| value.parse().ok())
+        .and_then(|value| match value.strip_prefix("0x") {
+            Some(digits) => u64::from_str_radix(digits, 16).ok()?.to_string().parse().ok(),
+            None => value.parse().ok(),
+        })
         .ok_or_else(|| format!("{action} needs a number"))
 }
 
@@ -183,6 +222,22 @@ mod tests {
             },
         ];
         assert_eq!(script.cues, expected);
+    }
+
+    #[test]
+    fn ordinary_spellings_and_encodings_are_accepted() {
+        let expected = [Cue {
+            at_ms: 90_000,
+            slot: 1,
+            action: Action::Throttle(64),
+        }];
+        for text in ["1m30s GPU1 Throttle 0x40\r\n", "# 90 °C\r1.5m\tgpu1  throttle 64"] {
+            let marked = format!("\u{feff}{text}");
+            let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [text.as_bytes(), marked.as_bytes(), &utf16] {
+                assert_eq!(Script::parse(&decode(bytes), Some(2)).unwrap().cues, expected);
+            }
+        }
     }
 
     #[test]

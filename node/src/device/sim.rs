@@ -141,6 +141,15 @@ impl SimDevices {
         self.at(now_ms).act(now_ms, slot, action);
     }
 
+    /// Returns the MiB leaked on each GPU.
+    pub(crate) fn leaks(&self) -> Vec<(DeviceId, u32)> {
+        self.locked()
+            .cards
+            .iter()
+            .map(|card| (card.identity.id, card.leaked_mib()))
+            .collect()
+    }
+
     /// The state with everything done that was due by now.
     fn at(&self, now_ms: u64) -> MutexGuard<'_, SimState> {
         let mut state = self.locked();

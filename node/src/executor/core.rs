@@ -23,6 +23,7 @@ use super::launch::FOLDER_PREFIX;
 use super::outfit::{Outfit, Until};
 use super::processes::{Observed, Processes};
 use super::supervisor::course::Order;
+use crate::device::nvml::monitor::Gpus;
 
 /// A report that the applied state does not show yet is made again after this long, then after twice as long.
 const REPORT_AGAIN_MS: u64 = 500;
@@ -118,6 +119,8 @@ pub struct Core<P> {
     ran: BTreeSet<RunKey>,
     unknown: Vec<String>,
     next_survey_ms: u64,
+    /// Resolves CUDA indexes at launch; `None` with simulated devices.
+    pub(crate) gpus: Option<Gpus>,
 }
 
 impl<P: Processes> Core<P> {
@@ -171,6 +174,7 @@ impl<P: Processes> Core<P> {
             ran,
             unknown: Vec::new(),
             next_survey_ms: 0,
+            gpus: None,
         })
     }
 
@@ -437,7 +441,7 @@ impl<P: Processes> Core<P> {
         }
         // The intention is durable before the act: whatever happens next, this attempt is never spawned again.
         self.journal.append(&[Entry::Spawning(run)])?;
-        let spec = self.outfit.spec(
+        let mut spec = self.outfit.spec(
             run,
             duty,
             &self.folder_of(run),
@@ -446,6 +450,9 @@ impl<P: Processes> Core<P> {
                 run_until_ms,
             },
         );
+        if let Some(gpus) = &self.gpus {
+            gpus.name_devices(&duty.work.allocation.devices, &mut spec.env);
+        }
         let observed = self.processes.launch(run, &spec);
         self.actual.insert(run, actual_of(&observed, true));
         self.told.insert(run, (deadline_ms, run_until_ms));

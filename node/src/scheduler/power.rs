@@ -2,14 +2,14 @@
 //!
 //! Operators say it by labels: all nodes of a rack have the same `rack=r7`, and `rack-watts=40000` is what it may draw. In
 //! pictures, free cards beyond that are dark: nobody is granted them. The one rule: the cards that can be granted, with those
-//! that somebody has or has reserved, never draw more than their rack may, by the power limits of their models in the
-//! [`catalog`]. A model that is not there counts nothing.
+//! that somebody has or has reserved, never draw more than their rack may, by the power limits that their drivers enforce,
+//! or else those of their models in the [`catalog`]. A GPU with neither counts nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::condition::Condition;
 use holdfast_proto::device::ModelName;
-use holdfast_proto::id::{Name, NodeId};
+use holdfast_proto::id::{DeviceId, Name, NodeId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::{Plan, ResourceRequest};
 use holdfast_proto::reservation::Window;
@@ -71,7 +71,7 @@ pub(super) fn darken(picture: &mut Picture, state: &State) {
         from: state.applied.stamp,
         until: Timestamp(u64::MAX),
     };
-    darken_beside(picture, &|node, device| match device.hold {
+    darken_beside(picture, state, &|node, device| match device.hold {
         Hold::Free => state
             .reserved_on(node, ahead)
             .any(|one| one.has_any(node, &[device.id])),
@@ -82,7 +82,7 @@ pub(super) fn darken(picture: &mut Picture, state: &State) {
 }
 
 /// The same beside the cards that draw power, or have to be able to, as `draws` says.
-fn darken_beside(picture: &mut Picture, draws: &dyn Fn(NodeId, &DevicePicture) -> bool) {
+fn darken_beside(picture: &mut Picture, state: &State, draws: &dyn Fn(NodeId, &DevicePicture) -> bool) {
     let mut racks: BTreeMap<Name, (u64, Vec<NodeId>)> = BTreeMap::new();
     for (rack, most_mw) in picture.each().filter_map(|(_, node)| bound(&node.labels)) {
         let known = racks.entry(rack.clone()).or_insert((most_mw, Vec::new()));
@@ -97,7 +97,7 @@ fn darken_beside(picture: &mut Picture, draws: &dyn Fn(NodeId, &DevicePicture) -
         }
     }
     for (most_mw, nodes) in racks.into_values() {
-        darken_rack(picture, draws, most_mw, &nodes);
+        darken_rack(picture, state, draws, most_mw, &nodes);
     }
 }
 
@@ -113,14 +113,28 @@ pub fn most_ever(state: &State, request: &ResourceRequest, conditions: &[Conditi
         let well = node.devices.iter_mut().filter(|device| device.hold != Hold::Out);
         well.for_each(|device| device.hold = Hold::Free);
     }
-    darken_beside(&mut picture, &|_, _| false);
+    darken_beside(&mut picture, state, &|_, _| false);
     Some(most_fitting(
         &picture,
         &ask::of_order(state, (request, conditions), Plan::OnDemand),
     ))
 }
 
-fn darken_rack(picture: &mut Picture, draws: &dyn Fn(NodeId, &DevicePicture) -> bool, most_mw: u64, nodes: &[NodeId]) {
+/// The driver's power limit in milliwatts. MIG instances share their GPU's equally.
+fn enforced_limit(state: &State, node: NodeId, device: DeviceId) -> Option<u64> {
+    let gpus = &state.host_of(node)?.gpus;
+    let gpu = gpus.iter().find(|gpu| gpu.id == device)?;
+    let siblings = |parent| gpus.iter().filter(|other| other.mig_parent == Some(parent)).count();
+    Some(u64::from(gpu.power_limit_mw?) / gpu.mig_parent.map_or(1, siblings) as u64)
+}
+
+fn darken_rack(
+    picture: &mut Picture,
+    state: &State,
+    draws: &dyn Fn(NodeId, &DevicePicture) -> bool,
+    most_mw: u64,
+    nodes: &[NodeId],
+) {
     let mut limits: BTreeMap<ModelName, u64> = BTreeMap::new();
     let mut limit_of = |model: &ModelName| match limits.get(model) {
         Some(limit) => *limit,
@@ -134,7 +148,7 @@ fn darken_rack(picture: &mut Picture, draws: &dyn Fn(NodeId, &DevicePicture) -> 
     for id in nodes {
         let Some(node) = picture.nodes.get(id) else { continue };
         for (at, device) in node.devices.iter().enumerate() {
-            let limit = limit_of(&device.model);
+            let limit = enforced_limit(state, *id, device.id).unwrap_or_else(|| limit_of(&device.model));
             if draws(*id, device) {
                 left = left.saturating_sub(limit);
             } else if device.hold == Hold::Free {

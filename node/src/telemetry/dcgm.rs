@@ -7,6 +7,7 @@ use holdfast_proto::device::Grade;
 
 use super::exposition::{Exposition, Kind};
 use super::{SAMPLE_PERIOD_MS, Telemetry, Track};
+use crate::device::nvml::view::Discovered;
 use crate::device::{Reading, Sample, catalog};
 
 /// A sample older than this is not shown: a card that hangs must not look alive on a dashboard.
@@ -83,6 +84,12 @@ const SERIES: &[Series] = &[
         |s| wide(&s.throttle_reasons),
     ),
     Series(
+        "DCGM_FI_DEV_CLOCKS_EVENT_REASONS",
+        Kind::Gauge,
+        "Current clock event reasons (bit mask).",
+        |s| wide(&s.throttle_reasons),
+    ),
+    Series(
         "DCGM_FI_DEV_FB_FREE",
         Kind::Gauge,
         "Framebuffer memory free (in MiB).",
@@ -143,6 +150,8 @@ struct Labels {
     gpu: String,
     uuid: String,
     model_name: String,
+    /// Further labels of a GPU that NVML found.
+    hardware: Option<Vec<(&'static str, String)>>,
 }
 
 impl Telemetry {
@@ -216,22 +225,43 @@ fn write_grades(cards: &[(Labels, &Track)], hostname: &str, out: &mut Exposition
 }
 
 impl Labels {
-    fn with<'a>(&'a self, hostname: &'a str) -> [(&'a str, &'a str); 4] {
-        [
-            ("gpu", &self.gpu),
+    fn with<'a>(&'a self, hostname: &'a str) -> Vec<(&'a str, &'a str)> {
+        let mut labels = vec![
+            ("gpu", self.gpu.as_str()),
             ("UUID", &self.uuid),
             ("modelName", &self.model_name),
             ("Hostname", hostname),
-        ]
+        ];
+        if let Some(hardware) = &self.hardware {
+            // Newer exporters spell it in lower case, and dashboards use either.
+            labels.push(("hostname", hostname));
+            labels.extend(hardware.iter().map(|(name, value)| (*name, value.as_str())));
+        }
+        labels
     }
 }
 
 fn labels_of(index: usize, track: &Track) -> Labels {
+    if let Some(Discovered { gpu, unit, .. }) = &track.discovered {
+        let pci = gpu.pci.clone().map(|pci| ("pci_bus_id", pci));
+        let device = gpu.minor.map(|minor| ("device", format!("nvidia{minor}")));
+        let profile = unit
+            .name
+            .split_once(" MIG ")
+            .map(|(_, profile)| ("GPU_I_PROFILE", profile.to_owned()));
+        return Labels {
+            gpu: gpu.index.to_string(),
+            uuid: unit.uuid.clone(),
+            model_name: gpu.name.clone(),
+            hardware: Some([pci, device, profile].into_iter().flatten().collect()),
+        };
+    }
     let model = track.identity.model.as_str();
     let model_name = catalog::find(model).map_or(model, |model| model.driver_name);
     Labels {
         gpu: index.to_string(),
         uuid: track.identity.id.to_string(),
         model_name: model_name.to_owned(),
+        hardware: None,
     }
 }

@@ -8,7 +8,9 @@
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::id::DeviceId;
 use holdfast_proto::telemetry::HealthEdge;
+use holdfast_storage::machine::state::Slot;
 
+use super::condition::Condition;
 use super::xid::{self, XidClass};
 use crate::device::catalog;
 use crate::device::{DeviceFault, Sample};
@@ -35,7 +37,9 @@ struct Trouble {
 /// What is known about one card's health.
 #[derive(Debug)]
 pub struct Watch {
-    slowdown_c: i32,
+    pub(super) slowdown_c: i32,
+    /// The current [`Condition`].
+    condition: Option<Trouble>,
     /// The gravest fault seen; it stays until an operator clears the card.
     grave: Option<Trouble>,
     /// The trouble of the newest readings; it lifts by itself.
@@ -55,6 +59,7 @@ impl Watch {
         let known = catalog::find(device.model.as_str());
         Self {
             slowdown_c: known.map_or(SLOWDOWN_C_DEFAULT, |model| model.slowdown_c),
+            condition: None,
             grave: None,
             passing: None,
             troubled_ms: None,
@@ -79,6 +84,39 @@ impl Watch {
             xid: Some(xid),
             reason: format!("xid {xid}: {what}"),
         });
+    }
+
+    /// Takes in an Xid whose severity the driver's recovery action decides.
+    pub(super) fn announce_recovery(&mut self, xid: u32, action: u32) {
+        if let Some(reset @ Condition::Reset(_)) = Condition::of_recovery(action) {
+            self.worsen(Trouble {
+                grade: reset.grade(),
+                xid: Some(xid),
+                reason: format!("xid {xid}: {}", reset.reason()),
+            });
+        }
+    }
+
+    pub(super) fn set_condition(&mut self, condition: Option<&Condition>) {
+        self.condition = condition.map(|condition| plain(condition.grade(), condition.reason()));
+        if let Some(reset) = self.condition.take_if(|trouble| trouble.grade == Grade::Quarantined) {
+            self.worsen(reset);
+        }
+    }
+
+    /// Takes over a stored grade that this node gave, possibly before a restart.
+    pub(super) fn inherit(&mut self, slot: &Slot) {
+        let by_xid = slot.grade == Grade::Suspect && slot.xid.is_some();
+        if by_xid {
+            self.worsen(Trouble {
+                grade: slot.grade,
+                xid: slot.xid,
+                reason: slot.reason.clone(),
+            });
+        }
+        if by_xid || Condition::explains(slot.grade, &slot.reason) {
+            self.agreed = Some(slot.grade);
+        }
     }
 
     /// Takes in a sample, or why there is none.
@@ -169,8 +207,9 @@ impl Watch {
     }
 
     fn worst(&self) -> Option<&Trouble> {
-        self.grave
+        self.condition
             .iter()
+            .chain(&self.grave)
             .chain(&self.passing)
             .max_by_key(|trouble| trouble.grade)
     }

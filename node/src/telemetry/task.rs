@@ -7,6 +7,7 @@
 //! rollup, whose span says how long that was.
 
 use std::io;
+use std::pin::pin;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use holdfast_proto::id::{DeviceId, NodeId};
 use holdfast_proto::tenant::Principal;
 use holdfast_proto::time::Timestamp;
 use openraft_rt::AsyncRuntime;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::exposition::Exposition;
 use super::{SAMPLE_PERIOD_MS, Telemetry};
@@ -33,6 +34,7 @@ const INVENTORY_EVERY: u32 = 60;
 pub struct SharedTelemetry {
     telemetry: Arc<Mutex<Telemetry>>,
     clock: Arc<dyn Clock>,
+    changed: Arc<Notify>,
 }
 
 impl SharedTelemetry {
@@ -41,6 +43,7 @@ impl SharedTelemetry {
         Self {
             telemetry: Arc::default(),
             clock,
+            changed: Arc::default(),
         }
     }
 
@@ -48,6 +51,11 @@ impl SharedTelemetry {
     pub fn lock(&self) -> MutexGuard<'_, Telemetry> {
         // Telemetry is readings; a panicking holder leaves at worst a round half taken in.
         self.telemetry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes [`report`] look for health changes now instead of at its next period.
+    pub(crate) fn wake(&self) {
+        self.changed.notify_one();
     }
 
     /// Writes the cards' series for `/metrics`.
@@ -140,7 +148,9 @@ pub async fn report<RT: AsyncRuntime>(
                 }
             }
         }
-        RT::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
+        let period = pin!(RT::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)));
+        // This `select` polls in a fixed order, as the deterministic simulator requires.
+        futures_util::future::select(period, pin!(shared.changed.notified())).await;
     }
 }
 

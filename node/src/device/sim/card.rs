@@ -168,6 +168,10 @@ impl Card {
         self.model.power_idle_mw + if self.busy { span / 100 * 88 } else { 0 }
     }
 
+    pub(super) fn leaked_mib(&self) -> u32 {
+        self.trouble.leak_mib
+    }
+
     fn memory_used_mib(&self) -> u32 {
         let work = if self.busy {
             self.model.memory_mib / 100 * WORK_MEMORY_PERCENT

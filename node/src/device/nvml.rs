@@ -1,0 +1,45 @@
+//! NVIDIA GPUs through NVML.
+//!
+//! A driver call can hang uninterruptibly or crash, so only a child process loads the library (`probe`, `read`). In the
+//! daemon, `monitor` runs that process, `tracker` turns its messages and its silence into a `View`, and the inventory,
+//! the health checks and the executor follow that view.
+
+mod child;
+pub(crate) mod monitor;
+pub(crate) mod owner;
+mod probe;
+pub(crate) mod protocol;
+mod read;
+#[cfg(test)]
+mod tests;
+mod topology;
+mod tracker;
+pub(crate) mod view;
+
+use std::sync::mpsc;
+use std::time::Duration;
+
+pub use self::probe::main as probe_main;
+use self::tracker::Tracker;
+use self::view::View;
+use crate::env::{Clock, OsClock};
+
+/// The hidden subcommand that runs [`probe_main`].
+pub const PROBE_COMMAND: &str = "nvml-probe";
+
+/// Queries the driver once, without a daemon. Whatever has not responded by the deadline is named in `View::problem`.
+pub(crate) fn query(deadline: Duration) -> View {
+    let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
+    let mut tracker = Tracker::new(OsClock.boot_ms(), deadline_ms);
+    let (sender, messages) = mpsc::channel();
+    let mut probe = child::Probe::spawn(move |message| drop(sender.send(message)));
+    probe.request(OsClock.boot_ms());
+    loop {
+        if let Ok(message) = messages.recv_timeout(Duration::from_millis(50)) {
+            tracker.receive(OsClock.boot_ms(), message, |_, _| None);
+        }
+        if let Some(view) = tracker.view(OsClock.boot_ms()) {
+            return view;
+        }
+    }
+}
