@@ -1,0 +1,5 @@
+# shellcheck shell=bash
+# The NVML path on the fake library, checked against NVIDIA's header, its Python bindings and nvidia-smi captures.
+
+need_venv nvml pytest nvidia-ml-py nvidia-nvml-dev-cu12 prometheus-client
+pytest -rs chaos/e2e/test_nvml.py
