@@ -11,6 +11,7 @@ pub mod bill;
 pub mod cluster;
 pub mod console;
 pub mod daemon;
+pub mod doctor;
 pub mod drain;
 pub mod duration;
 pub mod error;
@@ -58,6 +59,7 @@ use error::{CliError, code};
 const EXIT_CODES: &str = "\
 Exit codes:
     0  done
+    1  `holdfast doctor` found an error
    64  the command line is wrong
    65  refused: the rules or the cluster said no, and nothing happened
    66  the lease ended before its work did (released, expired, preempted, capped, or it could not be started)
@@ -110,6 +112,8 @@ pub enum Command {
     Join(join::JoinArgs),
     /// Run this machine's node again.
     Serve(serve::ServeArgs),
+    /// Check this machine's driver, frameworks, network, limits and clock. Needs no cluster.
+    Doctor(doctor::DoctorArgs),
     /// Make, list and revoke tokens: for machines that join, for people and for programs.
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -281,6 +285,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Cluster(ClusterCommand::Restore(args)) => done(backup::restore(*args, daemon, console)),
         Command::Cluster(ClusterCommand::Recover(args)) => done(backup::recover(args, daemon, console)),
         Command::Cluster(ClusterCommand::BackupVerify { file }) => done(backup::verify(&file, console)),
+        Command::Doctor(args) => doctor::doctor(args, console),
         Command::Replay(args) => done(replay::replay(args, console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),

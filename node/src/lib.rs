@@ -19,6 +19,7 @@ pub mod config;
 pub mod consensus;
 pub mod demo;
 pub mod device;
+mod doctor;
 pub mod env;
 pub mod executor;
 pub mod fleet;

@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "cluster/doctor.rs"]
+mod doctor;
 #[path = "cluster/edges.rs"]
 mod edges;
 #[path = "cluster/jobs.rs"]

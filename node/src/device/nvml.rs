@@ -26,6 +26,8 @@ use crate::env::{Clock, OsClock};
 
 /// The hidden subcommand that runs [`probe_main`].
 pub const PROBE_COMMAND: &str = "nvml-probe";
+/// How `View::problem` starts on a host without the library.
+pub(crate) const NOT_INSTALLED: &str = "no NVIDIA driver is installed";
 
 /// Queries the driver once, without a daemon. Whatever has not responded by the deadline is named in `View::problem`.
 pub(crate) fn query(deadline: Duration) -> View {

@@ -109,7 +109,7 @@ fn run() -> Result<(), NvmlError> {
 fn explain(error: &NvmlError) -> String {
     match error {
         NvmlError::LibloadingError(cause) if cause.to_string().contains(&format!("{LIBRARY}: cannot open")) => {
-            format!("no NVIDIA driver is installed ({LIBRARY} not found)")
+            format!("{} ({LIBRARY} not found)", super::NOT_INSTALLED)
         }
         NvmlError::DriverNotLoaded => "the NVIDIA kernel module is not loaded; run `modprobe nvidia`".to_owned(),
         NvmlError::LibRmVersionMismatch => {

@@ -1,0 +1,115 @@
+//! `holdfast doctor`: runs the machine checks and prints the report.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use holdfast_proto::time::Span;
+use serde::Serialize;
+
+use super::console::Console;
+use super::error::CliError;
+use super::init::NodeFlags;
+use super::{duration, render};
+use crate::client::credentials::{Credentials, CredentialsError};
+use crate::device::nvml;
+use crate::doctor::{Check, Status, cluster, driver, framework, host, node, rdma};
+
+/// Options of `holdfast doctor`.
+#[derive(Debug, Args)]
+#[command(after_help = "Run it as the node's user. Exits with 1 if any check is an error; warnings exit with 0.")]
+pub struct DoctorArgs {
+    /// Python interpreter whose cuDNN, PyTorch and TensorFlow are checked.
+    #[arg(long, value_name = "PROGRAM", default_value = "python3")]
+    python: PathBuf,
+    /// Time allowed for the driver, each framework and each node to respond.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "60s")]
+    timeout: Span,
+    /// Where sysfs is mounted, for RDMA and PCI devices.
+    #[arg(long, value_name = "DIRECTORY", default_value = "/sys")]
+    sysfs: PathBuf,
+    /// The node's configuration file.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The node's data directory [default: as for `serve`].
+    #[arg(long, value_name = "DIRECTORY")]
+    data: Option<PathBuf>,
+    /// Address to check the ports on [default: the node's, or 0.0.0.0].
+    #[arg(long, value_name = "ADDRESS")]
+    bind: Option<IpAddr>,
+    /// HTTPS and Raft port to check [default: the node's, or 7400].
+    #[arg(long)]
+    port: Option<u16>,
+    /// Node-lease port to check [default: the node's, or 7401].
+    #[arg(long, value_name = "PORT")]
+    lease_port: Option<u16>,
+    /// Bulk transfer port to check [default: the node's, or 7402].
+    #[arg(long, value_name = "PORT")]
+    bulk_port: Option<u16>,
+}
+
+#[derive(Serialize)]
+struct Report {
+    /// The most severe status of any check.
+    status: Status,
+    checks: Vec<Check>,
+}
+
+/// Prints the report and returns the exit code.
+pub(super) fn doctor(args: DoctorArgs, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let checks = runtime.map_err(CliError::Io)?.block_on(run(args, console))?;
+    let status = checks.iter().map(|check| check.status).max().unwrap_or(Status::Ok);
+    console.show(&Report { status, checks }, |_, report| {
+        report.checks.iter().map(format_check).collect()
+    })?;
+    Ok(u8::from(status == Status::Error))
+}
+
+async fn run(args: DoctorArgs, console: &Console<'_>) -> Result<Vec<Check>, CliError> {
+    if !args.sysfs.is_dir() {
+        return Err(CliError::Usage(format!(
+            "--sysfs: {} is not a directory",
+            args.sysfs.display()
+        )));
+    }
+    let flags = NodeFlags {
+        config: args.config,
+        data: args.data,
+        bind: args.bind,
+        port: args.port,
+        lease_port: args.lease_port,
+        bulk_port: args.bulk_port,
+        ..NodeFlags::default()
+    };
+    let config = flags.config(console.env, nix::unistd::geteuid().is_root())?;
+    let timeout = Duration::from_millis(args.timeout.0);
+    let daemon = node::running(&config.data);
+    let rdma_ports = rdma::ports(&args.sysfs);
+
+    let gpus = nvml::query(timeout);
+    let mut checks = driver::checks(&gpus, driver::has_pci_gpu(&args.sysfs));
+    checks.extend(framework::checks(&args.python, timeout, !gpus.devices.is_empty()).await);
+    checks.extend(rdma::checks(&rdma_ports));
+    checks.extend([host::cgroups(), host::memlock(daemon, !rdma_ports.is_empty())]);
+    checks.extend(node::ports(&config, daemon.is_some()));
+    checks.extend([host::disk(&config.data), host::clock()]);
+    checks.extend(cluster::checks(credentials(console), &*console.clock, timeout).await);
+    Ok(checks)
+}
+
+/// Missing credentials are an error only if the user has named a cluster.
+fn credentials(console: &Console<'_>) -> Option<Result<Credentials, CliError>> {
+    let is_named = console.address.is_some() || (console.env)("HOLDFAST_ADDRESS").is_some_and(|text| !text.is_empty());
+    match console.credentials() {
+        Err(CliError::Credentials(CredentialsError::Absent | CredentialsError::NoFolder)) if !is_named => None,
+        found => Some(found),
+    }
+}
+
+fn format_check(check: &Check) -> String {
+    let line = |status: &str, name: &str, text: &str| format!("{status:<8} {name:<13} {}\n", render::plain(text));
+    let fix = check.fix.as_ref().map(|fix| line("", "", &format!("fix: {fix}")));
+    line(&render::word(&check.status), check.name, &check.detail) + &fix.unwrap_or_default()
+}
