@@ -5,37 +5,7 @@
 //! policy did is believed only when [`check`] has gone over it again: capacity, models, no device granted twice, and
 //! nothing refused that would have fitted.
 //!
-//! # Results
-//! openb trace, 1,213 nodes with 6,212 GPUs: allocated % when 100 % of the load has arrived, mean of seeds 42 to 46, no
-//! violation in any run. `holdfast replay --nodes openb_node_list_gpu_node.csv --pods openb_pod_list_MIX.csv --order
-//! arrival_order/MIX.s42-46.txt --policy random,dot,best-fit,fgd,waste [--mix known] --json`; the published column is that
-//! of the FGD paper's artifact. FGD knows the mix of the whole list; ours learns it online, but for the last column.
-//!
-//! | mix | random | dot | best fit | FGD here | FGD published | ours, online | ours, known |
-//! | --- | --- | --- | --- | --- | --- | --- | --- |
-//! | default | 86.74 | 90.64 | 93.10 | 95.11 | 95.24 | 95.99 | 96.05 |
-//! | cpu050 | 89.03 | 93.16 | 93.74 | 94.89 | 94.98 | 95.97 | 96.05 |
-//! | cpu100 | 87.42 | 91.92 | 93.43 | 95.05 | 95.17 | 96.03 | 96.05 |
-//! | cpu250 | 79.78 | 83.58 | 91.25 | 91.68 | 93.27 | 94.25 | 94.34 |
-//! | gpushare40 | 84.79 | 89.14 | 91.63 | 93.90 | 93.94 | 94.68 | 94.68 |
-//! | gpushare60 | 82.74 | 86.48 | 89.27 | 91.22 | 91.31 | 92.17 | 92.18 |
-//! | gpuspec10 | 86.40 | 90.31 | 93.22 | 94.36 | 94.67 | 95.85 | 95.92 |
-//! | gpuspec33 | 83.74 | 79.85 | 80.35 | 87.92 | 87.89 | 94.44 | 95.18 |
-//! | multigpu20 | 86.60 | 91.79 | 93.80 | 95.40 | 95.55 | 96.47 | 96.55 |
-//! | multigpu50 | 81.79 | 94.66 | 95.74 | 97.09 | 97.11 | 97.64 | 97.64 |
-//!
-//! The default list with requests that end (`--churn 95 --policy waste,best-fit,fgd --seed 1`, in place of `--order`): 70,916
-//! requests in three hours, an hour at most each, 95 % of all devices asked for at any time. Over seeds 1 to 5, no violation,
-//! none starved; 99 of 100 began at once, so both the 50th and the 99th percentile of waiting are 0 s.
-//!
-//! | policy | devices in use, mean | longest wait | moved to make room, of 1,000 |
-//! | --- | --- | --- | --- |
-//! | ours | 94.98 % | 659 s | 1.55 |
-//! | best fit | 93.50 % | 4,711 s | 0.10 |
-//! | FGD | 94.86 % | 2,177 s | 0.20 |
-//!
-//! Those that wait there are the largest: eight devices with 120 cores, which 39 nodes can hold. They hardly count in a pool
-//! that only fills; so ours also takes models for scarce whose nodes alone are large enough for some of the requests.
+//! Results are in `docs/benchmarks.md`.
 
 pub mod arrival;
 pub mod check;
