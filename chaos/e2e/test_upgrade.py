@@ -96,13 +96,13 @@ def has_tcp_socket(pid):
     return any(f"socket:[{inode}]" in files for inode in inodes)
 
 
-def event_ids(cluster, *flags):
-    return [json.loads(line)["id"] for line in cluster.ok("events", "--json", *flags, binary=NEW).splitlines()]
+def event_ids(cluster, *flags, binary=NEW):
+    return [json.loads(line)["id"] for line in cluster.ok("events", "--json", *flags, binary=binary).splitlines()]
 
 
 def assert_complete(cluster, follower):
-    """`events -f` has printed every event once and in order."""
-    expected = event_ids(cluster)
+    """`events -f` has printed every event that its version lists, once and in order."""
+    expected = event_ids(cluster, binary=follower.process.args[0])
     follower.expect(f'"{expected[-1]}"')
     assert [json.loads(line)["id"] for line in follower.output().splitlines()[: len(expected)]] == expected
 
@@ -146,6 +146,10 @@ def test_rolling_upgrade(cluster, webhook):
             restart(cluster, n2, OLD, token)
         if node is n2:
             wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
+        else:
+            for each in cluster.nodes:
+                early = cluster.run("true", "--nodes", 2, "--address", each.address, gpus="2xh100", binary=NEW)
+                assert early.returncode == 65, early.stderr
         rejected += reject_requests(cluster, "blue", token)
         assert_clis_work(cluster)
         assert_replicas_agree(cluster)
@@ -161,6 +165,13 @@ def test_rolling_upgrade(cluster, webhook):
         assert (ended["exit_code"], ended["epoch"]) == (0, running["epoch"])
         assert cluster.ok("logs", lease) == "started\nfinished\n"
         assert_readable(cluster, lease, "started\nfinished\n")
+
+    # The old CLI reads a lease that uses new fields, and misses only the event type that it cannot decode.
+    gang = cluster.lease("echo rank $NODE_RANK", "--nodes", 2, gpus="2xh100", binary=NEW)
+    assert cluster.reaches(gang, "ended")["exit_code"] == 0
+    assert_readable(cluster, gang, "rank 0")
+    hidden = set(event_ids(cluster)) - set(event_ids(cluster, binary=OLD))
+    assert hidden == set(event_ids(cluster, "--type", "fields-set"))
 
     for follower in followers:
         assert_complete(cluster, follower)
