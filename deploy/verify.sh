@@ -1,15 +1,29 @@
 #!/usr/bin/env bash
-# The read-only gate: format, lints, documentation, tests (tidy checks among them). Changes nothing, fails on anything.
+# The read-only gate: format, lints, documentation, tests (tidy checks among them). Fails on anything.
+# Changes nothing in the tree; its linters are installed into the cache of chaos/e2e.sh.
 # usage: deploy/verify.sh [--tests-ran]   (--tests-ran: the tests have just passed on this tree, do not repeat them)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-step() { printf '== %s\n' "$*"; "$@"; }
+# shellcheck source=chaos/e2e/lib/step.sh
+source chaos/e2e/lib/step.sh
 case "${1-}" in
     '' | --tests-ran) ;;
     *) echo "usage: deploy/verify.sh [--tests-ran]" >&2; exit 64 ;;
 esac
 
+# shellcheck source=chaos/e2e/lib/install.sh
+source chaos/e2e/lib/install.sh
+need_apt shellcheck
+need_venv lint ruff==0.17.8 mypy==2.5.0
+
+# on_files COMMAND PATHSPEC...: runs a command, given as one string, on the matching files that git does not ignore.
+on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | xargs -0 sh -c "$1"' "$@"' sh; }
+
+step on_files 'shellcheck -x' '*.sh' .ci/run
+step ruff format --check
+step ruff check
+step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py'
 step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings
 # Private items are documented too, so links to them hold.
