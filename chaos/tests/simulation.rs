@@ -1,4 +1,4 @@
-//! Two hundred seeds, each twice: what the product promises holds under faults, and one seed is one run. And what sweeps have found.
+//! Two hundred seeds, twenty of them twice: what the product promises holds under faults, and one seed is one run. And what sweeps have found.
 
 use std::path::Path;
 
@@ -9,6 +9,9 @@ use holdfast_chaos::world::{self, Options};
 
 /// The first seed, and how many follow.
 const SEEDS: std::ops::Range<u64> = 1..201;
+
+/// Seeds up to this one run twice to check determinism. `chaos/nightly.sh` compares many more, across processes.
+const REPEATED_MAX: u64 = 20;
 
 fn passes(report: &Report) {
     let why = || format!("{}\n{report}", report.failure());
@@ -27,6 +30,9 @@ fn fifth(part: u64) {
         let report = world::run(seed, &options);
         println!("{report}");
         passes(&report);
+        if seed > REPEATED_MAX {
+            continue;
+        }
         let again = world::run(seed, &options);
         assert_eq!(
             (report.trace, report.events),
