@@ -1,0 +1,162 @@
+#!/bin/bash
+# The host checks. Runs as root in the guest, and again after each reboot; $pending lists what is left.
+set -Eeuo pipefail
+# shellcheck source=chaos/e2e/vm/node.sh
+source /share/node.sh
+pending=/var/tmp/pending
+behind_shell=(bash -c 'workload; echo finished')
+
+check_root_shell() {
+    use_node /root /root/data
+    start_daemon init sh -c
+    start_job "${behind_shell[@]}"
+    limits_are_set
+    is unlimited run -- sh -c 'ulimit -l'
+    is '' cat /sys/fs/cgroup/system.slice/job.service/cgroup.subtree_control
+    release_job
+    stop_daemon
+    eventually is 0 scopes
+}
+
+check_user_without_manager() {
+    use_node /home/bob /home/bob/data
+    start_daemon init setpriv --reuid bob --regid bob --clear-groups sh -c
+    start_job "${behind_shell[@]}"
+    eventually is 'memory swap cpu pids' unenforced
+    holdfast nodes | grep 'memory swap cpu pids'
+    grep 'WARN.*enable-linger' "$HOME/daemon.log"
+    release_job
+    stop_daemon
+}
+
+in_own_cgroup() {
+    echo 0 >/sys/fs/cgroup/bob/cgroup.procs
+    exec setpriv --reuid bob --regid bob --clear-groups sh -c "$1"
+}
+
+# As in a container: no systemd to ask, but a writable cgroup.
+check_own_cgroup() {
+    use_node /home/bob /home/bob/data
+    mkdir /sys/fs/cgroup/bob
+    chown -R bob /sys/fs/cgroup/bob
+    start_daemon init in_own_cgroup
+    runs_out_of_memory 137 'exec "$@"'
+    stop_daemon
+}
+
+log_in_and_out() { su - alice -c "setsid -f sh -c '$1'"; }
+
+check_user_with_manager() {
+    use_node /home/alice /home/alice/data
+    systemctl --quiet unmask systemd-logind
+    systemctl start systemd-logind
+    start_daemon init log_in_and_out
+    start_job "${behind_shell[@]}"
+    limits_are_set
+    runs_out_of_memory 137 'exec "$@"'
+    is alice run -- id -un
+    loginctl enable-linger alice
+    stop_daemon
+    start_daemon serve log_in_and_out
+    job_was_not_restarted
+    release_job
+    stop_daemon
+    eventually is 0 scopes
+    loginctl disable-linger alice
+}
+
+# start_service [SED_SCRIPT]: installs the unit as docs/hosts.md describes, optionally edited.
+start_service() {
+    use_node /root /var/lib/holdfast
+    if [[ ! -d $data ]]; then
+        start_daemon init sh -c
+        stop_daemon
+    fi
+    sed "${1-}" /share/holdfast.service >/etc/systemd/system/holdfast.service
+    systemctl --quiet enable --now holdfast
+    eventually is ready node .status
+}
+
+# The unit of the previous release sets neither limit.
+check_older_unit() {
+    start_service '/^TasksMax/d; /^LimitMEMLOCK/d; s/ remote-fs.target//'
+    start_job workload
+    limits_are_set
+    is unlimited run -- sh -c 'ulimit -l'
+    systemctl restart holdfast
+    job_was_not_restarted
+    release_job
+    systemctl stop holdfast
+}
+
+check_service() {
+    start_service
+    is '' sh -c 'systemd-analyze verify holdfast.service 2>&1'
+    is $'unlimited\n524288\n8192' run -- sh -c 'ulimit -l; ulimit -n; ulimit -s'
+    runs_out_of_memory 137 'exec "$@"'
+    runs_out_of_memory 137 '"$@"; exit 1'
+    runs_out_of_memory 0 '"$@"; exit 0'
+
+    start_job "${behind_shell[@]}"
+    systemctl kill --kill-who=main --signal=STOP holdfast
+    eventually grep 'frozen 1' "$group/cgroup.events"
+    systemctl kill --kill-who=main --signal=CONT holdfast
+    job_was_not_restarted
+    systemctl daemon-reload
+    systemctl restart holdfast
+    job_was_not_restarted
+    systemctl kill --kill-who=main --signal=KILL holdfast
+    job_was_not_restarted
+    limits_are_set
+    release_job
+    eventually is 1 scopes
+}
+
+check_scope_stopped() {
+    start_service
+    start_job workload
+    systemctl stop 'holdfast-workloads-*.scope'
+    job_saved_and_restarted
+    release_job
+}
+
+check_reboot() {
+    if [[ ! -e /var/tmp/rebooted ]]; then
+        start_service
+        start_job workload
+        echo "$lease" >/var/tmp/rebooted
+        trap - ERR
+        systemctl reboot
+        exec sleep infinity
+    fi
+    lease=$(</var/tmp/rebooted)
+    job_saved_and_restarted
+    release_job
+}
+
+diagnose() {
+    echo "FAILED: $1 (in ${FUNCNAME[*]:1})"
+    tail -n 20 /tmp/last "$HOME/daemon.log" || true
+    journalctl --no-pager -n 20
+    systemd-cgls --no-pager
+}
+trap 'diagnose "$BASH_COMMAND" >&2' ERR
+
+if [[ ! -e $pending ]]; then
+    install holdfast /usr/local/bin/holdfast
+    install job.sh /usr/local/bin/workload
+    install -d -m 777 /var/tmp/job
+    useradd -m alice
+    useradd -m bob
+    (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
+    checks=$(<selected)
+    all='root_shell user_without_manager own_cgroup user_with_manager older_unit service scope_stopped reboot'
+    xargs -n 1 <<<"${checks:-$all}" >"$pending"
+fi
+cd /
+while read -r check <"$pending"; do
+    began=$SECONDS
+    "check_$check"
+    echo "ok: $check ($((SECONDS - began)) s)"
+    sed -i 1d "$pending"
+done
