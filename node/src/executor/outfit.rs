@@ -18,6 +18,9 @@ use super::supervisor::spec::{DeadlinePolicy, GroupLimits, Spec};
 /// writer of an older one leaves there is visible to nobody.
 pub const CHECKPOINTS_DIR: &str = "checkpoints";
 
+/// How long torchrun lets its workers live after SIGTERM by default, which would cut a longer grace period short.
+const TORCHRUN_SHUTDOWN_S: u64 = 30;
+
 /// What is the same for all runs of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outfit {
@@ -122,6 +125,11 @@ fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Wo
     let mut default = |name: &str, value: String| environment.entry(name.to_owned()).or_insert(value).clone();
     default("PET_NNODES", work.members.len().to_string());
     default("PET_NPROC_PER_NODE", work.allocation.devices.len().to_string());
+    let grace_s = work.requested.terms.grace.0.div_ceil(1000);
+    default(
+        "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
+        grace_s.max(TORCHRUN_SHUTDOWN_S).to_string(),
+    );
     for (name, value) in [
         ("MASTER_ADDR", work.leader_host.clone()),
         ("MASTER_PORT", master_port(run.lease, leader, 0).to_string()),

@@ -45,6 +45,13 @@ async fn every_node_of_a_job_gets_the_same_rendezvous_and_its_own_rank() {
     }
     let own = job(&cluster, "2xh100 --env MASTER_PORT=7", &["sh", "-c", print]).await;
     assert_eq!(text(&own.stdout), "=0/0 1 2 127.0.0.1:7 127.0.0.1:7\n");
+    let timeout = job(
+        &cluster,
+        "1xany --grace 5m",
+        &["printenv", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"],
+    )
+    .await;
+    assert_eq!(text(&timeout.stdout), "300\n");
     for (flags, error) in [
         ("3xany --nodes 2", "cannot split 3 devices"),
         ("3xany --nodes 3", "has only 2"),
