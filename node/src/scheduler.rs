@@ -8,6 +8,7 @@
 //! what is free beside it, and what is kept only if they are over in time. The same holds for what tenants have reserved.
 
 pub mod ask;
+mod backlog;
 mod booking;
 pub mod calendar;
 mod demand;
@@ -43,6 +44,7 @@ use holdfast_storage::machine::calendar::Reserved as Booked;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
+use self::backlog::Backlog;
 use self::booking::Bookings;
 use self::demand::Demand;
 use self::drain::Drains;
@@ -60,6 +62,7 @@ use self::reserve::{Reserved, earliest_for};
 use self::side::{Current, Side};
 
 /// Waiting leases that one step plans, from the head of the queue: bounds the work of a step when thousands wait.
+/// `backlog` looks at the rest.
 const PLANNED_MAX: usize = 256;
 /// A proposal that has not shown in the state after this long is made again.
 const FLIGHT_MS: u64 = 2_000;
@@ -119,6 +122,7 @@ pub struct Scheduler {
     mix: Mix,
     models: Vec<ModelName>,
     counted: Option<LeaseId>,
+    backlog: Backlog,
     drains: Drains,
     bookings: Bookings,
     elastic: Elastic,
@@ -236,7 +240,9 @@ impl Scheduler {
         self.learn(state);
         // What was proposed waits as well until that shows.
         let waiting = state.queue(stamp, PLANNED_MAX + self.placing.len());
+        let truncated = waiting.len() == PLANNED_MAX + self.placing.len();
         if waiting.is_empty() {
+            self.backlog = Backlog::default();
             return Vec::new();
         }
         if !(state.reservations.is_empty() && state.displaced.is_empty()) {
@@ -247,29 +253,13 @@ impl Scheduler {
         let mut board = Board::new(current);
         let (mut commands, mut tries, mut asks_left) = (Vec::new(), 0, GIVE_WAY_TRIES_MAX);
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
-        for lease in waiting {
+        for &lease in &waiting {
             let id = lease.id();
             if self.placing.contains_key(&id) || self.held_back(now_ms, id) {
                 continue;
             }
             match self.plan(&mut board, state, lease, stamp) {
-                Try::Placed(allocations) => {
-                    board.grant(state, lease, &allocations);
-                    let epoch = lease.epoch.next();
-                    commands.push(Command::CommitPlacement {
-                        lease: id,
-                        epoch,
-                        allocations: allocations.clone(),
-                    });
-                    self.placing.insert(
-                        id,
-                        Flight {
-                            epoch,
-                            allocations,
-                            proposed_ms: now_ms,
-                        },
-                    );
-                }
+                Try::Placed(allocations) => commands.push(self.commit(now_ms, &mut board, state, lease, allocations)),
                 Try::Waits(reason) => commands.extend(self.defer(now_ms, lease, || reason)),
                 Try::NoRoom(ask) => {
                     if board.kept.is_none() && tries < RESERVE_TRIES_MAX {
@@ -292,8 +282,38 @@ impl Scheduler {
                 Try::Kept(reserved) => commands.extend(self.defer(now_ms, lease, || reserved)),
             }
         }
+        let blocked = waiting.iter().any(|lease| !self.placing.contains_key(&lease.id()));
+        if blocked && (truncated || board.between_tries == BETWEEN_TRIES_MAX) {
+            commands.extend(self.scan_backlog(now_ms, stamp, state, &mut board));
+        } else {
+            self.backlog = Backlog::default();
+        }
         self.current = Some(board.current);
         commands
+    }
+
+    /// Records a placement as in flight, and returns its proposal.
+    fn commit(
+        &mut self,
+        now_ms: u64,
+        board: &mut Board,
+        state: &State,
+        lease: &Lease,
+        allocations: Vec<Allocation>,
+    ) -> Command {
+        board.grant(state, lease, &allocations);
+        let (lease, epoch) = (lease.id(), lease.epoch.next());
+        let flight = Flight {
+            epoch,
+            allocations: allocations.clone(),
+            proposed_ms: now_ms,
+        };
+        self.placing.insert(lease, flight);
+        Command::CommitPlacement {
+            lease,
+            epoch,
+            allocations,
+        }
     }
 
     /// Plans one lease: on what it has reserved; else beside all reservations, or between them if it is over in time.
@@ -501,12 +521,14 @@ enum Try<'a> {
 }
 
 /// The place that is kept for the first lease that waits, and what is free beside it.
+#[derive(Debug, Clone)]
 struct Kept {
     place: Reserved,
     beside: Side,
 }
 
 /// What one step plans on.
+#[derive(Debug, Clone)]
 struct Board {
     current: Current,
     limits: Limits,

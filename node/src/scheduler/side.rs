@@ -102,7 +102,7 @@ fn is_alike(one: &NodePicture, other: &NodePicture) -> bool {
 }
 
 /// What is free beside all reservations and all that was proposed, and the state that it was taken from.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Current {
     pub(super) side: Side,
     seen: State,

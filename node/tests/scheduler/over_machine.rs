@@ -21,6 +21,8 @@ use holdfast_storage::machine::{LEVEL_MAX, Machine, Right, State};
 
 #[path = "over_machine/asked.rs"]
 mod asked;
+#[path = "over_machine/backlog.rs"]
+mod backlog;
 #[path = "over_machine/booked.rs"]
 mod booked;
 #[path = "over_machine/cases.rs"]

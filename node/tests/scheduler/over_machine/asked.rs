@@ -6,7 +6,7 @@ use super::*;
 
 impl Cluster {
     /// Requests devices under a condition.
-    fn request_with(&mut self, devices: u32, condition: Condition) -> LeaseId {
+    pub(super) fn request_with(&mut self, devices: u32, condition: Condition) -> LeaseId {
         let asked = CreateLeaseWith {
             lease: self.order(devices, None),
             conditions: vec![condition],
@@ -17,7 +17,7 @@ impl Cluster {
     }
 
     /// A node says how it is labelled.
-    fn label(&mut self, node: u64, labels: &[&str]) {
+    pub(super) fn label(&mut self, node: u64, labels: &[&str]) {
         let report = Command::ReportLabels {
             node: NodeId(node),
             incarnation: Incarnation(node),

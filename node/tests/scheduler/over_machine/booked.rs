@@ -13,7 +13,7 @@ use super::*;
 
 impl Cluster {
     /// Reserves devices for blue, `from_s` seconds from now.
-    fn reserve(&mut self, devices: u32, from_s: u64, length_s: u64) -> Result<ReservationId, Rejection> {
+    pub(super) fn reserve(&mut self, devices: u32, from_s: u64, length_s: u64) -> Result<ReservationId, Rejection> {
         let (now, span) = (Timestamp(self.now_ms), Span::seconds(length_s));
         let from = now.plus(Span::seconds(from_s));
         let mut request = self.order(devices, None).request;

@@ -1,0 +1,145 @@
+//! A lease that fits idle GPUs starts, however many leases wait ahead of it.
+
+use holdfast_proto::condition::Labelled;
+use holdfast_proto::tenant::{Limit, ModelLimit};
+
+use super::*;
+
+/// A busy H100 in zone a, labelled `cooling=liquid`, and two idle A100s in zone b.
+fn busy_h100() -> (Cluster, Scheduler) {
+    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "h100"), (2, "a100")], 5), Scheduler::new());
+    let (tenant, quota) = (name("blue"), Quota { devices_max: u32::MAX });
+    cluster.apply(operator(), Command::SetTenant { tenant, quota }).unwrap();
+    cluster.label(1, &["cooling=liquid"]);
+    cluster.duration = Span::seconds(3_600);
+    submit(&mut cluster, h100);
+    cluster.second(&mut scheduler);
+    (cluster, scheduler)
+}
+
+fn h100(order: &mut CreateLease) {
+    order.request.models = vec![name("h100")];
+}
+
+fn submit(cluster: &mut Cluster, change: impl FnOnce(&mut CreateLease)) -> LeaseId {
+    let mut order = cluster.order(1, None);
+    change(&mut order);
+    cluster.create(order)
+}
+
+/// Queues `ahead` leases that cannot start, then three for the two idle GPUs: the first two must get them.
+fn passes(ahead: u32, blocked: impl Fn(&mut Cluster) -> LeaseId) {
+    let (mut cluster, mut scheduler) = busy_h100();
+    submit(&mut cluster, h100);
+    for _ in 0..ahead {
+        blocked(&mut cluster);
+    }
+    cluster.second(&mut scheduler);
+    let behind = [(); 3].map(|()| cluster.request(1, None));
+    cluster.second(&mut scheduler);
+    let statuses = behind.map(|lease| cluster.status(lease));
+    assert_eq!(
+        statuses,
+        [LeaseStatus::Active, LeaseStatus::Active, LeaseStatus::Pending]
+    );
+}
+
+#[test]
+fn leases_for_another_model_do_not_block() {
+    for ahead in [254, 255, 300, 10_000] {
+        passes(ahead, |cluster| submit(cluster, h100));
+    }
+}
+
+#[test]
+fn leases_for_another_zone_label_or_size_do_not_block() {
+    passes(300, |cluster| {
+        submit(cluster, |order| order.request.zones = vec![name("a")])
+    });
+    passes(300, |cluster| {
+        let labels = vec!["cooling=liquid".parse().unwrap()];
+        cluster.request_with(1, Condition::Labelled(Box::new(Labelled { labels })))
+    });
+    passes(300, whole_cluster);
+}
+
+fn whole_cluster(cluster: &mut Cluster) -> LeaseId {
+    let mut order = cluster.order(3, None);
+    order.request.same_model = false;
+    cluster.create(order)
+}
+
+#[test]
+fn leases_of_a_tenant_at_its_limit_do_not_block() {
+    passes(300, |cluster| {
+        let limits = vec![Limit::Model(Box::new(ModelLimit {
+            model: name("a100"),
+            devices_max: 0,
+        }))];
+        let tenant = name("green");
+        cluster
+            .apply(operator(), Command::SetLimits { tenant, limits })
+            .unwrap();
+        submit(cluster, |order| {
+            (order.tenant, order.terms.priority) = (name("green"), 1)
+        })
+    });
+}
+
+#[test]
+fn backfill_from_far_behind_does_not_delay_the_first_lease() {
+    let (mut cluster, mut scheduler) = busy_h100();
+    for _ in 0..300 {
+        whole_cluster(&mut cluster);
+    }
+    let leases = [7_200, 60].map(|seconds| submit(&mut cluster, |order| order.terms.duration = Span::seconds(seconds)));
+    cluster.second(&mut scheduler);
+    assert_eq!(
+        leases.map(|lease| cluster.status(lease)),
+        [LeaseStatus::Pending, LeaseStatus::Active]
+    );
+}
+
+#[test]
+fn gpus_that_are_reserved_for_later_are_used_from_far_behind() {
+    let (mut cluster, mut scheduler) = busy_h100();
+    cluster.reserve(2, 1_200, 600).unwrap();
+    for _ in 0..40 {
+        submit(&mut cluster, h100);
+    }
+    let short = submit(&mut cluster, |order| order.terms.duration = Span::seconds(60));
+    cluster.second(&mut scheduler);
+    assert_eq!(cluster.status(short), LeaseStatus::Active);
+}
+
+#[test]
+fn gpus_freed_during_a_scan_of_distinct_leases_go_to_the_first_that_fits() {
+    for steps in 0..6 {
+        let (mut cluster, mut scheduler) = busy_h100();
+        let running = cluster.request(2, None);
+        cluster.second(&mut scheduler);
+        let mut fitting = Vec::new();
+        for number in 1..=900 {
+            submit(&mut cluster, |order| {
+                h100(order);
+                order.request.memory_mib_per_device = 1_000 + number;
+            });
+            if number % 300 == 0 {
+                let mut order = cluster.order(2, None);
+                order.request.memory_mib_per_device = 1_000 + number;
+                fitting.push(cluster.create(order));
+            }
+        }
+        for _ in 0..steps {
+            cluster.settle(&mut scheduler);
+        }
+        cluster
+            .apply(operator(), Command::ReleaseLease { lease: running })
+            .unwrap();
+        cluster.stop(running);
+        for _ in 0..5 {
+            cluster.second(&mut scheduler);
+        }
+        assert_eq!(cluster.status(fitting[0]), LeaseStatus::Active, "after {steps} steps");
+    }
+}
