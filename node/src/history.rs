@@ -13,6 +13,8 @@ use holdfast_proto::placement::{Allocation, Exit};
 use holdfast_proto::tenant::Limit;
 use holdfast_proto::time::Span;
 
+use crate::wire::lease::MemberView;
+
 /// Gives a node's label; `None` when it is not known any more.
 pub type NodeLabel<'a> = &'a dyn Fn(NodeId) -> Option<String>;
 
@@ -373,6 +375,29 @@ pub fn ended_how(exit: &Exit) -> String {
     }
 }
 
+/// What to append to the sentence of an out-of-memory exit: the limit and how to raise it. Empty for other events.
+pub(crate) fn memory_advice(event: &Event, members: &[MemberView]) -> String {
+    let Event::AllocationExited {
+        node,
+        exit: Exit::OutOfMemory,
+        ..
+    } = event
+    else {
+        return String::new();
+    };
+    let size = |mib: u32| match mib % 1_024 {
+        0 => format!("{} GiB", mib / 1_024),
+        _ => format!("{mib} MiB"),
+    };
+    let member = members.iter().find(|member| member.node == *node);
+    let limit = match member.and_then(|member| Some((member.memory_limit_mib?, member.devices.len()))) {
+        Some((mib, 0 | 1)) => format!(" of {}", size(mib)),
+        Some((mib, gpus)) => format!(" of {} for {gpus} GPUs", size(mib)),
+        None => String::new(),
+    };
+    format!("{limit}; request more host memory with --memory (per GPU)")
+}
+
 /// What comes of the reason for which a lease has to end.
 fn ending(reason: EndReason) -> &'static str {
     match reason {
@@ -496,6 +521,35 @@ mod tests {
         };
         assert_eq!(told(ended(Some(3))), "it has ended: failed, exit code 3");
         assert_eq!(told(ended(None)), "it has ended: failed");
+    }
+
+    #[test]
+    fn an_out_of_memory_exit_names_the_limit_and_the_flag() {
+        let (lease, node) = (LeaseId::from_index(3), NodeId(1));
+        let exited = |exit| Event::AllocationExited {
+            lease,
+            epoch: Epoch(1),
+            attempt: Attempt(1),
+            node,
+            exit,
+        };
+        for (mib, gpus, limit) in [
+            (Some(100), 1, " of 100 MiB"),
+            (Some(4_096), 2, " of 4 GiB for 2 GPUs"),
+            (None, 1, ""),
+        ] {
+            let devices = vec![holdfast_proto::id::DeviceId([0; 16]); gpus];
+            let member = serde_json::json!({
+                "rank": 0, "node": node, "label": "n1", "zone": "a", "devices": devices, "state": "", "memory_limit_mib": mib,
+            });
+            let members = [serde_json::from_value(member).unwrap()];
+            let advice = memory_advice(&exited(Exit::OutOfMemory), &members);
+            assert_eq!(
+                advice,
+                format!("{limit}; request more host memory with --memory (per GPU)")
+            );
+            assert_eq!(memory_advice(&exited(Exit::Signal(9)), &members), "");
+        }
     }
 
     #[test]

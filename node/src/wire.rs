@@ -10,6 +10,7 @@ pub mod deliver;
 pub mod event;
 pub mod lane;
 pub mod lease;
+pub(crate) mod log;
 pub mod node;
 pub mod preview;
 pub mod problem;

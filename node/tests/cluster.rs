@@ -15,6 +15,8 @@ mod jobs;
 mod leaders;
 #[path = "cluster/nvml.rs"]
 mod nvml;
+#[path = "cluster/output.rs"]
+mod output;
 #[path = "cluster/placing.rs"]
 mod placing;
 #[path = "cluster/return.rs"]

@@ -30,7 +30,7 @@ use super::event::present;
 use super::problem::Failure;
 use super::quote::{limited, powered};
 use super::read::Reading;
-use crate::history::sentence;
+use crate::history::{memory_advice, sentence};
 use crate::wire::cluster::Applied;
 use crate::wire::event::{HistoryLine, LeaseHistory};
 use crate::wire::lease::{
@@ -353,13 +353,19 @@ pub async fn history(
     }
     let next = records.last().map_or(after, |record| record.cursor);
     let name = |node| reading.state.nodes.get(&node).map(|node| node.spec.label.to_string());
+    let shown = reading
+        .state
+        .leases
+        .get(&lease)
+        .map(|lease| view(&reading.state, lease, reading.state.applied.stamp));
+    let members = shown.map(|shown| shown.members).unwrap_or_default();
     let lines = records
         .iter()
         .filter(|record| record.event.reader_version() <= version::READER_DEFAULT)
         .map(|record| HistoryLine {
             cursor: record.cursor,
             at_ms: record.at.0,
-            text: sentence(&record.event, &name, &currency),
+            text: sentence(&record.event, &name, &currency) + &memory_advice(&record.event, &members),
             event: present(&reading.state, record),
         })
         .collect();

@@ -4,6 +4,7 @@
 //! metrics. The one rule: whatever is asked here answers from this node alone; going to another node is the interface's own business.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -183,6 +184,12 @@ pub enum LogError {
 pub trait Logs: Send + Sync + 'static {
     /// Reads a part of a log.
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>>;
+
+    /// The positions written at or after `since_ms`, or all positions. By default this is unsupported.
+    fn extent(&self, lease: LeaseId, _epoch: Epoch, _since_ms: Option<u64>) -> Result<Range<u64>, LogError> {
+        let source = io::ErrorKind::Unsupported.into();
+        Err(LogError::Read { lease, source })
+    }
 }
 
 /// Why a machine was not admitted.

@@ -1,6 +1,7 @@
 //! Connects the interface with the replica, the work's output, the authority and the metrics.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,7 @@ use crate::consensus::leadership::Lead;
 use crate::consensus::{Outcome, Propose};
 use crate::env::Clock;
 use crate::executor::duty::RunKey;
-use crate::executor::supervisor::output::{output_end, read_output};
+use crate::executor::supervisor::output::{output_end, output_since, read_output};
 use crate::identity::Identity;
 use crate::identity::authority::Authority;
 use crate::join::{JoinAnswer, JoinRequest, Peer};
@@ -237,6 +238,21 @@ impl LogsHere {
 }
 
 impl Logs for LogsHere {
+    fn extent(&self, lease: LeaseId, epoch: Epoch, since_ms: Option<u64>) -> Result<Range<u64>, LogError> {
+        let read = |source| LogError::Read { lease, source };
+        let (mut start, mut end) = (since_ms.is_none().then_some(0), 0);
+        for folder in self.folders(lease, epoch) {
+            let length = output_end(&folder).map_err(read)?;
+            if let (None, Some(since_ms)) = (start, since_ms) {
+                start = output_since(&folder, since_ms)
+                    .map_err(read)?
+                    .map(|offset| end + offset.min(length));
+            }
+            end += length;
+        }
+        Ok(start.unwrap_or(end)..end)
+    }
+
     fn read(&self, request: LogRequest) -> BoxFuture<'_, Result<LogChunk, LogError>> {
         Box::pin(async move {
             for _ in 0..LOOKS_MAX {

@@ -1,5 +1,7 @@
 //! Attached to a lease: its output on standard output, what happens to it beside that, its exit code at the end.
 
+mod status;
+
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId};
 use holdfast_proto::lease::EndReason;
@@ -7,12 +9,13 @@ use serde_json::json;
 
 use super::console::Console;
 use super::error::{CliError, code};
-use super::event::Labels;
 use super::interrupt::{Interrupts, interrupted};
 use super::log::Printer;
 use crate::client::event::Item;
 use crate::client::{Client, ClientError};
 use crate::wire::lease::LeaseView;
+use crate::wire::log::LogOptions;
+use status::Status;
 
 /// Follows a lease to its end; gives the exit code of its work.
 ///
@@ -27,38 +30,50 @@ pub async fn attach(
 ) -> Result<u8, CliError> {
     let goes_on =
         format!("{lease} goes on: `holdfast logs -f {lease}` shows its output, `holdfast release {lease}` ends it");
+    let mut printer = Printer::new(lease);
     let followed = tokio::select! {
-        followed = follow(lease, client, console) => followed,
-        exit_code = interrupts.next() => return Err(interrupted(exit_code, goes_on)),
+        followed = follow(lease, client, console, &mut printer) => followed,
+        exit_code = interrupts.next() => Err(interrupted(exit_code, goes_on.clone())),
     };
-    followed.map_err(|error| match error {
-        CliError::Io(source) => CliError::Unread { told: goes_on, source },
-        CliError::Client(error @ (ClientError::Unreachable { .. } | ClientError::Garbled { .. })) => {
-            console.tell(&goes_on);
-            CliError::Client(error)
-        }
-        other => other,
-    })
+    followed
+        .inspect_err(|_| drop(printer.finish(console)))
+        .map_err(|error| match error {
+            CliError::Io(source) => CliError::Unread { told: goes_on, source },
+            CliError::Client(error @ (ClientError::Unreachable { .. } | ClientError::Garbled { .. })) => {
+                console.tell(&goes_on);
+                CliError::Client(error)
+            }
+            other => other,
+        })
 }
 
-async fn follow(lease: LeaseId, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let labels = Labels::fetch(client).await;
+async fn follow(
+    lease: LeaseId,
+    client: &Client,
+    console: &mut Console<'_>,
+    printer: &mut Printer,
+) -> Result<u8, CliError> {
+    let mut status = Status::new(lease);
     let born = Cursor {
         index: lease.index.saturating_sub(1),
         sub: u32::MAX,
     };
     let mut events = client.events(&format!("lease={lease}"), Some(born));
-    let mut log = client.log(lease, true);
-    let mut printer = Printer::new(lease);
+    let options = LogOptions {
+        raw: !console.json,
+        ..LogOptions::default()
+    };
+    let mut log = client.log(lease, true).with_options(options);
     let (mut ended, mut silent) = (false, false);
     while !ended || !silent {
         tokio::select! {
-            line = log.next(), if !silent => match line? {
-                Some(line) => printer.print(&line, client, console).await?,
-                None => silent = true,
-            },
+            biased;
             item = events.next(), if !ended => if let Item::Event(event) = item? {
-                console.tell(&format!("{lease}: {}", labels.told(&event.data)));
+                if !console.json {
+                    for line in status.lines(&event.data, client).await {
+                        printer.tell(&line, console);
+                    }
+                }
                 if matches!(event.data, Event::LeaseEnded { .. }) {
                     ended = true;
                     // What was written after the output seemed to end is read now.
@@ -68,11 +83,21 @@ async fn follow(lease: LeaseId, client: &Client, console: &mut Console<'_>) -> R
                     }
                 }
             },
+            // The line that says where the job runs comes before its output.
+            line = log.next(), if !silent && (console.json || ended || status.launched()) => match line? {
+                Some(line) => printer.print(&line, client, console).await?,
+                None => silent = true,
+            },
+            () = printer.overdue() => printer.flush(console)?,
         }
     }
+    printer.finish(console)?;
     let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await?.body;
     if console.json {
         console.print_json(&json!({ "lease": lease, "status": view.status, "end_reason": view.end_reason, "exit_code": view.exit_code }))?;
+    }
+    for line in status.summary(&view) {
+        printer.tell(&line, console);
     }
     Ok(exit_code(&view))
 }

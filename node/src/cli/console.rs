@@ -86,8 +86,12 @@ impl Console<'_> {
     /// # Errors
     /// When the other end is gone.
     pub fn print(&mut self, text: &str) -> Result<(), CliError> {
+        self.print_bytes(text.as_bytes())
+    }
+
+    pub(super) fn print_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.out
-            .write_all(text.as_bytes())
+            .write_all(bytes)
             .and_then(|()| self.out.flush())
             .map_err(CliError::Io)
     }

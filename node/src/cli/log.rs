@@ -1,16 +1,28 @@
 //! `holdfast logs`: what the work of a lease writes.
 
-use std::collections::BTreeSet;
+mod merge;
+
+use std::pin::Pin;
+use std::time::Duration;
 
 use clap::Args;
 use holdfast_proto::id::LeaseId;
+use tokio::time::{Sleep, sleep};
 
 use super::console::Console;
 use super::error::CliError;
 use super::interrupt::{Interrupts, interrupted};
+use super::moment::{self, Moment};
 use super::which::{self, Which};
 use crate::client::Client;
 use crate::wire::lease::{LeaseView, LogLine};
+use crate::wire::log::LogOptions;
+use merge::Merge;
+
+/// How long one rank's partial line holds back the live output of the others.
+const HOLD: Duration = Duration::from_millis(500);
+/// A piece of a line this large is bulk data rather than a progress update.
+const BULK_BYTES: usize = 32 * 1_024;
 
 /// Which lease.
 #[derive(Debug, Args)]
@@ -24,6 +36,20 @@ pub struct LogsArgs {
     /// Only the member of this rank; of several members, each line has its rank in front.
     #[arg(long)]
     pub rank: Option<u32>,
+    /// Print only the last N lines of each rank.
+    #[arg(short = 'n', long, value_name = "N", value_parser = line_count, allow_negative_numbers = true)]
+    pub tail: Option<u64>,
+    /// Print only lines written since then: a duration such as 10m, or a time such as 18:00 or 2027-01-15T18:00:00Z.
+    #[arg(long, value_name = "WHEN", value_parser = moment::parse)]
+    pub since: Option<Moment>,
+}
+
+fn line_count(text: &str) -> Result<u64, &'static str> {
+    match text {
+        // As in Docker and kubectl.
+        "all" | "-1" => Ok(u64::MAX),
+        _ => text.parse().map_err(|_| "expected a number of lines, or `all`"),
+    }
 }
 
 /// Shows the output.
@@ -33,28 +59,47 @@ pub struct LogsArgs {
 pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
     let mut interrupts = Interrupts::listen();
-    let mut log = client.log(lease, args.follow).of_rank(args.rank);
+    let options = LogOptions {
+        raw: !console.json,
+        tail: args.tail.filter(|lines| *lines < u64::MAX),
+        since_ms: args
+            .since
+            .map(|since| since.past_ms(console.clock.wall_ms(), &console.zone)),
+    };
+    let mut log = client.log(lease, args.follow).of_rank(args.rank).with_options(options);
     let mut printer = match args.rank {
         Some(_) => Printer::of_one(lease),
         None => Printer::new(lease),
     };
-    loop {
-        let line = tokio::select! {
-            line = log.next() => line?,
-            exit_code = interrupts.next() => return Err(interrupted(exit_code, format!("stopped reading; {lease} goes on"))),
-        };
-        match line {
-            Some(line) => printer.print(&line, client, console).await?,
-            None => return Ok(()),
+    let outcome = loop {
+        tokio::select! {
+            biased;
+            exit_code = interrupts.next() => break Err(interrupted(exit_code, format!("stopped reading; {lease} goes on"))),
+            line = log.next() => match line {
+                Ok(Some(line)) => printer.print(&line, client, console).await?,
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error.into()),
+            },
+            () = printer.overdue(), if args.follow => printer.flush(console)?,
         }
-    }
+    };
+    outcome.and(printer.finish(console))
 }
 
 /// Prints lines of output; of a gang with the rank in front.
 pub struct Printer {
     lease: LeaseId,
-    ranks: BTreeSet<u32>,
     gang: Option<bool>,
+    /// Only one rank was requested.
+    one_rank: bool,
+    epoch: u32,
+    merge: Merge,
+    /// Runs while a partial line holds other ranks back.
+    hold: Option<Pin<Box<Sleep>>>,
+    /// Standard output does not end with a newline.
+    line_open: bool,
+    /// Neither does the screen, which also shows standard error.
+    screen_open: bool,
 }
 
 impl Printer {
@@ -62,8 +107,13 @@ impl Printer {
     pub fn new(lease: LeaseId) -> Self {
         Self {
             lease,
-            ranks: BTreeSet::new(),
             gang: None,
+            one_rank: false,
+            epoch: 0,
+            merge: Merge::default(),
+            hold: None,
+            line_open: false,
+            screen_open: false,
         }
     }
 
@@ -71,6 +121,7 @@ impl Printer {
     pub fn of_one(lease: LeaseId) -> Self {
         Self {
             gang: Some(false),
+            one_rank: true,
             ..Self::new(lease)
         }
     }
@@ -83,8 +134,12 @@ impl Printer {
         if console.json {
             return console.print_json(line);
         }
+        if line.epoch != self.epoch {
+            self.end_lines(console)?;
+            self.epoch = line.epoch;
+        }
         if let Some(note) = &line.note {
-            console.tell(note);
+            self.tell(note, console);
             return Ok(());
         }
         if self.gang.is_none() {
@@ -93,14 +148,72 @@ impl Printer {
                 .await;
             self.gang = Some(view.is_ok_and(|view| view.body.members.len() > 1));
         }
-        self.ranks.insert(line.rank);
-        let mut text = match self.gang == Some(true) || self.ranks.len() > 1 {
-            true => format!("[{}] {}", line.rank, line.text),
-            false => line.text.clone(),
-        };
-        if !text.ends_with('\n') {
-            text.push('\n');
+        if self.gang == Some(false) {
+            if line.rank == 0 || self.one_rank {
+                return self.write(&line.bytes(), console);
+            }
+            // This epoch has more members than the one that was looked up.
+            self.end_lines(console)?;
+            self.gang = Some(true);
         }
-        console.print(&text)
+        let blocker = self.merge.blocker();
+        let merged = self.merge.push(line.rank, &line.bytes());
+        self.write(&merged, console)?;
+        // A long line that is still in transit is no reason to break it.
+        if self.merge.blocker() != blocker || merged.len() >= BULK_BYTES {
+            self.hold = self.merge.blocker().map(|_| Box::pin(sleep(HOLD)));
+        }
+        Ok(())
+    }
+
+    /// Waits until output has been held back for too long; call [`Self::flush`] then.
+    pub(super) async fn overdue(&mut self) {
+        match &mut self.hold {
+            Some(hold) => hold.await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Prints the output that is held back.
+    pub(super) fn flush(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
+        self.hold = None;
+        let held = self.merge.flush();
+        self.write(&held, console)
+    }
+
+    /// Ends the output. Nothing is added to that of a single rank, which may be binary data in a pipe.
+    pub(super) fn finish(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
+        if self.gang == Some(true) {
+            self.end_lines(console)?;
+        }
+        if console.is_terminal {
+            self.end_screen_line(console);
+        }
+        Ok(())
+    }
+
+    /// Prints a message to standard error, on a line of its own.
+    pub(super) fn tell(&mut self, text: &str, console: &mut Console<'_>) {
+        self.end_screen_line(console);
+        console.tell(text);
+    }
+
+    fn end_screen_line(&mut self, console: &mut Console<'_>) {
+        if std::mem::take(&mut self.screen_open) {
+            console.tell("");
+        }
+    }
+
+    fn end_lines(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
+        self.flush(console)?;
+        self.merge = Merge::default();
+        self.write(if self.line_open { b"\n" } else { b"" }, console)
+    }
+
+    fn write(&mut self, bytes: &[u8], console: &mut Console<'_>) -> Result<(), CliError> {
+        let Some(last) = bytes.last() else { return Ok(()) };
+        self.line_open = *last != b'\n';
+        self.screen_open = self.line_open;
+        console.print_bytes(bytes)
     }
 }

@@ -40,6 +40,25 @@ pub fn parse(text: &str) -> Result<Moment, String> {
 }
 
 impl Moment {
+    /// As [`Self::ms`], but looking back: a duration is that long ago, and a time of day is its latest occurrence.
+    pub(crate) fn past_ms(&self, now_ms: u64, zone: &TimeZone) -> u64 {
+        let day_before = || {
+            let now = Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?;
+            u64::try_from(
+                now.to_zoned(zone.clone())
+                    .yesterday()
+                    .ok()?
+                    .timestamp()
+                    .as_millisecond(),
+            )
+            .ok()
+        };
+        match self {
+            Self::After(span) => now_ms.saturating_sub(span.0),
+            _ => self.ms(day_before().unwrap_or(0), zone).unwrap_or(0),
+        }
+    }
+
     /// Milliseconds since 1970, read at `now_ms` in a time zone; `None` when no calendar has it.
     pub fn ms(&self, now_ms: u64, zone: &TimeZone) -> Option<u64> {
         let here = |at: DateTime| at.to_zoned(zone.clone()).ok().map(|at| at.timestamp());
@@ -83,6 +102,15 @@ mod tests {
         ] {
             let moment = parse(text).unwrap();
             assert_eq!(moment.ms(now_ms, &zone), Some(now_ms + after_ms), "{text}");
+        }
+        for (text, ago_ms) in [
+            ("2h", 7_200_000),
+            ("08:59", 60_000),
+            ("09:01", 86_340_000),
+            ("2027-01-15", 32_400_000),
+            ("1960-01-01", now_ms),
+        ] {
+            assert_eq!(parse(text).unwrap().past_ms(now_ms, &zone), now_ms - ago_ms, "{text}");
         }
         for text in ["", "18", "soon", "25:00", "2027-13-01 10:00", "-2h", "18:00\u{1b}"] {
             assert!(parse(text).unwrap_err().contains("such as 18:00"), "{text:?}");

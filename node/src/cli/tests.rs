@@ -301,9 +301,9 @@ async fn a_lease_is_priced_agreed_to_followed_and_ends_with_the_exit_code_of_its
             "5.00 USD an hour",
             "10.00 USD for 2h",
             "lease? [y/N]",
-            "asked for 2 devices of h100",
-            "it runs on n1",
-            "it has ended",
+            "Submitted lease-",
+            "Running on n1 (2 × H100, $5.00/h)",
+            &format!("(exit code {wanted}, $"),
         ] {
             assert!(ended.err.contains(said), "{said}: {}", ended.err);
         }

@@ -16,6 +16,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::{Client, ClientError, Try, judge};
 use crate::wire::lease::LogLine;
+use crate::wire::log::{FILTERS, LogOptions};
 
 /// Longest line of a stream.
 const LINE_BYTES_MAX: usize = 4 * 1_024 * 1_024;
@@ -41,6 +42,8 @@ pub(crate) enum Broken {
 pub(crate) struct Lines {
     /// The node that serves.
     pub(super) address: String,
+    /// The node supports `tail` and `since`.
+    filters: bool,
     bytes: BoxStream<'static, Result<bytes::Bytes, reqwest::Error>>,
     rest: Vec<u8>,
     ready: VecDeque<Vec<u8>>,
@@ -52,6 +55,7 @@ impl Lines {
     fn new(address: String, response: reqwest::Response) -> Self {
         Self {
             address,
+            filters: response.headers().contains_key(FILTERS),
             bytes: response.bytes_stream().boxed(),
             rest: Vec::new(),
             ready: VecDeque::new(),
@@ -103,6 +107,7 @@ impl Client {
             lease,
             follow,
             rank: None,
+            options: LogOptions::default(),
             places: BTreeMap::new(),
             lines: None,
             done: false,
@@ -167,6 +172,7 @@ pub struct Log<'a> {
     lease: LeaseId,
     follow: bool,
     rank: Option<u32>,
+    options: LogOptions,
     places: BTreeMap<u32, (u32, u64)>,
     lines: Option<Lines>,
     done: bool,
@@ -180,6 +186,11 @@ impl Log<'_> {
         self
     }
 
+    pub(crate) fn with_options(mut self, options: LogOptions) -> Self {
+        self.options = options;
+        self
+    }
+
     /// The next line; `None` at the end.
     ///
     /// # Errors
@@ -187,7 +198,18 @@ impl Log<'_> {
     pub async fn next(&mut self) -> Result<Option<LogLine>, ClientError> {
         while !self.done {
             if self.lines.is_none() {
-                self.lines = Some(self.client.open(&self.path(), self.follow).await?);
+                let opened = self.client.open(&self.path(), self.follow).await?;
+                let lines = self.lines.insert(opened);
+                if self.options.filters() && !lines.filters && self.places.is_empty() {
+                    let note = Some(format!(
+                        "cannot apply tail or since: {} runs an older version",
+                        lines.address
+                    ));
+                    return Ok(Some(LogLine {
+                        note,
+                        ..LogLine::output(0, 0, 0, b"")
+                    }));
+                }
             }
             let Some(lines) = &mut self.lines else { continue };
             match lines.next().await {
@@ -229,6 +251,10 @@ impl Log<'_> {
             format!("&after={after}")
         };
         let rank = self.rank.map(|rank| format!("&rank={rank}")).unwrap_or_default();
-        format!("/v1/leases/{}/logs?follow={}{rank}{after}", self.lease, self.follow)
+        let options = self.options.query();
+        format!(
+            "/v1/leases/{}/logs?follow={}{rank}{after}{options}",
+            self.lease, self.follow
+        )
     }
 }

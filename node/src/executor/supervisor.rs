@@ -231,7 +231,7 @@ impl Supervisor {
         Ok(Self {
             folder: folder.to_owned(),
             course: Course::new(&spec),
-            writer: OutputWriter::new(folder, spec.output),
+            writer: OutputWriter::new(folder, spec.output).timed(clock::wall_ms),
             spec,
             reach: Reach {
                 namespaced: namespace != Namespace::None,

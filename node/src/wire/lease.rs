@@ -432,4 +432,7 @@ pub struct LogLine {
     /// No output, but what a reader should know of it: where what follows was written, or why a part is missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// With `raw=true`, the exact bytes in base64 when they are not valid UTF-8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base64: Option<String>,
 }

@@ -17,16 +17,18 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::{sleep, timeout};
 
 use super::lines::Lines;
+use super::start::{Start, locate};
 use crate::api::Api;
 use crate::api::forward::member_log;
 use crate::api::seam::LogRequest;
 use crate::wire::lease::LogLine;
+use crate::wire::log::{FILTERS, LogOptions};
 
 /// Bytes read at once.
 const READ_BYTES: usize = 64 * 1_024;
 /// Wait before an answer without bytes is asked for again, and before a member that cannot be reached is.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long members are read after their lease has ended; one that is gone would be waited for until then.
+/// How long members are followed after their lease has ended. What they have written is then read without a time limit.
 const LAST_READ: Duration = Duration::from_secs(5);
 
 /// Time for a member's node to begin its answer. One that hangs takes the connection and never does.
@@ -67,31 +69,38 @@ pub struct Follow {
 type Seen = (Epoch, Attempt, LeaseStatus);
 /// Ranks and their nodes.
 type Members = Vec<(u32, NodeId)>;
+/// Where `tail` and `since` make each log start, by epoch and rank; or why they cannot be applied to it.
+type Starts = BTreeMap<(Epoch, u32), Result<Start, String>>;
 
 impl Follow {
     /// Reads every member, place after place, from the first place on that the client does not know.
     pub async fn run(&self) {
-        let mut shown = self.known();
-        let current = self.look().map_or(Epoch(0), |(seen, _)| seen.0);
-        for (epoch, members) in self.earlier(shown.unwrap_or_default(), current).await {
-            self.head(&mut shown, epoch, &members).await;
-            let reads = members
-                .iter()
-                .map(|(rank, node)| self.member(*rank, *node, epoch, false));
-            join_all(reads).await;
-        }
-        loop {
-            let Some((seen, members)) = self.look() else { return };
+        self.read(LogOptions::default()).await;
+    }
+
+    /// As [`Self::run`], with options.
+    pub(super) async fn read(&self, options: LogOptions) {
+        let (mut shown, raw) = (self.known(), options.raw);
+        let mut unread = shown.unwrap_or_default();
+        let mut starts = self.starts(unread, options).await;
+        while let Some((seen, members)) = self.look() {
+            for (epoch, mut members) in self.earlier(unread, seen.0).await {
+                members.retain(|(rank, _)| !matches!(starts.get(&(epoch, *rank)), Some(Ok(start)) if start.empty));
+                self.seek(&mut starts, epoch, &members, raw).await;
+                self.head(&mut shown, epoch, &members).await;
+                self.members(&members, epoch, false, raw).await;
+            }
+            unread = seen.0;
             if !members.is_empty() {
+                self.seek(&mut starts, seen.0, &members, raw).await;
                 self.head(&mut shown, seen.0, &members).await;
-                let reads = members
-                    .iter()
-                    .map(|(rank, node)| self.member(*rank, *node, seen.0, self.follow));
                 tokio::select! {
-                    _ = join_all(reads) => {}
-                    () = self.overtaken(seen.0) => {}
+                    () = self.members(&members, seen.0, self.follow, raw) => {}
+                    // A slow client may still be far behind.
+                    () = self.overtaken(seen.0), if self.follow => self.members(&members, seen.0, false, raw).await,
                     () = self.out.closed() => return,
                 }
+                unread = seen.0.next();
             }
             if seen.2.is_ended() || !self.follow {
                 return;
@@ -103,17 +112,99 @@ impl Follow {
         }
     }
 
+    /// Resolves `tail` and `since` from the newest placement backwards, for the ranks that the client is not resuming.
+    async fn starts(&self, first: Epoch, options: LogOptions) -> Starts {
+        let mut starts = Starts::new();
+        let Some((seen, members)) = self.look().filter(|_| options.filters()) else {
+            return starts;
+        };
+        let resumed = self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut placements = self.earlier(first, seen.0).await;
+        placements.push((seen.0, members));
+        let mut counted = BTreeMap::<u32, u64>::new();
+        for (epoch, mut members) in placements.into_iter().rev() {
+            members.retain(|(rank, _)| !resumed.contains_key(rank));
+            let located = members.into_iter().map(|(rank, node)| {
+                let tail = options
+                    .tail
+                    .map(|tail| tail.saturating_sub(counted.get(&rank).copied().unwrap_or(0)));
+                async move {
+                    if tail == Some(0) && epoch < seen.0 {
+                        return (
+                            rank,
+                            Ok(Start {
+                                empty: true,
+                                ..Start::default()
+                            }),
+                        );
+                    }
+                    (
+                        rank,
+                        self.start(rank, node, epoch, LogOptions { tail, ..options }).await,
+                    )
+                }
+            });
+            let located = join_all(located).await;
+            for (rank, start) in located {
+                let lines = counted.entry(rank).or_default();
+                *lines = lines.saturating_add(start.as_ref().map_or(0, |start| start.lines));
+                starts.insert((epoch, rank), start);
+            }
+        }
+        starts
+    }
+
+    async fn start(&self, rank: u32, node: NodeId, epoch: Epoch, options: LogOptions) -> Result<Start, String> {
+        let parts = self.api.parts();
+        if node == parts.node {
+            return locate(&*parts.logs, self.lease, epoch, options)
+                .await
+                .map_err(|error| error.to_string());
+        }
+        let label = label(&parts.committed.state(), node);
+        let unreachable = || format!("{label} is unreachable");
+        let query = format!("&locate=true{}", options.query());
+        let response = self
+            .ask(rank, node, epoch, false, &query)
+            .await
+            .ok_or_else(unreachable)?;
+        if !response.headers().contains_key(FILTERS) {
+            return Err(format!("{label} runs an older version"));
+        }
+        timeout(ANSWER_WITHIN, response.json())
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(unreachable)
+    }
+
+    /// Moves the members of a placement to their starts, once.
+    async fn seek(&self, starts: &mut Starts, epoch: Epoch, members: &[(u32, NodeId)], raw: bool) {
+        for &(rank, _) in members {
+            match starts.remove(&(epoch, rank)) {
+                // The empty record lets a client resume from here, even if this rank writes nothing before it reconnects.
+                Some(Ok(start)) if raw => _ = self.give(LogLine::output(rank, epoch.0, start.position, b"")).await,
+                Some(Ok(Start { position, .. })) => self.advance(rank, Place { epoch, position }),
+                Some(Err(why)) => {
+                    let text = format!("cannot apply tail or since to rank {rank} of epoch {epoch}: {why}");
+                    self.note(rank, epoch, text).await;
+                }
+                None => {}
+            }
+        }
+    }
+
     /// Reads the output that was written on this node.
     pub async fn here(&self, rank: u32, epoch: Epoch, follow: bool) {
-        let line = |(position, text)| LogLine {
-            rank,
-            epoch: epoch.0,
-            position,
-            text,
-            note: None,
-        };
+        self.local(rank, epoch, follow, false).await;
+    }
+
+    /// As [`Self::here`]; when `raw`, in chunks of exact bytes instead of lines.
+    pub(super) async fn local(&self, rank: u32, epoch: Epoch, follow: bool, raw: bool) {
+        let text = |(position, text): (u64, String)| LogLine::output(rank, epoch.0, position, text.as_bytes());
+        let exact = |(position, bytes): (u64, Vec<u8>)| LogLine::output(rank, epoch.0, position, &bytes);
         let mut lines = Lines::from(self.position(rank, epoch));
-        loop {
+        while !self.out.is_closed() {
             let request = self.request(epoch, lines.end(), follow);
             let chunk = match self.api.parts().logs.read(request).await {
                 Ok(chunk) => chunk,
@@ -123,18 +214,27 @@ impl Follow {
                     break;
                 }
             };
+            let mut bytes = &chunk.bytes[..];
             if chunk.from > lines.end() {
-                let lost = chunk.from - lines.end();
+                // Rotation may have cut a character in two: skip its UTF-8 continuation bytes.
+                let cut = bytes.iter().take(3).take_while(|byte| **byte & 0xc0 == 0x80).count();
+                bytes = &bytes[cut..];
+                let from = chunk.from + cut as u64;
+                let lost = from - lines.end();
                 self.note(
                     rank,
                     epoch,
                     format!("{lost} bytes are missing: older output is not kept"),
                 )
                 .await;
-                lines.skip_to(chunk.from);
+                lines.skip_to(from);
             }
-            for whole in lines.push(&chunk.bytes) {
-                if !self.give(line(whole)).await {
+            let records: Vec<LogLine> = match raw {
+                true => lines.push_raw(bytes, false).into_iter().map(exact).collect(),
+                false => lines.push(bytes).into_iter().map(text).collect(),
+            };
+            for record in records {
+                if !self.give(record).await {
                     return;
                 }
             }
@@ -145,8 +245,12 @@ impl Follow {
                 sleep(PAUSE).await;
             }
         }
-        if let Some(rest) = lines.finish() {
-            self.give(line(rest)).await;
+        let rest = match raw {
+            true => lines.push_raw(b"", true).map(exact),
+            false => lines.finish().map(text),
+        };
+        if let Some(rest) = rest {
+            self.give(rest).await;
         }
     }
 
@@ -158,7 +262,7 @@ impl Follow {
 
     /// The placements from one that the client knows up to the present one, which is left out, with their members.
     async fn earlier(&self, known: Epoch, current: Epoch) -> Vec<(Epoch, Members)> {
-        if current.0 <= 1 {
+        if current.0 <= 1 || known >= current {
             return Vec::new();
         }
         let committed = &self.api.parts().committed;
@@ -206,6 +310,7 @@ impl Follow {
                 position,
                 text: String::new(),
                 note: Some(text),
+                base64: None,
             })
             .await;
     }
@@ -248,13 +353,22 @@ impl Follow {
         }
     }
 
-    async fn member(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool) {
+    async fn members(&self, members: &[(u32, NodeId)], epoch: Epoch, follow: bool, raw: bool) {
+        join_all(
+            members
+                .iter()
+                .map(|(rank, node)| self.member(*rank, *node, epoch, follow, raw)),
+        )
+        .await;
+    }
+
+    async fn member(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) {
         if node == self.api.parts().node {
-            return self.here(rank, epoch, follow).await;
+            return self.local(rank, epoch, follow, raw).await;
         }
         let mut told = false;
         loop {
-            let Err(why) = self.remote(rank, node, epoch, follow).await else {
+            let Err(why) = self.remote(rank, node, epoch, follow, raw).await else {
                 return;
             };
             if !told {
@@ -275,7 +389,7 @@ impl Follow {
     }
 
     /// Reads a member's output from its node; says why when it was not read to its end.
-    async fn remote(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool) -> Result<(), String> {
+    async fn remote(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) -> Result<(), String> {
         let state = self.api.parts().committed.state();
         let label = label(&state, node);
         let Some(known) = state.nodes.get(&node) else {
@@ -288,17 +402,10 @@ impl Follow {
             NodeStatus::Removed => format!("{label}, which was removed"),
             NodeStatus::Joined | NodeStatus::Ready => format!("{label}, which does not answer"),
         };
-        let address = known.spec.address.to_string();
-        let position = self.position(rank, epoch);
-        let peers = &self.api.parts().peers;
-        let mut asked = member_log(peers, &address, self.lease, rank, epoch, position, follow);
-        if let Some(authorization) = &self.authorization {
-            asked = asked.header(AUTHORIZATION, authorization.clone());
-        }
-        let answered = timeout(ANSWER_WITHIN, asked.send()).await.map_err(|_| why())?;
-        let response = answered
-            .and_then(reqwest::Response::error_for_status)
-            .map_err(|_| why())?;
+        let response = self
+            .ask(rank, node, epoch, follow, &format!("&raw={raw}"))
+            .await
+            .ok_or_else(why)?;
         let mut bytes = response.bytes_stream();
         let mut lines = Lines::of_json();
         while let Some(chunk) = timeout(SILENCE_MAX, bytes.next()).await.map_err(|_| why())? {
@@ -314,6 +421,23 @@ impl Follow {
             }
         }
         Ok(())
+    }
+
+    /// Sends a log request to a member's node, with `more` query parameters.
+    async fn ask(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
+        let parts = self.api.parts();
+        let address = parts.committed.state().nodes.get(&node)?.spec.address.to_string();
+        let position = self.position(rank, epoch);
+        let mut request = member_log(&parts.peers, &address, self.lease, rank, epoch, position, follow)
+            .build()
+            .ok()?;
+        let query = format!("{}{more}", request.url().query()?);
+        request.url_mut().set_query(Some(&query));
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        }
+        let answered = timeout(ANSWER_WITHIN, parts.peers.execute(request)).await.ok()?;
+        answered.and_then(reqwest::Response::error_for_status).ok()
     }
 
     fn request(&self, epoch: Epoch, after: u64, follow: bool) -> LogRequest {
@@ -344,12 +468,16 @@ impl Follow {
         let rank = line.rank;
         let sent = self.out.send(line).await.is_ok();
         if sent {
-            self.places
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(rank, place);
+            self.advance(rank, place);
         }
         sent
+    }
+
+    fn advance(&self, rank: u32, place: Place) {
+        self.places
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(rank, place);
     }
 }
 

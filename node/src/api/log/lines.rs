@@ -53,6 +53,20 @@ impl Lines {
         lines
     }
 
+    /// Takes bytes; returns them without waiting for a newline, up to the last whole character unless they are the `last`.
+    pub(super) fn push_raw(&mut self, bytes: &[u8], last: bool) -> Option<(u64, Vec<u8>)> {
+        self.rest.extend_from_slice(bytes);
+        let length = if last {
+            self.rest.len()
+        } else {
+            whole_characters(&self.rest)
+        };
+        self.position = self.position.saturating_add(length as u64);
+        let rest = self.rest.split_off(length);
+        let taken = std::mem::replace(&mut self.rest, rest);
+        (length > 0).then_some((self.position, taken))
+    }
+
     /// Gives what is left, which has no line end.
     pub fn finish(&mut self) -> Option<(u64, String)> {
         let length = self.rest.len();
@@ -73,8 +87,18 @@ impl Lines {
 fn line_length(bytes: &[u8], bytes_max: usize) -> Option<usize> {
     match bytes.iter().take(bytes_max).position(|byte| *byte == b'\n') {
         Some(end) => Some(end + 1),
-        None => (bytes.len() >= bytes_max).then_some(bytes_max),
+        None => (bytes.len() >= bytes_max).then(|| whole_characters(&bytes[..bytes_max])),
     }
+}
+
+/// The length of `bytes` without a final UTF-8 sequence that further bytes may complete.
+fn whole_characters(bytes: &[u8]) -> usize {
+    let incomplete = |at: &usize| {
+        std::str::from_utf8(&bytes[*at..]).is_err_and(|error| error.valid_up_to() == 0 && error.error_len().is_none())
+    };
+    (bytes.len().saturating_sub(3)..bytes.len())
+        .find(incomplete)
+        .unwrap_or(bytes.len())
 }
 
 #[cfg(test)]
@@ -100,6 +124,22 @@ mod tests {
         let out = lines.push(&vec![b'x'; LINE_BYTES_MAX + 5]);
         assert_eq!(out.len(), 1);
         assert_eq!(lines.finish(), Some((LINE_BYTES_MAX as u64 + 5, "xxxxx".to_owned())));
+    }
+
+    #[test]
+    fn no_character_is_split_by_a_chunk_or_the_line_limit() {
+        for padding in 0..9 {
+            let text = "x".repeat(padding) + &"é█🚀".repeat(LINE_BYTES_MAX / 8) + "\n";
+            let lines = Lines::from(0).push(text.as_bytes());
+            assert_eq!(lines.into_iter().map(|(_, text)| text).collect::<String>(), text);
+            let mut raw = Lines::from(0);
+            let pieces = text
+                .as_bytes()
+                .chunks(padding + 1)
+                .filter_map(|chunk| raw.push_raw(chunk, false));
+            let pieces = pieces.map(|(_, bytes)| String::from_utf8(bytes));
+            assert_eq!(pieces.collect::<Result<String, _>>(), Ok(text));
+        }
     }
 
     #[test]

@@ -16,6 +16,11 @@ pub(super) fn boot_ms() -> u64 {
     OsClock.boot_ms()
 }
 
+/// Milliseconds since 1970, for the time index of the output.
+pub(super) fn wall_ms() -> u64 {
+    OsClock.wall_ms()
+}
+
 /// Fires when the boot clock reaches a time.
 #[derive(Debug)]
 pub(super) struct Timer(TimerFd);

@@ -4,11 +4,15 @@
 //! an offset means the same byte for ever and a gap left by dropped segments is visible. The rule: the work is never
 //! blocked by its log; what cannot be written is counted as lost.
 
+mod times;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use super::spec::OutputLimits;
+use times::TimeIndex;
+pub(crate) use times::output_since;
 
 /// Segments are `out.<offset>.log`, the offset in 20 digits.
 const PREFIX: &str = "out.";
@@ -23,6 +27,8 @@ pub struct OutputWriter {
     open_bytes: u64,
     end: u64,
     lost: u64,
+    wall_ms: Option<fn() -> u64>,
+    index: Option<TimeIndex>,
 }
 
 impl OutputWriter {
@@ -35,7 +41,15 @@ impl OutputWriter {
             open_bytes: 0,
             end: 0,
             lost: 0,
+            wall_ms: None,
+            index: None,
         }
+    }
+
+    /// Also records when output is written, by this clock.
+    pub(super) fn timed(mut self, wall_ms: fn() -> u64) -> Self {
+        self.wall_ms = Some(wall_ms);
+        self
     }
 
     /// Appends; never fails. Bytes that the disk refuses keep their offsets, so that readers see the gap.
@@ -49,6 +63,9 @@ impl OutputWriter {
                 continue;
             }
             let (now, later) = bytes.split_at(bytes.len().min(usize::try_from(room).unwrap_or(usize::MAX)));
+            if let Some((index, wall_ms)) = self.index.as_mut().zip(self.wall_ms) {
+                index.mark(wall_ms(), self.end);
+            }
             let written = self.open.as_mut().map(|file| file.write_all(now));
             if !matches!(written, Some(Ok(()))) {
                 // Part of it may have been written. The next segment begins at the right offset again.
@@ -75,12 +92,16 @@ impl OutputWriter {
         // Dropped before the new one is made: on a full disk this is what makes room.
         let segments = segments(&self.folder)?;
         let keep = (self.limits.segments.max(1) - 1) as usize;
-        for (_, path) in segments.iter().take(segments.len().saturating_sub(keep)) {
+        for (start, path) in segments.iter().take(segments.len().saturating_sub(keep)) {
             let _ = fs::remove_file(path);
+            let _ = fs::remove_file(times::path(&self.folder, *start));
         }
         let path = self.folder.join(format!("{PREFIX}{:020}{SUFFIX}", self.end));
         self.open = Some(OpenOptions::new().create(true).append(true).open(path)?);
         self.open_bytes = 0;
+        self.index = self
+            .wall_ms
+            .and_then(|_| TimeIndex::create(times::path(&self.folder, self.end)).ok());
         Ok(())
     }
 }
@@ -170,6 +191,29 @@ mod tests {
         assert_eq!((inside.offset, inside.bytes), (65, b"99999".to_vec()));
         assert!(read_output(folder.path(), 70, 100).unwrap().bytes.is_empty());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
+    }
+
+    #[test]
+    fn output_is_found_by_time_and_indexes_rotate_with_their_segments() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut output = writer(folder.path(), 10, 2);
+        for clock in [|| 1_000, || 2_000, || 3_000, || 4_000] {
+            output = output.timed(clock);
+            output.append(b"1234567");
+        }
+        let found = [0, 2_500, 3_000, 3_010, 4_010].map(|since_ms| output_since(folder.path(), since_ms).unwrap());
+        assert_eq!(found, [Some(10), Some(14), Some(14), Some(21), None]);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 4);
+    }
+
+    #[test]
+    fn output_without_an_index_is_found_by_modification_time() {
+        let folder = tempfile::tempdir().unwrap();
+        writer(folder.path(), 10, 2).append(b"0123456789abc");
+        let first = File::open(&segments(folder.path()).unwrap()[0].1).unwrap();
+        first.set_modified(std::time::UNIX_EPOCH).unwrap();
+        let found = [0, 1, u64::MAX].map(|since_ms| output_since(folder.path(), since_ms).unwrap());
+        assert_eq!(found, [Some(0), Some(10), None]);
     }
 
     #[test]

@@ -1,0 +1,195 @@
+//! The status lines of an attached lease: three for an uneventful job. `holdfast why` has the full history.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::event::Event;
+use holdfast_proto::id::{LeaseId, Name};
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::placement::{Allocation, Exit};
+
+use crate::cli::event::Labels;
+use crate::cli::show::money;
+use crate::cli::{render, resource};
+use crate::client::Client;
+use crate::history::{end_sentence, ended_how, memory_advice, micros};
+use crate::wire::lease::LeaseView;
+use crate::wire::node::GpuList;
+
+/// Nodes that a status line names; the others are counted.
+const NODES_NAMED_MAX: usize = 4;
+
+pub(super) struct Status {
+    lease: LeaseId,
+    labels: Labels,
+    /// The lease as of its latest placement.
+    view: Option<LeaseView>,
+    /// That placement in words.
+    placement: String,
+    announced: bool,
+    launched: bool,
+    /// Causes of failure, kept for the next status line so that they follow the output.
+    failures: Vec<String>,
+}
+
+impl Status {
+    pub(super) fn new(lease: LeaseId) -> Self {
+        Self {
+            lease,
+            labels: Labels::of_nodes(Vec::new()),
+            view: None,
+            placement: String::new(),
+            announced: false,
+            launched: false,
+            failures: Vec::new(),
+        }
+    }
+
+    /// Whether the workload may have written output.
+    pub(super) fn launched(&self) -> bool {
+        self.launched
+    }
+
+    /// The lines to print for an event.
+    pub(super) async fn lines(&mut self, event: &Event, client: &Client) -> Vec<String> {
+        if let Event::PlacementCommitted {
+            allocations,
+            micros_per_hour,
+            restore,
+            ..
+        } = event
+        {
+            let path = format!("/v1/leases/{}?consistency=stale", self.lease);
+            let (labels, view) = tokio::join!(Labels::fetch(client), client.get(&path));
+            (self.labels, self.view) = (labels, view.ok().map(|view| view.body));
+            let models = self.models(allocations, client).await;
+            self.placement = self.describe(allocations, &models, *micros_per_hour);
+            self.placement.extend(
+                restore
+                    .as_ref()
+                    .map(|checkpoint| format!(", resuming from step {}", checkpoint.step)),
+            );
+        }
+        match self.line(event) {
+            Some(line) => self.failures.drain(..).chain([line]).collect(),
+            None => Vec::new(),
+        }
+    }
+
+    fn line(&mut self, event: &Event) -> Option<String> {
+        match event {
+            Event::LeaseRequested(_) => Some(format!("Submitted {}", self.lease)),
+            Event::PlacementDeferred { reason, .. } => Some(format!("Waiting: {reason}")),
+            Event::PlacementCommitted { .. } | Event::StartAccepted { .. } => {
+                self.announced = false;
+                None
+            }
+            Event::AllocationStarted { .. } if !self.announced => {
+                (self.announced, self.launched) = (true, true);
+                Some(format!("Running on {}", self.placement))
+            }
+            Event::AllocationExited { node, exit, .. } => {
+                self.launched = true;
+                let members = self.view.as_ref().map_or(&[][..], |view| &view.members);
+                // The summary has the exit code; for a gang it also matters which member failed.
+                let in_summary = matches!(exit, Exit::Code(code) if *code == 0 || members.len() == 1);
+                if !in_summary && !matches!(exit, Exit::Stopped | Exit::NotStarted) {
+                    let (node, advice) = (self.labels.of(*node), memory_advice(event, members));
+                    self.failures
+                        .push(format!("The workload on {node} {}{advice}", ended_how(exit)));
+                }
+                None
+            }
+            Event::LeaseFrozen { node, .. } => Some(format!(
+                "Paused: {} is unreachable; billing is suspended",
+                self.labels.of(*node)
+            )),
+            Event::LeaseThawed { node, .. } => Some(format!("Resumed: {} is reachable again", self.labels.of(*node))),
+            Event::LeaseMigrating { reason, .. } => Some(format!("Rescheduling: {reason}")),
+            Event::LeaseEnding {
+                reason: EndReason::Completed | EndReason::Failed,
+                ..
+            }
+            | Event::LeaseConditioned { .. }
+            | Event::AllocationPrepared { .. }
+            | Event::AllocationStarted { .. }
+            | Event::LeaseActivated { .. }
+            | Event::CheckpointCommitted { .. }
+            | Event::LeaseCharged(_)
+            | Event::AttemptEnded { .. }
+            | Event::AllocationEnded { .. }
+            | Event::LeaseEnded { .. } => None,
+            other => Some(format!("{}: {}", self.lease, self.labels.told(other))),
+        }
+    }
+
+    /// The last lines: causes of failure, then the outcome and the cost.
+    pub(super) fn summary(mut self, view: &LeaseView) -> Vec<String> {
+        let outcome = match view.end_reason {
+            Some(reason @ (EndReason::Completed | EndReason::Failed | EndReason::Released)) => end_sentence(reason),
+            Some(EndReason::Expired) => "expired",
+            Some(EndReason::Preempted) => "was preempted",
+            Some(EndReason::Capped) => "reached its cost cap",
+            Some(EndReason::NotStarted) => "missed its start deadline",
+            None => "ended",
+        };
+        let started_ms = view
+            .expires_ms
+            .map(|expires_ms| expires_ms.saturating_sub(view.duration_ms));
+        let after = render::length(
+            view.since_ms
+                .saturating_sub(started_ms.unwrap_or(0).max(view.requested_ms)),
+        );
+        let code = view
+            .exit_code
+            .map(|code| format!("exit code {code}, "))
+            .unwrap_or_default();
+        let cost = price(view.charged_micros, &view.currency);
+        self.failures
+            .push(format!("{} {outcome} after {after} ({code}{cost})", self.lease));
+        self.failures
+    }
+
+    /// The models of a placement. The GPU list is fetched only when the request leaves a choice.
+    async fn models(&self, allocations: &[Allocation], client: &Client) -> BTreeSet<Name> {
+        if let Some([model]) = self.view.as_ref().map(|view| view.models.as_slice()) {
+            return BTreeSet::from([model.clone()]);
+        }
+        let granted: BTreeSet<_> = allocations.iter().flat_map(|member| &member.devices).collect();
+        let listed = client.get::<GpuList>("/v1/gpus?consistency=stale").await;
+        let gpus = listed.into_iter().flat_map(|listed| listed.body.gpus);
+        gpus.filter(|gpu| granted.contains(&gpu.id))
+            .map(|gpu| gpu.model)
+            .collect()
+    }
+
+    /// Such as `gpu1 (8 × H100, $23.20/h)`.
+    fn describe(&self, allocations: &[Allocation], models: &BTreeSet<Name>, micros_per_hour: u64) -> String {
+        let named = allocations
+            .iter()
+            .take(NODES_NAMED_MAX)
+            .map(|member| self.labels.of(member.node));
+        let mut nodes = named.collect::<Vec<_>>().join(", ");
+        if allocations.len() > NODES_NAMED_MAX {
+            nodes += &format!(" and {} more", allocations.len() - NODES_NAMED_MAX);
+        }
+        let gpus: usize = allocations.iter().map(|member| member.devices.len()).sum();
+        let share = self.view.as_ref().and_then(|view| view.share_milli);
+        let count = share.map_or_else(|| gpus.to_string(), resource::percent);
+        let models = models
+            .iter()
+            .map(Name::as_str)
+            .collect::<Vec<_>>()
+            .join("/")
+            .to_uppercase();
+        let models = if models.is_empty() { "GPU" } else { &models };
+        let currency = self.view.as_ref().map_or("", |view| &view.currency);
+        format!("{nodes} ({count} × {models}, {}/h)", price(micros_per_hour, currency))
+    }
+}
+
+fn price(amount: u64, currency: &str) -> String {
+    match currency {
+        "USD" => format!("${}", micros(amount)),
+        _ => money(amount, currency),
+    }
+}
