@@ -109,6 +109,7 @@ impl Status {
                 reason: EndReason::Completed | EndReason::Failed,
                 ..
             }
+            | Event::FieldsSet(_)
             | Event::LeaseConditioned { .. }
             | Event::AllocationPrepared { .. }
             | Event::AllocationStarted { .. }
