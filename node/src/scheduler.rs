@@ -9,6 +9,7 @@
 
 pub mod ask;
 mod backlog;
+mod board;
 mod booking;
 pub mod calendar;
 mod demand;
@@ -45,11 +46,11 @@ use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
 use self::backlog::Backlog;
+use self::board::{Board, Kept, Try};
 use self::booking::Bookings;
 use self::demand::Demand;
 use self::drain::Drains;
 use self::elastic::Elastic;
-use self::limits::Limits;
 use self::pack::WHOLE;
 use self::pack::knobs::LEASES;
 use self::pack::mix::Mix;
@@ -507,105 +508,5 @@ impl Scheduler {
 fn grant_flights(picture: &mut Picture, state: &State, placing: &BTreeMap<LeaseId, Flight>) {
     for (lease, flight) in placing {
         picture.grant(*lease, state.milli_of(*lease), &flight.allocations);
-    }
-}
-
-/// What came of one try.
-enum Try<'a> {
-    Placed(Vec<Allocation>),
-    Waits(Reason),
-    /// Why is found out only when it is to be told.
-    NoRoom(Demand<'a>),
-    /// There is room, but it is kept.
-    Kept(Reason),
-}
-
-/// The place that is kept for the first lease that waits, and what is free beside it.
-#[derive(Debug, Clone)]
-struct Kept {
-    place: Reserved,
-    beside: Side,
-}
-
-/// What one step plans on.
-#[derive(Debug, Clone)]
-struct Board {
-    current: Current,
-    limits: Limits,
-    kept: Option<Kept>,
-    between_tries: usize,
-}
-
-impl Board {
-    fn new(current: Current) -> Self {
-        Self {
-            current,
-            limits: Limits::default(),
-            kept: None,
-            between_tries: 0,
-        }
-    }
-
-    fn grant(&mut self, state: &State, lease: &Lease, allocations: &[Allocation]) {
-        let (id, milli) = (lease.id(), state.milli_of(lease.id()));
-        self.limits.granted(state, lease, allocations);
-        self.current.side.grant(id, milli, allocations);
-        if let Some(kept) = &mut self.kept {
-            kept.beside.grant(id, milli, allocations);
-        }
-    }
-
-    /// What is free for a lease beside the place that is kept for another, and when its own place is, if one is kept.
-    fn beside(&self, lease: LeaseId) -> (&Side, Option<Timestamp>) {
-        match &self.kept {
-            Some(kept) if kept.place.lease == lease => (&self.current.side, Some(kept.place.from)),
-            Some(kept) => (&kept.beside, None),
-            None => (&self.current.side, None),
-        }
-    }
-
-    /// Plans one lease beside what is kept, or on it if it is over in time.
-    fn place<'a>(&mut self, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
-        let Some(kept) = &mut self.kept else {
-            return place(state, &mut self.current.side, &mut self.limits, lease);
-        };
-        // Work that has lost its place had one before whoever waits for their first; spot never had a right to it, and a lower
-        // priority has none where an operator lets the higher one take it.
-        let first = state.leases.get(&kept.place.lease);
-        let yields = first.is_some_and(|first| state.yields_after(lease, first.right()).is_some());
-        if lease.epoch > Epoch(0) && lease.requested.terms.plan != Plan::Spot && !yields {
-            return place(state, &mut self.current.side, &mut self.limits, lease);
-        }
-        let beside = place(state, &mut kept.beside, &mut self.limits, lease);
-        if !matches!(beside, Try::NoRoom(_)) {
-            return beside;
-        }
-        match place(state, &mut self.current.side, &mut self.limits, lease) {
-            Try::Placed(_) if !kept.place.lets_pass(lease, stamp) => Try::Kept(Reason::Kept {
-                lease: kept.place.lease,
-            }),
-            now => now,
-        }
-    }
-}
-
-/// Plans one lease of the state.
-fn place<'a>(state: &'a State, side: &mut Side, limits: &mut Limits, lease: &'a Lease) -> Try<'a> {
-    let ask = match ask::ready(state, limits, lease) {
-        Ok(ask) => ask,
-        Err(reason) => return Try::Waits(reason),
-    };
-    // Most leases that wait do so because too little is free: that is seen without a look at the nodes.
-    let room = ask
-        .models
-        .iter()
-        .filter_map(|model| side.free.get(model))
-        .fold(0_u32, |sum, free| sum.saturating_add(*free));
-    if ask.milli == WHOLE && lease.placement.is_none() && room < ask.request.devices_min {
-        return Try::NoRoom(ask);
-    }
-    match find(&side.picture, Some(&mut side.packing), &ask) {
-        Some(allocations) => Try::Placed(allocations),
-        None => Try::NoRoom(ask),
     }
 }

@@ -14,7 +14,8 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
-use super::{BETWEEN_TRIES_MAX, Board, PLANNED_MAX, Scheduler, Try};
+use super::board::{Board, Try};
+use super::{BETWEEN_TRIES_MAX, PLANNED_MAX, Scheduler};
 
 /// Least time between the starts of two scans for every 1,000 waiting leases: bounds their share of the CPU.
 const PAUSE_MS_PER_THOUSAND: u64 = 50;
@@ -139,6 +140,7 @@ fn equivalence_class(state: &State, lease: &Lease) -> Option<Vec<u8>> {
         .filter(|condition| !matches!(condition, Condition::StartBy(_)))
         .collect();
     let terms = (requested.tariff, requested.terms.plan, requested.terms.grace);
+    let fields = state.lease_fields(lease.id());
     // Serialised, so that every field of a request and its conditions is covered.
-    serde_json::to_vec(&(&requested.request, conditions, limited_tenant, terms)).ok()
+    serde_json::to_vec(&(&requested.request, conditions, fields, limited_tenant, terms)).ok()
 }

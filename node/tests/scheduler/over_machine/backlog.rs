@@ -1,13 +1,17 @@
 //! A lease that fits idle GPUs starts, however many leases wait ahead of it.
 
 use holdfast_proto::condition::Labelled;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::tenant::{Limit, ModelLimit};
 
 use super::*;
 
 /// A busy H100 in zone a, labelled `cooling=liquid`, and two idle A100s in zone b.
 fn busy_h100() -> (Cluster, Scheduler) {
-    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "h100"), (2, "a100")], 5), Scheduler::new());
+    let (mut cluster, mut scheduler) = (
+        Cluster::at_level(&[(1, "h100"), (2, "a100")], LEVEL_MAX),
+        Scheduler::new(),
+    );
     let (tenant, quota) = (name("blue"), Quota { devices_max: u32::MAX });
     cluster.apply(operator(), Command::SetTenant { tenant, quota }).unwrap();
     cluster.label(1, &["cooling=liquid"]);
@@ -67,6 +71,22 @@ fn whole_cluster(cluster: &mut Cluster) -> LeaseId {
     let mut order = cluster.order(3, None);
     order.request.same_model = false;
     cluster.create(order)
+}
+
+#[test]
+fn leases_that_differ_only_in_their_node_count_do_not_block() {
+    let (mut cluster, mut scheduler) = busy_h100();
+    let mut order = cluster.order(2, None);
+    (order.request.same_model, order.terms.duration) = (false, Span::seconds(60));
+    for _ in 0..300 {
+        let mut fields = Fields::default();
+        fields.nodes = Some(2);
+        let create = Command::CreateLease(Box::new(order.clone())).with_fields(fields);
+        cluster.apply(operator(), create).unwrap();
+    }
+    let anywhere = cluster.create(order);
+    cluster.second(&mut scheduler);
+    assert_eq!(cluster.status(anywhere), LeaseStatus::Active);
 }
 
 #[test]
