@@ -65,6 +65,7 @@ pub(crate) struct World {
     /// Commands take effect, but nobody is told.
     pub(crate) mute: AtomicBool,
     ahead_ms: AtomicU64,
+    frozen_at: OnceLock<Timestamp>,
     written: Mutex<BTreeMap<(LeaseId, Epoch), Written>>,
     wrote: watch::Sender<u64>,
     pub(crate) node: NodeId,
@@ -84,7 +85,7 @@ impl Clock for World {
         OsClock.boot_ms()
     }
     fn wall_ms(&self) -> u64 {
-        OsClock.wall_ms() + self.ahead_ms.load(Ordering::SeqCst)
+        self.frozen_at.get().map_or_else(|| OsClock.wall_ms(), |at| at.0) + self.ahead_ms.load(Ordering::SeqCst)
     }
 }
 
@@ -264,6 +265,7 @@ impl World {
             lacks: Mutex::default(),
             mute: AtomicBool::new(false),
             ahead_ms: AtomicU64::new(0),
+            frozen_at: OnceLock::new(),
             written: Mutex::default(),
             wrote: watch::Sender::new(0),
             node: identity.node,
@@ -518,9 +520,10 @@ impl World {
         self.records.lock().unwrap().extend(records.into_iter().map(Arc::new));
     }
 
-    /// Serves another cluster's state and history, read-only.
+    /// Serves another cluster's state and history, read-only, with the clock stopped at its last entry.
     pub(crate) fn load(&self, state: State, records: Vec<Arc<EventRecord>>) {
         self.leaderless.store(true, Ordering::SeqCst);
+        self.frozen_at.set(state.applied.stamp).unwrap();
         *self.machine.lock().unwrap() = Machine::new(state);
         *self.records.lock().unwrap() = records;
     }
