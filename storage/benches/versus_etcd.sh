@@ -67,15 +67,15 @@ free_ports() {
 
 # start_etcd [FLAG…]: three members; sets endpoints.
 start_etcd() {
-  local name cluster="" client_ports=() peers=() i
+  local name cluster="" clients=() peers=() i
   free_ports 6
-  client_ports=("${ports[@]:0:3}") peers=("${ports[@]:3}")
+  clients=("${ports[@]:0:3}") peers=("${ports[@]:3}")
   for i in 0 1 2; do cluster+="m$i=http://127.0.0.1:${peers[i]},"; done
-  endpoints="127.0.0.1:${client_ports[0]},127.0.0.1:${client_ports[1]},127.0.0.1:${client_ports[2]}"
+  endpoints="127.0.0.1:${clients[0]},127.0.0.1:${clients[1]},127.0.0.1:${clients[2]}"
   for i in 0 1 2; do
     name=m$i
     ETCD_UNSUPPORTED_ARCH=$(uname -m) "$etcd" --name "$name" --data-dir "$scratch/etcd-$name" "$@" \
-      --listen-client-urls "http://127.0.0.1:${client_ports[i]}" --advertise-client-urls "http://127.0.0.1:${client_ports[i]}" \
+      --listen-client-urls "http://127.0.0.1:${clients[i]}" --advertise-client-urls "http://127.0.0.1:${clients[i]}" \
       --listen-peer-urls "http://127.0.0.1:${peers[i]}" --initial-advertise-peer-urls "http://127.0.0.1:${peers[i]}" \
       --initial-cluster "${cluster%,}" --initial-cluster-state new --logger zap --log-level error \
       > "$scratch/$name.log" 2>&1 &
