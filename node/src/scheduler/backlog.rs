@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::Condition;
 use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::lease::Plan;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
@@ -116,7 +117,12 @@ impl Scheduler {
                 continue;
             }
             plans += 1;
-            if let Try::Placed(allocations) = scan.planner.plan(&mut scan.board, &scan.state, lease, stamp) {
+            let tried = match (lease.requested.terms.plan, scan.state.claim_of(id)) {
+                // Spot leases are not backfilled onto reserved GPUs: they would have to be evicted again.
+                (Plan::Spot, None) => scan.board.place(&scan.state, lease, stamp),
+                _ => scan.planner.plan(&mut scan.board, &scan.state, lease, stamp),
+            };
+            if let Try::Placed(allocations) = tried {
                 scan.planner
                     .commit(now_ms, &mut scan.board, &scan.state, lease, allocations);
                 found.push(id);
