@@ -55,7 +55,7 @@ FIELDS = {
     "memory_total_mib": ("fb_memory_usage/total", memory("total"), None),
     "memory_reserved_mib": ("fb_memory_usage/reserved", memory("reserved"), None),
     "memory_used_mib": ("fb_memory_usage/used", memory("used"), "FB_USED"),
-    "temperature_c": ("*/gpu_temp", call("TemperatureV1", nv.NVML_TEMPERATURE_GPU), "GPU_TEMP"),
+    "temperature_c": ("*/gpu_temp", call("Temperature", nv.NVML_TEMPERATURE_GPU), "GPU_TEMP"),
     "memory_temperature_c": ("*/memory_temp", field(nv.NVML_FI_DEV_MEMORY_TEMP), "MEMORY_TEMP"),
     "slowdown_c": ("*/gpu_temp_slow_threshold", call("TemperatureThreshold", nv.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN), None),
     "shutdown_c": ("*/gpu_temp_max_threshold", call("TemperatureThreshold", nv.NVML_TEMPERATURE_THRESHOLD_SHUTDOWN), None),
