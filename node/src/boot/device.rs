@@ -160,6 +160,8 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     );
     tokio::spawn(async move {
         if let Some(gpus) = gpus {
+            // Only after `measure`: it may move the daemon and its children to another cgroup.
+            gpus.refresh();
             gpus.discovered().await;
         }
         reporting.await;

@@ -63,7 +63,7 @@ pub(crate) struct Gpus {
 }
 
 impl Gpus {
-    /// Starts discovery in the background.
+    /// Starts the thread, which waits for the first [`Self::refresh`].
     pub(crate) fn start(wiring: Wiring) -> io::Result<Self> {
         // What was reported before the restart stands until the driver answers.
         if let Some(stored) = (wiring.state)().host_of(wiring.node) {
@@ -89,8 +89,14 @@ impl Gpus {
         };
         thread::Builder::new()
             .name("devices".to_owned())
-            .spawn(move || monitor.run(&received))?;
+            .spawn(move || received.recv().map(|_| monitor.run(&received)))?;
         Ok(Self { view, declared, inputs })
+    }
+
+    /// Requests a round of samples.
+    pub(crate) fn refresh(&self) {
+        // A stopped monitor also closes the view.
+        let _ = self.inputs.send(Input::Refresh);
     }
 
     /// Waits until discovery has finished or missed its deadline.
@@ -110,8 +116,7 @@ impl Gpus {
             return Ok(());
         }
         let now_ms = OsClock.boot_ms();
-        // A stopped monitor also closes the view.
-        let _ = self.inputs.send(Input::Refresh);
+        self.refresh();
         let mut obstacle = Some("the NVIDIA driver is not responding".to_owned());
         // An obstacle is waited out: it may be the previous tenant's memory, about to be freed. If it stays, the GPU's
         // grade is committed in the meantime, and the lease is not placed on it again.

@@ -145,6 +145,25 @@ async fn a_crashed_probe_is_replaced_and_a_hung_one_exits_with_its_daemon() {
 }
 
 #[tokio::test]
+async fn a_frozen_workload_with_a_cuda_context_is_killed_when_utilization_is_unknown() {
+    let mut host = Host::start(1, "gpu0 utilization !3").await;
+    host.free(1).await;
+    for name in ["b", "c"] {
+        host.cluster.add(&LocalSpec::new(name, name, "1xt4")).await.unwrap();
+    }
+    let all_vote = |list: &Value| (0..3).all(|node| list["nodes"][node]["voter"] == true).then_some(());
+    until(&host.cluster, &["nodes"], all_vote).await;
+    let (_, pid) = host.occupy("1xh100").await;
+    host.inject(&format!("gpu0 compute {pid}:900"));
+    host.cluster.kill_daemon(1).await;
+    host.cluster.kill_daemon(2).await;
+    eventually("the kill", async || {
+        host.log().contains("went on computing") && host.workload().is_none()
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_drained_node_closes_nvml() {
     let host = Host::start(1, "").await;
     host.reports("580.105.08").await;
