@@ -60,7 +60,11 @@ def main() -> None:
             hangs.append(latency_ms(events, drivers[1], "driver fault hang", "not responding"))
             drivers[1].inject("driver fault ok")
             wait(lambda: cluster.view()["n1"]["devices_free"] == GPUS, "recovery")
-        xids = [latency_ms(events, driver, f"gpu{gpu} xid 48", "quarantined") for driver in drivers[1:] for gpu in range(GPUS)]
+        xids = [
+            latency_ms(events, driver, f"gpu{gpu} xid 48", "quarantined")
+            for driver in drivers[1:]
+            for gpu in range(GPUS)
+        ]
     print(json.dumps({"core_percent": cpu, "xid_to_event_ms": summary(xids), "hang_to_event_ms": summary(hangs)}))
 
 

@@ -16,9 +16,10 @@ from xml.etree import ElementTree
 
 import pynvml as nv
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
 from cluster import Cluster, wait
 from fake_driver import FakeDriver
-from prometheus_client.parser import text_string_to_metric_families
 
 CAPTURES = Path(os.environ.get("HOLDFAST_DATA", "../shared/data")) / "hardware" / "nvidia-smi"
 
@@ -57,8 +58,16 @@ FIELDS = {
     "memory_used_mib": ("fb_memory_usage/used", memory("used"), "FB_USED"),
     "temperature_c": ("*/gpu_temp", call("Temperature", nv.NVML_TEMPERATURE_GPU), "GPU_TEMP"),
     "memory_temperature_c": ("*/memory_temp", field(nv.NVML_FI_DEV_MEMORY_TEMP), "MEMORY_TEMP"),
-    "slowdown_c": ("*/gpu_temp_slow_threshold", call("TemperatureThreshold", nv.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN), None),
-    "shutdown_c": ("*/gpu_temp_max_threshold", call("TemperatureThreshold", nv.NVML_TEMPERATURE_THRESHOLD_SHUTDOWN), None),
+    "slowdown_c": (
+        "*/gpu_temp_slow_threshold",
+        call("TemperatureThreshold", nv.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN),
+        None,
+    ),
+    "shutdown_c": (
+        "*/gpu_temp_max_threshold",
+        call("TemperatureThreshold", nv.NVML_TEMPERATURE_THRESHOLD_SHUTDOWN),
+        None,
+    ),
     "margin_c": ("*/gpu_temp_tlimit", call("MarginTemperature"), None),
     "slowdown_margin_c": ("*/gpu_temp_slow_tlimit_threshold", field(nv.NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT), None),
     "shutdown_margin_c": ("*/gpu_temp_max_tlimit_threshold", field(nv.NVML_FI_DEV_TEMPERATURE_SHUTDOWN_TLIMIT), None),
@@ -77,7 +86,11 @@ FIELDS = {
     "remap_pending": ("*/remapped_row_pending", field(nv.NVML_FI_DEV_REMAPPED_PENDING), "ROW_REMAP_PENDING"),
     "remap_failed": ("*/remapped_row_failure", field(nv.NVML_FI_DEV_REMAPPED_FAILURE), "ROW_REMAP_FAILURE"),
     "pcie_replays": ("pci/replay_counter", call("PcieReplayCounter"), "PCIE_REPLAY_COUNTER"),
-    "nvlink_crc_errors": ("", field(nv.NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL), "NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL"),
+    "nvlink_crc_errors": (
+        "",
+        field(nv.NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL),
+        "NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL",
+    ),
     "recovery_action": ("gpu_recovery_action", field(nv.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION), None),
 }
 
@@ -114,7 +127,9 @@ def parse_capture(path):
     root = ElementTree.parse(path)
     major, minor = map(int, root.findtext("cuda_version").split("."))
     gpus = root.findall("gpu")
-    scopes = {"driver": {"version": root.findtext("driver_version"), "cuda": major * 1000 + minor * 10, "count": len(gpus)}}
+    scopes = {
+        "driver": {"version": root.findtext("driver_version"), "cuda": major * 1000 + minor * 10, "count": len(gpus)}
+    }
     for index, element in enumerate(gpus):
         gpu = scopes[f"gpu{index}"] = parse_element(element)
         for slot, instance in enumerate(element.iter("mig_device")):
@@ -122,7 +137,11 @@ def parse_capture(path):
             values = parse_element(instance)
             slices = int(instance.findtext(".//multiprocessor_count")) // 14
             name = f"{gpu['name']} MIG {slices}g.{-(-values['memory_total_mib'] // 1024)}gb"
-            scopes[f"gpu{index}.{slot}"] = values | {"name": name, "uuid": f"MIG{gpu['uuid'][3:-1]}{slot}", "pci": gpu["pci"]}
+            scopes[f"gpu{index}.{slot}"] = values | {
+                "name": name,
+                "uuid": f"MIG{gpu['uuid'][3:-1]}{slot}",
+                "pci": gpu["pci"],
+            }
     return scopes
 
 
@@ -146,7 +165,9 @@ def compare(scopes, directory):
         host, exported = cluster.view()["n0"]["host"], metrics(cluster)
         gpus = {gpu["uuid"]: gpu for gpu in cluster.json("gpus")["gpus"]}
     assert host["driver_version"] == scopes["driver"]["version"]
-    assert float(host["cuda_version"]) == pytest.approx(scopes["driver"]["cuda"] // 1000 + scopes["driver"]["cuda"] % 1000 / 100)
+    assert float(host["cuda_version"]) == pytest.approx(
+        scopes["driver"]["cuda"] // 1000 + scopes["driver"]["cuda"] % 1000 / 100
+    )
     units = {scope: values for scope, values in scopes.items() if scope != "driver" and not values.get("mig")}
     assert gpus.keys() == {values["uuid"] for values in units.values()}
     for scope, own in units.items():
@@ -198,7 +219,9 @@ def test_real_capture(tmp_path, capture, model, slowdown, shutdown):
     for gpu in compare(parse_capture(CAPTURES / f"{capture}.xml"), tmp_path):
         assert gpu["model"] == model
         # A limit that is derived from a margin is the sum of two rounded readings.
-        assert [gpu["details"]["slowdown_c"], gpu["details"]["shutdown_c"]] == pytest.approx([slowdown, shutdown], abs=1)
+        assert [gpu["details"]["slowdown_c"], gpu["details"]["shutdown_c"]] == pytest.approx(
+            [slowdown, shutdown], abs=1
+        )
 
 
 def test_the_bindings_read_processes_and_xids(tmp_path):
