@@ -25,6 +25,7 @@ impl<P: Processes> Core<P> {
         duties: &Duties,
         computed_ms: impl Fn(DeviceId) -> Option<u64>,
     ) -> Result<Vec<String>, JournalError> {
+        self.notice_freezes(now_ms, duties, &computed_ms)?;
         let frozen = |actual: &Actual| {
             matches!(
                 actual,
@@ -58,6 +59,42 @@ impl<P: Processes> Core<P> {
             }
         }
         Ok(notes)
+    }
+
+    /// Queries the supervisors of overdue workloads whose GPUs are busy. A supervisor reports a freeze only in response to
+    /// an order, and a node without renewals sends none.
+    fn notice_freezes(
+        &mut self,
+        now_ms: u64,
+        duties: &Duties,
+        computed_ms: impl Fn(DeviceId) -> Option<u64>,
+    ) -> Result<(), JournalError> {
+        let overdue = self.actual.iter().filter(|(run, actual)| {
+            matches!(
+                actual,
+                Actual::Running {
+                    frozen: false,
+                    ending: false,
+                    ..
+                }
+            ) && self.told.get(run).is_none_or(|(deadline_ms, _)| *deadline_ms <= now_ms)
+        });
+        for run in overdue.map(|(run, _)| *run).collect::<Vec<_>>() {
+            let mut devices = duty_of(duties, run)
+                .into_iter()
+                .flat_map(|duty| &duty.work.allocation.devices);
+            if devices.any(|device| computed_ms(*device).is_some()) {
+                // A bound can only shorten the deadline, so this one changes nothing.
+                let observed = self.processes.order(
+                    run,
+                    Order::Bound {
+                        until_boot_ms: u64::MAX,
+                    },
+                );
+                self.observe(run, &observed)?;
+            }
+        }
+        Ok(())
     }
 
     /// The devices for which work executes here now.
