@@ -21,7 +21,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from cluster import Cluster, wait
 from fake_driver import FakeDriver
 
-CAPTURES = Path(os.environ.get("HOLDFAST_DATA", "../shared/data")) / "hardware" / "nvidia-smi"
+CAPTURES = Path(os.environ.get("HOLDFAST_DATA", os.devnull)) / "hardware" / "nvidia-smi"
 
 
 def field(number):
@@ -248,6 +248,16 @@ def test_an_unknown_gpu_is_leased_once_it_has_a_price(tmp_path):
         assert "price" in cluster.run("true", gpus="1xz900").stderr
         cluster.ok("price", "set", "z900", "4.50")
         assert cluster.run("echo $CUDA_VISIBLE_DEVICES", gpus="1xz900").stdout == "1\n"
+
+
+def test_declared_gpus_are_not_offered_a_second_time(tmp_path):
+    config = tmp_path / "holdfast.toml"
+    config.write_text('[devices]\ndeclared = [{ model = "h100", kind = "gpu", count = 2 }]\n')
+    with Cluster() as cluster:
+        node = cluster.add("--config", config, env=FakeDriver(tmp_path, 2).env)
+        assert cluster.run("true", gpus="2xh100").returncode == 0
+        assert cluster.view()["n0"]["devices"] == 2
+        assert "Found" not in node.daemon.output()
 
 
 @pytest.mark.skipif(Path("/proc/driver/nvidia").exists(), reason="a real driver is installed")

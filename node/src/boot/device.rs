@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_proto::command::Command;
-use holdfast_proto::device::Device;
+use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::{Inventory, NodeRole};
 use holdfast_storage::machine::LEVEL_MAX;
@@ -87,7 +87,9 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
     let none = SimSpec { groups: Vec::new() };
     let cards = SimDevices::new(shared.me, simulate.unwrap_or(&none), beginning.script.clone());
     let mut probe = Declared::beside(cards.clone(), shared.me, &config.devices.declared);
-    let (inventory, gpus, sampler) = if simulate.is_some() || beginning.role == NodeRole::Witness {
+    // Declared GPUs may be the very ones that NVML would find, and must not be offered twice.
+    let declares_gpus = config.devices.declared.iter().any(|one| one.kind == DeviceKind::Gpu);
+    let (inventory, gpus, sampler) = if simulate.is_some() || declares_gpus || beginning.role == NodeRole::Witness {
         let sampler = Sampler::start(Box::new(probe), telemetry.clone())?;
         tokio::spawn(report_leaks(cards.clone(), telemetry.clone(), shared.state.clone()));
         (sampler.inventory.clone(), None, Some(sampler))
