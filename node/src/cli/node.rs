@@ -123,7 +123,8 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
                 ([], false) => "free".to_owned(),
                 (parts, _) => parts.iter().map(part).collect::<Vec<_>>().join(", "),
             };
-            let fault = gpu.xid.map(|xid| format!("Xid {xid} ")).unwrap_or_default();
+            let xid = gpu.xid.filter(|xid| !gpu.reason.contains(&format!("xid {xid}")));
+            let fault = xid.map(|xid| format!("Xid {xid} ")).unwrap_or_default();
             vec![
                 gpu.label.clone(),
                 gpu.zone.clone(),
