@@ -158,8 +158,8 @@ async fn every_kind_of_event_is_in_the_stream_in_full_and_under_its_topic() {
         assert!(!sentence.trim().is_empty(), "{} has no words", record.event.name());
     }
     for record in &written {
-        let topic = record.event.topic().name();
-        let path = format!("/v1/events?limit=1000&after={before}&topic={topic}");
+        let (topic, version) = (record.event.topic().name(), record.event.reader_version());
+        let path = format!("/v1/events?limit=1000&after={before}&topic={topic}&version={version}");
         let page: EventPage = client.get(&path).await.unwrap().body;
         assert!(page.events.iter().any(|event| event.id == record.cursor), "{topic}");
     }
