@@ -372,7 +372,10 @@ mod tests {
                 client.acknowledged(&envelope.command, 10 + round);
             }
         }
-        assert_eq!(tags.into_iter().collect::<Vec<_>>(), [8, 15, 17, 23, 24, 34, 35, 36]);
+        assert_eq!(
+            tags.into_iter().collect::<Vec<_>>(),
+            [8, 15, 17, 23, 24, 34, 35, 36, 70]
+        );
     }
 
     #[test]
