@@ -405,7 +405,7 @@ async fn folding_what_is_told_and_nothing_else_gives_the_state_to_the_last_bit()
     tokio::spawn(honest(&world)(theirs));
     let ask = Subscribe {
         token: world.operator.reveal().expose().clone(),
-        query: "from=start".to_owned(),
+        query: format!("from=start&version={LEVEL_MAX}"),
     };
     ours.sink.send(frame::encode(kind::SUBSCRIBE, &ask)).await.unwrap();
     let mut folded = State::default();
