@@ -80,3 +80,15 @@ fn a_job_that_ends_by_itself_does_not_wait_for_its_children() {
         bench.wait_for_nothing_left();
     });
 }
+
+#[test]
+fn a_workload_does_not_inherit_signals_that_the_daemon_ignores() {
+    use nix::sys::signal::{SIGQUIT, SigHandler, signal};
+
+    // SAFETY: ignoring a signal installs no handler.
+    unsafe { signal(SIGQUIT, SigHandler::SigIgn) }.unwrap();
+    let bench = Bench::new();
+    let spec = bench.spec("1-1-e1-a1", "kill -QUIT $$");
+    bench.launcher.launch(&spec).unwrap();
+    assert_eq!(exit_of(&bench.exit(&spec.run)), Exit::Signal(3));
+}

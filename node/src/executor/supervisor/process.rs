@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, getgid, getppid, getuid, pipe2, setsid};
@@ -106,6 +106,11 @@ pub(super) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
 pub(in crate::executor) fn become_work(entrances: &[File], guard: Pid) -> io::Result<()> {
     // `Command` leaves the mask as it is, and the guard blocks what it reads through a descriptor.
     SigSet::empty().thread_set_mask()?;
+    // Ignored signals survive exec, and a daemon started with `nohup` or `&` ignores some.
+    for each in Signal::iterator().filter(|each| !matches!(each, Signal::SIGKILL | Signal::SIGSTOP)) {
+        // SAFETY: the default disposition runs no code in this process.
+        unsafe { signal(each, SigHandler::SigDfl) }?;
+    }
     setsid()?;
     for mut entrance in entrances {
         entrance.write_all(b"0")?;
