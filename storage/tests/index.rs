@@ -168,6 +168,8 @@ fn ended_leases_and_the_events_of_each_are_found_also_after_a_restart() {
         assert_answers(&index);
         index.sync().unwrap();
     }
+    // sled's background threads can hold its file lock past the drop; a real restart ends them.
+    fs::File::open(dir.path().join("index/db")).unwrap().lock().unwrap();
     let index = Index::new(&dir.path().join("index"), log);
     assert!(!catch_up(&index));
     assert_answers(&index);
