@@ -32,7 +32,7 @@ use holdfast_proto::time::Span;
 use rustix::time::{ClockId, clock_gettime};
 
 #[global_allocator]
-static ALLOCATOR: holdfast_node::allocator::Allocator = holdfast_node::allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Exit code of wrong usage, as in sysexits.
 const USAGE: u8 = 64;

@@ -7,7 +7,7 @@ use holdfast_node::{boot, cli, executor, trainer};
 
 /// A committed write makes hundreds of small allocations: a quarter of its CPU went into the system's allocator.
 #[global_allocator]
-static ALLOCATOR: holdfast_node::allocator::Allocator = holdfast_node::allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     #[cfg(feature = "planted")]

@@ -5,14 +5,6 @@
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-/// The one that the programs have.
-#[path = "../../node/src/allocator.rs"]
-#[allow(
-    unreachable_pub,
-    unused_imports,
-    reason = "it is public where it belongs, and tested there"
-)]
-mod allocator;
 #[path = "../tests/support/commands.rs"]
 #[allow(dead_code, reason = "each user takes its own part")]
 mod commands;
@@ -40,7 +32,7 @@ use openraft_rt_tokio::TokioRuntime;
 use serde_json::json;
 
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Bytes of a proposal in the log; a small command's.
 const PROPOSAL_BYTES: usize = 256;
