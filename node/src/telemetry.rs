@@ -225,5 +225,4 @@ fn allow(full_ms: &mut u64, now_ms: u64) -> bool {
 }
 
 #[cfg(test)]
-#[path = "telemetry_tests.rs"]
 mod tests;

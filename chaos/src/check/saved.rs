@@ -132,5 +132,4 @@ impl Checker for Saved {
 }
 
 #[cfg(test)]
-#[path = "saved_tests.rs"]
 mod tests;

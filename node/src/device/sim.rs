@@ -245,5 +245,4 @@ fn describe(node: NodeId, slot: usize, model: &GpuModel, slots: usize, first: us
 }
 
 #[cfg(test)]
-#[path = "sim_tests.rs"]
 mod tests;

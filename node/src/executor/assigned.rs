@@ -105,5 +105,4 @@ fn standing(assigned: &Assignment<'_>, run: MemberRun) -> Standing {
 }
 
 #[cfg(test)]
-#[path = "assigned_tests.rs"]
 mod tests;

@@ -551,5 +551,4 @@ fn end_entry(run: RunKey, actual: &Actual) -> Option<Entry> {
 }
 
 #[cfg(test)]
-#[path = "core_tests.rs"]
 pub(in crate::executor) mod tests;

@@ -244,5 +244,4 @@ fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 }
 
 #[cfg(test)]
-#[path = "journal_tests.rs"]
 mod tests;

@@ -265,5 +265,4 @@ fn plain(grade: Grade, reason: String) -> Trouble {
 }
 
 #[cfg(test)]
-#[path = "health_tests.rs"]
 mod tests;

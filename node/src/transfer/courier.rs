@@ -407,5 +407,4 @@ async fn blocking<RT: Threads, T: Send + 'static>(
 }
 
 #[cfg(test)]
-#[path = "courier_tests.rs"]
 mod tests;

@@ -337,5 +337,4 @@ pub fn newest_verified(disk: &dyn Disk, place: &Path) -> io::Result<Option<(Path
 }
 
 #[cfg(test)]
-#[path = "manifest_tests.rs"]
 mod tests;

@@ -265,5 +265,4 @@ impl Push {
 }
 
 #[cfg(test)]
-#[path = "push_tests.rs"]
 mod tests;

@@ -292,5 +292,4 @@ fn targets(state: &State, own: NodeId, lease: LeaseId) -> Vec<NodeId> {
 }
 
 #[cfg(test)]
-#[path = "replica_tests.rs"]
 pub(in crate::transfer) mod tests;

@@ -190,5 +190,4 @@ impl<RT: Threads> Preparing<RT> {
 }
 
 #[cfg(test)]
-#[path = "starts_tests.rs"]
 mod tests;

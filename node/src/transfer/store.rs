@@ -413,5 +413,4 @@ fn disk(action: &'static str, path: &Path, source: io::Error) -> StoreError {
 }
 
 #[cfg(test)]
-#[path = "store_tests.rs"]
 mod tests;

@@ -306,5 +306,4 @@ impl<RT: Threads> Watcher<RT> {
 }
 
 #[cfg(test)]
-#[path = "watch_tests.rs"]
 mod tests;

@@ -350,5 +350,4 @@ impl Course {
 }
 
 #[cfg(test)]
-#[path = "course_tests.rs"]
 mod tests;
