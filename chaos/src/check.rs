@@ -24,7 +24,7 @@ pub mod term;
 use std::fmt;
 use std::sync::Arc;
 
-use holdfast_node::executor::duty::RunKey;
+use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, Digest, Generation, LeaseId, NodeId};
 use holdfast_storage::machine::Applied;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_node::consensus::leadership::Lead as _;
+use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_storage::machine::State;

@@ -7,11 +7,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use holdfast_node::cli::console::Console;
-use holdfast_node::client::ClientError;
-use holdfast_node::env::OsClock;
-use holdfast_node::wire::cluster::{Applied, ClusterView, Drill, DrillOrder, NoteOrder};
-use holdfast_node::wire::token::TokenList;
+use holdfast_base::env::OsClock;
+use holdfast_client::ClientError;
+use holdfast_client::credentials::{Credentials, Overrides};
+use holdfast_client::wire::cluster::{Applied, ClusterView, Drill, DrillOrder, NoteOrder};
+use holdfast_client::wire::token::TokenList;
 use reqwest::Method;
 use serde_json::json;
 use tokio::sync::watch;
@@ -92,7 +92,11 @@ enum Ended {
 /// When the cluster cannot be asked, or refuses.
 pub fn live(args: LiveArgs) -> Result<Verdict, Box<dyn Error>> {
     let LiveProfile::LeaderKill = args.profile;
-    let door = Door::new(Console::of_process(|console| console.credentials())?);
+    let env = |name: &str| std::env::var(name).ok();
+    let door = Door::new(Credentials::find(
+        &Credentials::path(&env)?,
+        &Overrides::from_env(&env),
+    )?);
     Ok(match until_stopped(|stop| drill(&door, &args, stop))? {
         Some(Ended::Struck(outcome)) => sum_up(&outcome),
         Some(Ended::Spared(verdict)) => verdict,

@@ -14,6 +14,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use clap::error::ErrorKind;
 use clap::{Parser, Subcommand, ValueEnum as _};
+use holdfast_base::duration;
+use holdfast_base::env::{Clock as _, OsClock};
 use holdfast_chaos::case::{Case, are_voters};
 use holdfast_chaos::fault::Plan;
 use holdfast_chaos::live::{self, LiveArgs};
@@ -22,12 +24,9 @@ use holdfast_chaos::real::command::{self, RealArgs};
 use holdfast_chaos::real::work;
 use holdfast_chaos::renewals::{self, Outcome};
 use holdfast_chaos::report::{Report, Verdict};
-use holdfast_chaos::streams;
 use holdfast_chaos::sweep::{self, Sweep};
-use holdfast_chaos::told;
 use holdfast_chaos::world::{self, Options};
-use holdfast_node::cli::duration;
-use holdfast_node::env::{Clock as _, OsClock};
+use holdfast_chaos::{streams, told};
 use holdfast_proto::time::Span;
 use rustix::time::{ClockId, clock_gettime};
 

@@ -3,7 +3,7 @@
 //! They sit between the product's parts and the seams below them, so that no build of the product contains one. The one
 //! rule: a bug that goes through many seeds unseen is a hole in the checkers or in the faults, not bad luck.
 
-use holdfast_node::nodelease::Rules;
+use holdfast_consensus::nodelease::Rules;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Fault, Plan, Step, Target, Way};

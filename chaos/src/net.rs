@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_node::net::{Channel, Class, NetError, Service, Transport};
+use holdfast_net::{Channel, Class, NetError, Service, Transport};
 use holdfast_proto::id::NodeId;
 use tokio::sync::oneshot;
 

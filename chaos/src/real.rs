@@ -19,9 +19,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use holdfast_node::client::ClientError;
-use holdfast_node::env::OsClock;
-use holdfast_node::wire::lease::{LeaseAccepted, LeaseOrder};
+use holdfast_base::env::OsClock;
+use holdfast_client::ClientError;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_proto::id::Cursor;
 use holdfast_proto::lease::Isolation;
 use reqwest::Method;

@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use holdfast_node::boot::lease::{NodeSurroundings, tell_leaders};
-use holdfast_node::net::{Class, Transport};
-use holdfast_node::nodelease::answerer::{ClusterView, NodeView};
-use holdfast_node::nodelease::asker::{self, Applied, Asker, AskerSetup, Standing};
-use holdfast_node::nodelease::thread::{Duty, Keeper, KeeperSetup, Leadership, Surroundings};
-use holdfast_node::nodelease::wire::{self, Message, Renew, Reply};
-use holdfast_node::nodelease::{Timing, Verdict};
+use holdfast_consensus::nodelease::client::{Applied, Asker, AskerSetup, Standing};
+use holdfast_consensus::nodelease::server::{ClusterView, NodeView};
+use holdfast_consensus::nodelease::thread::{Duty, Keeper, KeeperSetup, Leadership, Surroundings};
+use holdfast_consensus::nodelease::wire::{Message, Renew, Reply};
+use holdfast_consensus::nodelease::{Timing, Verdict, client, wire};
+use holdfast_control::node_lease::{NodeSurroundings, tell_leaders};
+use holdfast_net::{Class, Transport};
 use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
@@ -315,9 +315,9 @@ fn note_margin(shared: &Shared, before: Option<u64>, after: Option<u64>) {
 /// Where the replies to a node's questions go, each with who sent it.
 type Replies = mpsc::UnboundedSender<(NodeId, Reply)>;
 
-fn send(shared: &Shared, cluster: &Cluster, node: NodeId, outputs: Vec<asker::Output>, replies: &Replies) {
+fn send(shared: &Shared, cluster: &Cluster, node: NodeId, outputs: Vec<client::Output>, replies: &Replies) {
     for output in outputs {
-        if let asker::Output::Send { to, renew } = output {
+        if let client::Output::Send { to, renew } = output {
             shared.count(|outcome| outcome.questions += 1);
             runtime::spawn_on(
                 Host(node.0),

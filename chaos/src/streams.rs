@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use holdfast_node::consensus::Outcome as Proposed;
-use holdfast_node::env::{Clock, OsClock};
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_consensus::Outcome as Proposed;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::NodeId;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use holdfast_node::local::{LocalCluster, LocalSpec};
+use holdfast_tools::local::{LocalCluster, LocalSpec};
 use serde_json::Value;
 
 const WITHIN: Duration = Duration::from_secs(240);

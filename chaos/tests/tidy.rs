@@ -11,6 +11,12 @@ struct Source {
     text: String,
 }
 
+impl Source {
+    fn is_test(&self) -> bool {
+        self.path.contains("tests") || self.path.ends_with("/testing.rs")
+    }
+}
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
@@ -38,6 +44,13 @@ fn sources(folder: &str) -> Vec<Source> {
     found
 }
 
+/// The files under `src` of every crate in or below `folder`.
+fn crate_sources(folder: &str) -> impl Iterator<Item = Source> {
+    sources(folder)
+        .into_iter()
+        .filter(|source| source.path.contains("/src/"))
+}
+
 /// The part of a file that ships: all before its test module.
 fn shipped(source: &Source) -> &str {
     source
@@ -55,7 +68,7 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 fn ban(folder: &str, words: &[&str], except: &[&str], why: &str, wrong: &mut Vec<String>) {
-    for source in sources(folder) {
+    for source in crate_sources(folder) {
         if except.iter().any(|allowed| source.path.starts_with(allowed)) {
             continue;
         }
@@ -72,33 +85,6 @@ fn ban(folder: &str, words: &[&str], except: &[&str], why: &str, wrong: &mut Vec
 
 fn assert_clean(wrong: &[String]) {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
-}
-
-#[test]
-fn crates_import_only_to_their_left() {
-    let mut wrong = Vec::new();
-    ban(
-        "proto/src",
-        &["holdfast_storage", "holdfast_node", "holdfast_chaos"],
-        &[],
-        "proto imports no crate of ours",
-        &mut wrong,
-    );
-    ban(
-        "storage/src",
-        &["holdfast_node", "holdfast_chaos"],
-        &[],
-        "storage imports proto only",
-        &mut wrong,
-    );
-    ban(
-        "node/src",
-        &["holdfast_chaos"],
-        &[],
-        "node never knows that chaos exists",
-        &mut wrong,
-    );
-    assert_clean(&wrong);
 }
 
 #[test]
@@ -147,11 +133,11 @@ fn the_machine_is_pure() {
 #[test]
 fn clocks_and_randomness_come_through_the_seam() {
     let mut wrong = Vec::new();
-    let why = "read it through node/src/env.rs";
+    let why = "read it through node/base/src/env.rs";
     ban(
-        "node/src",
+        "node",
         &["SystemTime::now", "Instant::now", "getrandom::"],
-        &["node/src/env.rs"],
+        &["node/base/src/env.rs"],
         why,
         &mut wrong,
     );
@@ -190,16 +176,16 @@ fn foreign_crates_are_named_in_few_places() {
         &mut wrong,
     );
     ban(
-        "node/src",
+        "node",
         &["openraft::"],
-        &["node/src/consensus", "node/src/boot"],
+        &["node/consensus", "node/control", "node/src/boot"],
         "openraft stays behind consensus",
         &mut wrong,
     );
     ban(
-        "node/src",
+        "node",
         &["quinn::"],
-        &["node/src/net", "node/src/transfer"],
+        &["node/net", "node/transfer"],
         "quinn stays behind the transport",
         &mut wrong,
     );
@@ -238,10 +224,9 @@ fn nothing_unfinished_or_vague_ships() {
 #[test]
 fn every_shipped_file_says_what_it_owns() {
     let mut wrong = Vec::new();
-    for folder in ["proto/src", "storage/src", "node/src", "chaos/src"] {
-        for source in sources(folder) {
-            let is_test = source.path.contains("tests");
-            if !is_test && !source.text.starts_with("//!") {
+    for folder in ["proto/src", "storage/src", "node", "chaos/src"] {
+        for source in crate_sources(folder) {
+            if !source.is_test() && !source.text.starts_with("//!") {
                 wrong.push(format!("{}: opens without //!", source.path));
             }
         }
@@ -253,10 +238,10 @@ fn every_shipped_file_says_what_it_owns() {
 fn files_stay_one_thing() {
     const LINES_MAX: usize = 600;
     let mut wrong = Vec::new();
-    for folder in ["storage/src", "node/src", "chaos/src"] {
-        for source in sources(folder) {
+    for folder in ["storage/src", "node", "chaos/src"] {
+        for source in crate_sources(folder) {
             let lines = shipped(&source).lines().count();
-            if lines > LINES_MAX && !source.path.contains("tests") {
+            if lines > LINES_MAX && !source.is_test() {
                 wrong.push(format!(
                     "{}: {lines} lines, {LINES_MAX} at most without its tests",
                     source.path

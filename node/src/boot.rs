@@ -5,44 +5,37 @@
 //! started here that is not stopped here; the work of leases goes on under its supervisors.
 
 mod api;
-mod certificate;
+mod bootstrap;
 pub mod device;
 mod disk;
-pub(crate) mod envelope;
 mod executor;
-mod fleet;
-mod found;
 mod genesis;
-mod host;
 mod isolation;
-mod kept;
-pub mod lease;
 mod link;
+mod logging;
 mod node;
 mod recover;
 mod restore;
-pub mod scheduler;
+mod settings;
 mod sockets;
 mod storage;
-pub mod view;
-mod whereabouts;
-mod work;
+mod workloads;
 
 use std::ffi::OsString;
-use std::sync::Arc;
 
+use holdfast_base::join::JoinToken;
+#[doc(hidden)]
+pub use holdfast_control::{node_lease as lease, scheduler, view};
 use holdfast_storage::backup::Backup;
-use holdfast_storage::machine::state::State;
+#[doc(hidden)]
+pub use holdfast_storage::source::ReadState;
+use holdfast_tools::bench::BenchFlags;
+use holdfast_tools::demo::DemoFlags;
+use holdfast_tools::{bench, demo};
 
-use crate::bench::{self, BenchFlags};
 use crate::cli::daemon::{Daemon, DaemonError, Ready, Recovery};
 use crate::cli::error::CliError;
 use crate::config::Config;
-use crate::demo::{self, DemoFlags};
-use crate::join::JoinToken;
-
-/// Reads the newest applied state; cheap.
-pub type ReadState = Arc<dyn Fn() -> Arc<State> + Send + Sync>;
 
 /// The real daemon behind the command line.
 #[derive(Debug, Clone, Copy, Default)]
@@ -50,17 +43,17 @@ pub struct RealDaemon;
 
 impl Daemon for RealDaemon {
     fn init(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let founding = found::found(&config)?;
+        let founding = bootstrap::found(&config)?;
         node::run(founding, ready)
     }
 
     fn join(&self, config: Config, address: &str, token: JoinToken, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let joining = found::join(&config, address, &token)?;
+        let joining = bootstrap::join(&config, address, &token)?;
         node::run(joining, ready)
     }
 
     fn serve(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let resuming = found::resume(&config)?;
+        let resuming = bootstrap::resume(&config)?;
         node::run(resuming, ready)
     }
 

@@ -1,7 +1,7 @@
 //! The command line `holdfast`.
 //!
 //! Owns the grammar, the exit codes and where texts go; each command is a file below. Commands that talk to a cluster use
-//! [`crate::client`]; those that are a node (`init`, `join`, `serve`, `demo`, `bench`) are handed to a [`Daemon`], which `main.rs` gives.
+//! [`holdfast_client`]; those that are a node (`init`, `join`, `serve`, `demo`, `bench`) are handed to a [`Daemon`], which `main.rs` gives.
 //! The one rule: standard output carries what was asked for and nothing else, so that it can be piped; with `--json` also failures.
 
 pub mod amount;
@@ -13,7 +13,6 @@ pub mod console;
 pub mod daemon;
 pub mod doctor;
 pub mod drain;
-pub mod duration;
 pub mod error;
 pub mod event;
 pub mod gpu;
@@ -22,7 +21,6 @@ pub mod interrupt;
 pub mod join;
 pub mod lease;
 pub mod log;
-pub mod moment;
 pub mod node;
 pub mod plan;
 pub mod price;
@@ -48,12 +46,13 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-
-use crate::client::View;
 use cluster::ClusterCommand;
 use console::Console;
 use daemon::Daemon;
 use error::{CliError, code};
+#[doc(hidden)]
+pub use holdfast_base::{duration, moment};
+use holdfast_client::View;
 
 /// What the exit codes mean, for `--help`.
 const EXIT_CODES: &str = "\
@@ -313,7 +312,7 @@ fn talk(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
     })
 }
 
-async fn speak(command: Command, client: &crate::client::Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+async fn speak(command: Command, client: &holdfast_client::Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     match command {
         Command::Lease(args) => return lease::lease(args, client, console).await,
         Command::Token(command) => token::token(command, client, console).await?,

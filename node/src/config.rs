@@ -9,15 +9,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use holdfast_api::Limits;
+use holdfast_consensus::config::Profile;
+use holdfast_device::declared::Declaration;
 use holdfast_proto::id::Name;
 use ipnet::IpNet;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-
-use crate::consensus::config::Profile;
-
-use crate::api::Limits;
-use crate::device::declared::Declaration;
 
 /// Port of HTTPS (TCP) and of Raft, control, snapshots and events (UDP).
 pub const MAIN_PORT: u16 = 7_400;

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use holdfast_node::local::{LocalCluster, LocalSpec};
+use holdfast_tools::local::{LocalCluster, LocalSpec};
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 

@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex as Shared};
 use std::time::Duration;
 
-use holdfast_node::client::Client;
-use holdfast_node::local::{LocalCluster, LocalSpec};
-use holdfast_node::wire::cluster::{Applied, NoteOrder};
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::{Applied, NoteOrder};
+use holdfast_tools::local::{LocalCluster, LocalSpec};
 use reqwest::Method;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};

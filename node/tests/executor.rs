@@ -5,24 +5,24 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use holdfast_node::executor::attach::{Attached, Found, Lost, attach, attach_in, unknown};
-use holdfast_node::executor::cgroup::{Group, inhabited};
-use holdfast_node::executor::launch::Launcher;
-use holdfast_node::executor::processes::exit_of;
-use holdfast_node::executor::supervisor::control::{ControlError, Status};
-use holdfast_node::executor::supervisor::course::{EndCause, Order, OrderRefused, Phase};
-use holdfast_node::executor::supervisor::output::{output_end, read_output};
-use holdfast_node::executor::supervisor::record::{self, ExitRecord, Identity, Namespace};
-use holdfast_node::executor::supervisor::spec::{DeadlinePolicy, GroupChoice, NamespaceChoice, OutputLimits, Spec};
-use holdfast_node::executor::{isolation, procfs};
+use holdfast_executor::attach::{Attached, Found, Lost, attach, attach_in, unknown};
+use holdfast_executor::cgroup::{Group, inhabited};
+use holdfast_executor::launch::Launcher;
+use holdfast_executor::processes::exit_of;
+use holdfast_executor::supervisor::control::{ControlError, Status};
+use holdfast_executor::supervisor::lifecycle::{EndCause, Order, OrderRefused, Phase};
+use holdfast_executor::supervisor::output::{output_end, read_output};
+use holdfast_executor::supervisor::record;
+use holdfast_executor::supervisor::record::{ExitRecord, Identity, Namespace};
+use holdfast_executor::supervisor::spec::{DeadlinePolicy, GroupChoice, NamespaceChoice, OutputLimits, Spec};
+use holdfast_executor::{isolation, procfs};
 use holdfast_proto::placement::Exit;
 use rustix::process::Signal;
 

@@ -48,6 +48,19 @@ pub struct Envelope {
     pub command: Command,
 }
 
+/// Wraps a command that a node issues itself. The leader stamps it, and its content makes it idempotent.
+#[must_use]
+pub fn by_node(node: NodeId, command: Command) -> Envelope {
+    Envelope {
+        stamp: Timestamp(0),
+        principal: Principal::Node(node),
+        project: None,
+        origin: node,
+        request: None,
+        command,
+    }
+}
+
 /// Everything that can be asked.
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,

@@ -18,6 +18,9 @@ use crate::adapter::{HashPoints, StateClaim};
 use crate::event_log::{EventLog, EventsError, RawEvent};
 use crate::machine::State;
 
+/// Reads the newest applied state; cheap.
+pub type ReadState = Arc<dyn Fn() -> Arc<State> + Send + Sync>;
+
 /// A state's hash and the entry that it is of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateHash {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_node::executor::duty::RunKey;
+use holdfast_executor::assignment::RunKey;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_node::net::{Channel, Class, FrameSink, FrameSource, NetError};
+use holdfast_net::{Channel, Class, FrameSink, FrameSource, NetError};
 use holdfast_proto::id::NodeId;
 use openraft_rt::{AsyncRuntime, Select2, Watch, WatchReceiver, WatchSender};
 use tokio::sync::mpsc;

@@ -1,10 +1,11 @@
 #![allow(clippy::unwrap_used)]
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 
-use holdfast_node::consensus::clock::ClusterClock;
-use holdfast_node::consensus::walls::Walls;
-use holdfast_node::consensus::wire::{Answer, kind};
-use holdfast_node::net::Refusal;
+use holdfast_consensus::clock::ClusterClock;
+use holdfast_consensus::clock_skew::Walls;
+use holdfast_consensus::wire::{Answer, kind};
+use holdfast_net::Refusal;
 use holdfast_proto::frame;
 use holdfast_proto::time::Timestamp;
 

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use holdfast_node::client::event::{Item, Told};
-use holdfast_node::client::{Client, ClientError};
-use holdfast_node::env::OsClock;
-use holdfast_node::wire::cluster::{Applied, NoteOrder};
-use holdfast_node::wire::token::{TenantList, TenantOrder};
+use holdfast_base::env::OsClock;
+use holdfast_client::event::{Item, Told};
+use holdfast_client::wire::cluster::{Applied, NoteOrder};
+use holdfast_client::wire::token::{TenantList, TenantOrder};
+use holdfast_client::{Client, ClientError};
 use holdfast_proto::event::{EventRecord, RequestKey};
 use holdfast_proto::id::{Cursor, NodeId, RequestId};
 use reqwest::Method;

@@ -4,9 +4,10 @@ use std::error::Error;
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 
-use holdfast_node::cli::interrupt::Interrupts;
+use holdfast_base::interrupt::Interrupts;
 use tokio::sync::watch;
 
 use super::outcome::Outcome;

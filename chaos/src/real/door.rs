@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use holdfast_node::client::credentials::{Credentials, CredentialsError};
-use holdfast_node::client::event::lane::EventLane;
-use holdfast_node::client::{Client, ClientError};
-use holdfast_node::env::{OsClock, OsEntropy};
-use holdfast_node::wire::node::NodeList;
+use holdfast_base::env::{OsClock, OsEntropy};
+use holdfast_client::credentials::{Credentials, CredentialsError};
+use holdfast_client::event::lane::EventLane;
+use holdfast_client::wire::node::NodeList;
+use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::NodeId;
 
 use super::health::Voter;
@@ -89,7 +89,7 @@ impl Door {
     pub async fn seats(&self) -> Result<Vec<Seat>, DoorError> {
         let client = self.client(self.credentials.addresses.clone())?;
         let nodes = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
-        let seat = |node: holdfast_node::wire::node::NodeView| {
+        let seat = |node: holdfast_client::wire::node::NodeView| {
             Ok(Seat {
                 node: node.id,
                 label: node.label.to_string(),

@@ -3,7 +3,7 @@
 //! Asked before every fault, on this machine as on a live cluster. The one rule: a voter that cannot be asked, or is
 //! behind, counts as away already.
 
-use holdfast_node::wire::cluster::ClusterView;
+use holdfast_client::wire::cluster::ClusterView;
 use holdfast_proto::id::NodeId;
 
 /// Entries that a voter may be behind: about a second of the writes that go on meanwhile.
@@ -81,7 +81,7 @@ pub fn expendable_leader(voters: &[Voter], away_max: usize) -> Result<Leader, St
 
 #[cfg(test)]
 mod tests {
-    use holdfast_node::wire::cluster::Disk;
+    use holdfast_client::wire::cluster::Disk;
     use holdfast_proto::id::Cursor;
 
     use super::*;

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use holdfast_node::client::ClientError;
-use holdfast_node::wire::cluster::ClusterView;
-use holdfast_node::wire::event::EventPage;
+use holdfast_client::ClientError;
+use holdfast_client::wire::cluster::ClusterView;
+use holdfast_client::wire::event::EventPage;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::version::LATEST;

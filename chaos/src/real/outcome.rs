@@ -1,6 +1,6 @@
 //! What a run over real processes was worth, as people and programs read it.
 
-use holdfast_node::bench::percentile;
+use holdfast_tools::bench::percentile;
 use serde::Serialize;
 
 use super::clients::{Back, Counts};

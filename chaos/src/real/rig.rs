@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use holdfast_node::client::credentials::{Credentials, CredentialsError};
-use holdfast_node::local::lab::{Cut, Lab, LabError};
-use holdfast_node::local::{LocalCluster, LocalError, LocalSpec};
+use holdfast_client::credentials::{Credentials, CredentialsError};
+use holdfast_tools::local::lab::{Cut, Lab, LabError};
+use holdfast_tools::local::{LocalCluster, LocalError, LocalSpec};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::door::Door;

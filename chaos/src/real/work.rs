@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use holdfast_node::env::OsClock;
+use holdfast_base::env::OsClock;
 
 /// How often work notes that it runs: far below the time between a loss and the next start.
 const BEAT: Duration = Duration::from_millis(10);

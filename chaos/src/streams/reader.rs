@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use holdfast_node::net::router::Door;
-use holdfast_node::wire::deliver::{Note, Noted, Subscribe, kind, take};
+use holdfast_client::wire::deliver::{Note, Noted, Subscribe, kind, take};
+use holdfast_net::router::Door;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
 

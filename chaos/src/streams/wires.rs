@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_node::net::router::Router;
-use holdfast_node::net::{Channel, Class, FrameSink, FrameSource, NetError, Service, Transport};
+use holdfast_net::router::Router;
+use holdfast_net::{Channel, Class, FrameSink, FrameSource, NetError, Service, Transport};
 use holdfast_proto::id::NodeId;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 

@@ -2,9 +2,9 @@
 //!
 //! The one rule: everything here is a function of the node's place, so that a restarted world names things as before.
 
-use holdfast_node::device::DeviceProbe as _;
-use holdfast_node::device::script::Script;
-use holdfast_node::device::sim::SimDevices;
+use holdfast_device::DeviceProbe as _;
+use holdfast_device::script::Script;
+use holdfast_device::sim::SimDevices;
 use holdfast_proto::command::{Command, Envelope, InitCluster};
 use holdfast_proto::id::{BootId, ClusterId, DeviceId, Digest, Era, Incarnation, Name, NodeId, TokenId};
 use holdfast_proto::lease::Plan;

@@ -6,14 +6,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_node::boot::view::picture;
-use holdfast_node::consensus::compaction::Stored;
-use holdfast_node::consensus::config::{Profile, config};
-use holdfast_node::consensus::network::files::StoredSnapshots;
-use holdfast_node::consensus::replica::Replica;
-use holdfast_node::consensus::start::{self as consensus, Started};
-use holdfast_node::net::Class;
-use holdfast_node::net::router::Router;
+use holdfast_consensus::compaction::Stored;
+use holdfast_consensus::config::{Profile, config};
+use holdfast_consensus::network::files::StoredSnapshots;
+use holdfast_consensus::replica::Replica;
+use holdfast_consensus::start as consensus;
+use holdfast_consensus::start::Started;
+use holdfast_control::view::picture;
+use holdfast_net::Class;
+use holdfast_net::router::Router;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::{ClusterId, Cursor};
 use holdfast_storage::CommittedSource;
@@ -184,7 +185,7 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         picture: Arc::new(move || picture(&members.state())),
         may_vote: Arc::new(|_| true),
         authority_key: Arc::new(|| None),
-        hashes: Arc::new(holdfast_node::consensus::agreement::Applied(source.clone())),
+        hashes: Arc::new(holdfast_consensus::agreement::Applied(source.clone())),
         on_diverged: Arc::new(move |reason| diverged.violate("agreement", format!("{seen} was told: {reason}"))),
         on_forgot: Arc::new(move |by| {
             forgotten.forgot(id, &format!("{by} found it out in {seen}"));

@@ -3,9 +3,10 @@
 //! The one rule: a step moves the wall clock alone, as an operator or a broken time server does.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::SeqCst;
 
-use holdfast_node::env::{Clock, Entropy};
+use holdfast_base::env::{Clock, Entropy};
 
 use crate::random::Stream;
 use crate::runtime::{self, Host};

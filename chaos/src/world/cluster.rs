@@ -3,16 +3,17 @@
 //! A machine keeps its disk and its clocks; a life of its replica keeps nothing. The one rule: a machine that is down
 //! is started again only by the fault that brought it down, or by the healing at the end.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use holdfast_node::consensus::leadership::Lead;
-use holdfast_node::consensus::promise::FORGOT;
-use holdfast_node::consensus::start::GONE_FROM_DISK;
-use holdfast_node::device::script::Action;
-use holdfast_node::device::sim::SimDevices;
-use holdfast_node::env::Clock as _;
+use holdfast_base::env::Clock as _;
+use holdfast_consensus::acknowledged::FORGOT;
+use holdfast_consensus::leadership::Lead;
+use holdfast_consensus::start::GONE_FROM_DISK;
+use holdfast_device::script::Action;
+use holdfast_device::sim::SimDevices;
 use holdfast_proto::id::NodeId;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 

@@ -6,13 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_node::boot::device::InventoryTask;
-use holdfast_node::consensus::Propose;
-use holdfast_node::device::DeviceProbe as _;
-use holdfast_node::device::sim::SimDevices;
-use holdfast_node::env::Clock as _;
-use holdfast_node::telemetry::SAMPLE_PERIOD_MS;
-use holdfast_node::telemetry::task::{SharedTelemetry, look, report};
+use holdfast_base::env::Clock as _;
+use holdfast_consensus::Propose;
+use holdfast_control::inventory::InventoryTask;
+use holdfast_control::telemetry::report;
+use holdfast_device::DeviceProbe as _;
+use holdfast_device::sim::SimDevices;
+use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
+use holdfast_device::telemetry::task::{SharedTelemetry, look};
 use holdfast_proto::device::Device;
 use holdfast_proto::id::Incarnation;
 use tokio::sync::watch;

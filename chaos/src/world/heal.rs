@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use holdfast_node::consensus::leadership::Lead as _;
+use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};

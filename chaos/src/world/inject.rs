@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use holdfast_node::device::script::Action;
-use holdfast_node::env::Clock as _;
+use holdfast_base::env::Clock as _;
+use holdfast_device::script::Action;
 use holdfast_storage::disk::memory::Faults;
 
 use super::cluster::{Cluster, Machine};

@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_node::boot::ReadState;
-use holdfast_node::boot::lease::{NodeSurroundings, tell_leaders};
-use holdfast_node::net::{Class, Refusal, Service};
-use holdfast_node::nodelease::thread::{self, Duty, KeeperSetup, Leadership, Surroundings};
-use holdfast_node::nodelease::wire::{self, Message, Reply};
-use holdfast_node::nodelease::{Applied, AskerSetup, Timing};
+use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, Leadership, Surroundings};
+use holdfast_consensus::nodelease::wire::{Message, Reply};
+use holdfast_consensus::nodelease::{Applied, AskerSetup, Timing, thread, wire};
+use holdfast_control::node_lease::{NodeSurroundings, tell_leaders};
+use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::BootProof;
 use holdfast_proto::time::Timestamp;
+use holdfast_storage::source::ReadState;
 use openraft::ReadPolicy;
 use tokio::sync::mpsc::UnboundedReceiver;
 

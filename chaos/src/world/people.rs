@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_node::consensus::{Outcome, Propose};
-use holdfast_node::net::{Class, Refusal, Service, Transport};
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_net::{Class, Refusal, Service, Transport};
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{Cursor, NodeId};
 use holdfast_proto::rejection::Rejection;

@@ -3,8 +3,8 @@
 //! The judge is told when each call begins and how it ends, so that the checker of linearizability has the histories of
 //! those who asked. The one rule: a call whose caller dies, or gives up, never ends; it may still take effect.
 
-use holdfast_node::consensus::leadership::Lead;
-use holdfast_node::consensus::{Linearize, Outcome};
+use holdfast_consensus::leadership::Lead;
+use holdfast_consensus::{Linearize, Outcome};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_storage::machine::State;

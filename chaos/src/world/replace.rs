@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use holdfast_node::consensus::leadership::Lead as _;
+use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;

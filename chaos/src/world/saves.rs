@@ -6,11 +6,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use holdfast_node::executor::duty::RunKey;
-use holdfast_node::executor::outfit::CHECKPOINTS_DIR;
-use holdfast_node::transfer::manifest::{self, MANIFEST_NAME, Manifest, ManifestFile, digest_of, step_name};
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_proto::id::Digest;
 use holdfast_storage::disk::{Disk, Open};
+use holdfast_transfer::manifest;
+use holdfast_transfer::manifest::{MANIFEST_NAME, Manifest, ManifestFile, digest_of, step_name};
 
 /// Where the executor keeps what it runs.
 pub const EXECUTOR: &str = "/executor";

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_node::transfer::manifest;
-use holdfast_node::transfer::store::Store;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Digest, LeaseId, NodeId};
+use holdfast_transfer::manifest;
+use holdfast_transfer::store::Store;
 
 use super::carriage::STORE;
 use crate::check::Observation;

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use holdfast_node::executor::duty::RunKey;
-use holdfast_node::executor::processes::{Observed, Processes, exit_of, running};
-use holdfast_node::executor::supervisor::course::{Act, Course, EndCause, Order, Phase};
-use holdfast_node::executor::supervisor::record::ExitRecord;
-use holdfast_node::executor::supervisor::spec::{DeadlinePolicy, Spec};
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::processes::{Observed, Processes, exit_of, running};
+use holdfast_executor::supervisor::lifecycle::{Act, Course, EndCause, Order, Phase};
+use holdfast_executor::supervisor::record::ExitRecord;
+use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
 use holdfast_proto::id::{Fence, LeaseId, NodeId};
 use holdfast_proto::limits::STOP_BOUND_MS;
 use holdfast_proto::placement::Exit;

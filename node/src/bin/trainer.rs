@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    holdfast_node::trainer::main(std::env::args_os())
+    holdfast_tools::trainer::main(std::env::args_os())
 }

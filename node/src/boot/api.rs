@@ -7,44 +7,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use holdfast_api::backend::{Admit, AdmitError, LogChunk, LogError, LogRequest, Logs, MetricSource, Signing};
+use holdfast_api::delivery::SigningSecret;
+use holdfast_api::delivery::egress::Reach;
+use holdfast_api::delivery::outlet::HttpOutlet;
+use holdfast_api::lane::LaneService;
+use holdfast_api::source::Indexed;
+use holdfast_api::{Api, Kill, Limits, Parts, dispatcher, forward};
+use holdfast_base::env::Clock;
+use holdfast_base::exposition::{Exposition, Kind};
+use holdfast_base::identity::Identity;
+use holdfast_base::identity::ca::Authority;
+use holdfast_base::join::{JoinAnswer, JoinRequest, Peer};
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_control::context::Shared;
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::supervisor::output::{output_end, output_since, read_output};
+use holdfast_net::router::Router;
+use holdfast_net::tls::{https_client, https_server};
+use holdfast_proto::command::by_node;
 use holdfast_proto::id::{Digest, Epoch, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
-use holdfast_proto::time::Timestamp;
 use holdfast_storage::index::Index;
 use holdfast_storage::raft_log::RaftLog;
+use holdfast_storage::source::ReadState;
 use openraft_rt_tokio::TokioRuntime;
 use rustix::process::{Resource, getrlimit};
+use tokio::sync::watch;
 
-use super::ReadState;
+use super::bootstrap::Beginning;
 use super::device::Devices;
 use super::disk::DiskHere;
-use super::envelope::by_node;
-use super::found::Beginning;
-use super::node::{NodeReplica, Shared};
 use super::storage::Storage;
-use crate::api::lane::LaneService;
-use crate::api::seam::{
-    Admit, AdmitError, Leadership, LogChunk, LogError, LogRequest, Logs, MetricSource, Signing, Standing,
-};
-use crate::api::source::Indexed;
-use crate::api::{Api, Kill, Limits, Parts, forward};
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
-use crate::consensus::leadership::Lead;
-use crate::consensus::{Outcome, Propose};
-use crate::env::Clock;
-use crate::executor::duty::RunKey;
-use crate::executor::supervisor::output::{output_end, output_since, read_output};
-use crate::identity::Identity;
-use crate::identity::authority::Authority;
-use crate::join::{JoinAnswer, JoinRequest, Peer};
-use crate::net::router::Router;
-use crate::net::tls::{https_client, https_server};
-use crate::telemetry::exposition::{Exposition, Kind};
-use crate::webhook::outlet::HttpOutlet;
-use crate::webhook::reach::Reach;
-use crate::webhook::{SigningSecret, deliver};
-use tokio::sync::watch;
 
 /// How often a running log is looked at for more.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -63,7 +59,7 @@ pub(super) fn start(
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let built = build(config, beginning, shared, storage, devices)?;
     router.open_door(Arc::new(LaneService::new(&built)));
-    deliver::start(&built);
+    dispatcher::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
     let tls = https_server(&beginning.identity).map_err(|error| failed(&error))?;
     let (stop, mut stopping) = watch::channel(false);
@@ -73,7 +69,7 @@ pub(super) fn start(
             // A dropped sender stops it too.
             let _ = stopping.wait_for(|stop| *stop).await;
         };
-        if let Err(error) = crate::api::server::serve(&built, listener, tls, stopped).await {
+        if let Err(error) = holdfast_api::server::serve(&built, listener, tls, stopped).await {
             stopper.stop(format!("the HTTPS interface has stopped: {error}"));
         }
     });
@@ -147,21 +143,6 @@ fn within_files(mut limits: Limits) -> Limits {
 fn kill() {
     // It does not return.
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
-}
-
-impl Standing for NodeReplica {
-    fn leadership(&self) -> Leadership {
-        let now = Lead::leadership(self);
-        Leadership {
-            leader: now.leader,
-            term: now.term,
-            heard_ms_ago: self.heard_ms_ago(),
-        }
-    }
-
-    fn time(&self) -> Timestamp {
-        self.clock().time()
-    }
 }
 
 /// Output of the work that ran on this node.
@@ -353,7 +334,7 @@ impl Admit for AdmitHere {
 
 /// The cards' series.
 struct DeviceMetrics {
-    telemetry: crate::telemetry::task::SharedTelemetry,
+    telemetry: holdfast_device::telemetry::task::SharedTelemetry,
     host: String,
 }
 

@@ -2,36 +2,26 @@
 
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::Duration;
 
-use holdfast_proto::command::Command;
+use holdfast_control::context::Shared;
+#[doc(hidden)]
+pub use holdfast_control::inventory::InventoryTask;
+use holdfast_control::telemetry::{report as report_telemetry, report_leaks};
+use holdfast_device::DeviceProbe;
+use holdfast_device::declared::Declared;
+use holdfast_device::monitor::{Gpus, Wiring};
+use holdfast_device::sim::{SimDevices, SimSpec};
+use holdfast_device::telemetry::task::{Sampler, SharedTelemetry};
+use holdfast_executor::worker::AtWork;
 use holdfast_proto::device::{Device, DeviceKind};
-use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::{Inventory, NodeRole};
 use holdfast_storage::machine::LEVEL_MAX;
-use holdfast_storage::source::Subscription;
-use openraft_rt::{AsyncRuntime, Select2};
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::watch;
 
-use super::ReadState;
-use super::envelope::by_node;
-use super::found::Beginning;
-use super::node::Shared;
+use super::bootstrap::Beginning;
 use crate::config::Config;
-use crate::consensus::Propose;
-use crate::device::DeviceProbe;
-use crate::device::declared::Declared;
-use crate::device::nvml::monitor::{Gpus, Wiring};
-use crate::device::nvml::owner::leftover;
-use crate::device::sim::{SimDevices, SimSpec};
-use crate::executor::worker::AtWork;
-use crate::telemetry::SAMPLE_PERIOD_MS;
-use crate::telemetry::condition::Condition;
-use crate::telemetry::task::{Sampler, SharedTelemetry, report as report_telemetry};
 
-/// Wait before an inventory that was not taken is reported again.
-const AGAIN: Duration = Duration::from_millis(500);
 /// Share of a machine's memory that is kept for the node itself and the system: one eighth.
 const MEMORY_KEPT: u64 = 8;
 
@@ -118,20 +108,6 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
     })
 }
 
-/// Treats memory that a script leaks like leftover memory on a real GPU.
-async fn report_leaks(cards: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
-    loop {
-        tokio::time::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
-        let state = state();
-        for (id, mib) in cards.leaks() {
-            let condition = leftover(mib).map(Condition::InUse);
-            telemetry
-                .lock()
-                .set_condition(id, condition.as_ref(), state.devices.get(&id).map(Arc::as_ref));
-        }
-    }
-}
-
 /// Reports telemetry, and the inventory whenever it is not what the state shows for this start.
 pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let (me, incarnation, state) = (shared.me, shared.incarnation, &shared.state);
@@ -168,61 +144,6 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
         }
         reporting.await;
     });
-}
-
-/// Reports the inventory of one start of a node.
-pub struct InventoryTask {
-    /// The node.
-    pub me: NodeId,
-    /// Its start.
-    pub incarnation: Incarnation,
-    /// What the machine has besides devices.
-    pub measured: Inventory,
-    /// This replica's state.
-    pub state: ReadState,
-    /// Where it is proposed.
-    pub propose: Arc<dyn Propose>,
-}
-
-impl InventoryTask {
-    /// Proposes the inventory whenever the devices that are here are not those that the state shows for this start.
-    /// Ends with the replica, or with whoever looks at the devices.
-    pub async fn run<RT: AsyncRuntime>(self, mut here: watch::Receiver<Vec<Device>>, mut applied: Subscription) {
-        loop {
-            let mut inventory = self.measured.clone();
-            inventory.devices.clone_from(&here.borrow_and_update());
-            inventory.devices.sort_by_key(|device| device.id);
-            let now = (self.state)();
-            let shown = now.nodes.get(&self.me);
-            let registered = shown.is_some_and(|node| node.incarnation == Some(self.incarnation));
-            let told = shown.is_some_and(|node| node.inventory_known() && node.inventory.as_ref() == Some(&inventory));
-            // The state machine rejects an empty list from a node that had devices; health reports cover that case.
-            let previous = shown.and_then(|node| node.inventory.as_ref());
-            let emptied = inventory.devices.is_empty() && previous.is_some_and(|previous| !previous.devices.is_empty());
-            if registered && !told && !emptied {
-                let command = Command::ReportInventory {
-                    node: self.me,
-                    incarnation: self.incarnation,
-                    inventory,
-                };
-                let outcome = self.propose.propose(by_node(self.me, command)).await;
-                tracing::debug!(?outcome, "inventory report");
-                RT::sleep(AGAIN).await;
-                continue;
-            }
-            let goes_on = if registered {
-                here.changed().await.is_ok()
-            } else {
-                match RT::select2(here.changed(), applied.changed()).await {
-                    Select2::First(changed) => changed.is_ok(),
-                    Select2::Second(advanced) => advanced.is_some(),
-                }
-            };
-            if !goes_on {
-                return;
-            }
-        }
-    }
 }
 
 /// What the machine has besides devices.

@@ -8,14 +8,13 @@ use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_api::backend::Footprint;
+use holdfast_client::wire::cluster::Disk;
 use holdfast_storage::event_log::EventLog;
 use holdfast_storage::raft_log::RaftLog;
 use holdfast_storage::snapshot::SnapshotStore;
 use openraft_rt_tokio::TokioRuntime;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
-
-use crate::api::seam::Footprint;
-use crate::wire::cluster::Disk;
 
 /// Two segments of either log, and a snapshot.
 const RESERVE_BYTES: u64 = 192 << 20;

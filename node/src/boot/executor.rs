@@ -6,25 +6,24 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use holdfast_proto::command::Command;
+use holdfast_base::error::chain;
+use holdfast_consensus::Propose;
+use holdfast_control::context::NodeKeeper;
+use holdfast_control::view::authority;
+use holdfast_device::monitor::Gpus;
+use holdfast_device::telemetry::task::SharedTelemetry;
+use holdfast_executor::assigned::duties;
+use holdfast_executor::assignment::{Duties, RunKey};
+use holdfast_executor::core::{Authority, PrepareOrder};
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::worker::{Prepared, Surroundings};
+use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
 use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_storage::source::ReadState;
+use holdfast_transfer::starts::{Preparing, Starts};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-
-use super::ReadState;
-use super::envelope::by_node;
-use super::node::NodeKeeper;
-use super::view::authority;
-use crate::consensus::Propose;
-use crate::device::nvml::monitor::Gpus;
-use crate::executor::assigned::duties;
-use crate::executor::core::{Authority, PrepareOrder};
-use crate::executor::duty::{Duties, RunKey};
-use crate::executor::outfit::CHECKPOINTS_DIR;
-use crate::executor::worker::{Prepared, Surroundings};
-use crate::telemetry::task::SharedTelemetry;
-use crate::transfer::starts::{Preparing, Starts};
 
 /// What the executor of this node looks at and speaks to.
 pub(super) struct ExecutorSurroundings {
@@ -113,14 +112,4 @@ async fn prepare(preparing: &Preparing, order: &PrepareOrder, here: &[DeviceId])
         .prepare(order.run.lease, order.fence, &folder)
         .await
         .map_err(|error| chain(&error))
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!(": {error}"));
-        cause = error.source();
-    }
-    text
 }

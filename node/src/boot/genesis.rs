@@ -3,7 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use holdfast_proto::command::{Command, Envelope, InitCluster};
+use holdfast_base::bearer::Bearer;
+use holdfast_base::join::JoinToken;
+use holdfast_consensus::Outcome;
+use holdfast_control::context::{Fatal, Shared};
+use holdfast_device::catalog;
+use holdfast_proto::command::{Command, Envelope, InitCluster, by_node};
 use holdfast_proto::id::{Era, NodeId, TenantId};
 use holdfast_proto::limits::JOIN_TOKEN_MS_DEFAULT;
 use holdfast_proto::node::{NodeRole, NodeSpec};
@@ -13,14 +18,8 @@ use holdfast_proto::time::Span;
 use holdfast_storage::types::Peer;
 use tokio::sync::watch;
 
-use super::envelope::by_node;
-use super::found::Beginning;
-use super::node::{Fatal, Shared};
-use crate::bearer::Bearer;
+use super::bootstrap::Beginning;
 use crate::cli::daemon::{DaemonError, Serving};
-use crate::consensus::Outcome;
-use crate::device::catalog;
-use crate::join::JoinToken;
 
 /// The tenant that an operator's lease is for when it names none.
 const DEFAULT_TENANT: &str = "default";

@@ -1,11 +1,11 @@
 //! Probes workload isolation at startup and publishes the limits that are not enforced.
 
+use holdfast_control::context::Shared;
+use holdfast_executor::isolation;
+use holdfast_executor::isolation::Isolation;
+use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::supervisor::record::Namespace;
 use holdfast_proto::node::IsolationLevel;
-
-use super::node::Shared;
-use crate::executor::isolation::{self, Isolation};
-use crate::executor::outfit::Outfit;
-use crate::executor::supervisor::record::Namespace;
 
 /// Fills in the host report and returns the level for the inventory.
 pub(super) fn probe(shared: &Shared) -> IsolationLevel {

@@ -1,41 +1,38 @@
 //! Connects the node with the others: the address book, the sockets, consensus over them, and who was removed.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_proto::id::NodeId;
-use holdfast_proto::node::{NodeRole, NodeStatus};
+use holdfast_base::env::Clock;
+use holdfast_base::identity::secret::Secret;
+use holdfast_base::join::Peer;
+use holdfast_consensus::acknowledged::FORGOT;
+use holdfast_consensus::agreement::Applied;
+use holdfast_consensus::compaction::Stored;
+use holdfast_consensus::network::files::StoredSnapshots;
+use holdfast_consensus::network::serve::MayVote;
+use holdfast_consensus::nodelease::thread::LeaseRuntime;
+use holdfast_consensus::start::{Parts, Started};
+use holdfast_consensus::{config as consensus_config, start, wire};
+use holdfast_control::certificate::Signer;
+use holdfast_control::context::Stopper;
+use holdfast_control::discovery::Whereabouts;
+use holdfast_control::{certificate, discovery, view};
+use holdfast_net::Class;
+use holdfast_net::address_book::{AddressBook, Admission};
+use holdfast_net::quic::{Quic, QuicSetup};
+use holdfast_net::router::{KindRouter, Router};
+use holdfast_proto::node::NodeRole;
 use holdfast_storage::adapter::Adapter;
-use holdfast_storage::machine::map::Map;
 use holdfast_storage::promise::PromiseFile;
+use holdfast_storage::source::ReadState;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::runtime::Handle;
 
-use super::ReadState;
-use super::certificate::{self, Signer};
-use super::found::Beginning;
-use super::node::{Shared, Stopper};
+use super::bootstrap::Beginning;
 use super::storage::{DIVERGED_FILE, Storage, keep_divergence};
-use super::view;
-use super::whereabouts::{self, Whereabouts};
 use crate::cli::daemon::DaemonError;
 use crate::config::{Config, MAIN_PORT};
-use crate::consensus::agreement::Applied;
-use crate::consensus::compaction::Stored;
-use crate::consensus::network::files::StoredSnapshots;
-use crate::consensus::network::serve::MayVote;
-use crate::consensus::promise::FORGOT;
-use crate::consensus::start::{self, Parts, Started};
-use crate::consensus::{config as consensus_config, wire};
-use crate::env::Clock;
-use crate::identity::secret::Secret;
-use crate::join::Peer;
-use crate::net::Class;
-use crate::net::book::{AddressBook, Admission};
-use crate::net::quic::{Quic, QuicSetup};
-use crate::net::router::{KindRouter, Router};
-use crate::nodelease::thread::LeaseRuntime;
 
 /// Consensus as this node runs it.
 pub(super) type NodeConsensus = Started<TokioRuntime, Adapter<TokioRuntime>>;
@@ -44,8 +41,8 @@ pub(super) type NodeConsensus = Started<TokioRuntime, Adapter<TokioRuntime>>;
 pub(super) struct Link {
     pub(super) quic: Arc<Quic>,
     pub(super) router: Arc<Router>,
-    book: Arc<AddressBook>,
-    admission: Arc<Admission>,
+    pub(super) book: Arc<AddressBook>,
+    pub(super) admission: Arc<Admission>,
 }
 
 /// Wait before an address that a person named is tried again.
@@ -133,7 +130,7 @@ impl Link {
         let questions = KindRouter::default()
             .with(wire::kind::QUESTION, started.questions.clone())
             .with(certificate::kind::ASKED, signer.clone())
-            .with(whereabouts::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));
+            .with(discovery::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));
         self.router.register(Class::Control, Arc::new(questions));
         Ok(started)
     }
@@ -154,41 +151,6 @@ impl Link {
             });
         }
     }
-
-    /// Looks for the others whenever this node has no leader.
-    pub(super) fn look_for_others(&self, shared: &Shared) {
-        whereabouts::look_for_others(shared, self.book.clone());
-    }
-
-    /// Keeps the address book and the set of removed nodes at the applied state.
-    pub(super) fn follow_members(&self, shared: &Shared) {
-        let (book, admission) = (self.book.clone(), self.admission.clone());
-        let (state, me, stopper) = (shared.state.clone(), shared.me, shared.stopper.clone());
-        let mut arranged = shared.source.arranged();
-        tokio::spawn(async move {
-            let mut seen = Map::new();
-            loop {
-                let nodes = state().nodes.clone();
-                // Most entries change no node.
-                if !nodes.is_same(&seen) {
-                    for node in nodes.values() {
-                        book.commit(node.spec.node, &node.spec.address);
-                    }
-                    let removed = nodes.values().filter(|node| node.status == NodeStatus::Removed);
-                    let removed: BTreeSet<NodeId> = removed.map(|node| node.spec.node).collect();
-                    if removed.contains(&me) {
-                        stopper.stop("this node was removed from the cluster; move its data folder away before the machine joins again");
-                    }
-                    admission.set_removed(removed);
-                    seen = nodes;
-                }
-                if arranged.changed().await.is_none() {
-                    stopper.stop("the replica has stopped: its log or its state could not be written or read; see the errors above");
-                    return;
-                }
-            }
-        });
-    }
 }
 
 /// A node that is not known yet may vote: its entry may be what it brings.
@@ -199,31 +161,4 @@ fn may_vote(state: ReadState) -> MayVote {
             .get(&node)
             .is_none_or(|node| node.spec.role != NodeRole::Worker)
     })
-}
-
-/// A voter holds the authority's key, so that machines can join while any voter is up.
-pub(super) fn keep_authority_key(parts: &Shared, beginning: &Beginning) {
-    let path = beginning.folder.part("identity").join("ca.key");
-    let (state, me, replica) = (parts.state.clone(), parts.me, parts.replica.clone());
-    let mut arranged = parts.source.arranged();
-    tokio::spawn(async move {
-        while !path.exists() {
-            let voters = state().cluster.voters.clone();
-            if !voters.contains(&me) {
-                match arranged.changed().await {
-                    Some(_) => continue,
-                    None => return,
-                }
-            }
-            let others = voters.iter().copied().filter(|voter| *voter != me);
-            let written = match replica.fetch_authority_key(others).await {
-                Some(key) => crate::identity::folder::write_durably(&path, key.expose().as_bytes(), 0o600),
-                None => Ok(()),
-            };
-            if let Err(error) = written {
-                tracing::warn!(%error, "cannot keep the authority's key");
-            }
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-    });
 }

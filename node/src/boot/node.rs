@@ -7,34 +7,30 @@ use std::sync::{Arc, Weak};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use holdfast_proto::command::Command;
-use holdfast_proto::host::HostReport;
-use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
+use holdfast_base::identity::draw_incarnation;
+use holdfast_consensus::Outcome;
+use holdfast_consensus::leadership::Lead;
+use holdfast_consensus::nodelease::thread::LeaseRuntime;
+use holdfast_control::certificate::Signer;
+use holdfast_control::context::{Fatal, NodeKeeper, NodeReplica, Shared, Stopper};
+use holdfast_control::{certificate, discovery, host, members, retention, scheduler};
+use holdfast_executor::worker::Worker;
+use holdfast_net::Class;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::label::Label;
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::time::Span;
-use holdfast_storage::adapter::Adapter;
-use holdfast_storage::source::CommittedSource;
-use openraft_rt_tokio::TokioRuntime;
+use holdfast_storage::source::ReadState;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
-use super::certificate::Signer;
-use super::envelope::by_node;
-use super::found::Beginning;
-use super::lease::NodeSurroundings;
-use super::link::{Link, NodeConsensus, keep_authority_key};
+use super::bootstrap::Beginning;
+use super::link::{Link, NodeConsensus};
 use super::storage::Storage;
-use super::{ReadState, api, device, fleet, genesis, host, recover, scheduler, work};
+use super::{api, device, genesis, recover, workloads};
 use crate::cli::daemon::{DaemonError, Ready};
 use crate::config::Config;
-use crate::consensus::leadership::Lead;
-use crate::consensus::replica::Replica;
-use crate::consensus::{Outcome, Propose};
-use crate::env::{Clock, Entropy, OsClock, OsEntropy};
-use crate::executor::worker::Worker;
-use crate::identity::draw_incarnation;
-use crate::net::{Class, Transport};
-use crate::nodelease::thread::{Keeper, LeaseRuntime};
 
 /// Longest wait for the log to take a planned silence; without a quorum nobody would be told anyway.
 const QUIET_WITHIN: Duration = Duration::from_secs(3);
@@ -45,50 +41,10 @@ const HEARD_WITHIN_MS: u64 = 2_000;
 /// Threads for requests, the scheduler and transfers: the rest of a large machine belongs to its tenants.
 const WORKERS_MAX: usize = 8;
 
-pub(super) type NodeReplica = Replica<TokioRuntime, Adapter<TokioRuntime>>;
-pub(super) type NodeKeeper = Keeper<NodeSurroundings>;
-
-/// Why the node stops by itself.
-#[derive(Debug, Clone)]
-pub(super) struct Fatal(pub(super) String);
-
-/// Stops the node from anywhere; the first reason is the one that is told.
-#[derive(Debug, Clone)]
-pub(super) struct Stopper(Arc<watch::Sender<Option<Fatal>>>);
-
-impl Stopper {
-    /// Says why the node cannot go on.
-    pub(super) fn stop(&self, why: impl Into<String>) {
-        self.0.send_if_modified(|reason| {
-            let is_first = reason.is_none();
-            if is_first {
-                *reason = Some(Fatal(why.into()));
-            }
-            is_first
-        });
-    }
-}
-
-/// What the parts of a running node share.
-pub(super) struct Shared {
-    pub(super) me: NodeId,
-    pub(super) incarnation: Incarnation,
-    pub(super) state: ReadState,
-    pub(super) source: Arc<dyn CommittedSource>,
-    pub(super) replica: Arc<NodeReplica>,
-    pub(super) propose: Arc<dyn Propose>,
-    pub(super) transport: Arc<dyn Transport>,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) entropy: Arc<dyn Entropy>,
-    pub(super) stopper: Stopper,
-    /// Each probe updates its own part; `host::report` replicates the whole.
-    pub(super) host: tokio::sync::watch::Sender<HostReport>,
-}
-
 /// Runs the node until it is told to stop, or cannot go on.
 pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonError> {
     beginning.keep()?;
-    tell_log(&beginning.config);
+    super::logging::init(&beginning.config.log);
     let consensus = runtime("raft", 1)?;
     let rest = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
     let result = consensus.block_on(live(beginning, ready, rest.handle()));
@@ -106,26 +62,10 @@ fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     built.map_err(|error| DaemonError::failed(&error))
 }
 
-/// Writes what the parts have to say to the standard error, as the configuration or `RUST_LOG` asks.
-fn tell_log(config: &Config) {
-    use tracing_subscriber::EnvFilter;
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(&config.log.filter));
-    let told = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr);
-    // A second node in one process keeps the first one's.
-    let _ = if config.log.json {
-        told.json().try_init()
-    } else {
-        told.with_ansi(false).try_init()
-    };
-}
-
 async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(), DaemonError> {
     let config = beginning.config.clone();
     let (clock, entropy): (Arc<dyn Clock>, Arc<dyn Entropy>) = (Arc::new(OsClock), Arc::new(OsEntropy));
-    let (fatal, mut stopped) = watch::channel(None::<Fatal>);
-    let stopper = Stopper(Arc::new(fatal));
+    let (stopper, mut stopped) = Stopper::channel();
     let lease_runtime = LeaseRuntime::start().map_err(|error| DaemonError::failed(&error))?;
     let mut storage = Storage::open(&beginning)?;
     tracing::info!(
@@ -134,7 +74,11 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     );
     let link = Link::bind(&beginning, &lease_runtime, rest)?;
     link.meet(&config.node.peers);
-    let signer = Signer::new(&beginning, &clock);
+    let (keys, host) = (
+        beginning.folder.part("identity"),
+        beginning.sockets.address.host.clone(),
+    );
+    let signer = Signer::new(beginning.identity.clone(), keys, host, clock.clone());
     let consensus = link
         .start_consensus(&config, &beginning, &mut storage, &clock, &stopper, &signer)
         .await?;
@@ -151,8 +95,8 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         stopper,
         host: Default::default(),
     };
-    link.follow_members(&shared);
-    link.look_for_others(&shared);
+    members::follow(&shared, link.book.clone(), link.admission.clone());
+    discovery::look_for_others(&shared, link.book.clone());
     signer.start(&shared);
     tracing::info!("consensus runs; trying which isolation holds on this machine, and finding work that runs here");
     let operator = match beginning.founds {
@@ -232,20 +176,25 @@ impl Running {
     ) -> Result<Self, DaemonError> {
         let devices = device::start(beginning, shared);
         let devices = devices.map_err(|error| DaemonError::failed(&error))?;
-        let (keeper, duties) = work::start_keeper(shared, lease_runtime);
+        let (keeper, duties) = workloads::start_keeper(shared, lease_runtime);
         link.router.register(Class::Lease, keeper.clone());
         let gate = keeper.clone();
         shared
             .replica
             .set_gate(Arc::new(move |envelope| gate.admits(&envelope.command)));
-        let worker = work::start_executor(shared, beginning, &storage.disk, &keeper, &devices, &link.router)?;
-        work::start_duties(shared, beginning, duties, &worker);
+        let worker = workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, &link.router)?;
+        workloads::start_duties(shared, beginning, duties, &worker);
         device::report(config, &devices, shared);
-        host::report(config, shared);
+        let labels = config.node.labels.clone().unwrap_or_default().into_iter();
+        host::report(labels.map(|(key, value)| Label { key, value }).collect(), shared);
         scheduler::start(shared);
-        fleet::start(config, shared, &keeper, lease_runtime.handle())?;
-        keep_authority_key(shared, beginning);
-        storage.keep_events(&config.events);
+        if let Some(path) = &config.devices.model_hosts {
+            let started = holdfast_tools::fleet::driver::start(path, shared, &keeper, lease_runtime.handle());
+            started.map_err(|error| DaemonError::refused(&*error))?;
+        }
+        certificate::keep_authority_key(shared, beginning.folder.part("identity").join("ca.key"));
+        let (days, mib) = (config.events.retention_days, config.events.retention_mib);
+        tokio::spawn(retention::run(storage.events.clone(), shared.state.clone(), days, mib));
         let stop_api = api::start(config, beginning, shared, storage, &devices, &link.router)?;
         Ok(Self {
             keeper,

@@ -11,7 +11,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_proto::command::Command;
+use holdfast_base::bearer::Bearer;
+use holdfast_base::identity::data_dir::{DataFolder, NodeFile, write_durably};
+use holdfast_consensus::Linearize;
+use holdfast_control::context::Shared;
+use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::id::{Era, NodeId};
 use holdfast_storage::adapter::{Adapter, Folders};
 use holdfast_storage::disk::{Disk, RealDisk};
@@ -20,15 +24,10 @@ use holdfast_storage::{event_log, raft_log};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft_rt_tokio::TokioRuntime;
 
-use super::envelope::by_node;
-use super::found::Beginning;
+use super::bootstrap::Beginning;
 use super::genesis::{effected, first_entry};
-use super::node::Shared;
-use crate::bearer::Bearer;
 use crate::cli::daemon::{DaemonError, Recovery};
 use crate::config::Config;
-use crate::consensus::Linearize;
-use crate::identity::folder::{DataFolder, NodeFile, write_durably};
 
 /// Lies in the data folder from the recovery until the new era has begun.
 const MARK: &str = "recovered";

@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use holdfast_base::env::{Entropy, OsEntropy};
+use holdfast_base::identity::IdentityError;
 use holdfast_proto::id::{ClusterId, NodeId};
 use holdfast_proto::node::NodeAddress;
 use holdfast_storage::backup::Backup;
@@ -14,11 +16,10 @@ use holdfast_storage::machine::State;
 use holdfast_storage::snapshot::{Header, SnapshotError, SnapshotStore};
 use holdfast_storage::types::stored::{EntryId, Members, MembersAt};
 
-use super::found::{self, Beginning};
+use super::bootstrap;
+use super::bootstrap::Beginning;
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
-use crate::env::{Entropy, OsEntropy};
-use crate::identity::IdentityError;
 
 /// Founds a cluster that goes on from a backup.
 pub(super) fn found(config: &Config, backup: &Backup, adopt: bool) -> Result<Beginning, DaemonError> {
@@ -28,14 +29,14 @@ pub(super) fn found(config: &Config, backup: &Backup, adopt: bool) -> Result<Beg
         OsEntropy.fill(&mut cluster.0);
     }
     let state = backup.state.restored();
-    let founded = found::found_as(config, cluster, |folder, me, address| {
+    let founded = bootstrap::found_as(config, cluster, |folder, me, address| {
         let path = folder.part("snapshots");
         put(&state, &path, me, address).map_err(|error| IdentityError::Prepare {
             path,
             source: Box::new(error),
         })
     });
-    founded.map_err(found::FoundError::told)
+    founded.map_err(bootstrap::FoundError::told)
 }
 
 /// Writes the state as the snapshot that the node starts from.

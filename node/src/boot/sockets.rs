@@ -5,12 +5,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 
+use holdfast_net::quic::Listen;
 use holdfast_proto::node::NodeAddress;
 
 use crate::cli::daemon::DaemonError;
 use crate::cli::error::code;
 use crate::config::{BULK_PORT, Config, LEASE_PORT, MAIN_PORT};
-use crate::net::quic::Listen;
 
 /// Where the node listens, and where it says that it does.
 pub(super) struct Sockets {

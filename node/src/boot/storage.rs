@@ -1,27 +1,21 @@
-//! Opens what this replica remembers, and lets old events go.
+//! Opens what this replica remembers.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_proto::time::Timestamp;
+use holdfast_base::identity::data_dir::{DataFolder, write_durably};
 use holdfast_storage::adapter::{Adapter, Folders};
 use holdfast_storage::disk::{Disk, RealDisk};
 use holdfast_storage::raft_log::{LogThread, RaftLog};
 use holdfast_storage::snapshot::SnapshotStore;
-use holdfast_storage::source::CommittedSource;
+use holdfast_storage::source::{CommittedSource, ReadState};
 use holdfast_storage::{event_log, raft_log};
 use openraft_rt_tokio::TokioRuntime;
 
-use super::ReadState;
+use super::bootstrap::Beginning;
 use super::disk::{hold_reserve, make_room};
-use super::found::Beginning;
 use crate::cli::daemon::DaemonError;
-use crate::config::EventConfig;
-use crate::identity::folder::{DataFolder, write_durably};
-
-/// Time between two looks at what the event log may let go.
-const RETAIN_EVERY: Duration = Duration::from_secs(60);
 
 /// How fast a snapshot is written: a state of 100,000 leases takes about two seconds, and the log keeps its disk.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 64 << 20;
@@ -90,26 +84,6 @@ impl Storage {
             reason: "consensus was started twice".to_owned(),
             exit_code: 70,
         })
-    }
-
-    /// Lets events go that are older, or more, than the configuration keeps; whole segments at a time.
-    pub(super) fn keep_events(&self, kept: &EventConfig) {
-        let (state, kept, events) = (self.state.clone(), kept.clone(), self.events.clone());
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(RETAIN_EVERY).await;
-                let age_ms = u64::from(kept.retention_days) * 24 * 3_600_000;
-                let retention = event_log::Retention {
-                    bytes_max: kept.retention_mib << 20,
-                    since: Timestamp(state().applied.stamp.0.saturating_sub(age_ms)),
-                };
-                let events = events.clone();
-                let retained = tokio::task::spawn_blocking(move || events.retain(retention)).await;
-                if let Ok(Err(error)) = retained {
-                    tracing::warn!(%error, "old events could not be let go");
-                }
-            }
-        });
     }
 }
 

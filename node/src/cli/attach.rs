@@ -2,20 +2,21 @@
 
 mod status;
 
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::event::Item;
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::log::LogOptions;
+use holdfast_client::{Client, ClientError};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId};
 use holdfast_proto::lease::EndReason;
 use serde_json::json;
+use status::Status;
 
 use super::console::Console;
 use super::error::{CliError, code};
-use super::interrupt::{Interrupts, interrupted};
+use super::interrupt::interrupted;
 use super::log::Printer;
-use crate::client::event::Item;
-use crate::client::{Client, ClientError};
-use crate::wire::lease::LeaseView;
-use crate::wire::log::LogOptions;
-use status::Status;
 
 /// Follows a lease to its end; gives the exit code of its work.
 ///

@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use holdfast_client::Client;
 use holdfast_storage::backup::{self, Backup};
 use serde_json::{Value, json};
 
@@ -17,7 +18,6 @@ use super::daemon::{Daemon, Recovery};
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use super::render;
-use crate::client::Client;
 
 /// Writes a backup and verifies it.
 ///

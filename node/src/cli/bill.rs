@@ -1,6 +1,8 @@
 //! `holdfast bill`: what a lease has cost, line by line.
 
 use clap::Args;
+use holdfast_client::Client;
+use holdfast_client::wire::bill::{Bill, BillLine};
 use holdfast_proto::time::Span;
 
 use super::console::Console;
@@ -8,8 +10,6 @@ use super::error::CliError;
 use super::render;
 use super::show::money;
 use super::which::{self, Which};
-use crate::client::Client;
-use crate::wire::bill::{Bill, BillLine};
 
 /// Which lease, and how much to tell.
 #[derive(Debug, Args)]

@@ -4,20 +4,20 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
+use holdfast_base::duration;
+use holdfast_client::wire::cluster::{Applied, ClusterView, Disk, LEADER_SILENT_MS, NoteOrder, PreemptionOrder};
+use holdfast_client::wire::node::{NodeList, NodeView};
+use holdfast_client::wire::state::StateView;
+use holdfast_client::{Client, View};
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use super::backup;
 use super::console::Console;
 use super::error::CliError;
 use super::event::Labels;
 use super::init::NodeFlags;
-use super::{duration, node, render, show};
-use crate::client::{Client, View};
-use crate::wire::cluster::{Applied, ClusterView, Disk, LEADER_SILENT_MS, NoteOrder, PreemptionOrder};
-use crate::wire::node::{NodeList, NodeView};
-use crate::wire::state::StateView;
+use super::{backup, node, render, show};
 
 /// What to ask of the cluster.
 #[derive(Debug, Subcommand)]

@@ -3,21 +3,21 @@
 //! Owns the streams, the environment and the clock of one command, so that a test can run any command in its own process. The one rule:
 //! nothing below `cli` touches the process's streams or environment but through this.
 
-use std::fmt::Display;
 use std::io::{BufRead, ErrorKind, IsTerminal, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
+use holdfast_client::credentials::{Credentials, Overrides};
+use holdfast_client::event::lane::EventLane;
+use holdfast_client::{Client, View};
+#[doc(hidden)]
+pub use holdfast_tools::output::tell;
 use jiff::tz::TimeZone;
 use serde::Serialize;
 
 use super::error::CliError;
 use super::render;
-use crate::client::credentials::{Credentials, Overrides};
-use crate::client::event::lane::EventLane;
-use crate::client::{Client, View};
-use crate::env::{Clock, Entropy, OsClock, OsEntropy};
-use crate::identity::secret::Secret;
 
 /// Columns of a table when the terminal does not say.
 const WIDTH_DEFAULT: u16 = 120;
@@ -48,11 +48,6 @@ pub struct Console<'a> {
     pub address: Option<String>,
     /// Which state reads are answered from.
     pub view: View,
-}
-
-/// Prints a line for whoever still reads: `holdfast bench … | head -n 1` has read enough.
-pub fn tell(line: impl Display) {
-    let _ = writeln!(std::io::stdout(), "{line}");
 }
 
 impl Console<'_> {
@@ -244,11 +239,8 @@ impl Console<'_> {
     }
 
     fn overrides(&self) -> Overrides {
-        let set = |name: &str| (self.env)(name).filter(|value| !value.is_empty());
-        Overrides {
-            address: self.address.clone().or_else(|| set("HOLDFAST_ADDRESS")),
-            token: set("HOLDFAST_TOKEN").map(Secret::new),
-            authority: set("HOLDFAST_CA"),
-        }
+        let mut overrides = Overrides::from_env(self.env);
+        overrides.address = self.address.clone().or(overrides.address);
+        overrides
     }
 }

@@ -5,15 +5,16 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use holdfast_base::bearer::Bearer;
+use holdfast_base::error::chain;
+use holdfast_base::join::JoinToken;
 use holdfast_proto::id::{ClusterId, NodeId};
 use holdfast_proto::node::NodeRole;
 use holdfast_storage::backup::Backup;
 use rustls::pki_types::CertificateDer;
 
-use super::error::{CliError, chain, code};
-use crate::bearer::Bearer;
+use super::error::{CliError, code};
 use crate::config::Config;
-use crate::join::JoinToken;
 
 /// Why a node could not run, or had to stop.
 #[derive(Debug, thiserror::Error)]

@@ -5,15 +5,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::credentials::{Credentials, CredentialsError};
+use holdfast_device::nvml;
 use holdfast_proto::time::Span;
 use serde::Serialize;
 
 use super::console::Console;
 use super::error::CliError;
 use super::init::NodeFlags;
-use super::{duration, render};
-use crate::client::credentials::{Credentials, CredentialsError};
-use crate::device::nvml;
+use super::render;
 use crate::doctor::{Check, Status, cluster, driver, framework, host, node, rdma};
 
 /// Options of `holdfast doctor`.
@@ -95,7 +96,8 @@ async fn run(args: DoctorArgs, console: &Console<'_>) -> Result<Vec<Check>, CliE
     checks.extend([host::cgroups(), host::memlock(daemon, !rdma_ports.is_empty())]);
     checks.extend(node::ports(&config, daemon.is_some()));
     checks.extend([host::disk(&config.data), host::clock()]);
-    checks.extend(cluster::checks(credentials(console), &*console.clock, timeout).await);
+    let credentials = credentials(console).map(|found| Ok(found?));
+    checks.extend(cluster::checks(credentials, &*console.clock, timeout).await);
     Ok(checks)
 }
 

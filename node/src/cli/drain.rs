@@ -5,16 +5,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::node::{DrainLease, DrainOrder, DrainView};
+use holdfast_client::{Client, segment};
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
 use super::console::Console;
-use super::duration;
 use super::error::CliError;
 use super::render;
-use crate::client::{Client, segment};
-use crate::wire::cluster::Applied;
-use crate::wire::node::{DrainLease, DrainOrder, DrainView};
 
 /// Time between two looks at a drain.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -3,6 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::event::Item;
+use holdfast_client::history::sentence;
+use holdfast_client::wire::cluster::TariffView;
+use holdfast_client::wire::event::{CloudEvent, EventPage};
+use holdfast_client::wire::node::{NodeList, NodeView};
+use holdfast_client::{Answer, Client, View, segment};
 use holdfast_proto::event::{Event, Topic};
 use holdfast_proto::id::{Cursor, LeaseId, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
@@ -11,14 +18,8 @@ use holdfast_proto::version::LATEST;
 
 use super::console::Console;
 use super::error::CliError;
-use super::interrupt::{Interrupts, interrupted};
+use super::interrupt::interrupted;
 use super::render;
-use crate::client::event::Item;
-use crate::client::{Answer, Client, View, segment};
-use crate::history::sentence;
-use crate::wire::cluster::TariffView;
-use crate::wire::event::{CloudEvent, EventPage};
-use crate::wire::node::{NodeList, NodeView};
 
 /// Events of one page.
 const PAGE: usize = 1_000;

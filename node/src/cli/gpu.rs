@@ -1,15 +1,15 @@
 //! `holdfast node clear-gpu`: returns a GPU to service.
 
 use clap::Args;
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::node::GradeOrder;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::DeviceId;
 use reqwest::Method;
 
 use super::console::Console;
 use super::error::CliError;
-use crate::client::Client;
-use crate::wire::cluster::Applied;
-use crate::wire::node::GradeOrder;
 
 /// Arguments of `node clear-gpu`.
 #[derive(Debug, Args)]

@@ -4,17 +4,17 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use holdfast_client::credentials::Credentials;
 use holdfast_proto::id::Name;
 use holdfast_proto::label::{LABELS_MAX, Label};
 use holdfast_proto::node::NodeRole;
+use holdfast_scheduler::power;
 use serde_json::json;
 
 use super::console::Console;
 use super::daemon::{Daemon, Serving};
 use super::error::CliError;
-use crate::client::credentials::Credentials;
 use crate::config::Config;
-use crate::scheduler::power;
 
 /// What a join line leaves open, because only whoever types it knows.
 pub const JOIN_HINT: &str =

@@ -1,13 +1,13 @@
 //! `holdfast join`: this machine becomes a node of a cluster.
 
 use clap::Args;
+use holdfast_base::join::JoinToken;
 
 use super::console::Console;
 use super::daemon::Daemon;
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use crate::config::MAIN_PORT;
-use crate::join::JoinToken;
 
 /// What `join` is given.
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ pub fn join(args: JoinArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
         })?;
     let token: JoinToken = text
         .parse()
-        .map_err(|error: crate::join::TokenError| CliError::Usage(error.to_string()))?;
+        .map_err(|error: holdfast_base::join::TokenError| CliError::Usage(error.to_string()))?;
     let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     let at = with_port(&args.at);
     Ok(daemon.join(config, &at, token, &mut |serving| announce(serving, console))?)

@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, ValueEnum};
+use holdfast_base::interrupt::Interrupts;
+use holdfast_base::moment::Moment;
+use holdfast_base::{duration, moment};
+use holdfast_client::Client;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::time::Span;
@@ -11,13 +16,10 @@ use reqwest::Method;
 use super::attach::attach;
 use super::console::Console;
 use super::error::{CliError, code};
-use super::interrupt::{Interrupts, interrupted};
-use super::moment::{self, Moment};
+use super::interrupt::interrupted;
 use super::shape::ShapeArgs;
 use super::show::money;
-use super::{amount, duration, render};
-use crate::client::Client;
-use crate::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
+use super::{amount, render};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\

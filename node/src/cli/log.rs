@@ -6,18 +6,20 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use clap::Args;
+use holdfast_base::interrupt::Interrupts;
+use holdfast_base::moment;
+use holdfast_base::moment::Moment;
+use holdfast_client::Client;
+use holdfast_client::wire::lease::{LeaseView, LogLine};
+use holdfast_client::wire::log::LogOptions;
 use holdfast_proto::id::LeaseId;
+use merge::Merge;
 use tokio::time::{Sleep, sleep};
 
 use super::console::Console;
 use super::error::CliError;
-use super::interrupt::{Interrupts, interrupted};
-use super::moment::{self, Moment};
+use super::interrupt::interrupted;
 use super::which::{self, Which};
-use crate::client::Client;
-use crate::wire::lease::{LeaseView, LogLine};
-use crate::wire::log::LogOptions;
-use merge::Merge;
 
 /// How long one rank's partial line holds back the live output of the others.
 const HOLD: Duration = Duration::from_millis(500);

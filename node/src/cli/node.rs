@@ -1,6 +1,9 @@
 //! `holdfast nodes`, `gpus`, `cordon`, `uncordon`, `node drain` and `node remove`.
 
 use clap::{Args, Subcommand};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
+use holdfast_client::{Client, segment};
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::label::Label;
 use reqwest::Method;
@@ -11,9 +14,6 @@ use super::drain::{self, DrainArgs};
 use super::error::CliError;
 use super::render::{self, word};
 use super::resource::percent;
-use crate::client::{Client, segment};
-use crate::wire::cluster::Applied;
-use crate::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
 
 /// A node.
 #[derive(Debug, Args)]

@@ -1,17 +1,17 @@
 //! `holdfast plan`: where a lease would go now, or what keeps it from anywhere. Nothing is leased.
 
 use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::Client;
+use holdfast_client::wire::preview::Preview;
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 
 use super::console::Console;
-use super::duration;
 use super::error::CliError;
 use super::lease::PlanWord;
 use super::render;
 use super::shape::ShapeArgs;
-use crate::client::Client;
-use crate::wire::preview::Preview;
 
 /// What to plan.
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
     let mut text = String::new();
     if preview.fits {
         text.push_str("would be placed now on\n");
-        let row = |member: &crate::wire::preview::PreviewMember| {
+        let row = |member: &holdfast_client::wire::preview::PreviewMember| {
             let models: Vec<&str> = member.models.iter().map(Name::as_str).collect();
             vec![
                 member.node.clone(),

@@ -1,21 +1,19 @@
 //! `holdfast price`: shows and changes what devices cost.
 
 use clap::Subcommand;
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::{Applied, TariffView};
+use holdfast_device::catalog;
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tariff::Price;
 use reqwest::Method;
 
-use super::amount;
 use super::console::Console;
 use super::error::CliError;
 use super::lease::PlanWord;
-use super::render;
-use super::resource;
 use super::show::money;
-use crate::client::Client;
-use crate::device::catalog;
-use crate::wire::cluster::{Applied, TariffView};
+use super::{amount, render, resource};
 
 /// What to do with prices.
 #[derive(Debug, Subcommand)]

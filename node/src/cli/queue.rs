@@ -1,12 +1,12 @@
 //! `holdfast queue`: who waits, in which order, and what tenants have had.
 
+use holdfast_client::Client;
+use holdfast_client::wire::queue::{QueueLease, QueueTenant, QueueView};
 use holdfast_proto::id::Name;
 
 use super::console::Console;
 use super::error::CliError;
 use super::render::{self, word};
-use crate::client::Client;
-use crate::wire::queue::{QueueLease, QueueTenant, QueueView};
 
 /// How the order comes about, for `--help`.
 pub const QUEUE_HELP: &str = "\

@@ -3,19 +3,19 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use holdfast_tools::demo::interruptible;
+use holdfast_tools::replay::arrival::{Order, endless, orders};
+use holdfast_tools::replay::drawing::{Line, draw};
+use holdfast_tools::replay::policy::PolicyName;
+use holdfast_tools::replay::{MixKnowledge, Outcome, churn, run, through};
+use holdfast_tools::table::TableError;
+use holdfast_tools::trace::{Inventory, Trace};
 use serde_json::json;
 
 use super::console::Console;
 use super::daemon::DaemonError;
 use super::error::{CliError, code};
 use super::render;
-use crate::demo::interruptible;
-use crate::replay::arrival::{Order, endless, orders};
-use crate::replay::drawing::{Line, draw};
-use crate::replay::policy::PolicyName;
-use crate::replay::table::TableError;
-use crate::replay::trace::{Inventory, Trace};
-use crate::replay::{MixKnowledge, Outcome, churn, run, through};
 
 /// The formats, for `--help`.
 const REPLAY_HELP: &str = "\

@@ -1,23 +1,23 @@
 //! `holdfast reserve`, `reservations` and `unreserve`: devices for a window of time, booked ahead.
 
 use clap::Args;
+use holdfast_base::moment::Moment;
+use holdfast_base::{duration, moment};
+use holdfast_client::Client;
+use holdfast_client::wire::preview::PreviewMember;
+use holdfast_client::wire::reservation::{
+    ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
+};
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
 use super::console::Console;
-use super::duration;
 use super::error::CliError;
-use super::moment::{self, Moment};
 use super::render;
 use super::shape::PlaceArgs;
 use super::show::money;
-use crate::client::Client;
-use crate::wire::preview::PreviewMember;
-use crate::wire::reservation::{
-    ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
-};
 
 /// What a reservation is, for `--help`.
 const RESERVE_HELP: &str = "\
@@ -168,7 +168,7 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
     let path = format!("/v1/reservations/{id}");
     let done: ReservationCancelled = client.command(Method::DELETE, &path, &json!({})).await?.body;
     console.show(&done, |_, done| match done.charged_micros {
-        Some(amount) => format!("{id} is over; it came to {}", crate::history::micros(amount)),
+        Some(amount) => format!("{id} is over; it came to {}", holdfast_client::history::micros(amount)),
         None => format!("{id} is over"),
     })
 }

@@ -1,6 +1,9 @@
 //! What a lease consists of, as `lease` and `plan` take it.
 
 use clap::Args;
+use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE, PRIORITY_DEFAULT};
+use holdfast_device::catalog;
+use holdfast_device::catalog::WorkClass;
 use holdfast_proto::condition::WEIGHT_MAX;
 use holdfast_proto::device::DeviceKind;
 use holdfast_proto::id::{DeviceId, Name};
@@ -10,8 +13,6 @@ use holdfast_proto::lease::Spread;
 use super::amount;
 use super::error::CliError;
 use super::resource::Devices;
-use crate::device::catalog::{self, WorkClass};
-use crate::wire::lease::{LeaseOrder, NODE_SHARE, PRIORITY_DEFAULT};
 
 /// Which devices are wanted, and where.
 #[derive(Debug, Clone, Args)]

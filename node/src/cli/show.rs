@@ -1,21 +1,21 @@
 //! `holdfast leases`, `show`, `release` and `renew`.
 
 use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::Client;
+use holdfast_client::history::micros;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::lease::{LeaseList, LeaseRenewal, LeaseSize, LeaseView, MemberView};
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
 use super::console::Console;
-use super::duration;
 use super::error::CliError;
 use super::render::{self, word};
 use super::resource::percent;
 use super::which::{self, Which};
-use crate::client::Client;
-use crate::history::micros;
-use crate::wire::cluster::Applied;
-use crate::wire::lease::{LeaseList, LeaseRenewal, LeaseSize, LeaseView, MemberView};
 
 /// Which leases.
 #[derive(Debug, Args)]

@@ -8,6 +8,12 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::BoxFuture;
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::event::Item;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::event::{CloudEvent, EventPage};
+use holdfast_client::wire::subscription::{Acknowledgement, SubscriptionList, SubscriptionOrder, SubscriptionView};
+use holdfast_client::{Client, ClientError, segment};
 use holdfast_proto::id::{Cursor, Name};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::subscription::EventFilter;
@@ -18,13 +24,8 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::console::Console;
 use super::error::CliError;
 use super::event::{FilterArgs, Labels, print};
-use super::interrupt::{Interrupts, interrupted};
+use super::interrupt::interrupted;
 use super::render;
-use crate::client::event::Item;
-use crate::client::{Client, ClientError, segment};
-use crate::wire::cluster::Applied;
-use crate::wire::event::{CloudEvent, EventPage};
-use crate::wire::subscription::{Acknowledgement, SubscriptionList, SubscriptionOrder, SubscriptionView};
 
 /// Events of one page.
 const PAGE: usize = 1_000;

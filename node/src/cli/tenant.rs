@@ -1,17 +1,16 @@
 //! `holdfast tenant`: makes and lists tenants.
 
 use clap::{Args, Subcommand};
+use holdfast_client::Client;
+use holdfast_client::history::{allowance, micros};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::token::{LimitsOrder, TenantList, TenantOrder, TenantView};
 use holdfast_proto::id::Name;
 use reqwest::Method;
 
-use super::amount;
 use super::console::Console;
 use super::error::CliError;
-use super::render;
-use crate::client::Client;
-use crate::history::{allowance, micros};
-use crate::wire::cluster::Applied;
-use crate::wire::token::{LimitsOrder, TenantList, TenantOrder, TenantView};
+use super::{amount, render};
 
 /// What to do with tenants.
 #[derive(Debug, Subcommand)]

@@ -8,6 +8,14 @@ use std::ffi::OsString;
 use std::io::Cursor;
 use std::sync::Arc;
 
+use holdfast_api::backend::Committed;
+use holdfast_api::testing::{World, shown};
+use holdfast_base::bearer::Bearer;
+use holdfast_base::env::{OsClock, OsEntropy};
+use holdfast_base::identity::pem as pem_of;
+use holdfast_base::join::JoinToken;
+use holdfast_client::View;
+use holdfast_client::credentials::Credentials;
 use holdfast_proto::command::Command;
 use holdfast_proto::tenant::Role;
 use holdfast_storage::backup::Backup;
@@ -18,15 +26,7 @@ use super::console::Console;
 use super::daemon::{Daemon, DaemonError, Ready, Recovery};
 use super::error::{CliError, code};
 use super::run;
-use crate::api::seam::Committed;
-use crate::api::tests::world::{World, shown};
-use crate::bearer::Bearer;
-use crate::client::View;
-use crate::client::credentials::Credentials;
 use crate::config::Config;
-use crate::env::{OsClock, OsEntropy};
-use crate::identity::pem as pem_of;
-use crate::join::JoinToken;
 
 mod placing;
 
@@ -644,11 +644,11 @@ async fn no_command_prints_the_secret_of_its_bearer() {
 fn credentials_are_read_by_their_owner_alone_and_overridden_by_the_environment() {
     use std::os::unix::fs::PermissionsExt;
 
-    use crate::client::credentials::{CredentialsError, Overrides};
-    use crate::identity::authority::Authority;
+    use holdfast_base::identity::ca::Authority;
+    use holdfast_client::credentials::{CredentialsError, Overrides};
 
     let cluster = holdfast_proto::id::ClusterId([7; 16]);
-    let authority = Authority::found(cluster, crate::env::Clock::wall_ms(&OsClock)).unwrap();
+    let authority = Authority::found(cluster, holdfast_base::env::Clock::wall_ms(&OsClock)).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("deep").join("credentials.toml");
     let bearer = Bearer::draw(&OsEntropy);
@@ -693,7 +693,7 @@ fn credentials_are_read_by_their_owner_alone_and_overridden_by_the_environment()
     ));
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
     std::fs::write(&path, "token = \"hfa.marker\"").unwrap();
-    let error = super::error::chain(&Credentials::read(&path).unwrap_err());
+    let error = holdfast_base::error::chain(&Credentials::read(&path).unwrap_err());
     assert!(!error.contains("marker"), "{error}");
 }
 

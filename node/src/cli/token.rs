@@ -1,6 +1,10 @@
 //! `holdfast token`: makes, lists and revokes tokens.
 
 use clap::{Args, Subcommand, ValueEnum};
+use holdfast_base::duration;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::token::{TokenList, TokenMade, TokenOrder};
+use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::{Name, TokenId};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
@@ -11,10 +15,7 @@ use reqwest::Method;
 use super::console::Console;
 use super::error::CliError;
 use super::init::JOIN_HINT;
-use super::{duration, render};
-use crate::client::{Client, ClientError};
-use crate::wire::cluster::Applied;
-use crate::wire::token::{TokenList, TokenMade, TokenOrder};
+use super::render;
 
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]

@@ -6,6 +6,9 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::webhook::{UndeliveredView, WebhookList, WebhookMade, WebhookOrder, WebhookView};
+use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use reqwest::{Method, Url};
 use tokio::time::{sleep, timeout};
@@ -15,9 +18,6 @@ use super::error::CliError;
 use super::event::{FilterArgs, Labels};
 use super::render;
 use super::subscribe::{about, of, order};
-use crate::client::{Client, segment};
-use crate::wire::cluster::Applied;
-use crate::wire::webhook::{UndeliveredView, WebhookList, WebhookMade, WebhookOrder, WebhookView};
 
 /// Longest wait for a receiver to take a test: it has 15 s for one event.
 const TEST_WITHIN: Duration = Duration::from_secs(20);

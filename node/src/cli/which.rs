@@ -2,11 +2,11 @@
 //!
 //! Used by every command about one lease. The one rule: a label that several live leases bear names none of them.
 
+use holdfast_client::Client;
+use holdfast_client::wire::lease::{LeaseList, LeaseView};
 use holdfast_proto::id::{LeaseId, Name};
 
 use super::error::CliError;
-use crate::client::Client;
-use crate::wire::lease::{LeaseList, LeaseView};
 
 /// Leases looked through for a label.
 const LEASES_MAX: usize = 1_000;

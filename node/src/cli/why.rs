@@ -1,14 +1,14 @@
 //! `holdfast why`: what happened to a lease, in words, and what keeps it if it waits.
 
 use clap::Args;
+use holdfast_client::Client;
+use holdfast_client::wire::event::LeaseHistory;
+use holdfast_client::wire::preview::Preview;
 
 use super::console::Console;
 use super::error::CliError;
 use super::which::{self, Which};
 use super::{plan, render};
-use crate::client::Client;
-use crate::wire::event::LeaseHistory;
-use crate::wire::preview::Preview;
 
 /// Which lease.
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
             .map(|line| line.cursor.to_string().len())
             .max()
             .unwrap_or(0);
-        let line = |line: &crate::wire::event::HistoryLine| {
+        let line = |line: &holdfast_client::wire::event::HistoryLine| {
             let when = render::when(line.at_ms, &console.zone);
             format!(
                 "{:>widest$}  {when}  {}\n",

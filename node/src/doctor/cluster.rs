@@ -2,18 +2,19 @@
 //!
 //! Uses only `/readyz`, because a machine that has merely joined holds no access token.
 
+use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use holdfast_api::forward;
+use holdfast_base::env::Clock;
+use holdfast_base::error::chain;
+use holdfast_client::credentials::Credentials;
+use holdfast_consensus::stamp::TRUST_MS;
 use jiff::fmt::rfc2822::DateTimeParser;
 use reqwest::header::DATE;
 
 use super::{Check, Status};
-use crate::api::forward;
-use crate::cli::error::{CliError, chain};
-use crate::client::credentials::Credentials;
-use crate::consensus::stamp::TRUST_MS;
-use crate::env::Clock;
 
 /// A node's response to `/readyz`.
 struct Response {
@@ -23,7 +24,7 @@ struct Response {
 }
 
 pub(crate) async fn checks(
-    credentials: Option<Result<Credentials, CliError>>,
+    credentials: Option<Result<Credentials, Box<dyn Error>>>,
     clock: &dyn Clock,
     timeout: Duration,
 ) -> Vec<Check> {
@@ -37,14 +38,14 @@ pub(crate) async fn checks(
         }
         Err(error) => vec![Check::error(
             "cluster",
-            error.told(),
+            chain(&*error),
             "correct credentials.toml, or HOLDFAST_ADDRESS, HOLDFAST_CA and HOLDFAST_TOKEN",
         )],
     }
 }
 
-fn connect(credentials: &Credentials) -> Result<reqwest::Client, CliError> {
-    Ok(forward::peers(credentials.tls()?).map_err(crate::client::ClientError::Setup)?)
+fn connect(credentials: &Credentials) -> Result<reqwest::Client, Box<dyn Error>> {
+    Ok(forward::peers(credentials.tls()?).map_err(holdfast_client::ClientError::Setup)?)
 }
 
 async fn request(

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use holdfast_device::nvml::NOT_INSTALLED;
+use holdfast_device::nvml::view::View;
+
 use super::Check;
 use super::sysfs::{attribute, entries};
-use crate::device::nvml::NOT_INSTALLED;
-use crate::device::nvml::view::View;
 
 const CUDA_MIN: (u32, u32) = (12, 0);
 /// 525 is the first driver branch for CUDA 12.

@@ -8,11 +8,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use holdfast_base::error::chain;
 use serde::Deserialize;
 use tokio::process::Command;
 
 use super::{Check, Status};
-use crate::cli::error::chain;
 
 struct Library {
     name: &'static str,

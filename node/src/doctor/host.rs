@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::{fs, io};
 
+use holdfast_executor::isolation;
+use holdfast_executor::isolation::Isolation;
 use nix::libc;
 use rustix::fs::{Access, access, statvfs};
 use rustix::thread::{CapabilitySet, Pid, capabilities};
 
 use super::Check;
-use crate::executor::isolation::{self, Isolation};
 
 const GIB: u64 = 1 << 30;
 /// Room for the first log segments and the node's emergency reserve.
@@ -124,12 +125,12 @@ fn check_clock(state: libc::c_int) -> Check {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_executor::supervisor::record::Namespace;
     use serde_json::json;
 
     use super::super::Status;
     use super::super::tests::assert_check;
     use super::*;
-    use crate::executor::supervisor::record::Namespace;
 
     #[test]
     fn unenforced_limits_are_named() {

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 
-use holdfast_node::executor::procfs;
+use holdfast_executor::procfs;
 
 use super::*;
 

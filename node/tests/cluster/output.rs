@@ -1,6 +1,6 @@
 //! Workload output is live and intact, and can be read from a line or a time on.
 
-use holdfast_node::env::{Clock, OsClock};
+use holdfast_base::env::{Clock, OsClock};
 use tokio::io::AsyncReadExt;
 use tokio::process::Child;
 

@@ -1,10 +1,10 @@
 //! A whole cluster that comes back changed: years later, and everywhere else.
 
-use holdfast_node::env::{Clock, OsClock};
-use holdfast_node::identity::authority::{Authority, NodeKey};
-use holdfast_node::identity::certificate::{Subject, cluster_of_authority};
-use holdfast_node::identity::pem;
-use holdfast_node::identity::secret::Secret;
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_base::identity::ca::{Authority, NodeKey};
+use holdfast_base::identity::certificate::{Subject, cluster_of_authority};
+use holdfast_base::identity::pem;
+use holdfast_base::identity::secret::Secret;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::io::{AsyncBufReadExt, BufReader};

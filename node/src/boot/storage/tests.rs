@@ -8,6 +8,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
+use holdfast_api::testing::World;
+use holdfast_base::identity::data_dir::DataFolder;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::tenant::Role;
 use holdfast_storage::adapter::{Adapter, Folders};
@@ -18,9 +20,6 @@ use openraft::storage::{RaftLogReader, RaftStateMachine};
 use openraft_rt_tokio::TokioRuntime;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-
-use crate::api::tests::world::World;
-use crate::identity::folder::DataFolder;
 
 /// What the released binary reported at one log index.
 #[derive(Deserialize)]

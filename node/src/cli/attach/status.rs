@@ -2,6 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_client::Client;
+use holdfast_client::history::{end_sentence, ended_how, memory_advice, micros};
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::node::GpuList;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::EndReason;
@@ -10,10 +14,6 @@ use holdfast_proto::placement::{Allocation, Exit};
 use crate::cli::event::Labels;
 use crate::cli::show::money;
 use crate::cli::{render, resource};
-use crate::client::Client;
-use crate::history::{end_sentence, ended_how, memory_advice, micros};
-use crate::wire::lease::LeaseView;
-use crate::wire::node::GpuList;
 
 /// Nodes that a status line names; the others are counted.
 const NODES_NAMED_MAX: usize = 4;

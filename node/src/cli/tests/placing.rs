@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use holdfast_api::testing::inventory;
 use holdfast_proto::device::Device;
 use holdfast_proto::id::{DeviceId, Incarnation};
 use holdfast_proto::lease::EndReason;
 use holdfast_storage::machine::LEVEL_MAX;
 
 use super::*;
-use crate::api::tests::world::inventory;
 
 /// An operator at a cluster whose every rule is in force.
 async fn operator_of_today() -> (Arc<World>, Person) {

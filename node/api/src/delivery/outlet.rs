@@ -1,0 +1,181 @@
+//! Posts one event to one receiver.
+//!
+//! Owns the seam [`Outlet`] and its real form over HTTP. Called by [`crate::dispatcher`]. The one rule: nothing that a receiver says is
+//! followed, kept or shown but its status: it may be a service inside that a tenant wants to read through us.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_base::error::chain;
+use holdfast_net::tls::web_client;
+use reqwest::Client;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::CONTENT_TYPE;
+use reqwest::redirect::Policy;
+
+use super::egress::Reach;
+
+/// Time to connect to a receiver.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for a receiver to take an event, all in all: whoever needs longer takes it first and works on it later.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+/// An answer that is longer is not read to its end; the connection is given up instead.
+const ANSWER_BYTES_MAX: usize = 16 << 10;
+/// A connection that no event has used for so long is closed.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// An event on its way, signed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    /// Names the event; the same at every try.
+    pub id: String,
+    /// When it was signed, in seconds since 1970.
+    pub at_s: u64,
+    /// The signature.
+    pub signature: String,
+    /// The event, as CloudEvents have it.
+    pub body: Bytes,
+}
+
+/// The way out.
+pub trait Outlet: Send + Sync + 'static {
+    /// Says why no webhook may lead to a URL, as far as that shows before a connection is made.
+    ///
+    /// # Errors
+    /// A text for a person.
+    fn check(&self, url: &str) -> Result<(), String>;
+
+    /// Posts once. The error is a text for a person.
+    fn post(&self, url: String, message: Message) -> BoxFuture<'_, Result<(), String>>;
+}
+
+/// Posts over HTTP.
+pub struct HttpOutlet {
+    reach: Arc<Reach>,
+    /// Made when they are needed: the roots of trust take memory, and most nodes never deliver.
+    encrypted: OnceLock<Result<Client, String>>,
+    clear: OnceLock<Result<Client, String>>,
+}
+
+impl HttpOutlet {
+    /// Posts to what `reach` allows.
+    pub fn new(reach: Reach) -> Self {
+        Self {
+            reach: Arc::new(reach),
+            encrypted: OnceLock::new(),
+            clear: OnceLock::new(),
+        }
+    }
+
+    fn client(&self, encrypted: bool) -> Result<&Client, String> {
+        let place = if encrypted { &self.encrypted } else { &self.clear };
+        let made = place.get_or_init(|| {
+            let builder = Client::builder()
+                .no_proxy()
+                .redirect(Policy::none())
+                .connect_timeout(CONNECT_TIMEOUT)
+                .timeout(ANSWER_TIMEOUT)
+                .pool_idle_timeout(IDLE)
+                .pool_max_idle_per_host(1)
+                .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
+                .dns_resolver(Guard {
+                    reach: self.reach.clone(),
+                    encrypted,
+                })
+                .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?);
+            builder.build().map_err(|error| chain(&error))
+        });
+        made.as_ref().map_err(Clone::clone)
+    }
+}
+
+impl Outlet for HttpOutlet {
+    fn check(&self, url: &str) -> Result<(), String> {
+        self.reach.judge(url).map(drop)
+    }
+
+    fn post(&self, url: String, message: Message) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let url = self.reach.judge(&url)?;
+            let request = self
+                .client(url.scheme() == "https")?
+                .post(url)
+                .header(CONTENT_TYPE, "application/cloudevents+json")
+                .header("webhook-id", message.id)
+                .header("webhook-timestamp", message.at_s)
+                .header("webhook-signature", message.signature)
+                .body(message.body);
+            let mut answer = request.send().await.map_err(told)?;
+            let status = answer.status();
+            let mut left = ANSWER_BYTES_MAX;
+            // Read to its end, an answer leaves a connection for the next event.
+            while let Ok(Some(piece)) = answer.chunk().await {
+                let Some(rest) = left.checked_sub(piece.len()) else {
+                    break;
+                };
+                left = rest;
+            }
+            match status.is_success() {
+                true => Ok(()),
+                false if status.is_redirection() => Err(format!(
+                    "it answered with status {}, and redirects are not followed",
+                    status.as_u16()
+                )),
+                false => Err(format!("it answered with status {}", status.as_u16())),
+            }
+        })
+    }
+}
+
+/// Why nothing came of a request.
+fn told(error: reqwest::Error) -> String {
+    match error.is_timeout() {
+        true => format!("it did not take the event within {} s", ANSWER_TIMEOUT.as_secs()),
+        false => chain(&error.without_url()),
+    }
+}
+
+/// Looks names up, and forgets the addresses that may not be reached: whatever a name leads to later, this is what is connected to.
+struct Guard {
+    reach: Arc<Reach>,
+    encrypted: bool,
+}
+
+impl Resolve for Guard {
+    fn resolve(&self, name: Name) -> Resolving {
+        let (reach, encrypted) = (self.reach.clone(), self.encrypted);
+        Box::pin(async move {
+            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let (reached, others): (Vec<SocketAddr>, Vec<_>) =
+                found.partition(|address| reach.permits(address.ip(), encrypted));
+            match (reached.is_empty(), others.first()) {
+                (true, Some(other)) => Err(Reach::refusal(other.ip()).into()),
+                _ => Ok(Box::new(reached.into_iter()) as Addrs),
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn a_name_that_leads_inside_leads_nowhere() {
+        let resolved = async |networks: &[&str]| {
+            let guard = Guard {
+                reach: Arc::new(Reach {
+                    networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
+                }),
+                encrypted: true,
+            };
+            guard.resolve("localhost".parse().unwrap()).await.map(Iterator::count)
+        };
+        assert!(resolved(&[]).await.unwrap_err().to_string().contains("networks"));
+        assert_eq!(resolved(&["127.0.0.1/32"]).await.unwrap(), 1);
+    }
+}

@@ -1,0 +1,236 @@
+//! Delivers webhooks while this node leads: a task for each, which carries out what its [`Course`] says.
+//!
+//! The leader delivers, because exactly one node believes to lead for long; where two do for a moment, a receiver is told some events twice
+//! under the same ids. One that cannot reach the log any more posts for a second at most, because it waits for the log to take how far it is.
+//! The one rule: whose token made a webhook, and whose it is, is judged again for every event, as for a stream that is open.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::wire::event::{CloudEventRef, source};
+use holdfast_consensus::Outcome;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::{Cursor, Digest};
+use holdfast_proto::subscription::SubscriptionKey;
+use holdfast_proto::tenant::Role;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::state::{Hooked, State, Subscribed};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::auth::Caller;
+use crate::backend::HistoryError;
+use crate::delivery::lifecycle::{Course, Step};
+use crate::delivery::sign::message_id;
+use crate::delivery::{Message, SigningSecret};
+use crate::event::filter::Filter;
+use crate::source::before;
+use crate::{Api, Parts};
+
+/// Events looked at together.
+const PAGE: usize = 128;
+/// Wait after the log has grown, so that what comes together is looked at together.
+const GATHER: Duration = Duration::from_millis(100);
+/// Wait before something that failed here is tried again.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Why nothing of a webhook is posted, whatever its receiver does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hindrance {
+    /// The token that made it was revoked or has expired.
+    TokenEnded,
+    /// Its secret was derived from the key of another authority, before a restore.
+    SecretLost,
+}
+
+/// Finds what hinders a webhook.
+pub fn hindrance(parts: &Parts, state: &State, hook: &Hooked) -> Option<Hindrance> {
+    if !token_holds(state, hook, parts.standing.time()) {
+        return Some(Hindrance::TokenEnded);
+    }
+    let secret = parts.signing.secret(&hook.salt);
+    secret
+        .is_some_and(|secret| secret.digest() != hook.secret)
+        .then_some(Hindrance::SecretLost)
+}
+
+fn token_holds(state: &State, hook: &Hooked, now: Timestamp) -> bool {
+    let access = state.access_tokens.get(&hook.token);
+    access.is_some_and(|access| !access.revoked && access.token.expires.is_none_or(|expires| expires > now))
+}
+
+/// Delivers from now on, whenever the interface's node leads.
+pub fn start(api: &Api) {
+    tokio::spawn(keep_delivering(api.clone()));
+}
+
+async fn keep_delivering(api: Api) {
+    let mut at_work: BTreeMap<SubscriptionKey, JoinHandle<()>> = BTreeMap::new();
+    loop {
+        let state = api.parts().committed.state();
+        let leads = leads(api.parts());
+        at_work.retain(|key, task| {
+            let stays = leads && state.webhooks.contains_key(key) && !task.is_finished();
+            if !stays {
+                task.abort();
+            }
+            stays
+        });
+        for (key, hook) in state.webhooks.iter().filter(|_| leads) {
+            let begin = || tokio::spawn(deliver(api.clone(), key.clone(), hook.salt));
+            at_work.entry(key.clone()).or_insert_with(begin);
+        }
+        let applied = state.applied.index;
+        drop(state);
+        // Who leads may change without an entry.
+        let _ = timeout(PAUSE, api.parts().committed.advanced(applied)).await;
+        sleep(GATHER).await;
+    }
+}
+
+fn leads(parts: &Parts) -> bool {
+    parts.standing.leadership().leader == Some(parts.node)
+}
+
+/// Delivers one webhook until it is removed, or this node leads no more.
+async fn deliver(api: Api, key: SubscriptionKey, salt: Digest) {
+    let parts = api.parts();
+    let secret = loop {
+        match parts.signing.secret(&salt) {
+            Some(secret) => break secret,
+            // A new voter is given the authority's key in a moment.
+            None => sleep(PAUSE).await,
+        }
+    };
+    let mut round = Round {
+        parts,
+        filter: None,
+        secret,
+        course: Course::default(),
+        key,
+    };
+    while leads(parts) {
+        let state = parts.committed.state();
+        let hook = state.webhooks.get(&round.key).filter(|hook| hook.salt == salt).cloned();
+        let (Some(hook), Some(logged)) = (hook, state.subscriptions.get(&round.key).cloned()) else {
+            return;
+        };
+        let sound = round.secret.digest() == hook.secret && token_holds(&state, &hook, parts.standing.time());
+        let applied = state.applied.index;
+        // What a post takes is not to keep an old state in memory.
+        drop(state);
+        match sound {
+            true => round.step(&logged, &hook, applied).await,
+            false => parts.committed.advanced(applied).await,
+        }
+    }
+}
+
+/// One webhook in delivery.
+struct Round<'a> {
+    parts: &'a Parts,
+    key: SubscriptionKey,
+    /// Made with the first event: it remembers leases that it has seen.
+    filter: Option<Filter>,
+    secret: SigningSecret,
+    course: Course,
+}
+
+impl Round<'_> {
+    async fn step(&mut self, logged: &Subscribed, hook: &Hooked, applied: u64) {
+        let now = self.parts.standing.time();
+        match self.course.step(logged, hook, now) {
+            Step::Find(after) => self.find(after, logged, hook, now).await,
+            Step::Post(event) => {
+                let result = self.post(event, hook).await;
+                self.course.posted(event, result, hook, self.parts.standing.time());
+            }
+            Step::Tell(delivery) => {
+                let key = self.key.clone();
+                let command = Command::ReportDelivery { key, delivery };
+                let proposing = self.parts.propose.propose(by_node(self.parts.node, command));
+                match timeout(self.parts.limits.propose_timeout, proposing).await {
+                    Ok(Outcome::Applied { .. } | Outcome::Refused { .. }) => self.course.told(),
+                    Ok(Outcome::Unknown { .. }) | Err(_) => sleep(PAUSE).await,
+                }
+            }
+            Step::Wait(until) => {
+                let left = until.map_or(Duration::MAX, |until| Duration::from_millis(until.since(now).0));
+                tokio::select! {
+                    () = self.parts.committed.advanced(applied) => sleep(GATHER).await,
+                    () = sleep(left) => {}
+                }
+                self.course.grown();
+            }
+        }
+    }
+
+    /// Looks at the next events for one that is for the receiver.
+    async fn find(&mut self, after: Cursor, logged: &Subscribed, hook: &Hooked, now: Timestamp) {
+        let records = match self.parts.committed.events(after, PAGE).await {
+            Ok(records) => records,
+            Err(error @ HistoryError::Compacted { through }) => {
+                return self.course.lost(through, error.to_string());
+            }
+            // This node fetches them from others.
+            Err(HistoryError::Reset { .. }) => return sleep(PAUSE).await,
+            Err(error) => {
+                tracing::warn!(%error, "a webhook waits; trying again");
+                return sleep(PAUSE).await;
+            }
+        };
+        let Some(last) = records.last().map(|record| record.cursor) else {
+            return self.course.ended();
+        };
+        let state = self.parts.committed.state();
+        match records.iter().find(|record| self.wants(&state, record, logged, hook)) {
+            Some(record) => self.course.found(record.cursor),
+            None => {
+                self.course.passed(last, logged, now);
+                // A long way is gone in pieces.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Whether an event is for the receiver: one that its owner sees and it has asked for. Of what happens to itself it is told nothing but
+    /// a test, or each failure would make another event to fail with.
+    fn wants(&mut self, state: &State, record: &EventRecord, logged: &Subscribed, hook: &Hooked) -> bool {
+        if record.event.subscription() == Some(&self.key) {
+            return matches!(record.event, Event::WebhookTested { .. });
+        }
+        let filter = self.filter.get_or_insert_with(|| {
+            let caller = Caller {
+                token: hook.token,
+                // The owner's rights, also where an operator has made it.
+                role: Role::Subscriber,
+                tenant: self.key.tenant.clone(),
+                project: None,
+            };
+            Filter::of_subscription(caller, &logged.filter)
+        });
+        filter.passes(state, record)
+    }
+
+    async fn post(&self, event: Cursor, hook: &Hooked) -> Result<(), String> {
+        let found = self.parts.committed.events(before(event), 1).await;
+        let found = found.map_err(|error| error.to_string())?;
+        let record: &Arc<EventRecord> = found
+            .first()
+            .filter(|record| record.cursor == event)
+            .ok_or("the event is gone")?;
+        let cluster = self.parts.committed.state().cluster.id;
+        let body =
+            serde_json::to_vec(&CloudEventRef::of(&source(cluster), record)).map_err(|error| error.to_string())?;
+        let (id, at_s) = (message_id(cluster, event), self.parts.clock.wall_ms() / 1_000);
+        let message = Message {
+            signature: self.secret.sign(&id, at_s, &body),
+            id,
+            at_s,
+            body: body.into(),
+        };
+        self.parts.outlet.post(hook.url.clone(), message).await
+    }
+}

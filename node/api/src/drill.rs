@@ -1,0 +1,49 @@
+//! `/v1/drills`: faults on purpose, where a node's operator allows them.
+//!
+//! Called by `holdfast chaos live`. The one rule: a drill names the leadership that it is meant for, so that one that comes late, or
+//! twice, hits nobody else.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use holdfast_client::wire::cluster::{Drill, DrillOrder};
+use holdfast_client::wire::problem::code;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::Posted;
+use crate::problem::Failure;
+
+/// Time for the answer to leave, in milliseconds.
+const ANSWER_MS: u64 = 100;
+
+/// Kills the daemon that answers, if it leads in the term that is named. Whatever runs it must start it again.
+#[utoipa::path(post, path = "/v1/drills/leader-kill", tag = "cluster", request_body = DrillOrder,
+    responses((status = 202, description = "It is killed in a moment", body = Drill)))]
+pub async fn kill_leader(
+    State(api): State<Api>,
+    caller: Caller,
+    Posted(order): Posted<DrillOrder>,
+) -> Result<Response, Failure> {
+    let Some(kill) = api.parts().kill.clone() else {
+        let detail = "this node allows no drills: start it with --drills, or set `drills = true` under [node] in its configuration";
+        return Err(Failure::new(StatusCode::FORBIDDEN, code::DRILLS_OFF, detail));
+    };
+    let now = api.parts().standing.leadership();
+    if now.leader != Some(api.parts().node) || now.term != order.term {
+        let detail = format!(
+            "this node does not lead in term {}; the newest that it knows is {}",
+            order.term, now.term
+        );
+        return Err(Failure::new(StatusCode::CONFLICT, code::NOT_LEADING, detail));
+    }
+    tracing::warn!(token = %caller.token, term = order.term, "an operator has this daemon killed: it is a drill");
+    tokio::spawn(async move {
+        tokio::time::sleep(Duration::from_millis(ANSWER_MS)).await;
+        kill();
+    });
+    Ok((StatusCode::ACCEPTED, Json(Drill { in_ms: ANSWER_MS })).into_response())
+}

@@ -1,0 +1,240 @@
+//! `/v1/leases/{lease}/logs`: what the work writes, from any node.
+//!
+//! The node that is asked gathers the output of every member: its own from [`crate::backend::Logs`], others' over HTTPS. It follows a lease
+//! from one place to the next and ends when the lease has ended and all was read. The one rule: a line is given with the placement and
+//! the position that it came from, so that a client whose connection broke goes on without gap or repeat.
+
+pub mod follow;
+pub mod lines;
+mod start;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, Query, State};
+use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use futures_util::{Stream, StreamExt};
+use holdfast_base::moment;
+use holdfast_client::wire::FORWARDED;
+use holdfast_client::wire::lease::LogLine;
+use holdfast_client::wire::log::{FILTERS, LogOptions};
+use holdfast_client::wire::problem::code;
+use holdfast_proto::id::Epoch;
+use holdfast_storage::machine::state::Lease;
+use jiff::tz::TimeZone;
+use serde::Deserialize;
+use tokio::sync::mpsc::{Receiver, channel};
+use tokio_stream::wrappers::ReceiverStream;
+
+use self::follow::{Follow, Place};
+use crate::Api;
+use crate::auth::Caller;
+use crate::problem::Failure;
+use crate::read::{Reading, read, stale};
+
+/// Lines that wait for the client before the reading stands still.
+const LINES_QUEUED: usize = 256;
+/// The same for raw chunks, which hold up to 64 KiB each.
+const CHUNKS_QUEUED: usize = 8;
+
+/// Which part of the output.
+#[derive(Debug, Default, Deserialize)]
+pub struct LogQuery {
+    #[serde(default)]
+    follow: bool,
+    after: Option<String>,
+    rank: Option<u32>,
+    epoch: Option<u32>,
+    consistency: Option<String>,
+    #[serde(default)]
+    raw: bool,
+    tail: Option<u64>,
+    since: Option<String>,
+    since_ms: Option<u64>,
+    /// Between nodes: return the position that `tail` and `since` select, instead of the output.
+    #[serde(default)]
+    locate: bool,
+}
+
+impl LogQuery {
+    fn options(&self, now_ms: u64) -> Result<LogOptions, Failure> {
+        let since = self.since.as_deref().map(moment::parse).transpose();
+        let since = since.map_err(|advice| Failure::bad_request(format!("invalid since: {advice}")))?;
+        let since_ms = since
+            .map(|since| since.past_ms(now_ms, &TimeZone::UTC))
+            .max(self.since_ms);
+        Ok(LogOptions {
+            raw: self.raw,
+            tail: self.tail,
+            since_ms,
+        })
+    }
+}
+
+/// Reads what the work wrote; with `follow`, until the lease has ended.
+#[utoipa::path(get, path = "/v1/leases/{lease}/logs", tag = "leases",
+    params(("lease" = String, Path, description = "Its id"),
+        ("follow" = Option<bool>, Query, description = "Go on until the lease has ended"),
+        ("rank" = Option<u32>, Query, description = "Only this member's"),
+        ("tail" = Option<u64>, Query, description = "Only the last so many lines of each rank"),
+        ("since" = Option<String>, Query, description = "Only lines written since then: a duration such as `10m`, or an RFC 3339 time"),
+        ("since_ms" = Option<u64>, Query, description = "The same in milliseconds since 1970"),
+        ("raw" = Option<bool>, Query, description = "Exact bytes as soon as they are written, instead of whole lines of text"),
+        ("after" = Option<String>, Query, description = "Only behind these positions: `rank:epoch:position`, with commas"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "The text; lines with their positions when NDJSON is accepted", content(
+        (String = "text/plain"), (LogLine = "application/x-ndjson")))))]
+pub async fn logs(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Query(query): Query<LogQuery>,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let places = query.after.as_deref().map(places).transpose()?.unwrap_or_default();
+    let permit = api.streams.clone().try_acquire_owned().map_err(|_| {
+        let detail = "this node has as many streams open as it may; try another node";
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
+    })?;
+    let forwarded = headers.contains_key(FORWARDED);
+    // The node that passes the request on has looked the lease up already; this replica may know a little less.
+    let reading = if forwarded {
+        stale(&api)
+    } else {
+        read(&api, query.consistency.as_deref()).await?
+    };
+    let lease = caller.lease(&reading.state, &id)?;
+    let mut options = query.options(api.parts().clock.wall_ms())?;
+    let (rank, epoch) = (query.rank.unwrap_or(0), Epoch(query.epoch.unwrap_or(lease.epoch.0)));
+    if forwarded && query.locate {
+        let start = start::locate(&*api.parts().logs, lease.id(), epoch, options).await;
+        let start = start.map_err(|error| Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, error.to_string()))?;
+        return Ok(([(FILTERS, "1")], axum::Json(start)).into_response());
+    }
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    let structured = accept.is_some_and(|accept| accept.contains("application/x-ndjson"));
+    // Plain text need not wait for the end of a line unless another member could write into it.
+    let members = lease.placement.as_ref().map(|placement| placement.members.len());
+    options.raw |=
+        !structured && (query.rank.is_some() || members == Some(1) || lease.requested.request.devices_max == 1);
+    let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
+    let follow = Follow {
+        api: api.clone(),
+        lease: lease.id(),
+        rank: query.rank,
+        follow: query.follow,
+        places: std::sync::Mutex::new(places),
+        authorization: headers.get(AUTHORIZATION).cloned(),
+        out,
+    };
+    if forwarded {
+        tokio::spawn(async move {
+            follow.local(rank, epoch, query.follow, options.raw).await;
+            drop(permit);
+        });
+    } else {
+        check_placed(lease, &query)?;
+        tokio::spawn(async move {
+            follow.read(options).await;
+            drop(permit);
+        });
+    }
+    Ok(answer(
+        &reading,
+        structured,
+        query.raw,
+        lines,
+        api.limits().bookmark_every,
+    ))
+}
+
+/// Rejects a request for output that cannot exist.
+fn check_placed(lease: &Lease, query: &LogQuery) -> Result<(), Failure> {
+    if lease.placement.is_none() && !query.follow {
+        let detail = format!(
+            "{} was not started yet; `holdfast why {}` says why",
+            lease.id(),
+            lease.id()
+        );
+        return Err(Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, detail));
+    }
+    if let (Some(rank), Some(placement)) = (query.rank, &lease.placement)
+        && placement.members.iter().all(|member| member.allocation.rank != rank)
+    {
+        let (id, members) = (lease.id(), placement.members.len());
+        let detail = match members {
+            1 => format!("{id} has one member, of rank 0"),
+            members => format!("{id} has ranks 0 to {}", members - 1),
+        };
+        return Err(Failure::bad_request(detail));
+    }
+    Ok(())
+}
+
+/// The lines, and an empty one wherever nothing was written for a while: so a client knows a node that is quiet from one
+/// that hangs, whose kernel still answers for it.
+fn alive(lines: impl Stream<Item = Bytes> + Send + 'static, every: Duration) -> impl Stream<Item = Bytes> + Send {
+    let lines = Box::pin(lines);
+    futures_util::stream::unfold(lines, move |mut lines| async move {
+        match tokio::time::timeout(every, lines.next()).await {
+            Ok(Some(line)) => Some((line, lines)),
+            Ok(None) => None,
+            Err(_) => Some((Bytes::from_static(b"\n"), lines)),
+        }
+    })
+}
+
+fn answer(
+    reading: &Reading,
+    structured: bool,
+    exact: bool,
+    lines: Receiver<LogLine>,
+    life_every: Duration,
+) -> Response {
+    let kind = match (structured, exact) {
+        (true, _) => "application/x-ndjson",
+        (false, true) => "application/octet-stream",
+        (false, false) => "text/plain; charset=utf-8",
+    };
+    let lines = ReceiverStream::new(lines).map(move |line| match (structured, exact) {
+        (true, _) => Bytes::from(serde_json::to_string(&line).unwrap_or_default() + "\n"),
+        (false, true) => Bytes::from(line.bytes().into_owned()),
+        (false, false) => Bytes::from(line.text),
+    });
+    // A reader of plain text takes what it gets; one of lines is told that the node lives, by a line without anything.
+    let body = match structured {
+        true => Body::from_stream(alive(lines, life_every).map(Ok::<_, Infallible>)),
+        false => Body::from_stream(lines.map(Ok::<_, Infallible>)),
+    };
+    let mut response = ([(CONTENT_TYPE, kind)], [(FILTERS, "1")], body).into_response();
+    reading.mark(&mut response);
+    response
+}
+
+/// Reads `rank:epoch:position,…`.
+fn places(text: &str) -> Result<BTreeMap<u32, Place>, Failure> {
+    let wrong = || Failure::bad_request("after is `rank:epoch:position`, with commas");
+    text.split(',')
+        .map(|place| {
+            let mut parts = place.split(':');
+            let (Some(rank), Some(epoch), Some(position), None) =
+                (parts.next(), parts.next(), parts.next(), parts.next())
+            else {
+                return Err(wrong());
+            };
+            let rank = rank.parse().map_err(|_| wrong())?;
+            let epoch = epoch.parse().map(Epoch).map_err(|_| wrong())?;
+            Ok((
+                rank,
+                Place {
+                    epoch,
+                    position: position.parse().map_err(|_| wrong())?,
+                },
+            ))
+        })
+        .collect()
+}

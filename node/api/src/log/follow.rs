@@ -1,0 +1,488 @@
+//! Follows the output of a lease over its members and places.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::http::HeaderValue;
+use axum::http::header::AUTHORIZATION;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use holdfast_client::wire::lease::LogLine;
+use holdfast_client::wire::log::{FILTERS, LogOptions};
+use holdfast_proto::event::Event;
+use holdfast_proto::id::{Attempt, Cursor, Epoch, LeaseId, NodeId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::machine::state::State as Machine;
+use tokio::sync::mpsc::Sender;
+use tokio::time::{sleep, timeout};
+
+use super::lines::Lines;
+use super::start::{Start, locate};
+use crate::Api;
+use crate::backend::LogRequest;
+use crate::forward::member_log;
+
+/// Bytes read at once.
+const READ_BYTES: usize = 64 * 1_024;
+/// Wait before an answer without bytes is asked for again, and before a member that cannot be reached is.
+const PAUSE: Duration = Duration::from_millis(100);
+/// How long members are followed after their lease has ended. What they have written is then read without a time limit.
+const LAST_READ: Duration = Duration::from_secs(5);
+
+/// Time for a member's node to begin its answer. One that hangs takes the connection and never does.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Silence after which a member's node counts as hanging: it gives a sign of life every 5 s.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// Most events read to find where a lease was before.
+const EVENTS_MAX: usize = 10_000;
+
+/// How far one member's output was read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Place {
+    /// The placement that wrote it.
+    pub epoch: Epoch,
+    /// Bytes read.
+    pub position: u64,
+}
+
+/// One client that reads the output of one lease.
+pub struct Follow {
+    /// The interface.
+    pub api: Api,
+    /// The lease.
+    pub lease: LeaseId,
+    /// Only this member's.
+    pub rank: Option<u32>,
+    /// Go on until the lease has ended.
+    pub follow: bool,
+    /// What the client has, by rank.
+    pub places: Mutex<BTreeMap<u32, Place>>,
+    /// What the client showed, to show it to other nodes.
+    pub authorization: Option<HeaderValue>,
+    /// Where lines go.
+    pub out: Sender<LogLine>,
+}
+
+/// What changes when there may be more to read.
+type Seen = (Epoch, Attempt, LeaseStatus);
+/// Ranks and their nodes.
+type Members = Vec<(u32, NodeId)>;
+/// Where `tail` and `since` make each log start, by epoch and rank; or why they cannot be applied to it.
+type Starts = BTreeMap<(Epoch, u32), Result<Start, String>>;
+
+impl Follow {
+    /// Reads every member, place after place, from the first place on that the client does not know.
+    pub async fn run(&self) {
+        self.read(LogOptions::default()).await;
+    }
+
+    /// As [`Self::run`], with options.
+    pub(super) async fn read(&self, options: LogOptions) {
+        let (mut shown, raw) = (self.known(), options.raw);
+        let mut unread = shown.unwrap_or_default();
+        let mut starts = self.starts(unread, options).await;
+        while let Some((seen, members)) = self.look() {
+            for (epoch, mut members) in self.earlier(unread, seen.0).await {
+                members.retain(|(rank, _)| !matches!(starts.get(&(epoch, *rank)), Some(Ok(start)) if start.empty));
+                self.seek(&mut starts, epoch, &members, raw).await;
+                self.head(&mut shown, epoch, &members).await;
+                self.members(&members, epoch, false, raw).await;
+            }
+            unread = seen.0;
+            if !members.is_empty() {
+                self.seek(&mut starts, seen.0, &members, raw).await;
+                self.head(&mut shown, seen.0, &members).await;
+                tokio::select! {
+                    () = self.members(&members, seen.0, self.follow, raw) => {}
+                    // A slow client may still be far behind.
+                    () = self.overtaken(seen.0), if self.follow => self.members(&members, seen.0, false, raw).await,
+                    () = self.out.closed() => return,
+                }
+                unread = seen.0.next();
+            }
+            if seen.2.is_ended() || !self.follow {
+                return;
+            }
+            tokio::select! {
+                () = self.changed(seen) => {}
+                () = self.out.closed() => return,
+            }
+        }
+    }
+
+    /// Resolves `tail` and `since` from the newest placement backwards, for the ranks that the client is not resuming.
+    async fn starts(&self, first: Epoch, options: LogOptions) -> Starts {
+        let mut starts = Starts::new();
+        let Some((seen, members)) = self.look().filter(|_| options.filters()) else {
+            return starts;
+        };
+        let resumed = self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut placements = self.earlier(first, seen.0).await;
+        placements.push((seen.0, members));
+        let mut counted = BTreeMap::<u32, u64>::new();
+        for (epoch, mut members) in placements.into_iter().rev() {
+            members.retain(|(rank, _)| !resumed.contains_key(rank));
+            let located = members.into_iter().map(|(rank, node)| {
+                let tail = options
+                    .tail
+                    .map(|tail| tail.saturating_sub(counted.get(&rank).copied().unwrap_or(0)));
+                async move {
+                    if tail == Some(0) && epoch < seen.0 {
+                        return (
+                            rank,
+                            Ok(Start {
+                                empty: true,
+                                ..Start::default()
+                            }),
+                        );
+                    }
+                    (
+                        rank,
+                        self.start(rank, node, epoch, LogOptions { tail, ..options }).await,
+                    )
+                }
+            });
+            let located = join_all(located).await;
+            for (rank, start) in located {
+                let lines = counted.entry(rank).or_default();
+                *lines = lines.saturating_add(start.as_ref().map_or(0, |start| start.lines));
+                starts.insert((epoch, rank), start);
+            }
+        }
+        starts
+    }
+
+    async fn start(&self, rank: u32, node: NodeId, epoch: Epoch, options: LogOptions) -> Result<Start, String> {
+        let parts = self.api.parts();
+        if node == parts.node {
+            return locate(&*parts.logs, self.lease, epoch, options)
+                .await
+                .map_err(|error| error.to_string());
+        }
+        let label = label(&parts.committed.state(), node);
+        let unreachable = || format!("{label} is unreachable");
+        let query = format!("&locate=true{}", options.query());
+        let response = self
+            .ask(rank, node, epoch, false, &query)
+            .await
+            .ok_or_else(unreachable)?;
+        if !response.headers().contains_key(FILTERS) {
+            return Err(format!("{label} runs an older version"));
+        }
+        timeout(ANSWER_WITHIN, response.json())
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(unreachable)
+    }
+
+    /// Moves the members of a placement to their starts, once.
+    async fn seek(&self, starts: &mut Starts, epoch: Epoch, members: &[(u32, NodeId)], raw: bool) {
+        for &(rank, _) in members {
+            match starts.remove(&(epoch, rank)) {
+                // The empty record lets a client resume from here, even if this rank writes nothing before it reconnects.
+                Some(Ok(start)) if raw => _ = self.give(LogLine::output(rank, epoch.0, start.position, b"")).await,
+                Some(Ok(Start { position, .. })) => self.advance(rank, Place { epoch, position }),
+                Some(Err(why)) => {
+                    let text = format!("cannot apply tail or since to rank {rank} of epoch {epoch}: {why}");
+                    self.note(rank, epoch, text).await;
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Reads the output that was written on this node.
+    pub async fn here(&self, rank: u32, epoch: Epoch, follow: bool) {
+        self.local(rank, epoch, follow, false).await;
+    }
+
+    /// As [`Self::here`]; when `raw`, in chunks of exact bytes instead of lines.
+    pub(super) async fn local(&self, rank: u32, epoch: Epoch, follow: bool, raw: bool) {
+        let text = |(position, text): (u64, String)| LogLine::output(rank, epoch.0, position, text.as_bytes());
+        let exact = |(position, bytes): (u64, Vec<u8>)| LogLine::output(rank, epoch.0, position, &bytes);
+        let mut lines = Lines::from(self.position(rank, epoch));
+        while !self.out.is_closed() {
+            let request = self.request(epoch, lines.end(), follow);
+            let chunk = match self.api.parts().logs.read(request).await {
+                Ok(chunk) => chunk,
+                Err(why) => {
+                    self.note(rank, epoch, format!("the rest of epoch {epoch} is missing: {why}"))
+                        .await;
+                    break;
+                }
+            };
+            let mut bytes = &chunk.bytes[..];
+            if chunk.from > lines.end() {
+                // Rotation may have cut a character in two: skip its UTF-8 continuation bytes.
+                let cut = bytes.iter().take(3).take_while(|byte| **byte & 0xc0 == 0x80).count();
+                bytes = &bytes[cut..];
+                let from = chunk.from + cut as u64;
+                let lost = from - lines.end();
+                self.note(
+                    rank,
+                    epoch,
+                    format!("{lost} bytes are missing: older output is not kept"),
+                )
+                .await;
+                lines.skip_to(from);
+            }
+            let records: Vec<LogLine> = match raw {
+                true => lines.push_raw(bytes, false).into_iter().map(exact).collect(),
+                false => lines.push(bytes).into_iter().map(text).collect(),
+            };
+            for record in records {
+                if !self.give(record).await {
+                    return;
+                }
+            }
+            if chunk.bytes.is_empty() {
+                if chunk.ended || !follow {
+                    break;
+                }
+                sleep(PAUSE).await;
+            }
+        }
+        let rest = match raw {
+            true => lines.push_raw(b"", true).map(exact),
+            false => lines.finish().map(text),
+        };
+        if let Some(rest) = rest {
+            self.give(rest).await;
+        }
+    }
+
+    /// The placement that the client has read last.
+    fn known(&self) -> Option<Epoch> {
+        let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
+        places.values().map(|place| place.epoch).max()
+    }
+
+    /// The placements from one that the client knows up to the present one, which is left out, with their members.
+    async fn earlier(&self, known: Epoch, current: Epoch) -> Vec<(Epoch, Members)> {
+        if current.0 <= 1 || known >= current {
+            return Vec::new();
+        }
+        let committed = &self.api.parts().committed;
+        let records = committed.lease_events(self.lease, Cursor::default(), EVENTS_MAX).await;
+        let records = records.unwrap_or_default();
+        let placed = records.iter().filter_map(|record| match &record.event {
+            Event::PlacementCommitted { epoch, allocations, .. } if *epoch >= known && *epoch < current => {
+                let members = allocations.iter().map(|member| (member.rank, member.node));
+                let wanted = members.filter(|(rank, _)| self.rank.is_none_or(|only| only == *rank));
+                Some((*epoch, wanted.collect()))
+            }
+            _ => None,
+        });
+        placed.collect()
+    }
+
+    /// Says where what follows was written, once more than one placement is shown.
+    async fn head(&self, shown: &mut Option<Epoch>, epoch: Epoch, members: &[(u32, NodeId)]) {
+        let moved = shown
+            .replace(epoch)
+            .map_or(epoch.0 > 1 || self.has_moved(epoch), |last| last != epoch);
+        if let Some((rank, _)) = members.first().filter(|_| moved) {
+            let state = self.api.parts().committed.state();
+            let mut labels: Vec<String> = members.iter().map(|(_, node)| label(&state, *node)).collect();
+            labels.dedup();
+            self.note(*rank, epoch, format!("— epoch {epoch} on {} —", labels.join(", ")))
+                .await;
+        }
+    }
+
+    /// Whether the lease has been placed again since.
+    fn has_moved(&self, epoch: Epoch) -> bool {
+        self.look().is_some_and(|(seen, _)| seen.0 > epoch)
+    }
+
+    /// Tells the reader something that is no output.
+    async fn note(&self, rank: u32, epoch: Epoch, text: String) {
+        let position = self.position(rank, epoch);
+        // A client that has gone is found out by the next line.
+        let _ = self
+            .out
+            .send(LogLine {
+                rank,
+                epoch: epoch.0,
+                position,
+                text: String::new(),
+                note: Some(text),
+                base64: None,
+            })
+            .await;
+    }
+
+    fn look(&self) -> Option<(Seen, Members)> {
+        let state = self.api.parts().committed.state();
+        let lease = state.leases.get(&self.lease)?;
+        let placement = lease.placement.as_ref();
+        let members = placement.into_iter().flat_map(|placement| &placement.members);
+        let wanted = members.map(|member| (member.allocation.rank, member.allocation.node));
+        let members = wanted
+            .filter(|(rank, _)| self.rank.is_none_or(|only| only == *rank))
+            .collect();
+        let attempt = placement.map(|placement| placement.attempt).unwrap_or_default();
+        Some(((lease.epoch, attempt, lease.status), members))
+    }
+
+    /// Waits until the lease is in another state than `seen`, or forgotten.
+    async fn changed(&self, seen: Seen) {
+        let committed = &self.api.parts().committed;
+        loop {
+            let index = committed.state().applied.index;
+            match self.look() {
+                Some((now, _)) if now == seen => committed.advanced(index).await,
+                _ => return,
+            }
+        }
+    }
+
+    /// Waits until there is no point in reading this placement any more.
+    async fn overtaken(&self, epoch: Epoch) {
+        let committed = &self.api.parts().committed;
+        loop {
+            let index = committed.state().applied.index;
+            match self.look() {
+                Some((seen, _)) if seen.0 == epoch && seen.2.is_ended() => return sleep(LAST_READ).await,
+                Some((seen, _)) if seen.0 == epoch => committed.advanced(index).await,
+                _ => return,
+            }
+        }
+    }
+
+    async fn members(&self, members: &[(u32, NodeId)], epoch: Epoch, follow: bool, raw: bool) {
+        join_all(
+            members
+                .iter()
+                .map(|(rank, node)| self.member(*rank, *node, epoch, follow, raw)),
+        )
+        .await;
+    }
+
+    async fn member(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) {
+        if node == self.api.parts().node {
+            return self.local(rank, epoch, follow, raw).await;
+        }
+        let mut told = false;
+        loop {
+            let Err(why) = self.remote(rank, node, epoch, follow, raw).await else {
+                return;
+            };
+            if !told {
+                let going = if follow {
+                    "waiting for it"
+                } else {
+                    "that part is missing"
+                };
+                self.note(rank, epoch, format!("the output of epoch {epoch} is on {why}; {going}"))
+                    .await;
+                told = true;
+            }
+            if !follow || self.out.is_closed() {
+                return;
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Reads a member's output from its node; says why when it was not read to its end.
+    async fn remote(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, raw: bool) -> Result<(), String> {
+        let state = self.api.parts().committed.state();
+        let label = label(&state, node);
+        let Some(known) = state.nodes.get(&node) else {
+            return Err(format!("{label}, which is no node of the cluster any more"));
+        };
+        let why = || match known.status {
+            NodeStatus::Unreachable | NodeStatus::Lost => {
+                format!("{label}, which cannot be heard since {}", known.since)
+            }
+            NodeStatus::Removed => format!("{label}, which was removed"),
+            NodeStatus::Joined | NodeStatus::Ready => format!("{label}, which does not answer"),
+        };
+        let response = self
+            .ask(rank, node, epoch, follow, &format!("&raw={raw}"))
+            .await
+            .ok_or_else(why)?;
+        let mut bytes = response.bytes_stream();
+        let mut lines = Lines::of_json();
+        while let Some(chunk) = timeout(SILENCE_MAX, bytes.next()).await.map_err(|_| why())? {
+            let chunk = chunk.map_err(|_| why())?;
+            for (_, text) in lines.push(&chunk) {
+                if text.trim_end().is_empty() {
+                    continue; // A sign of life.
+                }
+                let line = serde_json::from_str::<LogLine>(&text).map_err(|_| why())?;
+                if !self.give(line).await {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a log request to a member's node, with `more` query parameters.
+    async fn ask(&self, rank: u32, node: NodeId, epoch: Epoch, follow: bool, more: &str) -> Option<reqwest::Response> {
+        let parts = self.api.parts();
+        let address = parts.committed.state().nodes.get(&node)?.spec.address.to_string();
+        let position = self.position(rank, epoch);
+        let mut request = member_log(&parts.peers, &address, self.lease, rank, epoch, position, follow)
+            .build()
+            .ok()?;
+        let query = format!("{}{more}", request.url().query()?);
+        request.url_mut().set_query(Some(&query));
+        if let Some(authorization) = &self.authorization {
+            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        }
+        let answered = timeout(ANSWER_WITHIN, parts.peers.execute(request)).await.ok()?;
+        answered.and_then(reqwest::Response::error_for_status).ok()
+    }
+
+    fn request(&self, epoch: Epoch, after: u64, follow: bool) -> LogRequest {
+        LogRequest {
+            lease: self.lease,
+            epoch,
+            after,
+            bytes_max: READ_BYTES,
+            wait: follow,
+        }
+    }
+
+    /// How far a member was read in a placement; a new placement's output begins anew.
+    fn position(&self, rank: u32, epoch: Epoch) -> u64 {
+        let places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
+        places
+            .get(&rank)
+            .filter(|place| place.epoch == epoch)
+            .map_or(0, |place| place.position)
+    }
+
+    /// Gives a line to the client; tells whether the client is still there.
+    async fn give(&self, line: LogLine) -> bool {
+        let place = Place {
+            epoch: Epoch(line.epoch),
+            position: line.position,
+        };
+        let rank = line.rank;
+        let sent = self.out.send(line).await.is_ok();
+        if sent {
+            self.advance(rank, place);
+        }
+        sent
+    }
+
+    fn advance(&self, rank: u32, place: Place) {
+        self.places
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(rank, place);
+    }
+}
+
+/// A node's label; its id when it is no longer known.
+fn label(state: &Machine, node: NodeId) -> String {
+    let known = state.nodes.get(&node);
+    known.map_or_else(|| node.to_string(), |known| known.spec.label.to_string())
+}

@@ -1,0 +1,111 @@
+//! `/v1/previews` and `/v1/leases/{lease}/preview`: what would come of an order or of a lease that waits, planned now.
+//!
+//! The one rule: nothing is granted, kept or written by asking.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::preview::{Preview, PreviewMember, Removed};
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Span;
+use holdfast_scheduler::explain::{Explanation, models_of};
+use holdfast_scheduler::{explain, forecast};
+use holdfast_storage::machine::Right;
+use holdfast_storage::machine::state::State as Machine;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::Posted;
+use crate::command::rehearse;
+use crate::lease::{command, conditions, fields, resources, tenant_of};
+use crate::problem::Failure;
+use crate::quote::{limited, powered};
+use crate::read::Reading;
+
+/// Plans an order. Nothing is granted by it.
+#[utoipa::path(post, path = "/v1/previews", tag = "leases", request_body = LeaseOrder,
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "What would come of it", body = Preview)))]
+pub async fn preview(
+    State(api): State<Api>,
+    caller: Caller,
+    reading: Reading,
+    Posted(order): Posted<LeaseOrder>,
+) -> Result<Response, Failure> {
+    let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let (plan, priority) = (order.plan, order.priority);
+    let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
+    let (wanted, conditions) = (resources(order.clone()), conditions(&order));
+    let fields = fields(&order);
+    powered(&reading.state, &wanted, &conditions)?;
+    rehearse(&api, &caller, &reading.state, command(order, tenant.clone()))
+        .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
+    let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
+    let preview = told(&reading.state, explanation);
+    let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();
+    reading.mark(&mut response);
+    Ok(response)
+}
+
+/// Plans a lease that waits, and says what keeps it.
+#[utoipa::path(get, path = "/v1/leases/{lease}/preview", tag = "leases",
+    params(("lease" = String, Path, description = "Its id"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "What would come of it now", body = Preview)))]
+pub async fn of_lease(caller: Caller, reading: Reading, Path(id): Path<String>) -> Result<Response, Failure> {
+    let state = &reading.state;
+    let lease = caller.lease(state, &id)?;
+    if lease.queue_key().is_none() {
+        let needed = "only a lease that waits is planned";
+        let rejection = Rejection::LeaseState {
+            lease: lease.id(),
+            status: lease.status,
+            needed: needed.to_owned(),
+        };
+        return Err(Failure::refused(rejection, None));
+    }
+    // It looks at all nodes many times, which no worker of the runtime waits for.
+    let (planned, waits, now) = (state.clone(), lease.id(), reading.now);
+    let starts = tokio::task::spawn_blocking(move || forecast::starts(&planned, now).remove(&waits)).await;
+    let mut preview = told(state, explain::lease(state, lease));
+    if let Ok(Some(at)) = starts {
+        // As the queue has it.
+        preview.earliest_ms = Some(at.0);
+    }
+    Ok(reading.answer(&preview))
+}
+
+/// What is planned on one node; `None` when the node is gone.
+pub fn member(state: &Machine, allocation: &Allocation) -> Option<PreviewMember> {
+    let node = state.nodes.get(&allocation.node)?;
+    Some(PreviewMember {
+        node: node.spec.label.to_string(),
+        zone: node.spec.zone.clone(),
+        devices: u32::try_from(allocation.devices.len()).unwrap_or(u32::MAX),
+        models: models_of(state, allocation),
+    })
+}
+
+fn told(state: &Machine, explanation: Explanation) -> Preview {
+    let removed = explanation.removed.iter().map(|(what, nodes)| Removed {
+        what: (*what).to_owned(),
+        nodes: *nodes,
+    });
+    Preview {
+        fits: explanation.reason.is_none(),
+        members: explanation
+            .allocations
+            .iter()
+            .filter_map(|part| member(state, part))
+            .collect(),
+        reason: explanation.reason.map(|reason| reason.to_string()),
+        nodes: explanation.nodes,
+        removed: removed.collect(),
+        largest: explanation.largest,
+        earliest_ms: explanation.earliest.map(|at| at.0),
+        give_way: explanation.give_way,
+        before: u32::try_from(explanation.before).unwrap_or(u32::MAX),
+    }
+}

@@ -1,0 +1,343 @@
+//! `/v1/quotes`: what a lease would cost, before it exists.
+//!
+//! The one rule: the rate quoted is the rate that is charged, because a lease keeps the prices that it was requested under.
+
+use std::collections::BTreeMap;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use holdfast_client::history::conditioned;
+use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
+use holdfast_proto::condition::{Condition, claimed, milli, only, share_of};
+use holdfast_proto::device::Grade;
+use holdfast_proto::id::{LeaseId, Name};
+use holdfast_proto::label::Label;
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::limits::{DEVICE_MILLI, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tariff::{Tariff, affordable, amount_micros};
+use holdfast_proto::time::Span;
+use holdfast_scheduler::power;
+use holdfast_scheduler::request::any;
+use holdfast_storage::machine::state::State as Machine;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::Posted;
+use crate::lease::{conditions, resources, tenant_of};
+use crate::problem::Failure;
+use crate::read::fresh;
+
+/// No lease ever has this id, so nothing that is held counts as its own.
+const NOBODY: LeaseId = LeaseId {
+    cell: u32::MAX,
+    index: u64::MAX,
+};
+
+/// Labels that a refusal tells of at most.
+const LABELS_TOLD_MAX: usize = 16;
+
+/// Prices an order. Nothing is reserved by it.
+#[utoipa::path(post, path = "/v1/quotes", tag = "leases", request_body = LeaseOrder,
+    responses((status = 200, description = "What it would cost", body = Quote)))]
+pub async fn quote(
+    State(api): State<Api>,
+    caller: Caller,
+    Posted(order): Posted<LeaseOrder>,
+) -> Result<Response, Failure> {
+    tenant_of(&caller, order.tenant.clone())?;
+    let reading = fresh(&api).await?;
+    powered(&reading.state, &resources(order.clone()), &conditions(&order))?;
+    let quote = price(&reading.state, &order).map_err(|rejection| unpriced(&reading.state, order, rejection))?;
+    let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
+    reading.mark(&mut response);
+    Ok(response)
+}
+
+/// Refuses what racks could never power, though their cards are there.
+pub fn powered(state: &Machine, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Failure> {
+    let asked = request.devices_min;
+    match power::most_ever(state, request, conditions) {
+        Some(most) if most < asked && state.most_that_fits(request, conditions) >= asked => {
+            let refused = Failure::refused(Rejection::CannotFit { asked, most }, None);
+            Err(refused.saying("; their racks have no power for more"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The refusal of an order that has no price, or can never be met.
+pub fn unpriced(state: &Machine, order: LeaseOrder, rejection: Rejection) -> Failure {
+    let conditions = conditions(&order);
+    let failure = Failure::refused(rejection, None);
+    limited(state, &resources(order), &conditions, failure)
+}
+
+/// Says which limit of a request keeps it from fitting, when a failure is about that.
+pub fn limited(state: &Machine, request: &ResourceRequest, conditions: &[Condition], failure: Failure) -> Failure {
+    match failure.problem().rejection {
+        Some(Rejection::CannotFit { most, .. }) => failure.saying(&what_limits(state, request, conditions, most)),
+        _ => failure,
+    }
+}
+
+/// What a request asks for, to try it with less.
+type Asked = (ResourceRequest, Vec<Condition>);
+
+/// A limit that a request sets.
+struct Limit {
+    name: String,
+    /// What is here instead, where that helps.
+    here: fn(&Machine) -> Option<String>,
+    loosen: fn(&mut Asked),
+}
+
+/// The limits that a request sets.
+fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
+    let names = |names: &[Name]| names.iter().map(Name::as_str).collect::<Vec<_>>().join(" or ");
+    let (cpu, memory) = (request.cpu_milli_per_device, request.memory_mib_per_device);
+    let limit = |is_set: bool, name: String, loosen: fn(&mut Asked)| {
+        let here: fn(&Machine) -> Option<String> = |_| None;
+        is_set.then_some(Limit { name, here, loosen })
+    };
+    let own = [
+        limit(
+            !request.zones.is_empty(),
+            format!("zone {}", names(&request.zones)),
+            |(free, _)| free.zones.clear(),
+        ),
+        limit(
+            !request.models.is_empty(),
+            format!("model {}", names(&request.models)),
+            |(free, _)| free.models.clear(),
+        ),
+        limit(request.single_node, "all on one node".to_owned(), |(free, _)| {
+            free.single_node = false
+        }),
+        limit(request.same_model, "all of one model".to_owned(), |(free, _)| {
+            free.same_model = false
+        }),
+        limit(cpu > 0, format!("{cpu}m CPU for each device"), |(free, _)| {
+            free.cpu_milli_per_device = 0
+        }),
+        limit(
+            memory > 0,
+            format!("{memory} MiB of memory for each device"),
+            |(free, _)| free.memory_mib_per_device = 0,
+        ),
+    ];
+    let conditions = conditions.iter().filter_map(|condition| {
+        let name = conditioned(condition);
+        Some(match condition {
+            Condition::Only(_) => Limit {
+                name,
+                here: |state| Some(best(state)),
+                loosen: |(_, free)| free.retain(|one| !matches!(one, Condition::Only(_))),
+            },
+            Condition::Labelled(_) => Limit {
+                name,
+                here: |state| Some(labelled(state)),
+                loosen: |(_, free)| free.retain(|one| !matches!(one, Condition::Labelled(_))),
+            },
+            _ => return None,
+        })
+    });
+    own.into_iter().flatten().chain(conditions).collect()
+}
+
+/// What would fit without each limit of a request by itself, where that makes a difference; or else the limits that
+/// together leave nothing.
+fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Condition], most: u32) -> String {
+    if let Some(reserved) = claimed(conditions).and_then(|claimed| state.reservations.get(&claimed)) {
+        let made = &reserved.made;
+        let devices: usize = made.allocations.iter().map(|part| part.devices.len()).sum();
+        return format!("; {} has {devices} devices", made.reservation);
+    }
+    if let Some(absent) = absent(state, conditions) {
+        return format!("; {absent}");
+    }
+    let limits = limits(request, conditions);
+    let mut asked = (request.clone(), conditions.to_vec());
+    let without = |asked: &Asked, limit: &Limit| {
+        let mut free = asked.clone();
+        (limit.loosen)(&mut free);
+        (state.most_that_fits(&free.0, &free.1), free)
+    };
+    let loosened = limits.iter().filter_map(|limit| {
+        let (fits, _) = without(&asked, limit);
+        let here = (limit.here)(state).map_or(String::new(), |here| format!(" ({here})"));
+        (fits > most).then(|| format!("without \"{}\" {fits}{here}", limit.name))
+    });
+    let loosened: Vec<String> = loosened.collect();
+    if !loosened.is_empty() {
+        return format!("; there would fit {}", loosened.join(", "));
+    }
+    if most > 0 {
+        return String::new();
+    }
+    // What makes no difference beside the others is left out, one after the other, until each that is left does.
+    let mut together = Vec::new();
+    for limit in &limits {
+        match without(&asked, limit) {
+            (0, free) => asked = free,
+            _ => together.push(format!("\"{}\"", limit.name)),
+        }
+    }
+    match together.is_empty() {
+        true => String::new(),
+        false => format!("; nothing here meets {}", together.join(" and ")),
+    }
+}
+
+/// What is asked for by name or kind, and is nowhere here.
+fn absent(state: &Machine, conditions: &[Condition]) -> Option<String> {
+    let only = only(conditions)?;
+    if let Some(device) = only.devices.iter().find(|device| state.devices.get(device).is_none()) {
+        return Some(format!("there is no device {device} here"));
+    }
+    let kind = only.kind?;
+    let is_there = state.devices.values().any(|slot| slot.device.traits().kind == kind);
+    (!is_there).then(|| format!("there is no {} here", format!("{kind:?}").to_lowercase()))
+}
+
+/// The labels that nodes here have, each with their number, in words.
+fn labelled(state: &Machine) -> String {
+    let mut nodes: BTreeMap<&Label, u32> = BTreeMap::new();
+    for label in state.labels.values().flat_map(|labels| labels.iter()) {
+        *nodes.entry(label).or_default() += 1;
+    }
+    let told = nodes.iter().take(LABELS_TOLD_MAX).map(|(label, count)| match count {
+        1 => format!("1 node has {label}"),
+        count => format!("{count} have {label}"),
+    });
+    match told.collect::<Vec<_>>() {
+        told if told.is_empty() => "no node has any".to_owned(),
+        told => told.join(", "),
+    }
+}
+
+/// The most that devices here have, in words.
+fn best(state: &Machine) -> String {
+    let traits = || state.devices.values().map(|slot| slot.device.traits());
+    let memory = traits().map(|traits| traits.memory_mib).max().unwrap_or(0);
+    let capability = traits().map(|traits| traits.compute_capability).max().unwrap_or(0);
+    let (major, minor) = (capability / 10, capability % 10);
+    format!("the best here have {memory} MiB and compute capability {major}.{minor}")
+}
+
+/// Prices an order under the prices in force, for every accepted model that the cluster has.
+pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
+    let out_of_range = |field: &str, given: u64, allowed: String| Rejection::OutOfRange {
+        field: field.to_owned(),
+        given: given.to_string(),
+        allowed,
+    };
+    if order.devices == 0 || order.devices > LEASE_DEVICES_MAX {
+        return Err(out_of_range(
+            "devices",
+            order.devices.into(),
+            format!("1 to {LEASE_DEVICES_MAX}"),
+        ));
+    }
+    if !(LEASE_DURATION_MS_MIN..=LEASE_DURATION_MS_MAX).contains(&order.duration_ms) {
+        let allowed = format!("{} to {}", Span(LEASE_DURATION_MS_MIN), Span(LEASE_DURATION_MS_MAX));
+        return Err(out_of_range("duration", order.duration_ms, allowed));
+    }
+    if let Some(milli) = order.share_milli {
+        if !(1..DEVICE_MILLI).contains(&milli) {
+            let allowed = format!("1 to {}", DEVICE_MILLI - 1);
+            return Err(out_of_range("share in thousandths of a device", milli.into(), allowed));
+        }
+        if order.devices_max.unwrap_or(order.devices) != 1 {
+            let asked = order.devices.into();
+            return Err(out_of_range("devices of which a share is asked", asked, "1".to_owned()));
+        }
+    }
+    let known = offered(state, order)?;
+    let empty = Tariff {
+        version: 0,
+        currency: String::new(),
+        prices: Vec::new(),
+    };
+    let tariff = state.tariffs.get(&state.cluster.tariff).map_or(&empty, |tariff| tariff);
+    let offers = known
+        .iter()
+        .map(|model| offer(state, tariff, order, model))
+        .collect::<Result<Vec<_>, _>>()?;
+    let dearest = offers.iter().map(|offer| offer.total_micros).max().unwrap_or(0);
+    let most_micros = order.cap_micros.map_or(dearest, |cap| cap.min(dearest));
+    Ok(Quote {
+        currency: tariff.currency.clone(),
+        tariff: tariff.version,
+        offers,
+        most_micros,
+    })
+}
+
+/// The models to price, if the order could ever fit.
+fn offered(state: &Machine, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
+    let (request, conditions, present) = (resources(order.clone()), conditions(order), state.models());
+    let mut models = order.models.clone();
+    if models.is_empty() {
+        models = any(state, &conditions);
+        let priced = |model: &Name| state.price(state.cluster.tariff, model, order.plan).is_some();
+        if models.iter().any(priced) {
+            models.retain(priced);
+        }
+    }
+    models.retain(|model| present.contains(model));
+    if models.is_empty() {
+        let asked = order.models.clone();
+        return Err(Rejection::ModelUnknown { asked, present });
+    }
+    let (asked, most) = (order.devices, state.most_that_fits(&request, &conditions));
+    if most < asked {
+        return Err(Rejection::CannotFit { asked, most });
+    }
+    if let Some(nodes) = order.nodes {
+        state.check_node_count(&request, &conditions, nodes)?;
+    }
+    Ok(models)
+}
+
+fn offer(state: &Machine, tariff: &Tariff, order: &LeaseOrder, model: &Name) -> Result<Offer, Rejection> {
+    let price = tariff
+        .prices
+        .iter()
+        .find(|price| price.model == *model && price.plan == order.plan);
+    let price = price.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
+    let milli = milli(&conditions(order));
+    // Of one that grows, what it comes to with all that it may have.
+    let devices = order.devices_max.unwrap_or(order.devices);
+    let whole = price.micros_per_device_hour.checked_mul(devices.into());
+    // What is reserved is paid by its reservation.
+    let rate = match order.reservation {
+        Some(_) => Some(0),
+        None => whole.map(|whole| share_of(whole, milli)),
+    };
+    let total = rate.and_then(|rate| amount_micros(Span(order.duration_ms), rate));
+    let (Some(micros_per_hour), Some(total_micros)) = (rate, total) else {
+        return Err(Rejection::OutOfRange {
+            field: "cost".to_owned(),
+            given: "more than can be counted".to_owned(),
+            allowed: "shorter or smaller".to_owned(),
+        });
+    };
+    let cap = order.cap_micros.filter(|cap| *cap < total_micros);
+    let free = state
+        .present_nodes()
+        .filter(|node| node.takes_work())
+        .flat_map(|node| state.devices_of(node.spec.node))
+        .filter(|slot| slot.grade == Grade::Healthy && slot.device.model == *model)
+        .filter(|slot| state.milli_free(slot, NOBODY) >= milli)
+        .count();
+    Ok(Offer {
+        model: model.clone(),
+        micros_per_device_hour: price.micros_per_device_hour,
+        micros_per_hour,
+        total_micros,
+        free: u32::try_from(free).unwrap_or(u32::MAX),
+        capped_after_ms: cap.and_then(|cap| affordable(cap, micros_per_hour)).map(|span| span.0),
+    })
+}

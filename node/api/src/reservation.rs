@@ -1,0 +1,223 @@
+//! `/v1/reservations`: devices for a window of time, booked ahead.
+//!
+//! The devices are planned here, on fresh state, and checked again when the log decides. The one rule: an answer that says no
+//! says what would fit instead.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use holdfast_client::history::conditioned;
+use holdfast_client::wire::reservation::{
+    ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
+};
+use holdfast_proto::command::Command;
+use holdfast_proto::device::ModelName;
+use holdfast_proto::event::Event;
+use holdfast_proto::id::ReservationId;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWith, Window};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_scheduler::calendar::{Instead, book};
+use holdfast_storage::machine::calendar::Reserved;
+use holdfast_storage::machine::state::{RequestName, State as Machine};
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::cluster::currency_of;
+use crate::command::issue;
+use crate::lease::{conditions, resources, tenant_of};
+use crate::preview::member;
+use crate::problem::Failure;
+use crate::read::{Reading, fresh};
+
+/// Reserves devices for a window of time. Leases claim them with `reservation`.
+#[utoipa::path(post, path = "/v1/reservations", tag = "reservations", request_body = ReservationOrder,
+    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Names the request; a retry with it reserves nothing more")),
+    responses((status = 201, description = "The devices are reserved", body = ReservationAccepted)))]
+pub async fn create(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Posted(order): Posted<ReservationOrder>,
+) -> Result<Response, Failure> {
+    let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let reading = fresh(&api).await?;
+    let window = window(&reading, &order);
+    let name = RequestName::of(&caller.principal(), request);
+    let allocations = match reading.state.requests.contains_key(&name) {
+        // A retry is answered as before. It finds its devices taken: by itself.
+        true => Vec::new(),
+        false => planned(&reading, &order, window)?,
+    };
+    let reserve = ReserveDevices {
+        tenant,
+        label: order.label.clone(),
+        request: resources(order.shape()),
+        from: window.from,
+        span: window.length(),
+        allocations,
+    };
+    let command = match conditions(&order.shape()) {
+        none if none.is_empty() => Command::ReserveDevices(Box::new(reserve)),
+        conditions => Command::ReserveDevicesWith(Box::new(ReserveDevicesWith { reserve, conditions })),
+    };
+    let done = issue(&api, &caller, request, command).await?;
+    let accepted = ReservationAccepted {
+        reservation: ReservationId(done.index),
+        index: done.index,
+    };
+    Ok(done.answer(StatusCode::CREATED, &accepted))
+}
+
+/// Says which devices a reservation would have, and what it would cost. Nothing is reserved by it.
+#[utoipa::path(post, path = "/v1/reservations/quote", tag = "reservations", request_body = ReservationOrder,
+    responses((status = 200, description = "What it would be", body = ReservationQuote)))]
+pub async fn quote(
+    State(api): State<Api>,
+    caller: Caller,
+    Posted(order): Posted<ReservationOrder>,
+) -> Result<Response, Failure> {
+    let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let reading = fresh(&api).await?;
+    let window = window(&reading, &order);
+    let allocations = planned(&reading, &order, window)?;
+    let state = &reading.state;
+    let micros_per_hour = state.reserved_rate(&allocations).map_err(refused)?;
+    let members = allocations.iter().filter_map(|part| member(state, part)).collect();
+    let reservation = Reservation {
+        reservation: ReservationId(0),
+        tenant,
+        project: None,
+        label: None,
+        request: resources(order.shape()),
+        window,
+        micros_per_hour,
+        allocations,
+    };
+    let quote = ReservationQuote {
+        from_ms: window.from.0,
+        until_ms: window.until.0,
+        members,
+        currency: currency_of(state, state.cluster.tariff),
+        micros_per_hour,
+        total_micros: reservation.price_micros(window.length()).unwrap_or(u64::MAX),
+        cancelled_micros: reservation.cancelled_micros().unwrap_or(u64::MAX),
+    };
+    let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
+    reading.mark(&mut response);
+    Ok(response)
+}
+
+/// How long ago the begin of a new reservation may be: orders take time to come in, and clocks differ.
+const LATE: Span = Span(60_000);
+
+fn refused(rejection: Rejection) -> Failure {
+    Failure::refused(rejection, None)
+}
+
+fn window(reading: &Reading, order: &ReservationOrder) -> Window {
+    let from = order.from_ms.map_or(reading.now, Timestamp).max(reading.now);
+    Window {
+        from,
+        until: from.plus(Span(order.duration_ms)),
+    }
+}
+
+/// The devices of an order, as they are free now.
+fn planned(reading: &Reading, order: &ReservationOrder, window: Window) -> Result<Vec<Allocation>, Failure> {
+    let (state, shape) = (&reading.state, order.shape());
+    if let Some(from) = order
+        .from_ms
+        .map(Timestamp)
+        .filter(|from| from.plus(LATE) < reading.now)
+    {
+        return Err(refused(Rejection::OutOfRange {
+            field: "begin".to_owned(),
+            given: from.to_string(),
+            allowed: format!("{} or later", reading.now),
+        }));
+    }
+    let present = state.models();
+    if !order.models.is_empty() && !order.models.iter().any(|model| present.contains(model)) {
+        let asked = order.models.clone();
+        return Err(refused(Rejection::ModelUnknown { asked, present }));
+    }
+    let conditions = conditions(&shape);
+    let found = book(state, (&resources(shape), &conditions), window, reading.now);
+    found.map_err(|instead| refused(not_free(order, window, instead)))
+}
+
+fn not_free(order: &ReservationOrder, window: Window, instead: Instead) -> Rejection {
+    let models: Vec<&str> = order.models.iter().map(ModelName::as_str).collect();
+    let models = match models.is_empty() {
+        true => "devices".to_owned(),
+        false => models.join(" or "),
+    };
+    let later = instead.from.map(|from| format!("; all of them from {from} on"));
+    Rejection::ReservationConflict {
+        problem: format!(
+            "{} {models} are not to be had from {} for {}; at most {} are{}",
+            order.devices,
+            window.from,
+            window.length(),
+            instead.devices,
+            later.unwrap_or_default()
+        ),
+    }
+}
+
+/// Lists reservations that are not over.
+#[utoipa::path(get, path = "/v1/reservations", tag = "reservations",
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Reservations", body = ReservationList)))]
+pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
+    let state = &reading.state;
+    let seen = state.reservations.values().filter(|one| caller.sees(&one.made.tenant));
+    let mut reservations: Vec<ReservationView> = seen.map(|one| view(state, one, reading.now)).collect();
+    reservations.sort_by_key(|one| (one.from_ms, one.id));
+    Ok(reading.answer(&ReservationList { reservations }))
+}
+
+fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
+    let made = &one.made;
+    ReservationView {
+        id: made.reservation,
+        tenant: made.tenant.clone(),
+        label: made.label.clone(),
+        devices: made.request.devices_min,
+        models: made.request.models.clone(),
+        conditions: state.reserved_with(made.reservation).iter().map(conditioned).collect(),
+        from_ms: made.window.from.0,
+        until_ms: made.window.until.0,
+        members: made.allocations.iter().filter_map(|part| member(state, part)).collect(),
+        leases: state.claimants(made.reservation).map(|lease| lease.id()).collect(),
+        currency: currency_of(state, state.cluster.tariff),
+        micros_per_hour: made.micros_per_hour,
+        so_far_micros: made.price_micros(one.had(now)).unwrap_or(u64::MAX),
+    }
+}
+
+/// Gives a reservation back. What it had is charged, and a tenth of the whole at least. Leases that claim it are released first.
+#[utoipa::path(delete, path = "/v1/reservations/{reservation}", tag = "reservations",
+    params(("reservation" = String, Path, description = "Its id")),
+    responses((status = 200, description = "It is over", body = ReservationCancelled)))]
+pub async fn cancel(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(id): Path<String>,
+) -> Result<Response, Failure> {
+    let reservation = id.parse()?;
+    let done = issue(&api, &caller, request, Command::CancelReservation { reservation }).await?;
+    let charged = done.events.iter().find_map(|event| match event {
+        Event::ReservationCharged(charge) => Some(charge.amount_micros),
+        _ => None,
+    });
+    let cancelled = ReservationCancelled {
+        index: done.index,
+        charged_micros: charged,
+    };
+    Ok(done.answer(StatusCode::OK, &cancelled))
+}

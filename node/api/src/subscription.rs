@@ -1,0 +1,221 @@
+//! `/v1/subscriptions`: names in the log for readers of the event stream, and how far each has come.
+//!
+//! A bearer that sees all tenants makes subscriptions of the cluster, others those of their tenant; an operator may name
+//! an owner. The one rule: an acknowledgement says only what its reader said, and may be sent any number of times.
+
+use axum::extract::{FromRequestParts, Path, Query, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::subscription::{Acknowledgement, SubscriptionList, SubscriptionOrder, SubscriptionView};
+use holdfast_proto::command::Command;
+use holdfast_proto::id::RequestId;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::subscription::{Subscription, SubscriptionKey};
+use holdfast_proto::tenant::Role;
+use holdfast_storage::machine::state::{State as Machine, Subscribed};
+use serde::Deserialize;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::command::{Done, issue, issue_again};
+use crate::event::Beginning;
+use crate::event::filter::{Wishes, filter};
+use crate::problem::Failure;
+use crate::read::{Reading, fresh, stale};
+
+/// Whose subscription is meant.
+#[derive(Debug, Default, Deserialize)]
+pub struct Owner {
+    /// The tenant; that of the caller when absent.
+    pub owner: Option<String>,
+}
+
+impl Owner {
+    /// The full name of a subscription of this owner, as `caller` may say it.
+    pub fn key(&self, caller: &Caller, name: &str) -> Result<SubscriptionKey, Failure> {
+        let own = caller.tenant.clone().filter(|_| !caller.sees_all());
+        let tenant = match &self.owner {
+            None => own,
+            Some(named) => Some(named.parse()?),
+        };
+        if caller.role != Role::Operator && tenant != caller.tenant {
+            return Err(Failure::not_allowed("this token sees no subscriptions of that owner"));
+        }
+        Ok(SubscriptionKey {
+            tenant,
+            subscription: name.parse()?,
+        })
+    }
+}
+
+/// Which subscription a request is about: its name in the path and its owner in the query, as the caller may say them.
+pub struct Meant(pub SubscriptionKey);
+
+impl FromRequestParts<Api> for Meant {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
+        let caller = Caller::from_request_parts(parts, api).await?;
+        let name = Path::<String>::from_request_parts(parts, api).await;
+        let Path(name) = name.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
+        let owner = Query::<Owner>::try_from_uri(&parts.uri);
+        let Query(owner) = owner.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
+        owner.key(&caller, &name).map(Self)
+    }
+}
+
+/// A command about one subscription or webhook, that is still to be named.
+pub struct Order {
+    /// The interface that took it.
+    pub api: Api,
+    /// Who asks.
+    pub caller: Caller,
+    /// The request's id.
+    pub request: RequestId,
+    /// Which one is meant.
+    pub key: SubscriptionKey,
+}
+
+impl FromRequestParts<Api> for Order {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
+        let Meant(key) = Meant::from_request_parts(parts, api).await?;
+        let Named(request) = Named::from_request_parts(parts, api).await?;
+        Ok(Self {
+            api: api.clone(),
+            caller: Caller::from_request_parts(parts, api).await?,
+            request,
+            key,
+        })
+    }
+}
+
+impl Order {
+    /// Proposes it.
+    pub async fn issue(self, command: impl FnOnce(SubscriptionKey) -> Command) -> Result<Done, Failure> {
+        issue(&self.api, &self.caller, self.request, command(self.key)).await
+    }
+}
+
+/// Makes a subscription. Its reader opens `/v1/events?subscription=NAME` and acknowledges what it is done with.
+#[utoipa::path(post, path = "/v1/subscriptions", tag = "events", request_body = SubscriptionOrder,
+    params(("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
+    responses((status = 201, description = "It is kept from now on", body = Applied)))]
+pub async fn create(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Query(owner): Query<Owner>,
+    Posted(order): Posted<SubscriptionOrder>,
+) -> Result<Response, Failure> {
+    let made = ordered(&api, &caller, &owner, order)?;
+    let done = issue(&api, &caller, request, Command::CreateSubscription(Box::new(made))).await?;
+    Ok(done.answer(StatusCode::CREATED, &Applied { index: done.index }))
+}
+
+/// The subscription that an order asks for.
+pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrder) -> Result<Subscription, Failure> {
+    let key = owner.key(caller, order.name.as_str())?;
+    let wishes = Wishes {
+        topic: order.topic,
+        kind: order.kind,
+        lease: order.lease,
+        tenant: order.tenant,
+        node: order.node,
+    };
+    let filter = filter(caller, &wishes)?;
+    // Where nobody says how far the log is, what is known here is an earlier place: more is told, and nothing missed.
+    let beginning = Beginning::from_word(order.from.as_deref().unwrap_or("now"))?;
+    let after = beginning.resolve(api, false);
+    Ok(Subscription { key, filter, after })
+}
+
+/// Lists subscriptions: a tenant's its own, to whoever sees all tenants all.
+#[utoipa::path(get, path = "/v1/subscriptions", tag = "events",
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Subscriptions", body = SubscriptionList)))]
+pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
+    let state = &reading.state;
+    let seen = state.subscriptions.iter().filter(|(key, _)| match &key.tenant {
+        Some(tenant) => caller.sees(tenant),
+        None => caller.sees_all(),
+    });
+    let subscriptions = seen.map(|(key, one)| view(state, key, one)).collect();
+    Ok(reading.answer(&SubscriptionList { subscriptions }))
+}
+
+/// Shows a subscription.
+#[utoipa::path(get, path = "/v1/subscriptions/{name}", tag = "events",
+    params(("name" = String, Path, description = "Its name"),
+        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "The subscription", body = SubscriptionView)))]
+pub async fn show(Meant(key): Meant, reading: Reading) -> Result<Response, Failure> {
+    let one = found(&reading.state, &key)?;
+    Ok(reading.answer(&view(&reading.state, &key, one)))
+}
+
+/// Acknowledges all events up to a position. A position that was acknowledged before is taken again; an earlier one is refused.
+#[utoipa::path(put, path = "/v1/subscriptions/{name}/cursor", tag = "events", request_body = Acknowledgement,
+    params(("name" = String, Path, description = "Its name"),
+        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
+    responses((status = 200, description = "They are not told again", body = Applied)))]
+pub async fn acknowledge(
+    order: Order,
+    Posted(Acknowledgement { through }): Posted<Acknowledgement>,
+) -> Result<Response, Failure> {
+    let command = Command::AcknowledgeEvents {
+        key: order.key,
+        through,
+    };
+    let done = issue_again(&order.api, &order.caller, order.request, command).await?;
+    Ok(done.applied())
+}
+
+/// Forgets a subscription.
+#[utoipa::path(delete, path = "/v1/subscriptions/{name}", tag = "events",
+    params(("name" = String, Path, description = "Its name"),
+        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
+    responses((status = 200, description = "It is forgotten", body = Applied)))]
+pub async fn remove(order: Order) -> Result<Response, Failure> {
+    let done = order.issue(|key| Command::RemoveSubscription { key }).await?;
+    Ok(done.applied())
+}
+
+/// The subscription that a reader opens: as fresh as can be had, or else as it is known here. An older position is told more than it
+/// needs, which its reader has to bear anyway.
+pub async fn opened(api: &Api, key: &SubscriptionKey) -> Result<Subscribed, Failure> {
+    match fresh(api).await {
+        Ok(reading) => found(&reading.state, key).cloned(),
+        Err(failure) => found(&stale(api).state, key).cloned().map_err(|_| failure),
+    }
+}
+
+fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a Subscribed, Failure> {
+    let unknown = || {
+        let subscription = key.subscription.clone();
+        Failure::refused(Rejection::SubscriptionUnknown { subscription }, None)
+    };
+    state.subscriptions.get(key).map(AsRef::as_ref).ok_or_else(unknown)
+}
+
+fn view(state: &Machine, key: &SubscriptionKey, one: &Subscribed) -> SubscriptionView {
+    SubscriptionView {
+        name: key.subscription.clone(),
+        owner: key.tenant.clone(),
+        filter: one.filter.clone(),
+        acknowledged: one.acknowledged,
+        behind: behind(state, one),
+        created_ms: one.created.0,
+        acknowledged_ms: one.acknowledged_at.0,
+    }
+}
+
+/// Entries of the log since a subscription's position.
+pub fn behind(state: &Machine, one: &Subscribed) -> u64 {
+    state.cluster.cursor.index.saturating_sub(one.acknowledged.index)
+}

@@ -1,0 +1,14 @@
+//! The interface against a real machine, over real TLS.
+
+#![allow(clippy::unwrap_used)]
+
+mod client_events;
+pub(crate) mod client_lane;
+mod document;
+mod past;
+mod rights;
+mod schema;
+mod stream;
+mod subscription;
+mod webhook;
+mod writes;

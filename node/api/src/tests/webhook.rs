@@ -1,0 +1,340 @@
+//! Webhooks: what receivers are posted, what becomes of what they do not take, and who may have one.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::post;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use holdfast_base::identity::secret::Secret;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::event::CloudEvent;
+use holdfast_client::wire::webhook::{WebhookMade, WebhookView};
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::command::Command;
+use holdfast_proto::event::Event;
+use holdfast_proto::subscription::SubscriptionKey;
+use holdfast_proto::tenant::{Quota, Role};
+use holdfast_proto::webhook::{Delivery, Undelivered};
+use holdfast_storage::machine::LEVEL_MAX;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::{sleep, timeout};
+
+use crate::delivery::SigningSecret;
+use crate::testing::{World, name};
+
+const WITHIN: Duration = Duration::from_secs(30);
+
+struct Posted {
+    id: String,
+    at_s: u64,
+    signature: String,
+    body: Bytes,
+}
+
+impl Posted {
+    fn event(&self) -> Event {
+        serde_json::from_slice::<CloudEvent>(&self.body).unwrap().data
+    }
+}
+
+/// Somebody who is posted to, and answers with a status that the test sets.
+struct Receiver {
+    url: String,
+    status: Arc<AtomicU16>,
+    posts: UnboundedReceiver<Posted>,
+}
+
+impl Receiver {
+    async fn listen() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/in", listener.local_addr().unwrap());
+        let (sender, posts) = unbounded_channel();
+        let status = Arc::new(AtomicU16::new(204));
+        let answer = status.clone();
+        let take = move |headers: HeaderMap, body: Bytes| {
+            let text = |name: &str| headers[name].to_str().unwrap().to_owned();
+            let posted = Posted {
+                id: text("webhook-id"),
+                at_s: text("webhook-timestamp").parse().unwrap(),
+                signature: text("webhook-signature"),
+                body,
+            };
+            let _ = sender.send(posted);
+            let status = StatusCode::from_u16(answer.load(Ordering::SeqCst)).unwrap();
+            std::future::ready(status)
+        };
+        let router = Router::new().route("/in", post(take));
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        Self { url, status, posts }
+    }
+
+    async fn next(&mut self) -> Posted {
+        timeout(WITHIN, self.posts.recv())
+            .await
+            .expect("nothing is posted")
+            .unwrap()
+    }
+}
+
+async fn world() -> (Arc<World>, Client) {
+    let world = World::start().await;
+    for level in 2..=LEVEL_MAX {
+        world.say(Command::RaiseMachineLevel { level });
+    }
+    let client = world.client(Some(&world.operator));
+    (world, client)
+}
+
+fn note(world: &World, text: &str) {
+    world.operate(Command::Annotate {
+        subject: name("tests"),
+        text: text.to_owned(),
+    });
+}
+
+async fn make(client: &Client, url: &str, subscription: Value) -> Result<WebhookMade, ClientError> {
+    let order = json!({ "url": url, "subscription": subscription });
+    Ok(client.command(Method::POST, "/v1/webhooks", &order).await?.body)
+}
+
+async fn say(client: &Client, webhook: &str, what: &str) {
+    let path = format!("/v1/webhooks/{webhook}/{what}");
+    client
+        .command::<Applied>(Method::POST, &path, &json!({}))
+        .await
+        .unwrap();
+}
+
+/// Asks until the webhook is as it should be.
+async fn until(client: &Client, webhook: &str, is: impl Fn(&WebhookView) -> bool) -> WebhookView {
+    let path = format!("/v1/webhooks/{webhook}");
+    let asking = async {
+        loop {
+            let view: WebhookView = client.get(&path).await.unwrap().body;
+            if is(&view) {
+                return view;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(WITHIN, asking).await.expect("the webhook never gets there")
+}
+
+#[tokio::test]
+async fn a_receiver_is_posted_each_event_in_order_and_can_prove_who_posts() {
+    let (world, client) = world().await;
+    let mut receiver = Receiver::listen().await;
+    let made = make(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" })).await;
+    let secret = signing(&made.unwrap().secret);
+    let mut ids = Vec::new();
+    for at in 0..5 {
+        note(&world, &format!("note {at}"));
+    }
+    for at in 0..5 {
+        let posted = receiver.next().await;
+        assert!(matches!(posted.event(), Event::Annotated { text, .. } if text == format!("note {at}")));
+        assert_eq!(posted.signature, secret.sign(&posted.id, posted.at_s, &posted.body));
+        ids.push(posted.id);
+    }
+    ids.dedup();
+    assert_eq!(ids.len(), 5);
+    let last = world.state_cursor();
+    until(&client, "notes", |view| {
+        view.acknowledged >= last && view.status == "delivering"
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn another_secret_signs_what_follows_and_the_receiver_keeps_its_place() {
+    let (world, client) = world().await;
+    let mut receiver = Receiver::listen().await;
+    let subscription = json!({ "name": "notes", "type": "annotated" });
+    let old = make(&client, &receiver.url, subscription).await.unwrap().secret;
+    note(&world, "signed as before");
+    receiver.next().await;
+
+    let (path, nothing) = ("/v1/webhooks/notes/rotate", json!({}));
+    let new = client.command::<WebhookMade>(Method::POST, path, &nothing).await;
+    let new = new.unwrap().body.secret;
+    assert_ne!(new, old);
+    note(&world, "signed anew");
+    let mut posted = receiver.next().await;
+    // The log may not have taken yet how far the receiver was.
+    while !matches!(posted.event(), Event::Annotated { text, .. } if text == "signed anew") {
+        posted = receiver.next().await;
+    }
+    let sign = |text: &str| signing(text).sign(&posted.id, posted.at_s, &posted.body);
+    assert_eq!(posted.signature, sign(&new));
+    assert_ne!(posted.signature, sign(&old));
+}
+
+/// The secret behind the text that a receiver is given.
+fn signing(text: &str) -> SigningSecret {
+    let secret = STANDARD.decode(text.strip_prefix("whsec_").unwrap()).unwrap();
+    SigningSecret::new(Secret::new(secret.try_into().unwrap()))
+}
+
+#[tokio::test]
+async fn what_a_receiver_does_not_take_waits_in_front_of_the_rest_and_keeps_its_id() {
+    let (world, client) = world().await;
+    let mut receiver = Receiver::listen().await;
+    make(&client, &receiver.url, json!({ "name": "notes", "type": "annotated" }))
+        .await
+        .unwrap();
+    receiver.status.store(500, Ordering::SeqCst);
+    note(&world, "first");
+    note(&world, "second");
+    let first = receiver.next().await.id;
+    let view = until(&client, "notes", |view| view.status == "retrying").await;
+    let waiting = view.waiting.unwrap();
+    assert!(waiting.reason.contains("status 500") && waiting.next_ms > Some(waiting.at_ms));
+
+    receiver.status.store(200, Ordering::SeqCst);
+    say(&client, "notes", "test").await;
+    let mut posted = receiver.next().await;
+    // It may have been tried again by itself.
+    while posted.id == first && !matches!(posted.event(), Event::Annotated { text, .. } if text == "second") {
+        posted = receiver.next().await;
+    }
+    assert!(matches!(posted.event(), Event::Annotated { text, .. } if text == "second"));
+    assert!(matches!(receiver.next().await.event(), Event::WebhookTested { .. }));
+
+    // Given up by a leader before, it is posted once more when somebody asks for it.
+    receiver.status.store(404, Ordering::SeqCst);
+    note(&world, "third");
+    let third = receiver.next().await.id;
+    let waiting = until(&client, "notes", |view| view.waiting.is_some())
+        .await
+        .waiting
+        .unwrap();
+    let key = SubscriptionKey {
+        tenant: None,
+        subscription: name("notes"),
+    };
+    let delivery = Delivery::GivenUp(Box::new(Undelivered {
+        event: waiting.event,
+        attempts: 36,
+        reason: waiting.reason,
+    }));
+    world.say(Command::ReportDelivery { key, delivery });
+    receiver.status.store(200, Ordering::SeqCst);
+    assert_eq!(until(&client, "notes", |_| true).await.dead_letters.len(), 1);
+    say(&client, "notes", "retry").await;
+    while receiver.next().await.id != third {}
+    until(&client, "notes", |view| view.dead_letters.is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_receiver_that_never_answers_holds_up_nobody_else() {
+    let (world, client) = world().await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", silent.local_addr().unwrap());
+    let mut receiver = Receiver::listen().await;
+    make(&client, &url, json!({ "name": "silent" })).await.unwrap();
+    make(&client, &receiver.url, json!({ "name": "well", "type": "annotated" }))
+        .await
+        .unwrap();
+    for at in 0..300 {
+        note(&world, &format!("note {at}"));
+    }
+    for _ in 0..300 {
+        receiver.next().await;
+    }
+}
+
+#[tokio::test]
+async fn a_webhook_tells_what_its_owner_sees_for_as_long_as_the_token_that_made_it_works() {
+    let (world, operator) = world().await;
+    let mut receiver = Receiver::listen().await;
+    let quota = |devices_max| Command::SetTenant {
+        tenant: name("blue"),
+        quota: Quota { devices_max },
+    };
+    world.operate(quota(8));
+    let token = world.token(Role::Subscriber, Some("blue"), None);
+    let blue = world.client(Some(&token));
+    make(&blue, &receiver.url, json!({ "name": "mine" })).await.unwrap();
+    note(&world, "not for blue");
+    world.operate(quota(9));
+    assert!(matches!(receiver.next().await.event(), Event::TenantSet { quota, .. } if quota.devices_max == 9));
+    let others = world.client(Some(&world.token(Role::Tenant, Some("default"), None)));
+    for client in [&others, &operator] {
+        let unseen = client.get::<WebhookView>("/v1/webhooks/mine").await.unwrap_err();
+        assert_eq!(unseen.problem().unwrap().code, "webhook-unknown");
+    }
+    world.operate(Command::RevokeToken { token: token.id });
+    world.operate(quota(10));
+    let view: WebhookView = operator.get("/v1/webhooks/mine?owner=blue").await.unwrap().body;
+    assert_eq!(view.status, "token-ended");
+    sleep(Duration::from_millis(300)).await;
+    assert!(receiver.posts.try_recv().is_err(), "posted behind the revocation");
+}
+
+#[tokio::test]
+async fn orders_that_cannot_be_met_are_refused_with_what_would_do() {
+    let (world, client) = world().await;
+    let old = World::start().await;
+    let early = make(
+        &old.client(Some(&old.operator)),
+        "https://hooks.example/",
+        json!({ "name": "a" }),
+    )
+    .await;
+    assert_eq!(early.unwrap_err().problem().unwrap().code, "level-too-low");
+    for (url, subscription, code, says) in [
+        ("https://10.0.0.1/", json!({ "name": "a" }), "bad-request", "networks"),
+        (
+            "https://169.254.169.254/",
+            json!({ "name": "a" }),
+            "bad-request",
+            "networks",
+        ),
+        (
+            "ftp://hooks.example/",
+            json!({ "name": "a" }),
+            "bad-request",
+            "https://",
+        ),
+        ("hooks", json!({ "name": "a" }), "bad-request", "URL"),
+        (
+            "https://hooks.example/",
+            json!({ "name": "a", "topic": "leases" }),
+            "bad-request",
+            "topics are",
+        ),
+        (
+            "https://hooks.example/",
+            json!({ "name": "a", "from": "900.0" }),
+            "out-of-range",
+            "at most",
+        ),
+    ] {
+        let refused = make(&client, url, subscription).await.unwrap_err();
+        let problem = refused.problem().unwrap();
+        assert!(
+            problem.code == code && problem.detail.contains(says),
+            "{url}: {problem:?}"
+        );
+    }
+    // What only shows when it is posted to is told as well.
+    make(&client, "http://127.0.0.1:1/", json!({ "name": "a" }))
+        .await
+        .unwrap();
+    note(&world, "one");
+    let view = until(&client, "a", |view| view.waiting.is_some()).await;
+    assert!(view.waiting.unwrap().reason.contains("refused"));
+    let metrics = client.text("/metrics").await.unwrap();
+    let tries = "holdfast_webhook_failed_attempts{owner=\"\",subscription=\"a\"} ";
+    assert!(metrics.contains(tries), "{metrics}");
+}

@@ -1,0 +1,51 @@
+//! Formats an error with its causes.
+
+use std::error::Error;
+
+/// An error and its causes, from the outside in.
+pub fn chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut said = Vec::new();
+    let mut cause = error.source();
+    while let Some(inner) = cause {
+        let words = inner.to_string();
+        if !said.last().unwrap_or(&text).ends_with(&words) {
+            said.push(words);
+        }
+        cause = inner.source();
+    }
+    let causes = said.join(": ");
+    match (causes.is_empty(), text.ends_with('?')) {
+        (true, _) => {}
+        (false, true) => text.push_str(&format!(" ({causes})")),
+        (false, false) => text.push_str(&format!(": {causes}")),
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0}")]
+    struct Step(&'static str, #[source] Option<Box<Step>>);
+
+    #[test]
+    fn causes_follow_each_other_and_no_colon_follows_a_question() {
+        let of = |texts: &[&'static str]| {
+            let step = texts
+                .iter()
+                .rev()
+                .fold(None, |inner, text| Some(Box::new(Step(text, inner))));
+            step.map(|step| chain(&step)).unwrap_or_default()
+        };
+        assert_eq!(of(&["cannot read", "no such file"]), "cannot read: no such file");
+        assert_eq!(
+            of(&["is one running?", "refused", "os error"]),
+            "is one running? (refused: os error)"
+        );
+        assert_eq!(of(&["it failed: refused", "refused"]), "it failed: refused");
+        assert_eq!(of(&["alone?"]), "alone?");
+    }
+}

@@ -1,0 +1,62 @@
+//! Options of a log request, and the exact bytes of a log record.
+
+use std::borrow::Cow;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use super::lease::LogLine;
+
+/// Response header of nodes that support `tail` and `since`; older ones ignore unknown parameters.
+pub const FILTERS: &str = "holdfast-log-filters";
+
+/// Which part of a log is requested, and in what form.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LogOptions {
+    /// Exact bytes as soon as they are written, instead of whole lines of text.
+    pub raw: bool,
+    /// Only the last lines of each rank.
+    pub tail: Option<u64>,
+    /// Only lines written at or after this time.
+    pub since_ms: Option<u64>,
+}
+
+impl LogOptions {
+    pub fn filters(self) -> bool {
+        self.tail.is_some() || self.since_ms.is_some()
+    }
+
+    /// The query parameters, each with a leading `&`.
+    pub fn query(self) -> String {
+        let parameters = [
+            self.raw.then(|| "&raw=true".to_owned()),
+            self.tail.map(|lines| format!("&tail={lines}")),
+            self.since_ms.map(|ms| format!("&since_ms={ms}")),
+        ];
+        parameters.into_iter().flatten().collect()
+    }
+}
+
+impl LogLine {
+    /// A record of output that ends at `position`.
+    pub fn output(rank: u32, epoch: u32, position: u64, bytes: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(bytes);
+        let base64 = matches!(text, Cow::Owned(_)).then(|| BASE64_STANDARD.encode(bytes));
+        Self {
+            rank,
+            epoch,
+            position,
+            text: text.into_owned(),
+            note: None,
+            base64,
+        }
+    }
+
+    /// The bytes that the workload wrote.
+    pub fn bytes(&self) -> Cow<'_, [u8]> {
+        let exact = self
+            .base64
+            .as_ref()
+            .and_then(|encoded| BASE64_STANDARD.decode(encoded).ok());
+        exact.map_or(Cow::Borrowed(self.text.as_bytes()), Cow::Owned)
+    }
+}

@@ -1,0 +1,271 @@
+//! Events that this replica stepped over, fetched from the others.
+//!
+//! A replica that was behind and took a snapshot in has the state, but not the events before it. It asks the other members for
+//! what follows its last event, keeps what comes, and goes on from there, so that a crash costs one piece. What nobody has any
+//! more is given up, and readers are told.
+//!
+//! The one rule: what a replica has acknowledged, it holds as an entry or as its events. So before a snapshot takes the place of
+//! entries that were never applied here, their events are fetched ([`Past::hold`]). An acknowledged entry lies on a majority of
+//! the disks, and therefore its events are never lost while a majority is sound. What remains: when nobody who has them answers
+//! in [`HOLD_MS`], the snapshot is taken in without them, because a cluster that stands still is worse; and a new voter counts
+//! as one before it has fetched what was there before it.
+
+use std::io;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_base::env::Clock;
+use holdfast_net::rate_limit::Budget;
+use holdfast_net::{Class, NetError, Refusal, Service, Transport};
+use holdfast_proto::event::EventRecord;
+use holdfast_proto::frame::{self, FrameError};
+use holdfast_proto::id::{Cursor, NodeId};
+use holdfast_storage::event_log::{EventLog, EventsError, Gap};
+use holdfast_storage::types::Types;
+use openraft::storage::RaftStateMachine;
+use openraft::{AsyncRuntime, Raft};
+use openraft_rt::watch::WatchReceiver;
+
+use crate::wire::{EventsGiven, EventsWanted, kind};
+
+/// About how many bytes one answer has.
+const PIECE_BYTES: usize = 1 << 20;
+/// Longest wait for one.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// Time between two looks for something to fetch.
+const LOOK: Duration = Duration::from_secs(1);
+/// Most that is fetched in a second: the whole of 10 GiB in five minutes, and a quarter of a slow disk.
+const BYTES_PER_S: u64 = 32 << 20;
+/// Longest time that a snapshot waits for the events of acknowledged entries: mostly a few hundred.
+const HOLD_MS: u64 = 5_000;
+
+/// Answers other replicas that lack events. Serves [`Class::Events`].
+pub(crate) struct PastService<RT> {
+    events: EventLog,
+    runtime: PhantomData<fn() -> RT>,
+}
+
+impl<RT> PastService<RT> {
+    pub(crate) fn new(events: EventLog) -> Self {
+        Self {
+            events,
+            runtime: PhantomData,
+        }
+    }
+}
+
+impl<RT: AsyncRuntime> Service for PastService<RT> {
+    fn call(self: Arc<Self>, _: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+        fn refusal(error: impl std::fmt::Display) -> Refusal {
+            Refusal(error.to_string())
+        }
+        Box::pin(async move {
+            let wanted: EventsWanted = frame::decode(kind::EVENTS_WANTED, &request).map_err(refusal)?;
+            let events = self.events.clone();
+            let given = RT::spawn_blocking(move || read(&events, wanted.after)).await;
+            let given = given.map_err(refusal)?.map_err(refusal)?;
+            Ok(frame::encode(kind::EVENTS_GIVEN, &given))
+        })
+    }
+}
+
+fn read(events: &EventLog, after: Cursor) -> Result<EventsGiven, EventsError> {
+    match events.copy_after(after, PIECE_BYTES) {
+        Ok(events) => Ok(EventsGiven::Events(
+            events.into_iter().map(|event| event.frame).collect(),
+        )),
+        Err(EventsError::Compacted { gone } | EventsError::Reset { gone }) => Ok(EventsGiven::Gone(gone)),
+        Err(error) => Err(error),
+    }
+}
+
+/// This replica's event log, and the others whom it asks for what is missing there.
+pub(crate) struct Past {
+    pub(crate) events: EventLog,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+impl Past {
+    async fn ask<RT: AsyncRuntime>(&self, node: NodeId, after: Cursor) -> Result<EventsGiven, NetError> {
+        let lost = |why: String| NetError::Lost { node, why };
+        let request = frame::encode(kind::EVENTS_WANTED, &EventsWanted { after });
+        let call = self.transport.call(node, Class::Events, request);
+        let answer = RT::timeout(ANSWER_WAIT, call).await;
+        let answer = answer.map_err(|_| lost("it did not answer in time".into()))??;
+        frame::decode(kind::EVENTS_GIVEN, &answer).map_err(|error| lost(error.to_string()))
+    }
+
+    /// Fetches the events of the entries up to `upto`, which this replica has acknowledged and not applied, before a snapshot of
+    /// `sender` takes their place.
+    pub(crate) async fn hold<RT: AsyncRuntime>(&self, sender: NodeId, members: &[NodeId], upto: u64) {
+        let give_up_ms = self.clock.boot_ms() + HOLD_MS;
+        let others = members.iter().copied().filter(|member| *member != sender);
+        for node in std::iter::once(sender).chain(others) {
+            loop {
+                if self.events.last().index >= upto {
+                    return;
+                }
+                let left = Duration::from_millis(give_up_ms.saturating_sub(self.clock.boot_ms()));
+                let asked = RT::timeout(left, self.ask::<RT>(node, self.events.last())).await;
+                match asked {
+                    Ok(Ok(EventsGiven::Events(events))) if !events.is_empty() => {
+                        if let Err(error) = self.append::<RT>(events, upto).await {
+                            tracing::warn!(%node, %error, "events were not taken in");
+                            break;
+                        }
+                    }
+                    // It has applied all that its snapshot covers, so there are no more.
+                    Ok(Ok(EventsGiven::Events(_))) if node == sender => return,
+                    _ => break,
+                }
+            }
+        }
+        tracing::error!(
+            upto,
+            after = %self.events.last(),
+            "nobody who answers has the events of entries that this node acknowledged; it goes on without them, and fetches them when a node that has them is back"
+        );
+    }
+
+    /// Keeps events that follow the last one here; those of entries behind `upto` are left for later. Gives an error when they do not
+    /// follow, or cannot be kept.
+    async fn append<RT: AsyncRuntime>(&self, frames: Vec<Bytes>, upto: u64) -> io::Result<()> {
+        let events = self.events.clone();
+        RT::spawn_blocking(move || {
+            let records = decode(&frames).map_err(io::Error::other)?;
+            let mut entries = records.chunk_by(|one, next| one.cursor.index == next.cursor.index);
+            entries
+                .try_for_each(|entry| match entry.first() {
+                    // So that the next question ends it.
+                    Some(first) if first.cursor.index > upto && events.last().index >= upto => Ok(()),
+                    _ => events.append(entry.to_vec()),
+                })
+                .and_then(|()| events.write())
+                .map_err(io::Error::other)
+        })
+        .await?
+    }
+
+    /// Puts events into the gap that they are missing in.
+    async fn fill<RT: AsyncRuntime>(&self, gap: Gap, frames: Vec<Bytes>) -> io::Result<()> {
+        let events = self.events.clone();
+        RT::spawn_blocking(move || {
+            let records = decode(&frames).map_err(io::Error::other)?;
+            events.fill(gap, records).map_err(io::Error::other)
+        })
+        .await?
+    }
+}
+
+/// Each frame proves itself by its checksum.
+fn decode(frames: &[Bytes]) -> Result<Vec<EventRecord>, FrameError> {
+    frames.iter().map(|frame| EventRecord::decode(frame)).collect()
+}
+
+/// The duty that fills gaps, in the background.
+pub(crate) struct Backfill<RT, SM>
+where
+    RT: AsyncRuntime,
+    SM: RaftStateMachine<Types<RT>>,
+{
+    pub(crate) raft: Raft<Types<RT>, SM>,
+    pub(crate) past: Arc<Past>,
+    budget: Budget,
+    /// Who had events the last time: it is asked first.
+    source: Option<NodeId>,
+}
+
+impl<RT, SM> Backfill<RT, SM>
+where
+    RT: AsyncRuntime,
+    SM: RaftStateMachine<Types<RT>>,
+{
+    pub(crate) fn new(raft: Raft<Types<RT>, SM>, past: Arc<Past>) -> Self {
+        Self {
+            raft,
+            past,
+            budget: Budget::new(BYTES_PER_S),
+            source: None,
+        }
+    }
+
+    /// Runs until openraft stops.
+    pub(crate) async fn run(mut self) {
+        loop {
+            if self.raft.metrics().borrow_watched().running_state.is_err() {
+                return;
+            }
+            let goes_on = match self.past.events.gap() {
+                Some(gap) => self.fetch(gap).await,
+                None => false,
+            };
+            if !goes_on {
+                RT::sleep(LOOK).await;
+            }
+        }
+    }
+
+    /// Fetches the next events of a gap from whoever has them; gives false when it is worth a pause.
+    async fn fetch(&mut self, gap: Gap) -> bool {
+        let Some(others) = self.others() else { return false };
+        let (mut gone, mut all_lack_them) = (gap.upto, true);
+        for node in others {
+            match self.past.ask::<RT>(node, gap.after).await {
+                Ok(EventsGiven::Events(events)) if !events.is_empty() => {
+                    let bytes = events.iter().map(Bytes::len).sum::<usize>();
+                    match self.past.fill::<RT>(gap, events).await {
+                        Ok(()) => {
+                            self.source = Some(node);
+                            self.pause(bytes).await;
+                            return true;
+                        }
+                        Err(error) => tracing::warn!(%node, %error, "events that were missing were not taken in"),
+                    }
+                    all_lack_them = false;
+                }
+                Ok(EventsGiven::Gone(through)) if through > gap.after => gone = gone.min(through),
+                // It may not have applied them yet, or be down.
+                _ => all_lack_them = false,
+            }
+        }
+        all_lack_them && self.give_up(gap, gone).await
+    }
+
+    /// The other members, the best first; `None` while none are known, which is not the same as being alone.
+    fn others(&self) -> Option<Vec<NodeId>> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let members = metrics.membership_config.membership();
+        let mut others: Vec<NodeId> = members.nodes().map(|(node, _)| NodeId(*node)).collect();
+        if others.is_empty() {
+            return None;
+        }
+        others.retain(|node| node.0 != metrics.id);
+        let is_learner = |node: &NodeId| members.voter_ids().all(|voter| voter != node.0);
+        others.sort_by_key(|node| (Some(*node) != self.source, is_learner(node)));
+        Some(others)
+    }
+
+    async fn pause(&mut self, bytes: usize) {
+        let wait_ms = self.budget.take(self.past.clock.boot_ms(), bytes as u64);
+        if wait_ms > 0 {
+            RT::sleep(Duration::from_millis(wait_ms)).await;
+        }
+    }
+
+    async fn give_up(&self, gap: Gap, through: Cursor) -> bool {
+        tracing::info!(after = %gap.after, %through, "no member has these events any more");
+        let events = self.past.events.clone();
+        match RT::spawn_blocking(move || events.give_up(gap, through)).await {
+            Ok(Ok(())) => true,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "a gap in the event log cannot be closed");
+                false
+            }
+            Err(_) => false,
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The append that was encoded last. Followers that keep up are sent the very same one, and each encoding copies every entry.
+
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use holdfast_storage::types::{LogId, Types, Vote};
+use openraft::AsyncRuntime;
+use openraft::raft::AppendEntriesRequest;
+
+use super::last_of;
+use crate::wire;
+
+/// What tells two appends of one leader apart: its log has one entry under each id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Span {
+    vote: Vote,
+    prev: Option<LogId>,
+    last: Option<LogId>,
+    commit: Option<LogId>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Encoded(Mutex<Option<(Span, Bytes)>>);
+
+impl Encoded {
+    /// The request's bytes.
+    pub(super) fn append<RT: AsyncRuntime>(&self, request: &AppendEntriesRequest<Types<RT>>) -> Bytes {
+        let span = Span {
+            vote: request.vote,
+            prev: request.prev_log_id,
+            last: last_of::<RT>(request),
+            commit: request.leader_commit,
+        };
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, bytes)) = known.as_ref().filter(|(known, _)| *known == span) {
+            return bytes.clone();
+        }
+        let bytes = wire::append(request);
+        *known = Some((span, bytes.clone()));
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_storage::types::{Entry, LeaderId, Payload};
+
+    use super::*;
+
+    type Rt = openraft_rt_tokio::TokioRuntime;
+
+    #[test]
+    fn what_differs_in_anything_is_encoded_for_itself() {
+        let leader_id = LeaderId { term: 1, node_id: 1 };
+        let id = |index| LogId { leader_id, index };
+        let request = |indexes: std::ops::Range<u64>, commit| AppendEntriesRequest::<Types<Rt>> {
+            vote: Vote {
+                leader_id,
+                committed: true,
+            },
+            prev_log_id: indexes.start.checked_sub(1).map(id),
+            leader_commit: Some(id(commit)),
+            entries: indexes
+                .map(|index| Entry {
+                    log_id: id(index),
+                    payload: Payload::Blank,
+                })
+                .collect(),
+        };
+        let encoded = Encoded::default();
+        for request in [
+            request(3..5, 2),
+            request(3..5, 2),
+            request(3..6, 2),
+            request(4..6, 2),
+            request(4..6, 3),
+        ] {
+            assert_eq!(encoded.append::<Rt>(&request), wire::append(&request));
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Where a leader's proposals become entries: stamped and handed to openraft in order, many at once.
+//!
+//! Owns the queue in front of openraft. Fed by [`crate::replica`] with local and forwarded commands. The one rule: stamps are taken in the
+//! order in which entries enter the log, by one task, and only after this leader has applied an entry of its own: before that it does
+//! not know the time that its predecessors' entries have reached.
+
+use std::ops::Range;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use holdfast_proto::command::Envelope;
+use holdfast_proto::frame;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::limits::COMMAND_BYTES_MAX;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::types::{LeaderId, Proposal, Reply, Types};
+use openraft::errors::{ClientWriteError, Fatal};
+use openraft::raft::WriteResult;
+use openraft::storage::RaftStateMachine;
+use openraft::{AsyncRuntime, Raft, RaftMetrics};
+use openraft_rt::mpsc::{Mpsc, MpscReceiver};
+use openraft_rt::oneshot::{Oneshot, OneshotSender};
+use openraft_rt::watch::WatchReceiver;
+
+use crate::clock::ClusterClock;
+use crate::clock_skew::Walls;
+use crate::leadership::{Leadership, leading};
+
+/// Groups of proposals that wait at most; a full queue slows its callers down.
+pub(crate) const QUEUE: usize = 8_192;
+/// Proposals that go into openraft at once (the last group may pass it), and the bytes of them: what bounds how long the first one waits.
+/// With 1,000 clients a tenth more writes come through than with 4,096: some are encoded while those before them are on their way.
+const BATCH: usize = 256;
+const BATCH_BYTES: usize = 1 << 20;
+/// What an envelope takes beside its command, about.
+const ENVELOPE_BYTES: usize = 192;
+/// What is told when openraft has gone before it answered.
+pub(crate) const STOPPED: &str = "this replica is shutting down";
+/// How long a new leader's first entry may take before its proposals are sent away.
+const FIRST_ENTRY_WAIT: Duration = Duration::from_secs(5);
+
+/// What became of a proposal that was handed to this replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Submitted {
+    /// It is applied, or was decided against.
+    Decided(Reply),
+    /// It was not proposed: another node leads, or none.
+    NotLeader(Option<NodeId>),
+    /// It was not proposed: it has so many bytes, more than a command may have.
+    TooLarge(usize),
+    /// It may or may not take effect.
+    Unknown(String),
+}
+
+/// What became of proposals that came together. Those that were neither decided nor too large come back: they are worth another try.
+pub(crate) type Returned = Vec<(Submitted, Option<Box<Envelope>>)>;
+
+/// Tells whether every replica reads trimmed frames.
+pub type Trims = Arc<dyn Fn() -> bool + Send + Sync>;
+
+type Answer<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<Returned>;
+
+/// Proposals that came together, wait, and are answered together.
+pub(crate) struct Pending<RT: AsyncRuntime> {
+    /// Never empty.
+    pub(crate) envelopes: Vec<Envelope>,
+    /// About how many bytes they take.
+    pub(crate) bytes: usize,
+    pub(crate) answer: Answer<RT>,
+}
+
+type Queue<RT> = <<RT as AsyncRuntime>::Mpsc as Mpsc>::Receiver<Pending<RT>>;
+
+/// The task that empties the queue.
+pub(crate) struct Proposer<RT, SM>
+where
+    RT: AsyncRuntime,
+    SM: RaftStateMachine<Types<RT>>,
+{
+    pub(crate) raft: Raft<Types<RT>, SM>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) walls: Walls<RT>,
+    pub(crate) trims: Trims,
+    /// The leadership that the clock was told of.
+    pub(crate) led: Option<LeaderId>,
+}
+
+impl<RT, SM> Proposer<RT, SM>
+where
+    RT: AsyncRuntime,
+    SM: RaftStateMachine<Types<RT>>,
+{
+    /// Runs until the queue is closed.
+    pub(crate) async fn run(mut self, mut queue: Queue<RT>) {
+        while let Some(first) = queue.recv().await {
+            let (mut count, mut bytes) = (first.envelopes.len(), first.bytes);
+            let mut batch = vec![first];
+            while count < BATCH && bytes < BATCH_BYTES {
+                let Ok(next) = queue.try_recv() else { break };
+                count += next.envelopes.len();
+                bytes += next.bytes;
+                batch.push(next);
+            }
+            match self.ready().await {
+                Ok(()) => self.propose(batch).await,
+                Err(leader) => answer_all(batch, &Submitted::NotLeader(leader)),
+            }
+        }
+    }
+
+    /// Makes sure that this replica leads, and that the clock knows it.
+    async fn ready(&mut self) -> Result<(), Option<NodeId>> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let Some(own) = leading(&metrics) else {
+            self.led = None;
+            self.clock.follow();
+            return Err(metrics.current_leader.map(NodeId));
+        };
+        if self.led == Some(own) {
+            return Ok(());
+        }
+        let applied_own = |metrics: &RaftMetrics<Types<RT>>| {
+            leading(metrics) != Some(own) || Leadership::of(metrics).own_term_applied
+        };
+        let waited = self
+            .raft
+            .wait(Some(FIRST_ENTRY_WAIT))
+            .metrics(applied_own, "the leader's first entry")
+            .await;
+        let applied = waited
+            .ok()
+            .filter(|metrics| Leadership::of(metrics).own_term_applied)
+            .and_then(|metrics| metrics.last_applied);
+        let Some(applied) = applied else { return Err(None) };
+        self.clock.applied(applied.index);
+        let voters: Vec<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
+        self.clock.lead(self.walls.median(&voters).await);
+        self.led = Some(own);
+        Ok(())
+    }
+
+    /// All of the batch get one stamp: they are ready at one moment, and enter the log in one append.
+    async fn propose(&self, batch: Vec<Pending<RT>>) {
+        let (groups, proposals) = encode(batch, self.clock.take(), (self.trims)());
+        match self.raft.client_write_many(proposals).await {
+            Err(fatal) => {
+                let unknown = futures_util::stream::repeat_with(|| Submitted::Unknown(fatal.to_string()));
+                tell(groups, unknown).await;
+            }
+            // Results come when entries are applied; the next batch does not wait for them.
+            Ok(results) => drop(RT::spawn(tell(groups, results.map(submitted::<RT>)))),
+        }
+    }
+}
+
+/// Proposals of one caller, after they were encoded.
+struct Group<RT: AsyncRuntime> {
+    /// In the caller's order.
+    places: Vec<Place>,
+    answer: Answer<RT>,
+}
+
+/// One of them.
+enum Place {
+    /// Its answer comes from the log.
+    InLog(Proposal),
+    /// It was not proposed.
+    TooLarge(usize),
+}
+
+/// Encodes each proposal, once: the same bytes go to the disk and to the other voters. They lie in one piece of memory, because they are
+/// also let go together.
+fn encode<RT: AsyncRuntime>(batch: Vec<Pending<RT>>, stamp: Timestamp, trims: bool) -> (Vec<Group<RT>>, Vec<Proposal>) {
+    let room = |pending: &Pending<RT>| pending.bytes + pending.envelopes.len() * ENVELOPE_BYTES;
+    let mut page = Vec::with_capacity(batch.iter().map(room).sum());
+    let mut placed = Vec::with_capacity(batch.len());
+    for Pending { envelopes, answer, .. } in batch {
+        let mut place = |mut envelope: Envelope| {
+            envelope.stamp = stamp;
+            let range = envelope.encode_behind(&mut page);
+            if range.len() > COMMAND_BYTES_MAX {
+                page.truncate(range.start);
+            } else if trims {
+                let trimmed = frame::trimmed(&page[range.clone()]).len();
+                page.truncate(range.start + trimmed);
+                return range.start..page.len();
+            }
+            range
+        };
+        placed.push((envelopes.into_iter().map(&mut place).collect::<Vec<_>>(), answer));
+    }
+    let page = Bytes::from(page);
+    let mut proposals = Vec::new();
+    let mut place = |range: Range<usize>| match range.len() {
+        bytes if bytes > COMMAND_BYTES_MAX => Place::TooLarge(bytes),
+        _ => {
+            let proposal = Proposal(page.slice(range));
+            proposals.push(proposal.clone());
+            Place::InLog(proposal)
+        }
+    };
+    let groups = placed.into_iter().map(|(ranges, answer)| Group {
+        places: ranges.into_iter().map(&mut place).collect(),
+        answer,
+    });
+    (groups.collect(), proposals)
+}
+
+/// Answers the groups in order, each when all of it is settled.
+async fn tell<RT: AsyncRuntime>(groups: Vec<Group<RT>>, results: impl Stream<Item = Submitted>) {
+    // It ends early when openraft stops, and must not be asked again then.
+    let mut results = pin!(results.fuse());
+    for Group { places, answer } in groups {
+        let mut told = Vec::with_capacity(places.len());
+        for place in places {
+            told.push(match place {
+                Place::TooLarge(bytes) => (Submitted::TooLarge(bytes), None),
+                Place::InLog(proposal) => match results.next().await {
+                    Some(decided @ Submitted::Decided(_)) => (decided, None),
+                    left => (
+                        left.unwrap_or_else(|| Submitted::Unknown(STOPPED.into())),
+                        back(&proposal),
+                    ),
+                },
+            });
+        }
+        // Whoever asked may have given up.
+        let _ = answer.send(told);
+    }
+}
+
+/// A proposal as it was before it was encoded.
+fn back(proposal: &Proposal) -> Option<Box<Envelope>> {
+    let envelope = proposal.envelope();
+    Some(Box::new(envelope.expect("it was encoded here a moment ago")))
+}
+
+fn submitted<RT: AsyncRuntime>(result: Result<WriteResult<Types<RT>>, Fatal<Types<RT>>>) -> Submitted {
+    match result {
+        Ok(Ok(written)) => Submitted::Decided(written.response),
+        Ok(Err(error)) => refused::<RT>(&error),
+        Err(fatal) => Submitted::Unknown(fatal.to_string()),
+    }
+}
+
+fn refused<RT: AsyncRuntime>(error: &ClientWriteError<Types<RT>>) -> Submitted {
+    match error {
+        ClientWriteError::ForwardToLeader(forward) => Submitted::NotLeader(forward.leader_id.map(NodeId)),
+        other => Submitted::Unknown(other.to_string()),
+    }
+}
+
+fn answer_all<RT: AsyncRuntime>(batch: Vec<Pending<RT>>, submitted: &Submitted) {
+    for pending in batch {
+        let told = pending
+            .envelopes
+            .into_iter()
+            .map(|envelope| (submitted.clone(), Some(Box::new(envelope))));
+        let _ = pending.answer.send(told.collect());
+    }
+}

@@ -1,0 +1,183 @@
+//! Keeps this node's certificate young: a voter signs a new one itself, any other node asks the voters.
+//!
+//! Certificates last a year, and a new one is due after half of it. Nodes let each other in whatever the date, so a node or a whole
+//! cluster that was off for longer renews like any other, and needs no hand. The rule: a node is given a certificate only for the key
+//! that it has proven on its connection.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_base::env::Clock;
+use holdfast_base::identity::Identity;
+use holdfast_base::identity::certificate::node_id_of;
+use holdfast_net::{Class, Refusal, Service};
+use holdfast_proto::frame;
+use holdfast_proto::id::NodeId;
+use rustls::pki_types::CertificateDer;
+
+use crate::context::Shared;
+
+/// How often the certificate is looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(3_600);
+/// Wait before the voters are asked again.
+const AGAIN: Duration = Duration::from_secs(10);
+/// Time for one of them to answer.
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+/// Kinds of frames.
+pub mod kind {
+    use holdfast_proto::frame::kind::NODE;
+
+    /// [`super::Asked`].
+    pub const ASKED: u16 = NODE + 0x80;
+    /// [`super::Signed`].
+    pub(super) const SIGNED: u16 = NODE + 0x81;
+}
+
+/// Asks a voter for a new certificate.
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+struct Asked {
+    /// The asker's public key (SubjectPublicKeyInfo, DER).
+    public_key: Vec<u8>,
+    /// The host under which it is reached.
+    host: String,
+}
+
+/// The answer.
+#[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+struct Signed {
+    /// The certificate, DER.
+    certificate: Vec<u8>,
+}
+
+/// Signs certificates, on a node that holds the authority's key.
+pub struct Signer {
+    identity: Arc<Identity>,
+    folder: PathBuf,
+    host: String,
+    clock: Arc<dyn Clock>,
+}
+
+impl Signer {
+    /// `folder` is the node's identity directory, and `host` the name under which it is reached.
+    pub fn new(identity: Arc<Identity>, folder: PathBuf, host: String, clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self {
+            identity,
+            folder,
+            host,
+            clock,
+        })
+    }
+
+    /// Renews this node's own certificate whenever that is due, until the node ends.
+    pub fn start(self: Arc<Self>, shared: &Shared) {
+        let (me, state, transport) = (shared.me, shared.state.clone(), shared.transport.clone());
+        tokio::spawn(async move {
+            loop {
+                match self.identity.is_renewal_due(self.clock.wall_ms()) {
+                    Ok(true) => {}
+                    Ok(false) => {
+                        tokio::time::sleep(LOOK_EVERY).await;
+                        continue;
+                    }
+                    Err(error) => return tracing::error!(%error, "this node's certificate cannot be read"),
+                }
+                let mut signed = self.sign_own();
+                for voter in state().cluster.voters.iter().filter(|voter| **voter != me) {
+                    if signed.is_ok() {
+                        break;
+                    }
+                    let asking = transport.call(*voter, Class::Control, self.question());
+                    signed = match tokio::time::timeout(ANSWER_WAIT, asking).await {
+                        Ok(Ok(answer)) => read(&answer),
+                        Ok(Err(error)) => Err(Refusal(error.to_string())),
+                        Err(_) => Err(Refusal(format!("node {voter} did not answer"))),
+                    };
+                }
+                let renewed = signed.and_then(|new| self.identity.renew(&self.folder, new).map_err(refusal));
+                match renewed {
+                    Ok(()) => tracing::info!("this node's certificate is renewed"),
+                    Err(why) => {
+                        let left = self.identity.certificate_left(self.clock.wall_ms()).unwrap_or(0);
+                        tracing::warn!(%why, "this node's certificate has {left} % of its time left and was not renewed: trying again");
+                        tokio::time::sleep(AGAIN).await;
+                    }
+                }
+            }
+        });
+    }
+
+    fn sign_own(&self) -> Result<CertificateDer<'static>, Refusal> {
+        self.sign(&self.identity.public_key().map_err(refusal)?, &self.host)
+    }
+
+    fn sign(&self, public_key: &[u8], host: &str) -> Result<CertificateDer<'static>, Refusal> {
+        let authority = self.identity.load_authority(&self.folder).map_err(refusal)?;
+        let authority = authority.ok_or_else(|| Refusal("this node does not hold the authority's key".into()))?;
+        let hosts = [host.to_owned()];
+        let signed = authority.issue(public_key, self.identity.cluster, &hosts, self.clock.wall_ms());
+        signed.map_err(refusal)
+    }
+
+    fn question(&self) -> Bytes {
+        let asked = Asked {
+            public_key: self.identity.public_key().unwrap_or_default(),
+            host: self.host.clone(),
+        };
+        frame::encode(kind::ASKED, &asked)
+    }
+
+    fn answer(&self, from: NodeId, question: &Bytes) -> Result<Bytes, Refusal> {
+        let asked: Asked = frame::decode(kind::ASKED, question).map_err(refusal)?;
+        if node_id_of(&asked.public_key) != from {
+            tracing::warn!(%from, "refused to sign another node's key");
+            return Err(Refusal("a node is given a certificate for its own key only".into()));
+        }
+        let certificate = self.sign(&asked.public_key, &asked.host)?.to_vec();
+        Ok(frame::encode(kind::SIGNED, &Signed { certificate }))
+    }
+}
+
+impl Service for Signer {
+    fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+        Box::pin(std::future::ready(self.answer(from, &request)))
+    }
+}
+
+fn read(answer: &Bytes) -> Result<CertificateDer<'static>, Refusal> {
+    let signed: Signed = frame::decode(kind::SIGNED, answer).map_err(refusal)?;
+    Ok(CertificateDer::from(signed.certificate))
+}
+
+fn refusal(error: impl std::fmt::Display) -> Refusal {
+    Refusal(error.to_string())
+}
+
+/// A voter holds the authority's key, so that machines can join while any voter is up.
+pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
+    let (state, me, replica) = (parts.state.clone(), parts.me, parts.replica.clone());
+    let mut arranged = parts.source.arranged();
+    tokio::spawn(async move {
+        while !path.exists() {
+            let voters = state().cluster.voters.clone();
+            if !voters.contains(&me) {
+                match arranged.changed().await {
+                    Some(_) => continue,
+                    None => return,
+                }
+            }
+            let others = voters.iter().copied().filter(|voter| *voter != me);
+            let written = match replica.fetch_authority_key(others).await {
+                Some(key) => holdfast_base::identity::data_dir::write_durably(&path, key.expose().as_bytes(), 0o600),
+                None => Ok(()),
+            };
+            if let Err(error) = written {
+                tracing::warn!(%error, "cannot keep the authority's key");
+            }
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    });
+}

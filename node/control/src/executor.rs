@@ -1,0 +1,31 @@
+//! Drives the executor from the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_executor::worker::Worker;
+
+use crate::context::Shared;
+
+/// Wakes the executor at each entry that may ask something of it, and stops the node when the executor has stopped.
+pub fn watch_executor(parts: &Shared, worker: &Arc<Worker>) {
+    let (waker, mut arranged) = (worker.waker(), parts.source.arranged());
+    let (worker, stopper) = (Arc::downgrade(worker), parts.stopper.clone());
+    tokio::spawn(async move {
+        loop {
+            let advanced = tokio::time::timeout(Duration::from_secs(1), arranged.changed()).await;
+            if advanced.is_ok() {
+                waker.wake();
+            }
+            let Some(worker) = worker.upgrade() else { return };
+            if worker.has_failed() {
+                stopper.stop(
+                    "the executor's journal cannot be written; free space or mend the disk, then start the node again",
+                );
+            }
+            if matches!(advanced, Ok(None)) {
+                return;
+            }
+        }
+    });
+}

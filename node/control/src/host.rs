@@ -1,0 +1,55 @@
+//! Keeps the node's labels and host report in the log equal to its configuration and probes.
+
+use std::time::Duration;
+
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::label::Label;
+use holdfast_proto::version;
+
+use crate::context::Shared;
+
+/// Delay before a report that the state does not show is proposed again.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Reports the labels and every change of [`Shared::host`], once the cluster version allows each.
+pub fn report(labels: Vec<Label>, shared: &Shared) {
+    let (node, incarnation, state) = (shared.me, shared.incarnation, shared.state.clone());
+    let (propose, mut applied) = (shared.propose.clone(), shared.source.applied());
+    let mut host = shared.host.subscribe();
+    tokio::spawn(async move {
+        loop {
+            let now = state();
+            let known = now.nodes.get(&node);
+            let registered = known.is_some_and(|node| node.incarnation == Some(incarnation));
+            let supports = |version| registered && now.cluster.level >= version;
+            let report = host.borrow_and_update().clone();
+            let stale = now.host_of(node).cloned().unwrap_or_default() != report;
+            let mut fields = Fields::default();
+            fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
+            let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
+            let settled = supports(version::FIELDS);
+            // Holding a state across the wait would pin its copy of every map.
+            drop(now);
+            if due {
+                let labels = labels.clone();
+                let command = Command::ReportLabels {
+                    node,
+                    incarnation,
+                    labels,
+                };
+                let outcome = propose.propose(by_node(node, command.with_fields(fields))).await;
+                tracing::debug!(?outcome, "host report");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+            let running = match settled {
+                true => host.changed().await.is_ok(),
+                false => applied.changed().await.is_some(),
+            };
+            if !running {
+                return;
+            }
+        }
+    });
+}

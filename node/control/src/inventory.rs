@@ -1,0 +1,71 @@
+//! Keeps the node's inventory in the log equal to the devices that are present.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_consensus::Propose;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::device::Device;
+use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::node::Inventory;
+use holdfast_storage::source::{ReadState, Subscription};
+use openraft_rt::{AsyncRuntime, Select2};
+use tokio::sync::watch;
+
+/// Wait before an inventory that was not taken is reported again.
+const AGAIN: Duration = Duration::from_millis(500);
+
+/// Reports the inventory of one start of a node.
+pub struct InventoryTask {
+    /// The node.
+    pub me: NodeId,
+    /// Its start.
+    pub incarnation: Incarnation,
+    /// What the machine has besides devices.
+    pub measured: Inventory,
+    /// This replica's state.
+    pub state: ReadState,
+    /// Where it is proposed.
+    pub propose: Arc<dyn Propose>,
+}
+
+impl InventoryTask {
+    /// Proposes the inventory whenever the devices that are here are not those that the state shows for this start.
+    /// Ends with the replica, or with whoever looks at the devices.
+    pub async fn run<RT: AsyncRuntime>(self, mut here: watch::Receiver<Vec<Device>>, mut applied: Subscription) {
+        loop {
+            let mut inventory = self.measured.clone();
+            inventory.devices.clone_from(&here.borrow_and_update());
+            inventory.devices.sort_by_key(|device| device.id);
+            let now = (self.state)();
+            let shown = now.nodes.get(&self.me);
+            let registered = shown.is_some_and(|node| node.incarnation == Some(self.incarnation));
+            let told = shown.is_some_and(|node| node.inventory_known() && node.inventory.as_ref() == Some(&inventory));
+            // The state machine rejects an empty list from a node that had devices; health reports cover that case.
+            let previous = shown.and_then(|node| node.inventory.as_ref());
+            let emptied = inventory.devices.is_empty() && previous.is_some_and(|previous| !previous.devices.is_empty());
+            if registered && !told && !emptied {
+                let command = Command::ReportInventory {
+                    node: self.me,
+                    incarnation: self.incarnation,
+                    inventory,
+                };
+                let outcome = self.propose.propose(by_node(self.me, command)).await;
+                tracing::debug!(?outcome, "inventory report");
+                RT::sleep(AGAIN).await;
+                continue;
+            }
+            let goes_on = if registered {
+                here.changed().await.is_ok()
+            } else {
+                match RT::select2(here.changed(), applied.changed()).await {
+                    Select2::First(changed) => changed.is_ok(),
+                    Select2::Second(advanced) => advanced.is_some(),
+                }
+            };
+            if !goes_on {
+                return;
+            }
+        }
+    }
+}

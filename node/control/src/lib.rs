@@ -1,0 +1,17 @@
+//! The control loops of a node: each watches the applied state, and acts or proposes until it matches what the node observes.
+//!
+//! [`scheduler`] runs on the leader, and the others on every node. Loops that are generic over the runtime also run in the
+//! simulator. [`context`] holds what they share, and [`view`] translates the state for the protocols that read it.
+
+pub mod certificate;
+pub mod context;
+pub mod discovery;
+pub mod executor;
+pub mod host;
+pub mod inventory;
+pub mod members;
+pub mod node_lease;
+pub mod retention;
+pub mod scheduler;
+pub mod telemetry;
+pub mod view;

@@ -1,0 +1,42 @@
+//! Keeps the transport's view of the members at the applied state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use holdfast_net::address_book::{AddressBook, Admission};
+use holdfast_proto::id::NodeId;
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::machine::map::Map;
+
+use crate::context::Shared;
+
+/// Keeps the address book and the set of removed nodes at the applied state.
+pub fn follow(shared: &Shared, book: Arc<AddressBook>, admission: Arc<Admission>) {
+    let (state, me, stopper) = (shared.state.clone(), shared.me, shared.stopper.clone());
+    let mut arranged = shared.source.arranged();
+    tokio::spawn(async move {
+        let mut seen = Map::new();
+        loop {
+            let nodes = state().nodes.clone();
+            // Most entries change no node.
+            if !nodes.is_same(&seen) {
+                for node in nodes.values() {
+                    book.commit(node.spec.node, &node.spec.address);
+                }
+                let removed = nodes.values().filter(|node| node.status == NodeStatus::Removed);
+                let removed: BTreeSet<NodeId> = removed.map(|node| node.spec.node).collect();
+                if removed.contains(&me) {
+                    stopper.stop("this node was removed from the cluster; move its data folder away before the machine joins again");
+                }
+                admission.set_removed(removed);
+                seen = nodes;
+            }
+            if arranged.changed().await.is_none() {
+                stopper.stop(
+                    "the replica has stopped: its log or its state could not be written or read; see the errors above",
+                );
+                return;
+            }
+        }
+    });
+}

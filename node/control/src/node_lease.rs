@@ -1,0 +1,247 @@
+//! Connects the node lease with consensus, the applied state and the log.
+//!
+//! `work` starts it in production, and the simulator for each of its nodes. The rule: what must be proposed is proposed
+//! again for as long as the node lease asks for it, so nothing here waits for an outcome.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
+
+use futures_util::future::BoxFuture;
+use holdfast_consensus::leadership::Lead;
+use holdfast_consensus::nodelease::Applied;
+use holdfast_consensus::nodelease::server::Verdict;
+use holdfast_consensus::nodelease::thread::{Duty, Keeper, Leadership, Surroundings};
+use holdfast_consensus::replica::Replica;
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::node::{BootProof, NodeAddress};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::source::ReadState;
+use holdfast_storage::types::Types;
+use openraft::AsyncRuntime;
+use openraft::storage::RaftStateMachine;
+use tokio::sync::mpsc;
+
+use crate::view;
+use crate::view::LeaseView;
+
+/// Asks consensus, without waiting, who leads.
+type ReadLeadership = Arc<dyn Fn() -> Leadership + Send + Sync>;
+/// Begins a quorum round; gives its commit index when leadership was confirmed.
+type Confirm = Arc<dyn Fn() -> BoxFuture<'static, Option<u64>> + Send + Sync>;
+
+/// Refusals in a row after which a person is told, each time: a start that is only behind has caught up by then.
+const TOLD_EVERY: u32 = 20;
+
+/// What the node lease of this node looks at and speaks to.
+pub struct NodeSurroundings {
+    me: NodeId,
+    state: ReadState,
+    leadership: ReadLeadership,
+    confirm: Confirm,
+    time: Arc<dyn Fn() -> Timestamp + Send + Sync>,
+    duties: mpsc::UnboundedSender<Duty>,
+}
+
+impl NodeSurroundings {
+    /// The surroundings of the node `me`, and what its node lease will ask to be proposed.
+    pub fn of<RT, SM>(
+        me: NodeId,
+        replica: &Arc<Replica<RT, SM>>,
+        state: ReadState,
+    ) -> (Self, mpsc::UnboundedReceiver<Duty>)
+    where
+        RT: AsyncRuntime,
+        SM: RaftStateMachine<Types<RT>>,
+    {
+        let (duties, received) = mpsc::unbounded_channel();
+        let (asked, voters) = (replica.clone(), state.clone());
+        let leadership = Arc::new(move || {
+            let now = asked.leadership();
+            Leadership {
+                term: now.term,
+                leads: now.is_self,
+                leader: now.leader,
+                voters: voters().cluster.voters.clone(),
+                own_term_applied: now.own_term_applied,
+            }
+        });
+        let asked = replica.clone();
+        let confirm = Arc::new(move || {
+            let asked = asked.clone();
+            let round: BoxFuture<'static, Option<u64>> =
+                Box::pin(async move { asked.confirm().await.ok().map(|confirmed| confirmed.index) });
+            round
+        });
+        let clock = replica.clock().clone();
+        let surroundings = Self {
+            me,
+            state,
+            leadership,
+            confirm,
+            time: Arc::new(move || clock.time()),
+            duties,
+        };
+        (surroundings, received)
+    }
+}
+
+impl Surroundings for NodeSurroundings {
+    type View = LeaseView;
+
+    fn view(&self) -> Arc<LeaseView> {
+        Arc::new(LeaseView((self.state)()))
+    }
+
+    fn applied(&self) -> Applied {
+        view::standing(&(self.state)(), self.me)
+    }
+
+    fn leadership(&self) -> Leadership {
+        (self.leadership)()
+    }
+
+    fn stamp(&self) -> Timestamp {
+        (self.time)()
+    }
+
+    fn confirm(&self) -> BoxFuture<'static, Option<u64>> {
+        (self.confirm)()
+    }
+
+    fn duty(&self, duty: Duty) {
+        // Nobody listens any more when the node is stopping.
+        let _ = self.duties.send(duty);
+    }
+}
+
+/// Wakes the node lease whenever somebody else leads, until the node stops.
+pub async fn tell_leaders<S: Surroundings, RT: AsyncRuntime>(keeper: Weak<Keeper<S, RT>>, lead: Arc<dyn Lead>) {
+    let mut seen = lead.leadership();
+    while let Some(keeper) = keeper.upgrade() {
+        keeper.look();
+        drop(keeper);
+        seen = lead.changed(seen).await;
+    }
+}
+
+/// Proposes what the node lease asks for.
+pub struct DutyTask {
+    /// This node.
+    pub me: NodeId,
+    /// This start of its daemon.
+    pub incarnation: Incarnation,
+    /// The boot that it runs on.
+    pub boot: BootProof,
+    /// Where the node is reached.
+    pub address: NodeAddress,
+    /// Where commands go.
+    pub propose: Arc<dyn Propose>,
+    /// What runs here and how long it was frozen.
+    pub work: Arc<dyn Fn() -> Vec<holdfast_proto::event::NodeWork> + Send + Sync>,
+    /// Called when a later start of this daemon has taken over.
+    pub superseded: Arc<dyn Fn() + Send + Sync>,
+}
+
+impl DutyTask {
+    /// Runs until the node lease ends. One registration or return is in flight at a time; verdicts are not awaited.
+    pub async fn run<RT: AsyncRuntime>(self, mut duties: mpsc::UnboundedReceiver<Duty>) {
+        let busy = Arc::new(OneAtATime::default());
+        while let Some(duty) = duties.recv().await {
+            match duty {
+                Duty::Register { replaces } => self.alone::<RT>(&busy, self.register(replaces)),
+                Duty::Return { generation, nonce } => self.alone::<RT>(
+                    &busy,
+                    Command::ReturnNode {
+                        node: self.me,
+                        incarnation: self.incarnation,
+                        generation,
+                        nonce,
+                        work: (self.work)(),
+                    },
+                ),
+                Duty::Superseded => (self.superseded)(),
+                Duty::Verdict(verdict) => self.verdict::<RT>(verdict),
+            }
+        }
+    }
+
+    fn register(&self, replaces: Option<Incarnation>) -> Command {
+        Command::RegisterNode {
+            node: self.me,
+            incarnation: self.incarnation,
+            replaces,
+            boot: self.boot,
+            address: self.address.clone(),
+        }
+    }
+
+    /// Proposes a command of which one at a time is enough: the node lease asks again until its state shows it.
+    fn alone<RT: AsyncRuntime>(&self, busy: &Arc<OneAtATime>, command: Command) {
+        if busy.flies.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let (propose, envelope, busy) = (self.propose.clone(), by_node(self.me, command), busy.clone());
+        drop(RT::spawn(async move {
+            let outcome = propose.propose(envelope).await;
+            busy.note(&outcome);
+            log(outcome);
+            busy.flies.store(false, Ordering::SeqCst);
+        }));
+    }
+
+    fn verdict<RT: AsyncRuntime>(&self, verdict: Verdict) {
+        let commands: Vec<Command> = match verdict {
+            Verdict::Unreachable(nodes) => {
+                let mark = |(node, generation)| Command::MarkNodeUnreachable { node, generation };
+                nodes.into_iter().map(mark).collect()
+            }
+            Verdict::Lost(nodes) => nodes
+                .into_iter()
+                .map(|(node, generation)| Command::MarkNodeLost { node, generation })
+                .collect(),
+        };
+        for command in commands {
+            let (propose, envelope) = (self.propose.clone(), by_node(self.me, command));
+            drop(RT::spawn(async move { log(propose.propose(envelope).await) }));
+        }
+    }
+}
+
+/// Whether a registration or a return is in flight, and how many were refused in a row because another start is the present one.
+#[derive(Debug, Default)]
+struct OneAtATime {
+    flies: AtomicBool,
+    superseded: AtomicU32,
+}
+
+impl OneAtATime {
+    fn note(&self, outcome: &Outcome) {
+        let stale = |rejection: &Rejection| matches!(rejection, Rejection::IncarnationStale { .. });
+        let refused = match outcome {
+            Outcome::Refused { rejection, .. } if stale(rejection) => {
+                self.superseded.fetch_add(1, Ordering::SeqCst) + 1
+            }
+            _ => {
+                self.superseded.store(0, Ordering::SeqCst);
+                return;
+            }
+        };
+        if refused.is_multiple_of(TOLD_EVERY) {
+            tracing::error!(
+                "another daemon runs as this node, and this one learns nothing of the cluster: if its data folder is a copy, stop it, remove \
+                 the copy, and join this machine as a new node"
+            );
+        }
+    }
+}
+
+fn log(outcome: Outcome) {
+    match outcome {
+        Outcome::Applied { .. } => {}
+        Outcome::Refused { rejection, .. } => tracing::info!(%rejection, "a node lease duty was refused"),
+        Outcome::Unknown { reason } => tracing::debug!(reason, "whether a node lease duty was applied is not known"),
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs the scheduler while this replica leads, and records the state's hash for all to compare.
+//!
+//! The production node and each node of the simulator run the same loop. The rule: what is proposed is never waited for;
+//! the applied state is the answer, and the scheduler is told of what was refused.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_consensus::clock::ClusterClock;
+use holdfast_consensus::leadership::Lead;
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::id::{Cursor, DeviceId, LeaseId, NodeId};
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::silence::{self, KEEP_TIME_MS};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_scheduler::Scheduler;
+use holdfast_storage::machine::State;
+use holdfast_storage::source::CommittedSource;
+use openraft::AsyncRuntime;
+use openraft_rt::Select2;
+use openraft_rt_tokio::TokioRuntime;
+use tokio::sync::mpsc;
+
+use crate::context::Shared;
+
+/// Longest time between two looks: leases expire by the clock, not by an entry.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The same while no lease lives.
+const IDLE_LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The scheduler pauses for so many times as long as it has looked: it takes at most a fourth of a core.
+const PAUSES: u64 = 3;
+/// But no longer than this.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// What a command takes in the log without members, and what a member takes without devices, about.
+const COMMAND_BYTES: usize = 128;
+const MEMBER_BYTES: usize = 32;
+/// Time between two state hashes in the log, on the boot clock.
+const HASH_EVERY_MS: u64 = 60_000;
+
+/// What the leader's duty looks at and speaks to.
+pub struct LeaderDuty {
+    /// This node.
+    pub me: NodeId,
+    /// What is applied here.
+    pub source: Arc<dyn CommittedSource>,
+    /// Who leads.
+    pub lead: Arc<dyn Lead>,
+    /// Where commands go.
+    pub propose: Arc<dyn Propose>,
+    /// The cluster's time, and the boot clock.
+    pub clock: Arc<ClusterClock>,
+    /// Time between two state hashes in the log, on the boot clock.
+    pub hash_every_ms: u64,
+}
+
+/// Starts the leader's duty.
+pub fn start(shared: &Shared) {
+    let duty = LeaderDuty {
+        me: shared.me,
+        source: shared.source.clone(),
+        lead: shared.replica.clone(),
+        propose: shared.propose.clone(),
+        clock: shared.replica.clock().clone(),
+        hash_every_ms: HASH_EVERY_MS,
+    };
+    tokio::spawn(duty.run::<TokioRuntime>());
+}
+
+impl LeaderDuty {
+    /// Works while this replica leads and has applied an entry of its own term; ends when the replica has stopped.
+    pub async fn run<RT: AsyncRuntime>(self) {
+        let (mut arranged, clock) = (self.source.arranged(), self.clock.clone());
+        let mut scheduler = Scheduler::new();
+        let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
+        let mut kept_ms = 0;
+        let (settled, mut unplaced) = mpsc::unbounded_channel();
+        loop {
+            let leadership = self.lead.leadership();
+            if !leadership.own_term_applied {
+                term = None;
+                // Nothing to look at until it leads.
+                match RT::select2(self.lead.changed(leadership), arranged.changed()).await {
+                    Select2::Second(None) => return,
+                    Select2::First(_) | Select2::Second(Some(_)) => continue,
+                }
+            }
+            if term != Some(leadership.term) {
+                // All of a leader's memory begins empty with its term.
+                scheduler = Scheduler::new();
+                term = Some(leadership.term);
+            }
+            while let Ok(lease) = unplaced.try_recv() {
+                scheduler.settled(lease);
+            }
+            let now = self.source.state();
+            let idle = now.leases.len() == now.ended.len();
+            let began_ms = clock.boot_ms();
+            let mut commands = scheduler.step(began_ms, clock.time(), &now);
+            if !idle && is_silent(&now, clock.time()) && began_ms >= kept_ms + KEEP_TIME_MS {
+                kept_ms = began_ms;
+                commands.push(Command::KeepTime);
+            }
+            if !commands.is_empty() {
+                self.propose::<RT>(commands, settled.clone());
+            }
+            if clock.boot_ms().saturating_sub(hashed_ms) >= self.hash_every_ms && now.cluster.cursor > hashed_at {
+                (hashed_ms, hashed_at) = (clock.boot_ms(), now.cluster.cursor);
+                self.record_hash::<RT>(now, settled.clone());
+            }
+            // A large pool takes long to look at. What comes meanwhile is planned together, so that the leader has time for its
+            // log and its clients.
+            let looked_ms = clock.boot_ms().saturating_sub(began_ms);
+            if looked_ms > 0 {
+                RT::sleep(Duration::from_millis(looked_ms * PAUSES).min(PAUSE_MAX)).await;
+            }
+            let wait = if idle { IDLE_LOOK_EVERY } else { LOOK_EVERY };
+            if let Ok(None) = RT::timeout(wait, arranged.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Proposes the hash of a state that all replicas keep, or of the present one when nothing has changed for long.
+    fn record_hash<RT: AsyncRuntime>(&self, now: Arc<State>, settled: mpsc::UnboundedSender<LeaseId>) {
+        let (me, propose, source) = (self.me, self.propose.clone(), self.source.clone());
+        drop(RT::spawn(async move {
+            let hashed = RT::spawn_blocking(move || {
+                let recorded = now.cluster.hashed.map(|recorded| recorded.at);
+                let point = source.hash_point().filter(|point| Some(*point) > recorded);
+                let at_point = point.and_then(|at| Some((at, source.hash_at(at)?)));
+                at_point.unwrap_or_else(|| (now.cluster.cursor, now.hash()))
+            });
+            if let Ok((at, hash)) = hashed.await {
+                settle(me, &*propose, vec![Command::RecordStateHash { at, hash }], &settled).await;
+            }
+        }));
+    }
+
+    /// Proposes without waiting. What one look has found goes into the log together.
+    fn propose<RT: AsyncRuntime>(&self, commands: Vec<Command>, settled: mpsc::UnboundedSender<LeaseId>) {
+        let (me, propose) = (self.me, self.propose.clone());
+        drop(RT::spawn(async move {
+            settle(me, &*propose, commands, &settled).await;
+        }));
+    }
+}
+
+/// Whether the log has been silent for so long that it would soon seem to have had no leader.
+fn is_silent(state: &State, now: Timestamp) -> bool {
+    state.cluster.level >= silence::LEVEL && now.since(state.applied.stamp) >= Span(KEEP_TIME_MS)
+}
+
+/// Proposes commands; the scheduler is told of each lease whose proposal did not take effect.
+async fn settle(me: NodeId, propose: &dyn Propose, commands: Vec<Command>, settled: &mpsc::UnboundedSender<LeaseId>) {
+    let lease = |command: &Command| match command {
+        Command::CommitPlacement { lease, .. } | Command::EndLease { lease, .. } => Some(*lease),
+        _ => None,
+    };
+    let leases: Vec<Option<LeaseId>> = commands.iter().map(lease).collect();
+    let bytes = commands.iter().map(about_bytes).sum();
+    let envelopes = commands.into_iter().map(|command| by_node(me, command)).collect();
+    for (outcome, lease) in propose
+        .propose_many(envelopes, bytes, false)
+        .await
+        .into_iter()
+        .zip(leases)
+    {
+        if !matches!(outcome, Outcome::Applied { .. }) {
+            tracing::info!(?outcome, "a proposal of the scheduler did not take effect");
+            if let Some(lease) = lease {
+                // Nobody listens any more when the node is stopping.
+                let _ = settled.send(lease);
+            }
+        }
+    }
+}
+
+/// What a command takes in the log, about.
+fn about_bytes(command: &Command) -> usize {
+    let members = match command {
+        Command::CommitPlacement { allocations, .. } => allocations.as_slice(),
+        _ => &[],
+    };
+    let member = |part: &Allocation| MEMBER_BYTES + part.devices.len() * size_of::<DeviceId>();
+    COMMAND_BYTES + members.iter().map(member).sum::<usize>()
+}

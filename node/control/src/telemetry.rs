@@ -1,0 +1,203 @@
+//! Proposes telemetry rollups and GPU health changes.
+//!
+//! Delivery is at least once. A health change is proposed until the applied state shows it. A rollup whose outcome is unknown is
+//! proposed again unchanged, and what was sampled meanwhile follows as one rollup with a longer span.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_device::condition::Condition;
+use holdfast_device::nvml::owner::leftover;
+use holdfast_device::sim::SimDevices;
+use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
+use holdfast_device::telemetry::task::SharedTelemetry;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::device::Grade;
+use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_storage::source::ReadState;
+use openraft_rt::AsyncRuntime;
+
+/// The grade of a card in this replica's applied state; `None` while it is not in it.
+pub type AppliedGrade = Arc<dyn Fn(DeviceId) -> Option<Grade> + Send + Sync>;
+
+/// Proposes rollups and edges as they come due. Runs until it is dropped.
+pub async fn report<RT: AsyncRuntime>(
+    node: NodeId,
+    shared: SharedTelemetry,
+    applied: AppliedGrade,
+    propose: Arc<dyn Propose>,
+) {
+    let mut untold = None;
+    loop {
+        for command in due(node, &shared, &applied, untold.take()) {
+            let rollup = matches!(command, Command::ReportRollup { .. }).then(|| command.clone());
+            let what = if rollup.is_some() { "rollup" } else { "health" };
+            match propose.propose(by_node(node, command)).await {
+                Outcome::Applied { .. } => {}
+                Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, what, "a device report was refused"),
+                Outcome::Unknown { reason } => {
+                    tracing::debug!(reason, what, "a device report is proposed again");
+                    untold = rollup.or(untold);
+                }
+            }
+        }
+        let period = pin!(RT::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)));
+        // This `select` polls in a fixed order, as the deterministic simulator requires.
+        futures_util::future::select(period, pin!(shared.changed())).await;
+    }
+}
+
+/// What is to be proposed now; `untold` is the rollup whose outcome is not known.
+fn due(node: NodeId, shared: &SharedTelemetry, applied: &AppliedGrade, untold: Option<Command>) -> Vec<Command> {
+    let now_ms = shared.now_ms();
+    let mut telemetry = shared.lock();
+    telemetry.note_silence(now_ms);
+    let edges = telemetry.due_edges(now_ms, |device| applied(device));
+    let health = (!edges.is_empty()).then_some(Command::ReportHealth { node, edges });
+    let rollup = untold.or_else(|| {
+        let rollups = telemetry.due_rollups(now_ms)?;
+        Some(Command::ReportRollup { node, rollups })
+    });
+    health.into_iter().chain(rollup).collect()
+}
+
+/// Treats memory that a script leaks like leftover memory on a real GPU.
+pub async fn report_leaks(cards: SimDevices, telemetry: SharedTelemetry, state: ReadState) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
+        let state = state();
+        for (id, mib) in cards.leaks() {
+            let condition = leftover(mib).map(Condition::InUse);
+            telemetry
+                .lock()
+                .set_condition(id, condition.as_ref(), state.devices.get(&id).map(Arc::as_ref));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use futures_util::future::BoxFuture;
+    use holdfast_base::env::{Clock, OsClock};
+    use holdfast_base::exposition::Exposition;
+    use holdfast_device::DeviceProbe;
+    use holdfast_device::script::Action;
+    use holdfast_device::sim::SimDevices;
+    use holdfast_device::telemetry::task::Sampler;
+    use holdfast_proto::command::Envelope;
+    use openraft_rt_tokio::TokioRuntime;
+    use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+    use super::*;
+
+    struct Log(UnboundedSender<Envelope>);
+
+    impl Propose for Log {
+        fn propose(&self, envelope: Envelope) -> BoxFuture<'_, Outcome> {
+            self.0.send(envelope).unwrap();
+            Box::pin(std::future::ready(Outcome::Applied {
+                index: 1,
+                events: Vec::new(),
+            }))
+        }
+    }
+
+    /// A clock on which a second takes ten milliseconds.
+    struct FastClock;
+
+    impl Clock for FastClock {
+        fn boot_ms(&self) -> u64 {
+            OsClock.boot_ms() * 100
+        }
+        fn wall_ms(&self) -> u64 {
+            OsClock.wall_ms()
+        }
+    }
+
+    /// A cluster without a leader for so many proposals.
+    struct Leaderless(UnboundedSender<Envelope>, AtomicU64);
+
+    impl Propose for Leaderless {
+        fn propose(&self, envelope: Envelope) -> BoxFuture<'_, Outcome> {
+            self.0.send(envelope).unwrap();
+            let left = self
+                .1
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+            let outcome = match left {
+                Ok(_) => Outcome::Unknown {
+                    reason: "nobody leads".to_owned(),
+                },
+                Err(_) => Outcome::Applied {
+                    index: 1,
+                    events: Vec::new(),
+                },
+            };
+            Box::pin(std::future::ready(outcome))
+        }
+    }
+
+    /// CASES 40: what was measured while nobody led is told when somebody does, and nothing is left out.
+    #[tokio::test]
+    async fn a_minute_is_told_until_the_log_has_it_and_the_next_span_reaches_back_to_it() {
+        let shared = SharedTelemetry::new(Arc::new(FastClock));
+        let mut devices = SimDevices::new(NodeId(7), &"1xa100".parse().unwrap(), "".parse().unwrap());
+        shared.lock().set_inventory(&devices.inventory(0));
+        shared.lock().observe(FastClock.boot_ms(), Vec::new(), &[]);
+        let (log, mut proposed) = unbounded_channel();
+        let unknown = 2;
+        let propose = Arc::new(Leaderless(log, AtomicU64::new(unknown)));
+        let task = tokio::spawn(report::<TokioRuntime>(NodeId(7), shared, Arc::new(|_| None), propose));
+        let mut next = async || match proposed.recv().await.unwrap().command {
+            Command::ReportRollup { rollups, .. } => rollups,
+            other => panic!("{other:?}"),
+        };
+        let first = next().await;
+        for _ in 0..unknown {
+            assert_eq!(next().await, first);
+        }
+        // It is asked for once a second, and a second is a hundred here.
+        let second = next().await;
+        assert!(second[0].span.0 >= unknown * 100 * SAMPLE_PERIOD_MS, "{second:?}");
+        task.abort();
+    }
+
+    async fn next_edge(proposed: &mut UnboundedReceiver<Envelope>) -> (NodeId, Grade) {
+        loop {
+            if let Command::ReportHealth { node, edges } = proposed.recv().await.unwrap().command {
+                return (node, edges[0].grade);
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_card_that_falls_off_the_bus_is_reported_and_leaves_the_inventory() {
+        let node = NodeId(7);
+        let devices = SimDevices::new(node, &"2xa100".parse().unwrap(), "".parse().unwrap());
+        let shared = SharedTelemetry::new(Arc::new(OsClock));
+        let mut sampler = Sampler::start(Box::new(devices.clone()), shared.clone()).unwrap();
+        assert_eq!(sampler.inventory.borrow_and_update().len(), 2);
+        let (log, mut proposed) = unbounded_channel();
+        let applied: AppliedGrade = Arc::new(|_| Some(Grade::Healthy));
+        let task = tokio::spawn(report::<TokioRuntime>(
+            node,
+            shared.clone(),
+            applied,
+            Arc::new(Log(log)),
+        ));
+
+        devices.act(OsClock.boot_ms(), 0, Action::Lose);
+
+        assert_eq!(next_edge(&mut proposed).await, (node, Grade::Missing));
+        sampler.inventory.wait_for(|here| here.len() == 1).await.unwrap();
+        let mut text = Exposition::default();
+        shared.write_metrics("box", &mut text);
+        assert!(text.into_text().contains("grade=\"missing\"} 1"));
+        task.abort();
+    }
+}

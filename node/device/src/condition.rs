@@ -1,0 +1,57 @@
+//! States that keep a GPU out of the pool and are observed directly, not inferred from samples.
+
+use holdfast_proto::device::Grade;
+
+/// Prefixes of the stored reasons. A restarted daemon recognizes by them the grades that it may lift.
+const DRIVER: &str = "driver: ";
+const IN_USE: &str = "in use outside a lease: ";
+
+/// Each ends as soon as it is no longer observed, except `Reset`, which an operator clears.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Condition {
+    /// Running workloads continue, but new ones may fail.
+    Driver(String),
+    /// A foreign process or leftover memory.
+    InUse(String),
+    /// The GPU cannot be trusted until this is done.
+    Reset(&'static str),
+    /// The driver no longer lists it.
+    Absent,
+}
+
+impl Condition {
+    /// Interprets an `nvmlDeviceGpuRecoveryAction_t`.
+    pub(crate) fn of_recovery(action: u32) -> Option<Self> {
+        Some(match action {
+            0 => return None,
+            1 => Self::Reset("GPU reset"),
+            2 => Self::Reset("node reboot"),
+            3 => Self::Driver("peer-to-peer traffic must drain".to_owned()),
+            4 => Self::Driver("drain and GPU reset required".to_owned()),
+            other => Self::Driver(format!("recovery action {other} required")),
+        })
+    }
+
+    pub(crate) fn grade(&self) -> Grade {
+        match self {
+            Self::Driver(_) => Grade::Suspect,
+            Self::InUse(_) => Grade::Dirty,
+            Self::Reset(_) => Grade::Quarantined,
+            Self::Absent => Grade::Missing,
+        }
+    }
+
+    pub fn reason(&self) -> String {
+        match self {
+            Self::Driver(problem) => format!("{DRIVER}{problem}"),
+            Self::InUse(what) => format!("{IN_USE}{what}"),
+            Self::Reset(action) => format!("{action} required"),
+            Self::Absent => "the driver no longer lists it".to_owned(),
+        }
+    }
+
+    /// Whether a stored grade came from a condition that ends by itself.
+    pub(crate) fn explains(grade: Grade, reason: &str) -> bool {
+        grade == Grade::Suspect && reason.starts_with(DRIVER) || grade == Grade::Dirty && reason.starts_with(IN_USE)
+    }
+}

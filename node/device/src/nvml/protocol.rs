@@ -1,0 +1,94 @@
+//! Messages from the probe process, one JSON value per line. Both ends are always the same build.
+//!
+//! The daemon requests a round of samples by writing its boot clock as a line, and closes the pipe to stop the probe.
+
+use holdfast_proto::id::DeviceId;
+use serde::{Deserialize, Serialize};
+
+use crate::{DeviceFault, Sample};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Opened {
+        driver: Driver,
+        count: u32,
+    },
+    /// Sent once per GPU, before its first status.
+    Found(Box<Gpu>),
+    Status {
+        index: u32,
+        requested_ms: u64,
+        status: Result<Status, DeviceFault>,
+    },
+    Xid {
+        index: u32,
+        xid: u32,
+        /// The driver's recovery action, for the Xids whose severity depends on it.
+        recovery: Option<u32>,
+    },
+    /// The library, the GPUs or the MIG layout changed. NVML caches these, so a new probe must start.
+    Changed,
+    /// The driver is unusable for this reason.
+    Failed(String),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Driver {
+    /// For example `580.105.08`.
+    pub version: Option<String>,
+    /// The newest CUDA version that the driver supports, for example `13.0`.
+    pub cuda: Option<String>,
+}
+
+/// A physical GPU.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gpu {
+    pub(crate) id: DeviceId,
+    /// As in `nvidia-smi`.
+    pub index: u32,
+    /// The N of `/dev/nvidiaN`.
+    pub(crate) minor: Option<u32>,
+    pub name: String,
+    /// Fixed width, as in `00000000:53:00.0`, so that text order is bus order.
+    pub(crate) pci: Option<String>,
+    pub(crate) numa: Option<u16>,
+    pub(crate) compute_capability: u16,
+    pub(crate) slowdown_c: Option<i32>,
+    pub(crate) shutdown_c: Option<i32>,
+    pub(crate) nvswitch: bool,
+    /// PCI addresses at the other end of its NVLinks.
+    pub(crate) peers: Vec<String>,
+    pub(crate) mig: bool,
+    pub(crate) units: Vec<Unit>,
+    /// Why Xid events are unavailable, if they are.
+    pub events_error: Option<String>,
+}
+
+/// What can be leased: a whole GPU, or one MIG instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unit {
+    pub(crate) id: DeviceId,
+    /// As the driver spells it: `GPU-…` or `MIG-…`.
+    pub(crate) uuid: String,
+    pub name: String,
+    pub(crate) memory_mib: u32,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) power_limit_mw: Option<u32>,
+    /// An `nvmlDeviceGpuRecoveryAction_t`.
+    pub(crate) recovery: Option<u32>,
+    pub(crate) samples: Vec<(DeviceId, Sample)>,
+    pub(crate) usage: Vec<(DeviceId, Usage)>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Usage {
+    /// Processes with a CUDA context; `None` if the driver cannot list them.
+    pub(crate) pids: Option<Vec<u32>>,
+    /// Memory allocated by processes; `None` if the driver's figure includes more than that.
+    pub(crate) allocated_mib: Option<u32>,
+    /// The part of it that graphics processes hold.
+    pub(crate) graphics_mib: u32,
+}

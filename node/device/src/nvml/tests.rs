@@ -1,0 +1,154 @@
+#![allow(clippy::unwrap_used)]
+
+use holdfast_proto::id::DeviceId;
+
+use super::owner::{Owner, foreign_use};
+use super::protocol::{Driver, Gpu, Message, Status, Unit, Usage};
+use super::topology::islands;
+use super::tracker::Tracker;
+use crate::DeviceFault;
+use crate::condition::Condition;
+
+fn id(index: u32) -> DeviceId {
+    DeviceId([index as u8; 16])
+}
+
+fn gpu(index: u32) -> Gpu {
+    let unit = Unit {
+        id: id(index),
+        uuid: format!("GPU-{index}"),
+        name: "Tesla T4".to_owned(),
+        memory_mib: 15_360,
+    };
+    Gpu {
+        id: id(index),
+        index,
+        pci: Some(index.to_string()),
+        units: vec![unit],
+        ..Gpu::default()
+    }
+}
+
+/// A tracker with a deadline of 3 s, whose GPUs have not been sampled yet.
+fn opened(count: u32) -> Tracker {
+    let mut tracker = Tracker::new(0, 3000);
+    tracker.receive(
+        0,
+        Message::Opened {
+            driver: Driver::default(),
+            count,
+        },
+        |_, _| None,
+    );
+    (0..count).for_each(|index| tracker.receive(0, Message::Found(gpu(index).into()), |_, _| None));
+    tracker
+}
+
+fn answer(tracker: &mut Tracker, now_ms: u64, index: u32, foreign: Option<&str>) {
+    let status = Ok(Status {
+        usage: vec![(id(index), Usage::default())],
+        ..Status::default()
+    });
+    tracker.receive(
+        now_ms,
+        Message::Status {
+            index,
+            requested_ms: now_ms,
+            status,
+        },
+        |_, _| foreign.map(str::to_owned),
+    );
+}
+
+#[test]
+fn discovery_waits_for_a_silent_gpu_only_until_the_deadline() {
+    let mut tracker = opened(2);
+    answer(&mut tracker, 2000, 0, None);
+    assert!(tracker.view(2999).is_none());
+    let view = tracker.view(3000).unwrap();
+    assert_eq!(view.problem.as_deref(), Some("GPU 1: not responding"));
+    assert_eq!((view.obstacle(id(0)), view.as_of_ms), (None, 2000));
+}
+
+#[test]
+fn indexes_after_a_lost_gpu_fall_back_to_uuids() {
+    let mut tracker = opened(3);
+    (0..3).for_each(|index| answer(&mut tracker, 1, index, None));
+    assert_eq!(tracker.view(1).unwrap().visible_devices(&[id(2), id(0)]), "0,2");
+    tracker.receive(
+        2,
+        Message::Status {
+            index: 1,
+            requested_ms: 2,
+            status: Err(DeviceFault::Lost),
+        },
+        |_, _| None,
+    );
+    let view = tracker.view(2).unwrap();
+    assert_eq!(view.visible_devices(&[id(0)]), "0");
+    assert_eq!(view.visible_devices(&[id(2), id(0)]), "GPU-0,GPU-2");
+}
+
+#[test]
+fn foreign_use_blocks_a_launch_at_once_and_changes_the_grade_if_it_lasts() {
+    let mut tracker = opened(1);
+    let used = Some("process 7");
+    for (now_ms, foreign, graded) in [
+        (1000, None, None),
+        (2000, used, None),
+        (4000, used, used),
+        (5000, None, None),
+    ] {
+        answer(&mut tracker, now_ms, 0, foreign);
+        let view = tracker.view(now_ms).unwrap();
+        assert_eq!(view.obstacle(id(0)).is_some(), foreign.is_some());
+        assert_eq!(
+            view.condition_of(id(0)),
+            graded.map(|what| Condition::InUse(what.to_owned()))
+        );
+    }
+}
+
+#[test]
+fn use_is_attributed_by_process_and_by_lease() {
+    for (owner, allocated_mib, graphics_mib, leased, expected) in [
+        (None, 512, 0, false, None),
+        (None, 513, 0, false, Some("513 MiB of memory")),
+        (None, 9000, 0, true, None),
+        (None, 1500, 1400, false, None),
+        (None, 9048, 9000, false, Some("7000 MiB of memory")),
+        (Some(Owner::Workload), 9000, 0, false, None),
+        (Some(Owner::Mps), 30, 0, false, None),
+        (Some(Owner::Foreign), 0, 0, true, Some("process 7")),
+        (Some(Owner::Unknown), 0, 0, true, None),
+        (Some(Owner::Unknown), 0, 0, false, Some("process 7")),
+    ] {
+        let usage = Usage {
+            pids: owner.map(|_| vec![7]),
+            allocated_mib: Some(allocated_mib),
+            graphics_mib,
+        };
+        assert_eq!(
+            foreign_use(&usage, leased, |_| owner.unwrap()).as_deref(),
+            expected,
+            "{owner:?} {usage:?}"
+        );
+    }
+}
+
+#[test]
+fn an_nvlink_group_has_links_between_all_pairs() {
+    let groups = |peers: &[&str], nvswitch| {
+        let wire = |(index, peers): (u32, &&str)| Gpu {
+            peers: peers.chars().map(String::from).collect(),
+            nvswitch,
+            ..gpu(index)
+        };
+        islands((0..).zip(peers).map(wire).collect::<Vec<_>>().iter())
+    };
+    assert_eq!(groups(&["", "", ""], false), [0, 1, 2]);
+    assert_eq!(groups(&["", "", ""], true), [0, 0, 0]);
+    assert_eq!(groups(&["2", "3", "0", "1"], false), [0, 1, 0, 1]);
+    let cube_mesh = ["1234", "0235", "0136", "0127", "0567", "1467", "2457", "3456"];
+    assert_eq!(groups(&cube_mesh, false), [0, 0, 0, 0, 1, 1, 1, 1]);
+}

@@ -1,0 +1,264 @@
+//! What is to happen to simulated cards, and when: the text form that people, tests and the fault runner write.
+//!
+//! One action a line: `TIME gpuSLOT ACTION [VALUE]`, for example `10s gpu3 xid 79`. `#` starts a comment. Times count
+//! from the simulator's start. The rule kept here: a script is checked whole before any of it happens, and an error
+//! names the line.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::str::FromStr;
+
+use holdfast_base::duration;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// What happens to one card.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// `temperature C`: the core is held at this temperature.
+    Temperature(i32),
+    /// `cool`: the temperature follows the load again.
+    Cool,
+    /// `ecc-single N`: so many corrected errors more.
+    EccSingle(u32),
+    /// `ecc-double N`: so many uncorrected errors more.
+    EccDouble(u32),
+    /// `xid CODE`: the driver announces a fault.
+    Xid(u32),
+    /// `remap-pending`: a row remap waits for a reset.
+    RemapPending,
+    /// `remap-failed`: a row remap failed.
+    RemapFailed,
+    /// `pcie-replays N`: so many replays more.
+    PcieReplays(u32),
+    /// `nvlink-errors N`: so many CRC errors more.
+    NvlinkErrors(u32),
+    /// `throttle MASK`: clocks are held down for these reasons; 0 ends it.
+    Throttle(u64),
+    /// `leak MIB`: memory stays in use after the work has ended; 0 ends it.
+    Leak(u32),
+    /// `lose`: it falls off the bus (with Xid 79).
+    Lose,
+    /// `hang`: calls for this card do not come back.
+    Hang,
+    /// `mend`: it answers again, and everything that was done to it is undone.
+    Mend,
+}
+
+/// One action at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cue {
+    /// When, in milliseconds after the simulator's start.
+    pub at_ms: u64,
+    /// Which card, counted from 0 in the order of the specification.
+    pub slot: u32,
+    /// What.
+    pub action: Action,
+}
+
+/// A whole script, ordered by time.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Script {
+    /// The cues; of two at one time the one that was written first comes first.
+    pub cues: Vec<Cue>,
+}
+
+/// A line that is not a cue.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {problem}; write for example `10s gpu3 xid 79`")]
+pub struct ScriptError {
+    /// Counted from 1.
+    pub line: usize,
+    /// What is wrong.
+    pub problem: String,
+}
+
+impl FromStr for Script {
+    type Err = ScriptError;
+
+    fn from_str(text: &str) -> Result<Self, ScriptError> {
+        Self::parse(text, None)
+    }
+}
+
+impl Script {
+    /// Reads a script for a node with `gpus` simulated GPUs.
+    #[doc(hidden)]
+    pub fn read(path: &Path, gpus: u32) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+            return Err(io::Error::other("the file is larger than 1 MiB"));
+        }
+        Self::parse(&decode(&bytes), Some(gpus)).map_err(io::Error::other)
+    }
+
+    fn parse(text: &str, gpus: Option<u32>) -> Result<Self, ScriptError> {
+        let exists = |cue: Cue| match gpus.filter(|count| cue.slot >= *count) {
+            Some(count) => Err(format!("there is no gpu{}: the last is gpu{}", cue.slot, count - 1)),
+            None => Ok(cue),
+        };
+        let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
+        let mut cues = Vec::new();
+        for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
+            let line = line.split('#').next().unwrap_or_default().trim();
+            if line.is_empty() {
+                continue;
+            }
+            let cue = parse_cue(line).and_then(exists).map_err(|problem| ScriptError {
+                line: index + 1,
+                problem,
+            })?;
+            cues.push(cue);
+        }
+        cues.sort_by_key(|cue| cue.at_ms);
+        Ok(Self { cues })
+    }
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. Only comments can be non-ASCII.
+fn decode(bytes: &[u8]) -> String {
+    let unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8_lossy(bytes).into_owned(),
+    };
+    String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+}
+
+fn parse_cue(line: &str) -> Result<Cue, String> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let (time, card, action, value) = match words[..] {
+        [time, card, action] => (time, card, action, None),
+        [time, card, action, value] => (time, card, action, Some(value)),
+        _ => return Err("expected a time, a card, an action and at most one value".to_owned()),
+    };
+    let at_ms = parse_time(time).ok_or_else(|| format!("{time:?} is not a time such as 250ms, 10s or 2m"))?;
+    let slot = card.strip_prefix("gpu").and_then(|digits| digits.parse().ok());
+    let slot = slot.ok_or_else(|| format!("{card:?} is not a card such as gpu0"))?;
+    Ok(Cue {
+        at_ms,
+        slot,
+        action: parse_action(action, value)?,
+    })
+}
+
+fn parse_time(text: &str) -> Option<u64> {
+    let text = text.trim_start_matches('+');
+    let Some((whole, rest)) = text.split_once('.') else {
+        return Some(duration::parse(text).ok()?.0);
+    };
+    // 1.5s is 15s / 10.
+    let decimals = rest.trim_end_matches(char::is_alphabetic);
+    format!("{whole}{decimals}").parse::<u64>().ok()?;
+    Some(duration::parse(&format!("{whole}{rest}")).ok()?.0 / 10_u64.checked_pow(decimals.len() as u32)?)
+}
+
+fn parse_action(action: &str, value: Option<&str>) -> Result<Action, String> {
+    let plain = match action {
+        "cool" => Some(Action::Cool),
+        "remap-pending" => Some(Action::RemapPending),
+        "remap-failed" => Some(Action::RemapFailed),
+        "lose" => Some(Action::Lose),
+        "hang" => Some(Action::Hang),
+        "mend" => Some(Action::Mend),
+        _ => None,
+    };
+    match (plain, value) {
+        (Some(action), None) => Ok(action),
+        (Some(_), Some(_)) => Err(format!("{action} takes no value")),
+        (None, value) => parse_valued(action, value),
+    }
+}
+
+fn parse_valued(action: &str, value: Option<&str>) -> Result<Action, String> {
+    match action {
+        "temperature" => number(action, value).map(Action::Temperature),
+        "ecc-single" => number(action, value).map(Action::EccSingle),
+        "ecc-double" => number(action, value).map(Action::EccDouble),
+        "xid" => number(action, value).map(Action::Xid),
+        "pcie-replays" => number(action, value).map(Action::PcieReplays),
+        "nvlink-errors" => number(action, value).map(Action::NvlinkErrors),
+        "throttle" => number(action, value).map(Action::Throttle),
+        "leak" => number(action, value).map(Action::Leak),
+        _ => Err(format!("there is no action {action:?}")),
+    }
+}
+
+fn number<T: FromStr>(action: &str, value: Option<&str>) -> Result<T, String> {
+    value
+        .and_then(|value| match value.strip_prefix("0x") {
+            Some(digits) => u64::from_str_radix(digits, 16).ok()?.to_string().parse().ok(),
+            None => value.parse().ok(),
+        })
+        .ok_or_else(|| format!("{action} needs a number"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn a_script_reads_as_cues_in_order_of_time() {
+        let script: Script = "# two faults\n2m gpu1 lose\n\n10s gpu3 xid 79  # off the bus\n10s gpu0 ecc-double 1\n"
+            .parse()
+            .unwrap();
+        let expected = [
+            Cue {
+                at_ms: 10_000,
+                slot: 3,
+                action: Action::Xid(79),
+            },
+            Cue {
+                at_ms: 10_000,
+                slot: 0,
+                action: Action::EccDouble(1),
+            },
+            Cue {
+                at_ms: 120_000,
+                slot: 1,
+                action: Action::Lose,
+            },
+        ];
+        assert_eq!(script.cues, expected);
+    }
+
+    #[test]
+    fn ordinary_spellings_and_encodings_are_accepted() {
+        let expected = [Cue {
+            at_ms: 90_000,
+            slot: 1,
+            action: Action::Throttle(64),
+        }];
+        for text in ["1m30s GPU1 Throttle 0x40\r\n", "# 90 °C\r1.5m\tgpu1  throttle 64"] {
+            let marked = format!("\u{feff}{text}");
+            let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [text.as_bytes(), marked.as_bytes(), &utf16] {
+                assert_eq!(Script::parse(&decode(bytes), Some(2)).unwrap().cues, expected);
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_line_is_named_with_what_is_wrong() {
+        for (line, problem) in [
+            ("10s gpu0", "expected a time"),
+            ("10s gpu0 xid 7 9", "expected a time"),
+            ("10 gpu0 lose", "is not a time"),
+            ("99999999999999999999s gpu0 lose", "is not a time"),
+            ("18446744073709551615h gpu0 lose", "is not a time"),
+            ("10s card0 lose", "is not a card"),
+            ("10s gpu-1 lose", "is not a card"),
+            ("10s gpu0 explode", "there is no action"),
+            ("10s gpu0 xid", "needs a number"),
+            ("10s gpu0 xid -1", "needs a number"),
+            ("10s gpu0 lose 1", "takes no value"),
+        ] {
+            let error = format!("\n{line}").parse::<Script>().unwrap_err();
+            assert_eq!(error.line, 2);
+            assert!(error.problem.contains(problem), "{line}: {}", error.problem);
+        }
+    }
+}

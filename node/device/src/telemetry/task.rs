@@ -1,0 +1,124 @@
+//! The sampling thread, and the telemetry that it shares with the reporting loop and the API.
+//!
+//! A probe may hang in a driver call, so it has a thread of its own.
+
+use std::io;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use holdfast_base::env::Clock;
+use holdfast_base::exposition::Exposition;
+use holdfast_proto::device::Device;
+use tokio::sync::{Notify, watch};
+
+use super::{SAMPLE_PERIOD_MS, Telemetry};
+use crate::DeviceProbe;
+
+/// Samples between two looks at the inventory.
+const INVENTORY_EVERY: u32 = 60;
+
+/// A node's telemetry, shared by the sampling thread, the reporting task and the API.
+#[derive(Clone)]
+pub struct SharedTelemetry {
+    telemetry: Arc<Mutex<Telemetry>>,
+    clock: Arc<dyn Clock>,
+    changed: Arc<Notify>,
+}
+
+impl SharedTelemetry {
+    /// Telemetry that knows no cards yet.
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            telemetry: Arc::default(),
+            clock,
+            changed: Arc::default(),
+        }
+    }
+
+    /// The telemetry, for as long as the guard lives; keep it short.
+    pub fn lock(&self) -> MutexGuard<'_, Telemetry> {
+        // Telemetry is readings; a panicking holder leaves at worst a round half taken in.
+        self.telemetry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads the clock that samples are stamped with.
+    pub fn now_ms(&self) -> u64 {
+        self.clock.boot_ms()
+    }
+
+    /// Waits until a GPU's health may have changed.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Makes the reporting loop look for health changes now instead of at its next period.
+    pub(crate) fn wake(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Writes the cards' series for `/metrics`.
+    pub fn write_metrics(&self, hostname: &str, out: &mut Exposition) {
+        let now_ms = self.clock.boot_ms();
+        self.lock().write_metrics(now_ms, hostname, out);
+    }
+}
+
+/// The running sampling thread. It ends when this is dropped, after the driver call that it is in.
+pub struct Sampler {
+    /// The cards that are here, as the last look found them; the executor reports changes.
+    pub inventory: watch::Receiver<Vec<Device>>,
+    _stop: mpsc::Sender<()>,
+}
+
+impl Sampler {
+    /// Starts the thread. The first inventory is taken before it returns, so a node never reports none by mistake.
+    ///
+    /// # Errors
+    /// When no thread can be made.
+    pub fn start(mut probe: Box<dyn DeviceProbe>, shared: SharedTelemetry) -> io::Result<Self> {
+        let first = probe.inventory(shared.clock.boot_ms());
+        shared.lock().set_inventory(&first);
+        let (found, inventory) = watch::channel(first);
+        let (stop, stopped) = mpsc::channel();
+        std::thread::Builder::new()
+            .name("devices".to_owned())
+            .spawn(move || sample_until(&stopped, probe.as_mut(), &shared, &found))?;
+        Ok(Self { inventory, _stop: stop })
+    }
+}
+
+fn sample_until(
+    stopped: &mpsc::Receiver<()>,
+    probe: &mut dyn DeviceProbe,
+    shared: &SharedTelemetry,
+    found: &watch::Sender<Vec<Device>>,
+) {
+    let mut round = 0_u32;
+    loop {
+        round = round.wrapping_add(1);
+        look(probe, shared, found, round);
+        match stopped.recv_timeout(Duration::from_millis(SAMPLE_PERIOD_MS)) {
+            Err(RecvTimeoutError::Timeout) => {}
+            Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+/// Takes one round of samples, the one of this number; `found` hears of it when other cards are here than before.
+pub fn look(probe: &mut dyn DeviceProbe, shared: &SharedTelemetry, found: &watch::Sender<Vec<Device>>, round: u32) {
+    let now_ms = shared.clock.boot_ms();
+    let samples = probe.sample(now_ms);
+    let events = probe.events(now_ms);
+    // A fault may have taken a card away, so a look follows it at once.
+    if round.is_multiple_of(INVENTORY_EVERY) || !events.is_empty() {
+        let here = probe.inventory(now_ms);
+        shared.lock().set_inventory(&here);
+        found.send_if_modified(|before| {
+            let is_other = *before != here;
+            *before = here;
+            is_other
+        });
+    }
+    shared.lock().observe(now_ms, samples, &events);
+}

@@ -1,0 +1,23 @@
+//! Runs the workloads that the log assigns to this node.
+//!
+//! [`core`] reconciles each [`assignment`] with the processes that exist ([`diff`]), on the [`worker`] thread. Every run has a
+//! [`supervisor`] process that outlives the daemon: [`launch`] starts it, and [`attach`] finds it after a restart.
+//!
+//! A workload is started, thawed or stopped only as the log requires, and under a valid node lease. The exception is fencing:
+//! each supervisor enforces its deadline without the daemon.
+
+pub mod assigned;
+pub mod assignment;
+pub mod attach;
+pub mod cgroup;
+pub mod core;
+pub mod diff;
+pub mod isolation;
+pub mod journal;
+pub mod launch;
+pub mod launch_config;
+pub mod processes;
+pub mod procfs;
+pub mod supervised;
+pub mod supervisor;
+pub mod worker;

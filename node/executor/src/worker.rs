@@ -1,0 +1,287 @@
+//! The executor's own thread: waits, looks, turns.
+//!
+//! `boot` starts it with what it needs to look at (the node lease and the applied state) and where its commands go.
+//! A thread and not a task, because it launches processes and waits for supervisors; what it repeats is a [`Cycle`],
+//! which the simulator repeats too. The rule: the permit is read
+//! before the duties, so that the duties are at least as new as the barrier that the permit has seen.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+
+use holdfast_base::env::Clock;
+use holdfast_proto::command::Command;
+use holdfast_proto::event::NodeWork;
+use holdfast_proto::id::DeviceId;
+
+use crate::assignment::{Duties, RunKey};
+use crate::core::{Authority, Core, Inputs, PrepareOrder, Turn};
+use crate::journal::JournalError;
+use crate::processes::Processes;
+use crate::supervised::Supervised;
+
+/// Longest time between two turns: a permit runs out, a survey is due, a report must be made again.
+const TURN_EVERY_MS: u16 = 200;
+/// The same while nothing runs here and nothing shall: then only strays are looked for.
+const IDLE_TURN_EVERY_MS: u16 = 1_000;
+
+/// What the executor looks at and speaks to. Implemented where the parts are wired.
+pub trait Surroundings: Send + 'static {
+    /// What the node lease permits now. Called before `duties`.
+    fn authority(&mut self, now_ms: u64) -> Authority;
+
+    /// What the applied state asks of this node; `runs` are those that have a folder here.
+    fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties>;
+
+    /// When the newest reading of a card was taken, boot clock, if a kernel ran in the period that it covers.
+    fn computed_ms(&self, device: DeviceId) -> Option<u64>;
+
+    /// Proposes a command, without waiting for what becomes of it.
+    fn propose(&mut self, command: Command);
+
+    /// Prepares a run, in its own time: checks the node, brings the saved state, shows the fence to every gate. The
+    /// answer goes to `done`, from any thread.
+    fn prepare(&mut self, order: PrepareOrder, done: Prepared);
+}
+
+/// Takes the result of one preparation.
+pub struct Prepared {
+    run: RunKey,
+    results: Sender<(RunKey, Result<(), String>)>,
+    waker: Waker,
+}
+
+impl Prepared {
+    /// Says how it went. The text of a failure is for the tenant.
+    pub fn done(self, result: Result<(), String>) {
+        // Nobody listens any more when the executor has been stopped.
+        let _ = self.results.send((self.run, result));
+        self.waker.wake();
+    }
+}
+
+/// Makes the executor look at once: after a change of the applied state, or a renewal.
+#[derive(Clone)]
+pub struct Waker(Arc<dyn Fn() + Send + Sync>);
+
+impl Waker {
+    /// A waker that calls this; it must be cheap and never block.
+    pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
+        Self(Arc::new(wake))
+    }
+
+    /// Wakes it.
+    pub fn wake(&self) {
+        (self.0)();
+    }
+}
+
+/// The executor without its thread and its clock: looks at everything, acts, and hands out what others must do.
+pub struct Cycle<P, S> {
+    core: Core<P>,
+    surroundings: S,
+    waker: Waker,
+    results: Sender<(RunKey, Result<(), String>)>,
+    prepared: Receiver<(RunKey, Result<(), String>)>,
+    at_work: AtWork,
+}
+
+impl<P: Processes, S: Surroundings> Cycle<P, S> {
+    /// `waker` makes whoever repeats it look again.
+    pub fn new(core: Core<P>, surroundings: S, waker: Waker) -> Self {
+        let (results, prepared) = channel();
+        Self {
+            core,
+            surroundings,
+            waker,
+            results,
+            prepared,
+            at_work: AtWork::default(),
+        }
+    }
+
+    /// The executor's core.
+    pub fn core(&mut self) -> &mut Core<P> {
+        &mut self.core
+    }
+
+    /// One turn; tells whether there is anything here to look after.
+    ///
+    /// # Errors
+    /// A fault of this node's disk: the daemon must stop.
+    pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
+        let authority = self.surroundings.authority(now_ms);
+        let runs: Vec<RunKey> = self.core.actual().keys().copied().collect();
+        let duties = self.surroundings.duties(&runs);
+        let prepared = self.prepared.try_iter().collect();
+        let inputs = Inputs {
+            now_ms,
+            authority: &authority,
+            duties: &duties,
+            prepared,
+        };
+        let Turn {
+            commands,
+            prepare,
+            notes,
+        } = self.core.turn(inputs)?;
+        let surroundings = &self.surroundings;
+        let ended = self
+            .core
+            .end_queued(now_ms, &duties, |device| surroundings.computed_ms(device))?;
+        for note in notes.into_iter().chain(ended) {
+            tracing::warn!("{note}");
+        }
+        self.at_work.set(self.core.at_work(&duties));
+        for command in commands {
+            self.surroundings.propose(command);
+        }
+        for order in prepare {
+            let done = Prepared {
+                run: order.run,
+                results: self.results.clone(),
+                waker: self.waker.clone(),
+            };
+            self.surroundings.prepare(order, done);
+        }
+        Ok(!duties.members.is_empty() || !self.core.actual().is_empty())
+    }
+}
+
+/// The devices for which work executes on this node: what loads simulated cards.
+#[derive(Debug, Clone, Default)]
+pub struct AtWork(Arc<Mutex<BTreeSet<DeviceId>>>);
+
+impl AtWork {
+    /// Whether work executes for this device now.
+    pub fn has(&self, device: DeviceId) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&device)
+    }
+
+    fn set(&self, devices: BTreeSet<DeviceId>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = devices;
+    }
+}
+
+/// The running executor.
+pub struct Worker {
+    waker: Waker,
+    stopping: Arc<AtomicBool>,
+    work: Arc<Mutex<Vec<NodeWork>>>,
+    at_work: AtWork,
+    thread: Option<thread::JoinHandle<Result<(), JournalError>>>,
+}
+
+impl Worker {
+    /// Starts the thread.
+    pub fn start(
+        core: Core<Supervised>,
+        clock: Arc<dyn Clock>,
+        surroundings: impl Surroundings,
+    ) -> std::io::Result<Self> {
+        let (wake, woken) = UnixStream::pair()?;
+        wake.set_nonblocking(true)?;
+        woken.set_nonblocking(true)?;
+        // Full means that it is being woken already.
+        let waker = Waker::new(move || drop((&wake).write(&[1])));
+        let stopping = Arc::new(AtomicBool::new(false));
+        let work = Arc::new(Mutex::new(core.work()));
+        let cycle = Cycle::new(core, surroundings, waker.clone());
+        let at_work = cycle.at_work.clone();
+        let mut body = Body {
+            cycle,
+            clock,
+            woken,
+            stopping: Arc::clone(&stopping),
+            work: Arc::clone(&work),
+        };
+        let thread = thread::Builder::new()
+            .name("executor".into())
+            .spawn(move || body.run())?;
+        Ok(Self {
+            waker,
+            stopping,
+            work,
+            at_work,
+            thread: Some(thread),
+        })
+    }
+
+    /// Wakes the executor.
+    pub fn waker(&self) -> Waker {
+        self.waker.clone()
+    }
+
+    /// What runs here and how long it was frozen: shown when the node returns.
+    pub fn work(&self) -> Vec<NodeWork> {
+        self.work.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The devices for which work executes here, as the last turn saw it.
+    pub fn at_work(&self) -> AtWork {
+        self.at_work.clone()
+    }
+
+    /// Whether the thread has ended by itself: a fault of the disk, with which the daemon must end too.
+    pub fn has_failed(&self) -> bool {
+        self.thread.as_ref().is_some_and(thread::JoinHandle::is_finished) && !self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// Stops the thread; the work goes on under its supervisors until its deadline.
+    pub fn stop(mut self) -> Result<(), JournalError> {
+        self.end()
+    }
+
+    fn end(&mut self) -> Result<(), JournalError> {
+        self.stopping.store(true, Ordering::Relaxed);
+        self.waker.wake();
+        match self.thread.take().map(thread::JoinHandle::join) {
+            Some(Ok(result)) => result,
+            Some(Err(panic)) => std::panic::resume_unwind(panic),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if !thread::panicking()
+            && let Err(error) = self.end()
+        {
+            tracing::error!(%error, "the executor had stopped");
+        }
+    }
+}
+
+struct Body<S> {
+    cycle: Cycle<Supervised, S>,
+    clock: Arc<dyn Clock>,
+    woken: UnixStream,
+    stopping: Arc<AtomicBool>,
+    work: Arc<Mutex<Vec<NodeWork>>>,
+}
+
+impl<S: Surroundings> Body<S> {
+    fn run(&mut self) -> Result<(), JournalError> {
+        while !self.stopping.load(Ordering::Relaxed) {
+            let turned = self.cycle.turn(self.clock.boot_ms());
+            *self.work.lock().unwrap_or_else(PoisonError::into_inner) = self.cycle.core().work();
+            let wait_ms = match turned {
+                Ok(true) => TURN_EVERY_MS,
+                Ok(false) => IDLE_TURN_EVERY_MS,
+                Err(error) => {
+                    tracing::error!(%error, "the executor stops: its journal cannot be written");
+                    return Err(error);
+                }
+            };
+            self.cycle.core().processes().wait(self.woken.as_fd(), wait_ms);
+            while matches!(self.woken.read(&mut [0; 64]), Ok(1..)) {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,152 @@
+//! Finds leases that fit idle GPUs behind the head of the queue, which is all that a step plans in full.
+//!
+//! A scan plans the whole queue in order on a snapshot, a bounded part in each step, and the leases that fit there are then
+//! planned on the live state. Because of the snapshot, GPUs that become free during a scan wait for the next one instead of
+//! going to whichever lease it has reached. A lease is skipped when an equivalent one ahead of it did not fit, so a sweep of
+//! 10,000 identical jobs costs one plan.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use holdfast_proto::command::Command;
+use holdfast_proto::condition::Condition;
+use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+
+use crate::board::{Board, Try};
+use crate::{BETWEEN_TRIES_MAX, PLANNED_MAX, Scheduler};
+
+/// Least time between the starts of two scans for every 1,000 waiting leases: bounds their share of the CPU.
+const PAUSE_MS_PER_THOUSAND: u64 = 50;
+/// Time between scans of an unchanged state, in which backoffs expire and reservations begin.
+const IDLE_PAUSE_MS: u64 = 5_000;
+
+/// The scan in progress, and when the next may start.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    scan: Option<Scan>,
+    next_ms: u64,
+}
+
+#[derive(Debug)]
+struct Scan {
+    state: State,
+    board: Board,
+    /// Holds the placements that are in flight on the snapshot.
+    planner: Box<Scheduler>,
+    queue: VecDeque<LeaseId>,
+    /// By equivalence class, the shortest duration that did not fit. A shorter lease may still be backfilled.
+    blocked: BTreeMap<Vec<u8>, Span>,
+}
+
+impl Scheduler {
+    /// Advances the scan, and proposes placements for the leases that it finds.
+    pub(crate) fn scan_backlog(
+        &mut self,
+        now_ms: u64,
+        stamp: Timestamp,
+        state: &State,
+        board: &mut Board,
+    ) -> Vec<Command> {
+        let mut commands = Vec::new();
+        let Some(mut scan) = self
+            .backlog
+            .scan
+            .take()
+            .or_else(|| self.start_scan(now_ms, stamp, state, board))
+        else {
+            return commands;
+        };
+        let found = self.candidates(&mut scan, now_ms, stamp);
+        board.between_tries = 0;
+        for lease in found.iter().filter_map(|id| state.leases.get(id)) {
+            if lease.queue_key().is_some()
+                && self.is_undecided(board, lease.id())
+                && let Try::Placed(allocations) = self.plan(board, state, lease, stamp)
+            {
+                commands.push(self.commit(now_ms, board, state, lease, allocations));
+            }
+        }
+        let idle = scan.queue.is_empty() && scan.state.applied.index == state.applied.index;
+        self.look_again(if idle { now_ms + IDLE_PAUSE_MS } else { now_ms });
+        self.backlog.scan = (!scan.queue.is_empty()).then_some(scan);
+        commands
+    }
+
+    /// Whether a lease has neither a placement in flight nor a kept place, whose busy GPUs would look free to it.
+    fn is_undecided(&self, board: &Board, lease: LeaseId) -> bool {
+        !self.placing.contains_key(&lease) && board.kept.as_ref().is_none_or(|kept| kept.place.lease != lease)
+    }
+
+    fn start_scan(&mut self, now_ms: u64, stamp: Timestamp, state: &State, board: &Board) -> Option<Scan> {
+        if now_ms < self.backlog.next_ms {
+            self.look_again(self.backlog.next_ms);
+            return None;
+        }
+        let waiting = state.queue(stamp, usize::MAX).into_iter().map(|lease| lease.id());
+        let queue: VecDeque<LeaseId> = waiting.filter(|id| self.is_undecided(board, *id)).collect();
+        self.backlog.next_ms = now_ms + queue.len() as u64 / 1_000 * PAUSE_MS_PER_THOUSAND;
+        Some(Scan {
+            state: state.clone(),
+            board: board.clone(),
+            planner: Box::new(Self {
+                placing: self.placing.clone(),
+                ..Self::default()
+            }),
+            queue,
+            blocked: BTreeMap::new(),
+        })
+    }
+
+    /// The next leases that fit on the snapshot, within the planning budget of one step.
+    fn candidates(&mut self, scan: &mut Scan, now_ms: u64, stamp: Timestamp) -> Vec<LeaseId> {
+        let (mut found, mut plans) = (Vec::new(), 0);
+        scan.board.between_tries = 0;
+        while plans < PLANNED_MAX
+            && scan.board.between_tries < BETWEEN_TRIES_MAX
+            && let Some(id) = scan.queue.pop_front()
+        {
+            let Some(lease) = scan.state.leases.get(&id) else {
+                continue;
+            };
+            let class = equivalence_class(&scan.state, lease);
+            let shortest = class.as_ref().and_then(|class| scan.blocked.get(class));
+            if shortest.is_some_and(|shortest| *shortest <= lease.duration) || self.held_back(now_ms, id) {
+                continue;
+            }
+            plans += 1;
+            let tried = match (lease.requested.terms.plan, scan.state.claim_of(id)) {
+                // Spot leases are not backfilled onto reserved GPUs: they would have to be evicted again.
+                (Plan::Spot, None) => scan.board.place(&scan.state, lease, stamp),
+                _ => scan.planner.plan(&mut scan.board, &scan.state, lease, stamp),
+            };
+            if let Try::Placed(allocations) = tried {
+                scan.planner
+                    .commit(now_ms, &mut scan.board, &scan.state, lease, allocations);
+                found.push(id);
+            } else if let Some(class) = class {
+                scan.blocked.insert(class, lease.duration);
+            }
+        }
+        found
+    }
+}
+
+/// Everything except the duration that decides whether a lease fits. `None` once it has been placed: its history counts too.
+fn equivalence_class(state: &State, lease: &Lease) -> Option<Vec<u8>> {
+    if lease.epoch > Epoch(0) {
+        return None;
+    }
+    let requested = &lease.requested;
+    let limited_tenant = Some(&requested.tenant).filter(|tenant| !state.limits_of(tenant).is_empty());
+    let conditions = state.conditions_of(lease.id()).iter();
+    let conditions: Vec<_> = conditions
+        .filter(|condition| !matches!(condition, Condition::StartBy(_)))
+        .collect();
+    let terms = (requested.tariff, requested.terms.plan, requested.terms.grace);
+    let fields = state.lease_fields(lease.id());
+    // Serialised, so that every field of a request and its conditions is covered.
+    serde_json::to_vec(&(&requested.request, conditions, fields, limited_tenant, terms)).ok()
+}

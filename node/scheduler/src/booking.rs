@@ -1,0 +1,125 @@
+//! What the scheduler does for reservations: it ends those whose time is over, clears their devices in time, and finds
+//! others for those that fail.
+//!
+//! It asks at most once a second. The one rule: it proposes what the rules would take, and forgets nothing by forgetting all,
+//! because everything is looked for anew.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::device::Grade;
+use holdfast_proto::displacement::{Cause, ReservedCause};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::reservation::{MoveReservation, Reservation, Window};
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::calendar::Reserved;
+use holdfast_storage::machine::state::{Lease, Slot};
+
+use crate::calendar::book;
+
+/// Time between two looks; what was proposed before has shown by then, or is proposed again.
+const LOOK_MS: u64 = 1_000;
+/// Proposals of one look at most.
+const COMMANDS_MAX: usize = 64;
+
+/// When reservations were looked at last.
+#[derive(Debug, Default)]
+pub(crate) struct Bookings {
+    looked_ms: Option<u64>,
+}
+
+impl Bookings {
+    /// What to propose about reservations.
+    pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        if state.reservations.is_empty() || self.looked_ms.is_some_and(|at| now_ms < at + LOOK_MS) {
+            return Vec::new();
+        }
+        self.looked_ms = Some(now_ms);
+        let (mut commands, mut leaving, mut moves) = (Vec::new(), BTreeSet::new(), true);
+        for (id, one) in &state.reservations {
+            if commands.len() >= COMMANDS_MAX {
+                break;
+            }
+            if one.made.window.until <= stamp {
+                commands.push(Command::EndReservation { reservation: *id });
+                continue;
+            }
+            for lease in in_the_way(state, one, stamp) {
+                if leaving.insert(lease.id()) {
+                    let cause = ReservedCause { reservation: *id };
+                    commands.push(Command::DisplaceLease {
+                        lease: lease.id(),
+                        epoch: lease.epoch,
+                        cause: Cause::Reserved(Box::new(cause)),
+                    });
+                }
+            }
+            // One at a time: two could be given the same devices.
+            let moved = if moves { relocation(state, one, stamp) } else { None };
+            moves &= moved.is_none();
+            commands.extend(moved);
+        }
+        commands
+    }
+}
+
+/// Leases on the devices of a reservation that would not be gone in time by themselves.
+fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> {
+    let devices = one.made.allocations.iter().flat_map(|part| &part.devices);
+    let holders = devices.flat_map(|device| state.holders(*device));
+    let leases = holders.filter_map(|holder| state.leases.get(&holder.lease));
+    let (claimed, from) = (Some(one.made.reservation), one.made.window.from);
+    let stay = leases.filter(|lease| lease.stays() && lease.outstays(from, now));
+    stay.filter(|lease| state.claim_of(lease.id()) != claimed)
+        .cloned()
+        .collect()
+}
+
+/// Other devices for a reservation, if its own cannot serve it and nobody runs on them: none when there are none.
+fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> {
+    let made = &one.made;
+    let reason = trouble(state, made)?;
+    if state.claimants(made.reservation).any(|lease| lease.stays()) {
+        return None;
+    }
+    let mut others = state.clone();
+    others.reservations.remove(&made.reservation);
+    let window = Window {
+        from: made.window.from.max(now),
+        ..made.window
+    };
+    let asked = (&made.request, state.reserved_with(made.reservation));
+    let allocations = book(&others, asked, window, now).unwrap_or_default();
+    let moved = MoveReservation {
+        reservation: made.reservation,
+        allocations,
+        reason,
+    };
+    (moved.allocations != made.allocations).then(|| Command::MoveReservation(Box::new(moved)))
+}
+
+/// What is wrong with the devices of a reservation, if anything. A node that is silent for a moment is not lost.
+fn trouble(state: &State, made: &Reservation) -> Option<String> {
+    if made.allocations.is_empty() {
+        return Some("it had none".to_owned());
+    }
+    made.allocations.iter().find_map(|part| {
+        let known = state.nodes.get(&part.node);
+        let Some(node) = known.filter(|node| node.status != NodeStatus::Removed) else {
+            return Some(format!("node {} was removed", part.node));
+        };
+        let label = &node.spec.label;
+        if node.status == NodeStatus::Lost {
+            return Some(format!("node {label} is lost"));
+        }
+        if node.cordoned.is_some() {
+            return Some(format!("node {label} is cordoned"));
+        }
+        let well = |slot: &Arc<Slot>| slot.grade == Grade::Healthy;
+        let mut devices = part.devices.iter();
+        let out = devices.find(|device| !state.devices.get(device).is_some_and(well));
+        out.map(|device| format!("device {device} of node {label} is out"))
+    })
+}

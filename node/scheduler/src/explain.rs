@@ -1,0 +1,296 @@
+//! What would come of a request now: where it would go, or what keeps it from anywhere, node by node.
+//!
+//! The API asks it for `holdfast plan` and `holdfast why`; nothing is granted by it. The one rule: it plans with the
+//! scheduler's own planner, so that what it says is what would be done.
+
+use holdfast_proto::condition::{Condition, LEVEL, claimed};
+use holdfast_proto::device::ModelName;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{NodeId, ReservationId, TenantId};
+use holdfast_proto::label::has_all;
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::reservation::Window;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_storage::machine::calendar::START_MS;
+use holdfast_storage::machine::state::Lease;
+use holdfast_storage::machine::{Right, State};
+
+use crate::cluster_view::{NodePicture, Picture, Takes};
+use crate::demand::Demand;
+use crate::limits::Limits;
+use crate::pack::WHOLE;
+use crate::pack::knobs::LEASES;
+use crate::pack::mix::Mix;
+use crate::packing::{Packing, counted};
+use crate::plan::{count, find, in_zone, narrowed};
+use crate::preempt::{Whom, outranked, victims};
+use crate::reason::{Reason, most_fitting};
+use crate::reserve::{Reserved, earliest_for, end};
+use crate::{RESERVE_TRIES_MAX, calendar, limits, request};
+
+/// What would come of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Explanation {
+    /// Where it would go; empty if it has to wait.
+    pub allocations: Vec<Allocation>,
+    /// Why it has to wait.
+    pub reason: Option<Reason>,
+    /// Nodes that have devices.
+    pub nodes: u32,
+    /// How many of them each constraint takes out, one after the other.
+    pub removed: Vec<(&'static str, u32)>,
+    /// Most devices of this shape that could be placed now.
+    pub largest: u32,
+    /// When it could start, as far as the ends of other leases are known.
+    pub earliest: Option<Timestamp>,
+    /// How many leases would give way to it now, if its turn came.
+    pub give_way: u32,
+    /// How many leases wait before it.
+    pub before: usize,
+}
+
+/// Explains an order of a length that is no lease yet.
+#[must_use]
+pub fn order(
+    state: &State,
+    tenant: &TenantId,
+    request: &ResourceRequest,
+    conditions: &[Condition],
+    right: Right,
+    length: Span,
+) -> Explanation {
+    extended_order(state, tenant, (request, conditions, Fields::NONE), right, length)
+}
+
+/// As [`order`], honouring optional fields.
+#[must_use]
+pub fn extended_order(
+    state: &State,
+    tenant: &TenantId,
+    (request, conditions, fields): (&ResourceRequest, &[Condition], &Fields),
+    right: Right,
+    length: Span,
+) -> Explanation {
+    let before = state.queue_before(state.applied.stamp, tenant, right.plan, right.priority);
+    let plan = right.plan;
+    let quota = state
+        .tenants
+        .get(tenant)
+        .map_or(u32::MAX, |tenant| tenant.quota.devices_max.saturating_sub(tenant.held));
+    let mut ask = request::of_order(state, (request, conditions), plan);
+    ask.fields = fields;
+    ask.devices_max = ask.devices_max.min(quota);
+    let claim = claimed(conditions);
+    let limited = match claim {
+        Some(_) => None,
+        None => limits::order(state, tenant, plan, &mut ask).err(),
+    };
+    let until = state.applied.stamp.plus(Span(START_MS)).plus(length);
+    let turn = Turn { before, length, until };
+    explain(state, &ask, (right, limited), claim, &turn)
+}
+
+/// Explains a lease that waits.
+#[must_use]
+pub fn lease(state: &State, lease: &Lease) -> Explanation {
+    let mut ask = request::of(state, lease);
+    let claim = state.claim_of(lease.id());
+    let limited = match claim {
+        Some(_) => None,
+        None => Limits::default().narrow(state, lease, &mut ask).err(),
+    };
+    let now = state.applied.stamp;
+    let queue = state.queue(now, usize::MAX);
+    let turn = Turn {
+        before: queue.iter().take_while(|waiting| waiting.id() != lease.id()).count(),
+        length: lease.duration,
+        until: lease.lasts_until(now),
+    };
+    explain(state, &ask, (lease.right(), limited), claim, &turn)
+}
+
+/// When a request is planned, and how long it would take.
+struct Turn {
+    /// How many leases wait before it.
+    before: usize,
+    length: Span,
+    /// By when it would be over for certain if it began now.
+    until: Timestamp,
+}
+
+/// The place that the scheduler keeps for one of the first leases of the queue, if the request would still have it when that one
+/// needs it.
+fn kept(state: &State, picture: &Picture, turn: &Turn, now: Timestamp) -> Option<Reserved> {
+    let first = state.queue(now, turn.before.min(RESERVE_TRIES_MAX));
+    let place = first.into_iter().take(turn.before).find_map(|waiting| {
+        let mut ask = request::of(state, waiting);
+        let limited = Limits::default().narrow(state, waiting, &mut ask).is_err();
+        let helps = !limited && state.claim_of(waiting.id()).is_none() && ask.devices_max >= ask.request.devices_min;
+        helps.then(|| earliest_for(state, picture, &ask, now)).flatten()
+    });
+    place.filter(|place| now.plus(turn.length) > place.from)
+}
+
+fn explain(
+    state: &State,
+    ask: &Demand<'_>,
+    (right, limited): (Right, Option<Reason>),
+    claim: Option<ReservationId>,
+    turn: &Turn,
+) -> Explanation {
+    let (now, until) = (state.applied.stamp, turn.until);
+    let reserved = claim.and_then(|claim| state.reservations.get(&claim));
+    let begins = reserved.map(|one| one.made.window.from).filter(|from| *from > now);
+    let limited = limited.or_else(|| {
+        let (reservation, from) = (claim?, begins?);
+        Some(Reason::Reserved { reservation, from })
+    });
+    let mut picture = Picture::of(state);
+    match reserved {
+        Some(reserved) => calendar::only(&mut picture, state, reserved),
+        None => calendar::enter(&mut picture, state, Window { from: now, until }, now),
+    }
+    let (mut mix, models) = (Mix::new(), picture.models());
+    for (id, lease) in &state.leases {
+        mix.learn(
+            &counted(&models, &lease.requested.request, state.milli_of(*id)),
+            LEASES.remembered_max,
+        );
+    }
+    let mut found = match &limited {
+        Some(_) => None,
+        None => find(&picture, Some(&mut Packing::of(&picture, &mix)), ask),
+    };
+    // Where there is room, it may be somebody else's turn to have it.
+    let kept = match (&found, claim) {
+        (Some(_), None) => kept(state, &picture, turn, now),
+        _ => None,
+    };
+    if let Some(place) = &kept {
+        picture.grant(place.lease, WHOLE, &place.allocations);
+        found = find(&picture, None, ask);
+    }
+    let behind = kept
+        .filter(|_| found.is_none())
+        .map(|place| Reason::Kept { lease: place.lease });
+    let give_way = match (&found, &limited, claim) {
+        (None, None, None) => give_way(state, &picture, ask, right, now),
+        _ => 0,
+    };
+    Explanation {
+        give_way,
+        before: turn.before,
+        earliest: match (&found, &limited) {
+            (Some(_), _) => Some(now),
+            // The ends of other tenants' leases do not help it.
+            (None, Some(_)) => begins,
+            (None, None) => {
+                let ends = earliest_for(state, &picture, ask, now).map(|place| place.from);
+                let opens = after_reservations(state, ask, claim, Window { from: now, until });
+                ends.into_iter().chain(opens).min()
+            }
+        },
+        reason: limited
+            .or(behind)
+            .or_else(|| found.is_none().then(|| request::waits(state, &picture, ask))),
+        allocations: found.unwrap_or_default(),
+        nodes: count(picture.nodes.iter()),
+        removed: removed(&picture, ask),
+        largest: most_fitting(&picture, ask),
+    }
+}
+
+/// How many leases would give way to a request: spot alone, if that suffices.
+fn give_way(state: &State, picture: &Picture, ask: &Demand<'_>, right: Right, now: Timestamp) -> u32 {
+    if state.cluster.level < LEVEL {
+        return 0;
+    }
+    match victims(state, picture, ask, (right, Whom::Spot), now) {
+        none if none.is_empty() && state.preemption.is_some() => {
+            count(outranked(state, picture, ask, right, now).iter())
+        }
+        spot => count(spot.iter()),
+    }
+}
+
+/// When a lease could start that has to wait for the end of reservations, too.
+fn after_reservations(
+    state: &State,
+    ask: &Demand<'_>,
+    claim: Option<ReservationId>,
+    window: Window,
+) -> Option<Timestamp> {
+    let helps = claim.is_none() && !state.reservations.is_empty();
+    helps
+        .then(|| calendar::later(state, ask, window, window.from, end))
+        .flatten()
+}
+
+/// Goes over the nodes constraint by constraint, each time with those that are left.
+fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
+    let request = ask.request;
+    let accepted = |node: &NodePicture| node.devices.iter().any(|device| ask.models.contains(&device.model));
+    let free = |node: &NodePicture| count(node.free_for(ask.lease, ask.milli, &ask.models));
+    let machine = |node: &NodePicture| node.left(ask.lease);
+    let together = if request.single_node {
+        request.devices_min
+    } else {
+        ask.per_node().unwrap_or(1)
+    };
+    let times = |each: u32| each.saturating_mul(together);
+    type Rule<'a> = (&'static str, &'a dyn Fn(&NodePicture) -> bool);
+    let whole: [Rule<'_>; 6] = [
+        ("cannot be heard", &|node| node.takes != Takes::Unheard),
+        ("are cordoned", &|node| node.takes != Takes::Cordoned),
+        ("are starting", &|node| node.takes != Takes::Untold),
+        ("are in another zone", &|node| in_zone(node, request)),
+        ("lack a label that is asked for", &|node| {
+            has_all(&node.labels, ask.labels)
+        }),
+        ("have no accepted model", &accepted),
+    ];
+    let fitting: [Rule<'_>; 4] = [
+        ("have no such device free", &|node| free(node) > 0),
+        ("have too few of them free together", &|node| free(node) >= together),
+        ("have too little CPU left beside them", &|node| {
+            machine(node).cpu_milli >= times(request.cpu_milli_per_device)
+        }),
+        ("have too little memory left beside them", &|node| {
+            machine(node).memory_mib >= times(request.memory_mib_per_device)
+        }),
+    ];
+    let mut removed = Vec::new();
+    let mut told = |what, before: usize, after: usize| {
+        if after < before {
+            removed.push((what, u32::try_from(before - after).unwrap_or(u32::MAX)));
+        }
+    };
+    let mut nodes: Vec<(&NodeId, &NodePicture)> = picture.each().collect();
+    for (what, keeps) in whole {
+        let before = nodes.len();
+        nodes.retain(|(_, node)| keeps(node));
+        told(what, before, nodes.len());
+    }
+    // From here on only the devices count that its constraint takes.
+    let narrowed = narrowed(picture, ask);
+    let left = nodes.iter().filter_map(|(id, _)| Some(&**narrowed.nodes.get(*id)?));
+    let mut left: Vec<&NodePicture> = left.collect();
+    told("have no device of what else is asked", nodes.len(), left.len());
+    for (what, keeps) in fitting {
+        let before = left.len();
+        left.retain(|node| keeps(node));
+        told(what, before, left.len());
+    }
+    removed
+}
+
+/// The models of an explanation's allocations, in order, each once.
+#[must_use]
+pub fn models_of(state: &State, allocation: &Allocation) -> Vec<ModelName> {
+    let slots = allocation.devices.iter().filter_map(|device| state.devices.get(device));
+    let mut models: Vec<ModelName> = slots.map(|slot| slot.device.model.clone()).collect();
+    models.sort();
+    models.dedup();
+    models
+}

@@ -1,0 +1,513 @@
+//! Places, preempts and expires leases. No IO: the leader's control loop passes in the state and the time.
+//!
+//! [`Scheduler`] only proposes commands. The state machine checks epoch, renewal and occupancy again, so a stale, lost or
+//! repeated proposal is harmless.
+//!
+//! Leases are planned in queue order. Capacity is held for the first one that does not fit, and for reservations; later leases
+//! backfill it only if they end in time. [`pack`] chooses GPUs, [`gang`] spans nodes, and [`explain`] says why a lease waits.
+
+mod backlog;
+mod board;
+mod booking;
+pub mod calendar;
+mod capacity;
+pub mod cluster_view;
+mod demand;
+pub mod drain;
+mod elastic;
+pub mod explain;
+pub mod forecast;
+pub mod gang;
+mod limits;
+pub mod pack;
+pub mod packing;
+pub mod plan;
+pub mod power;
+mod preempt;
+pub mod reason;
+pub mod request;
+pub mod reserve;
+mod room;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::condition::LEVEL;
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::{Epoch, LeaseId, NodeId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::reservation::{self, Window};
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::calendar::Reserved as Booked;
+use holdfast_storage::machine::state::Lease;
+use holdfast_storage::machine::{LEVEL_MAX, State};
+
+use self::backlog::Backlog;
+use self::board::{Board, Kept, Try};
+use self::booking::Bookings;
+use self::capacity::{Current, Side};
+use self::cluster_view::Picture;
+use self::demand::Demand;
+use self::drain::Drains;
+use self::elastic::Elastic;
+use self::pack::WHOLE;
+use self::pack::knobs::LEASES;
+use self::pack::mix::Mix;
+use self::packing::counted;
+use self::plan::find;
+use self::preempt::{Whom, outranked, take, victims};
+use self::reason::{Reason, why};
+use self::reserve::{Reserved, earliest_for};
+
+/// Waiting leases that one step plans, from the head of the queue: bounds the work of a step when thousands wait.
+/// `backlog` looks at the rest.
+const PLANNED_MAX: usize = 256;
+/// A proposal that has not shown in the state after this long is made again.
+const FLIGHT_MS: u64 = 2_000;
+/// The reason of a lease that waits is looked for at most this often, however the numbers in it move.
+const REASON_MS: u64 = 5_000;
+/// Nodes that one step looks at for reasons; leases beyond that are told theirs in a later one, [`REASONS_NEXT_MS`] on.
+const REASON_NODES_MAX: usize = 200_000;
+const REASONS_NEXT_MS: u64 = 1_000;
+/// The second refusal in a row holds a lease back for so long, each further one twice as long: a plan that the log refuses
+/// would otherwise be proposed as fast as the log can refuse it.
+const REFUSED_MS: u64 = 200;
+/// The place that is kept for a lease is looked for anew at most this often: ends come earlier, or are put off.
+const RESERVE_MS: u64 = 1_000;
+/// Waiting leases at most that one step tries to place between reservations: each takes a picture of its own.
+const BETWEEN_TRIES_MAX: usize = 16;
+/// Plans that hang on the time are made anew this often, though the state stands still.
+const TIMED_MS: u64 = 1_000;
+/// Leases at most for which a place to keep is looked for in one step; one for whom no end of others helps gets none.
+const RESERVE_TRIES_MAX: usize = 4;
+/// Leases of a step at most for which it is looked whether others give way: each takes many looks at the nodes.
+const GIVE_WAY_TRIES_MAX: usize = 4;
+/// Longest time that refusals hold a lease back.
+const REFUSED_MS_MAX: u64 = 10_000;
+
+/// What was proposed and has not shown in the state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Flight {
+    epoch: Epoch,
+    allocations: Vec<Allocation>,
+    proposed_ms: u64,
+}
+
+impl Flight {
+    fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.allocations.iter().map(|part| part.node)
+    }
+}
+
+/// The scheduler's memory, empty at the beginning of each term.
+#[derive(Debug, Default)]
+pub struct Scheduler {
+    placing: BTreeMap<LeaseId, Flight>,
+    /// What is free, as the last plans have left it; and the nodes of proposals that are over since.
+    current: Option<Current>,
+    stale: BTreeSet<NodeId>,
+    /// By lease: the renewal that the proposal named, and when it was made.
+    ending: BTreeMap<LeaseId, (u64, u64)>,
+    /// When a lease's reason was last looked for.
+    looked: BTreeMap<LeaseId, u64>,
+    /// Reasons that this step may still look for.
+    reasons_left: usize,
+    /// By lease: refusals in a row, and until when they hold it back; none until the next step has set it.
+    refused: BTreeMap<LeaseId, (u32, Option<u64>)>,
+    /// By lease: when a place to keep for it was looked for last, and what was found.
+    reserved: BTreeMap<LeaseId, (u64, Option<Reserved>)>,
+    /// The requests that have come, the models as they are numbered in it, and the last lease that is counted.
+    mix: Mix,
+    models: Vec<ModelName>,
+    counted: Option<LeaseId>,
+    backlog: Backlog,
+    drains: Drains,
+    bookings: Bookings,
+    elastic: Elastic,
+    /// When spot leases were told last to give way.
+    preempted_ms: Option<u64>,
+    /// The level of the rules that was proposed last, and when.
+    raised: Option<(u32, u64)>,
+    /// When the first lease that is held back may be looked at, though the state stands still.
+    again_ms: Option<u64>,
+    /// The state that the last plans were made on: the same one gives the same plans.
+    planned: Option<u64>,
+}
+
+impl Scheduler {
+    /// A scheduler that has proposed nothing.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Looks at the state and returns what to propose now. `now_ms` is the boot clock, `stamp` what the leader would stamp.
+    pub fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        let mut commands = self.ends(now_ms, stamp, state);
+        self.forget(now_ms, state);
+        commands.extend(self.raise(now_ms, state));
+        commands.extend(self.drains.step(now_ms, stamp, state));
+        commands.extend(self.bookings.step(now_ms, stamp, state));
+        commands.extend(self.elastic.step(now_ms, stamp, state));
+        if self.planned != Some(state.applied.index) {
+            commands.extend(self.placements(now_ms, stamp, state));
+            self.planned = Some(state.applied.index);
+        }
+        commands
+    }
+
+    /// A proposal about this lease was refused, or its fate is unknown. It is made again at once, and later each time it
+    /// fails again.
+    pub fn settled(&mut self, lease: LeaseId) {
+        self.ending.remove(&lease);
+        if let Some(flight) = self.placing.remove(&lease) {
+            self.stale.extend(flight.nodes());
+            let (refusals, until_ms) = self.refused.entry(lease).or_default();
+            (*refusals, *until_ms) = (refusals.saturating_add(1), None);
+        }
+        self.planned = None;
+    }
+
+    /// Turns on the next rules once every node runs a build that knows them.
+    fn raise(&mut self, now_ms: u64, state: &State) -> Option<Command> {
+        let level = state.cluster.level.saturating_add(1);
+        let flying = self
+            .raised
+            .is_some_and(|(proposed, at)| proposed == level && now_ms < at + FLIGHT_MS);
+        // What the nodes know is asked last: it takes a look at each.
+        if level > LEVEL_MAX || flying || level > state.rules_known() {
+            return None;
+        }
+        self.raised = Some((level, now_ms));
+        Some(Command::RaiseMachineLevel { level })
+    }
+
+    /// Leases whose time or money is up, each with the renewal that was seen: a later one makes the command void.
+    fn ends(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        let mut commands = Vec::new();
+        let due = state.due(stamp);
+        self.ending.retain(|lease, _| due.iter().any(|due| due.lease == *lease));
+        for due in due {
+            let flying = self.ending.get(&due.lease);
+            if flying.is_some_and(|(renewal, at)| *renewal == due.renewal && now_ms < *at + FLIGHT_MS) {
+                continue;
+            }
+            self.ending.insert(due.lease, (due.renewal, now_ms));
+            commands.push(Command::EndLease {
+                lease: due.lease,
+                reason: due.reason,
+                renewal: due.renewal,
+            });
+        }
+        commands
+    }
+
+    fn forget(&mut self, now_ms: u64, state: &State) {
+        let before = self.placing.len();
+        self.placing.retain(|lease, flight| {
+            let waits = state
+                .leases
+                .get(lease)
+                .is_some_and(|lease| lease.is_placeable() && lease.epoch < flight.epoch);
+            let flies = waits && now_ms < flight.proposed_ms + FLIGHT_MS;
+            if !flies {
+                self.stale.extend(flight.nodes());
+            }
+            flies
+        });
+        if self.placing.len() < before {
+            self.planned = None;
+        }
+        let waits = |lease: &LeaseId| state.leases.get(lease).is_some_and(|lease| lease.queue_key().is_some());
+        self.looked.retain(|lease, _| waits(lease));
+        self.refused.retain(|lease, _| waits(lease));
+        self.reserved.retain(|lease, _| waits(lease));
+        for (refusals, until_ms) in self.refused.values_mut() {
+            let held = match *refusals {
+                0 | 1 => 0,
+                more => REFUSED_MS.saturating_mul(1 << (more - 2).min(16)).min(REFUSED_MS_MAX),
+            };
+            until_ms.get_or_insert(now_ms + held);
+        }
+        if self.again_ms.take_if(|at| now_ms >= *at).is_some() {
+            self.planned = None;
+        }
+    }
+
+    fn placements(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        self.learn(state);
+        // What was proposed waits as well until that shows.
+        let waiting = state.queue(stamp, PLANNED_MAX + self.placing.len());
+        let truncated = waiting.len() == PLANNED_MAX + self.placing.len();
+        if waiting.is_empty() {
+            self.backlog = Backlog::default();
+            return Vec::new();
+        }
+        if !(state.reservations.is_empty() && state.displaced.is_empty()) {
+            self.look_again(now_ms + TIMED_MS);
+        }
+        let flights = (&self.placing, std::mem::take(&mut self.stale));
+        let current = Current::of(self.current.take(), state, &self.mix, flights, stamp);
+        let mut board = Board::new(current);
+        let (mut commands, mut tries, mut asks_left) = (Vec::new(), 0, GIVE_WAY_TRIES_MAX);
+        self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
+        for &lease in &waiting {
+            let id = lease.id();
+            if self.placing.contains_key(&id) || self.held_back(now_ms, id) {
+                continue;
+            }
+            match self.plan(&mut board, state, lease, stamp) {
+                Try::Placed(allocations) => commands.push(self.commit(now_ms, &mut board, state, lease, allocations)),
+                Try::Waits(reason) => commands.extend(self.defer(now_ms, lease, || reason)),
+                Try::NoRoom(ask) => {
+                    if board.kept.is_none() && tries < RESERVE_TRIES_MAX {
+                        tries += 1;
+                        board.kept = self.reserve(now_ms, stamp, state, &board.current.side, &ask);
+                    }
+                    // Those that wait before it may need other devices, which nobody's giving way would free.
+                    if asks_left > 0 && lease.requested.terms.plan != Plan::Spot {
+                        let first = asks_left == GIVE_WAY_TRIES_MAX;
+                        asks_left -= 1;
+                        let place = board.beside(id);
+                        if place.1.is_none_or(|from| from > stamp) {
+                            let give_way = self.preempt(now_ms, stamp, state, place, &ask, first);
+                            asks_left = if give_way.is_empty() { asks_left } else { 0 };
+                            commands.extend(give_way);
+                        }
+                    }
+                    commands.extend(self.defer(now_ms, lease, || {
+                        request::waits(state, &board.current.side.picture, &ask)
+                    }));
+                }
+                Try::Kept(reserved) => commands.extend(self.defer(now_ms, lease, || reserved)),
+            }
+        }
+        let blocked = waiting.iter().any(|lease| !self.placing.contains_key(&lease.id()));
+        if blocked && (truncated || board.between_tries == BETWEEN_TRIES_MAX) {
+            commands.extend(self.scan_backlog(now_ms, stamp, state, &mut board));
+        } else {
+            self.backlog = Backlog::default();
+        }
+        self.current = Some(board.current);
+        commands
+    }
+
+    /// Records a placement as in flight, and returns its proposal.
+    fn commit(
+        &mut self,
+        now_ms: u64,
+        board: &mut Board,
+        state: &State,
+        lease: &Lease,
+        allocations: Vec<Allocation>,
+    ) -> Command {
+        board.grant(state, lease, &allocations);
+        let (lease, epoch) = (lease.id(), lease.epoch.next());
+        let flight = Flight {
+            epoch,
+            allocations: allocations.clone(),
+            proposed_ms: now_ms,
+        };
+        self.placing.insert(lease, flight);
+        Command::CommitPlacement {
+            lease,
+            epoch,
+            allocations,
+        }
+    }
+
+    /// Plans one lease: on what it has reserved; else beside all reservations, or between them if it is over in time.
+    fn plan<'a>(&self, board: &mut Board, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
+        if let Some(lease) = request::yields_to(state, lease, stamp) {
+            return Try::Waits(Reason::GivesWay { lease });
+        }
+        if let Some(claimed) = state.claim_of(lease.id()) {
+            return match state.reservations.get(&claimed) {
+                Some(reserved) => self.claim(board, state, reserved, lease, stamp),
+                // It ends with its reservation.
+                None => Try::Waits(Reason::Reserved {
+                    reservation: claimed,
+                    from: stamp,
+                }),
+            };
+        }
+        let ask = match board.place(state, lease, stamp) {
+            Try::NoRoom(ask) if !state.reservations.is_empty() && board.between_tries < BETWEEN_TRIES_MAX => ask,
+            tried => return tried,
+        };
+        board.between_tries += 1;
+        let mut picture = Picture::of(state);
+        let window = Window {
+            from: stamp,
+            until: lease.lasts_until(stamp),
+        };
+        calendar::enter(&mut picture, state, window, stamp);
+        grant_flights(&mut picture, state, &self.placing);
+        if let Some(kept) = board.kept.as_ref().filter(|kept| !kept.place.lets_pass(lease, stamp)) {
+            picture.grant(kept.place.lease, WHOLE, &kept.place.allocations);
+        }
+        match find(&picture, None, &ask) {
+            Some(allocations) => Try::Placed(allocations),
+            None => Try::NoRoom(ask),
+        }
+    }
+
+    /// Plans a lease on the devices that its tenant has reserved.
+    fn claim<'a>(
+        &self,
+        board: &mut Board,
+        state: &'a State,
+        reserved: &Booked,
+        lease: &'a Lease,
+        stamp: Timestamp,
+    ) -> Try<'a> {
+        let from = reserved.made.window.from;
+        if stamp < from {
+            return Try::Waits(Reason::Reserved {
+                reservation: reserved.made.reservation,
+                from,
+            });
+        }
+        let ask = match request::ready(state, &mut board.limits, lease) {
+            Ok(ask) => ask,
+            Err(reason) => return Try::Waits(reason),
+        };
+        let mut picture = Picture::of(state);
+        grant_flights(&mut picture, state, &self.placing);
+        calendar::only(&mut picture, state, reserved);
+        // No end of others helps it, so no place is kept for it.
+        find(&picture, None, &ask).map_or_else(|| Try::Waits(why(&picture, &ask)), Try::Placed)
+    }
+
+    /// Counts the requests that have come since.
+    fn learn(&mut self, state: &State) {
+        let first = LeaseId { cell: 0, index: 0 };
+        let models = self.current.as_ref().map(|current| current.side.packing.models());
+        if let Some(models) = models.filter(|models| **models != self.models) {
+            // Other models have these numbers now.
+            (self.models, self.mix, self.counted) = (models.to_vec(), Mix::new(), None);
+        }
+        for (id, lease) in state.leases.iter_from(&self.counted.unwrap_or(first)) {
+            if self.counted.is_none_or(|counted| *id > counted) {
+                let request = counted(&self.models, &lease.requested.request, state.milli_of(*id));
+                self.mix.learn(&request, LEASES.remembered_max);
+                self.counted = Some(*id);
+            }
+        }
+    }
+
+    /// The place to keep for a lease that cannot be placed now, as what lies beside it.
+    fn reserve(&mut self, now_ms: u64, stamp: Timestamp, state: &State, now: &Side, ask: &Demand<'_>) -> Option<Kept> {
+        let known = self
+            .reserved
+            .get(&ask.lease)
+            .filter(|(at, _)| now_ms < *at + RESERVE_MS);
+        let found = match known {
+            Some((_, found)) => found.clone(),
+            // Less than it needs is granted to it in any case, so it waits for its quota and not for devices.
+            None if ask.devices_max < ask.request.devices_min => None,
+            None => {
+                let found = earliest_for(state, &now.picture, ask, stamp);
+                self.reserved.insert(ask.lease, (now_ms, found.clone()));
+                found
+            }
+        };
+        let place = found?;
+        let mut beside = now.clone();
+        beside.grant(place.lease, ask.milli, &place.allocations);
+        Some(Kept { place, beside })
+    }
+
+    /// Makes leases give way to one that waits: spot, those that lose least; else some that go on elsewhere or on fewer
+    /// devices; else those of a lower priority, where an operator lets them. Only spot does for one that is not the `first`: whatever
+    /// others left would be the first one's to take next, and so on down the queue.
+    fn preempt(
+        &mut self,
+        now_ms: u64,
+        stamp: Timestamp,
+        state: &State,
+        (now, starts): (&Side, Option<Timestamp>),
+        ask: &Demand<'_>,
+        first: bool,
+    ) -> Vec<Command> {
+        let Some(right) = state.leases.get(&ask.lease).map(|lease| lease.right()) else {
+            return Vec::new();
+        };
+        let moves = first && state.cluster.level >= reservation::LEVEL;
+        let may = |lease: &Arc<Lease>| {
+            let yields = state.yields_after(lease, right).is_some() && (first || lease.right().plan == Plan::Spot);
+            lease.stays() && (yields || (moves && !lease.checkpoints.is_empty()))
+        };
+        let helps = ask.devices_max >= ask.request.devices_min && state.live_leases().any(may);
+        if state.cluster.level < LEVEL || !helps {
+            return Vec::new();
+        }
+        let next_ms = self.preempted_ms.map_or(0, |at| at + RESERVE_MS);
+        if now_ms < next_ms && self.preempted_ms != Some(now_ms) {
+            self.look_again(next_ms);
+            return Vec::new();
+        }
+        self.preempted_ms = Some(now_ms);
+        // Those that have not run for long enough may be taken later, though the state stands still.
+        self.look_again(now_ms + RESERVE_MS);
+        let spot = victims(state, &now.picture, ask, (right, Whom::Spot), stamp);
+        let mut give_way = take(state, &spot, ask.lease);
+        if give_way.is_empty() && moves {
+            give_way = room::make(state, &now.picture, ask, starts, stamp);
+        }
+        if give_way.is_empty() && first && state.preemption.is_some() {
+            let lower = outranked(state, &now.picture, ask, right, stamp);
+            give_way = take(state, &lower, ask.lease);
+        }
+        if !give_way.is_empty() {
+            self.reserved.remove(&ask.lease);
+        }
+        give_way
+    }
+
+    fn held_back(&mut self, now_ms: u64, lease: LeaseId) -> bool {
+        let until = self
+            .refused
+            .get(&lease)
+            .and_then(|(_, until)| *until)
+            .filter(|until| now_ms < *until);
+        if let Some(until) = until {
+            self.look_again(until);
+        }
+        until.is_some()
+    }
+
+    fn look_again(&mut self, at_ms: u64) {
+        self.again_ms = Some(self.again_ms.map_or(at_ms, |before| before.min(at_ms)));
+    }
+
+    /// Tells why a lease waits when that has changed, but looks for the reason only now and then.
+    fn defer(&mut self, now_ms: u64, lease: &Lease, reason: impl FnOnce() -> Reason) -> Option<Command> {
+        let next = self.looked.get(&lease.id()).map(|looked| looked + REASON_MS);
+        if let Some(next_ms) = next.filter(|next| now_ms < *next) {
+            self.look_again(next_ms);
+            return None;
+        }
+        let Some(left) = self.reasons_left.checked_sub(1) else {
+            self.look_again(now_ms + REASONS_NEXT_MS);
+            return None;
+        };
+        self.reasons_left = left;
+        self.looked.insert(lease.id(), now_ms);
+        let reason = reason().to_string();
+        let lease_id = lease.id();
+        (lease.reason.as_ref() != Some(&reason)).then_some(Command::DeferPlacement {
+            lease: lease_id,
+            reason,
+        })
+    }
+}
+
+/// Enters what was proposed and has not shown in the state.
+fn grant_flights(picture: &mut Picture, state: &State, placing: &BTreeMap<LeaseId, Flight>) {
+    for (lease, flight) in placing {
+        picture.grant(*lease, state.milli_of(*lease), &flight.allocations);
+    }
+}

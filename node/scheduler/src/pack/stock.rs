@@ -1,0 +1,155 @@
+//! Stock: what the pool has of each model, and how scarce that is for the requests that come.
+//!
+//! The pool counts it, prices are made of it. The one rule: a model is scarce for what only it and few others can serve,
+//! whether a request names them or no other node is large enough. So the few nodes that can hold the largest requests are
+//! not broken up for those that fit anywhere. A pool that only fills hardly shows it; in one that never stands still these
+//! requests are those that wait.
+
+use std::collections::BTreeMap;
+
+use super::knobs::Knobs;
+use super::mix::{Mix, Need};
+use super::price::MILLI;
+use super::{Kind, Models, WHOLE};
+
+/// What the nodes of a pool are when nobody has anything of them, by model.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Stock(Vec<Shelf>);
+
+/// One model.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Shelf {
+    /// Milli of all its devices.
+    milli: u64,
+    /// Its largest nodes: none has as much of everything as another one.
+    largest: Vec<Room>,
+}
+
+/// What one node has to offer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Room {
+    devices: u16,
+    cpu_milli: u32,
+    memory_mib: u32,
+}
+
+impl Room {
+    fn holds(&self, other: &Self) -> bool {
+        self.devices >= other.devices && self.cpu_milli >= other.cpu_milli && self.memory_mib >= other.memory_mib
+    }
+}
+
+impl Stock {
+    /// Counts a node.
+    pub(super) fn add(&mut self, kind: &Kind, cpu_milli: u32, memory_mib: u32) {
+        for group in &kind.groups {
+            let model = usize::from(group.model);
+            if self.0.len() <= model {
+                self.0.resize_with(model + 1, Shelf::default);
+            }
+            let shelf = &mut self.0[model];
+            shelf.milli += u64::from(group.devices) * u64::from(WHOLE);
+            let room = Room {
+                devices: group.devices,
+                cpu_milli,
+                memory_mib,
+            };
+            if !shelf.largest.iter().any(|known| known.holds(&room)) {
+                shelf.largest.retain(|known| !room.holds(known));
+                shelf.largest.push(room);
+            }
+        }
+    }
+
+    /// By model: the cost of one of its milli, from the demand that only it and few others can serve.
+    pub(super) fn scarcity(&self, mix: &Mix, knobs: &Knobs) -> Vec<i64> {
+        let mut permille = vec![0_i64; self.0.len()];
+        let all = self.milli_of(Models::ANY);
+        for (models, demand) in self.restricted(mix) {
+            // The share of all demand, over the share of the pool that can serve it.
+            let served = u128::from(mix.milli) * u128::from(self.milli_of(models));
+            let over = (u128::from(demand) * u128::from(all) * 1000).checked_div(served);
+            let over = i64::try_from(over.unwrap_or(0)).unwrap_or(i64::MAX);
+            for (_, permille) in (0..).zip(&mut permille).filter(|(model, _)| models.has(*model)) {
+                *permille = permille.saturating_add(over);
+            }
+        }
+        let cost = |permille: i64| permille.min(knobs.scarcity_max_permille) * knobs.scarcity_permille;
+        permille.into_iter().map(|of| cost(of) * MILLI / 1_000_000).collect()
+    }
+
+    /// The demand that some models cannot serve, by those that can.
+    fn restricted(&self, mix: &Mix) -> BTreeMap<Models, u64> {
+        let every = self.able(|shelf, _| shelf.milli > 0);
+        let mut restricted: BTreeMap<Models, u64> = BTreeMap::new();
+        for (need, demand) in &mix.needs {
+            let models = self.able(|shelf, model| need.models.has(model) && shelf.serves(need));
+            // What no node can serve makes none of them scarce.
+            if models != every && models != Models::ANY {
+                *restricted.entry(models).or_default() += demand;
+            }
+        }
+        restricted
+    }
+
+    /// The models of which this is true; [`Models::ANY`] when there is none.
+    fn able(&self, mut is: impl FnMut(&Shelf, u8) -> bool) -> Models {
+        let able = (0_u8..).zip(&self.0).filter(|(model, shelf)| is(shelf, *model));
+        Models(able.fold(0, |set, (model, _)| set | 1_u128 << model.min(127)))
+    }
+
+    fn milli_of(&self, models: Models) -> u64 {
+        let of = (0..).zip(&self.0).filter(|(model, _)| models.has(*model));
+        of.map(|(_, shelf)| shelf.milli).sum()
+    }
+}
+
+impl Shelf {
+    /// Whether one of its nodes could, if nobody had anything of it.
+    fn serves(&self, need: &Need) -> bool {
+        let asks = Room {
+            devices: need.devices,
+            cpu_milli: need.cpu_milli,
+            memory_mib: need.memory_mib,
+        };
+        self.largest.iter().any(|room| room.holds(&asks))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pack::knobs::KNOBS;
+    use crate::pack::{Group, Request};
+
+    fn stock(nodes: &[(u8, u16, u32)]) -> Stock {
+        let mut stock = Stock::default();
+        for (model, devices, cpu_milli) in nodes {
+            let group = Group {
+                model: *model,
+                devices: *devices,
+            };
+            let kind = Kind {
+                groups: vec![group],
+                zone: 0,
+                last: false,
+            };
+            stock.add(&kind, *cpu_milli, 1_000);
+        }
+        stock
+    }
+
+    #[test]
+    fn a_model_whose_nodes_alone_are_large_enough_is_scarce() {
+        let stock = stock(&[(0, 8, 96_000), (0, 8, 64_000), (1, 8, 128_000), (2, 2, 128_000)]);
+        let scarce = |requests: &[Request]| stock.scarcity(&Mix::of(requests), &KNOBS);
+        let small = Request::of(1, 1000, 4_000, 10);
+        assert_eq!(scarce(std::slice::from_ref(&small)), [0, 0, 0]);
+        let large = scarce(&[small.clone(), Request::of(8, 1000, 120_000, 10)]);
+        assert!(large[1] > 0 && large[0] == 0 && large[2] == 0, "{large:?}");
+        let wide = scarce(&[small.clone(), Request::of(4, 1000, 4_000, 10)]);
+        assert!(wide[0] > 0 && wide[0] == wide[1] && wide[2] == 0, "{wide:?}");
+        // Nothing here can serve it.
+        assert_eq!(scarce(&[small, Request::of(16, 1000, 4_000, 10)]), [0, 0, 0]);
+    }
+}

@@ -1,0 +1,380 @@
+//! The planner: from a picture and one request to a whole placement, or to the reason why not.
+//!
+//! Pure: the same picture and request give the same plan on every replica and in every test. The scheduler calls it;
+//! `decide` checks every rule again at the entry. The one rule: a gang is planned whole, or not at all.
+//!
+//! In this order: what the tenant prefers, zones and models; models in the order of the request, or by price; nodes that have not failed to launch this lease; nodes that do not
+//! vote; the one node where the pool loses least, else as few nodes as will do, in one zone. What is to be spread over zones is over as many
+//! as can be, before all of that but nodes that failed.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::condition::{Only, Prefer};
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ZoneId};
+use holdfast_proto::label::{Label, has_all};
+use holdfast_proto::lease::{ResourceRequest, Spread};
+use holdfast_proto::placement::Allocation;
+
+use crate::cluster_view::{DevicePicture, NodePicture, Picture, Takes};
+use crate::demand::Demand;
+use crate::gang::{Offer, Want, lay_evenly};
+use crate::pack::WHOLE;
+use crate::pack::mix::Mix;
+use crate::packing::Packing;
+use crate::reason::{Reason, why};
+
+/// One lease that waits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ask<'a> {
+    /// The lease: what an earlier epoch of it holds is free for it.
+    pub lease: LeaseId,
+    /// What it asks for.
+    pub request: &'a ResourceRequest,
+    /// The models that it may get, best first: those of the request, or all that have a price, cheapest first.
+    pub models: Vec<ModelName>,
+    /// So many of the first models are as good as one another, because they cost the same: where the pool loses least decides
+    /// between them. 1 when the first is better than the rest.
+    pub alike: usize,
+    /// Most devices that may be granted: the request's, or what the quota leaves.
+    pub devices_max: u32,
+    /// How much of each device it asks for, in thousandths.
+    pub milli: u16,
+    /// Nodes that failed to launch it since it last ran.
+    pub failed_on: &'a [NodeId],
+    /// What it prefers.
+    pub prefer: Option<&'a Prefer>,
+    /// What its devices have to be beyond their models.
+    pub only: Option<&'a Only>,
+    /// The labels that each of its nodes has to have.
+    pub labels: &'a [Label],
+}
+
+/// Plans one lease.
+///
+/// # Errors
+/// The reason for which it must wait, for a person.
+pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason> {
+    let ask = &Demand::from(ask.clone());
+    let mut packing = Packing::of(picture, &Mix::new());
+    find(picture, Some(&mut packing), ask).ok_or_else(|| why(picture, ask))
+}
+
+/// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
+pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    match ask.only {
+        None => search(picture, packing, ask),
+        // The packer knows models only.
+        Some(_) => search(&narrowed(picture, ask), None, ask),
+    }
+}
+
+/// The picture without the devices that a lease's constraint rules out, and of each node one island when they have to be
+/// together: the smallest that suffices.
+pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Picture> {
+    let Some(only) = ask.only else {
+        return Cow::Borrowed(picture);
+    };
+    let mut nodes = BTreeMap::new();
+    for (id, node) in &picture.nodes {
+        let mut node = node.clone();
+        node.devices.retain(|device| only.takes(device.id, device.traits));
+        if only.same_island {
+            let mut free: BTreeMap<u16, u32> = BTreeMap::new();
+            for device in node.free_for(ask.lease, ask.milli, &ask.models) {
+                *free.entry(device.island).or_default() += 1;
+            }
+            let enough = free
+                .iter()
+                .filter(|(_, count)| **count >= ask.per_node().unwrap_or(ask.request.devices_min));
+            let best = enough.min_by_key(|(_, count)| **count);
+            let best = best.or_else(|| free.iter().max_by_key(|(_, count)| **count));
+            let island = best.map(|(island, _)| *island);
+            node.devices
+                .retain(|device| island.is_none_or(|island| device.island == island));
+        }
+        if !node.devices.is_empty() {
+            nodes.insert(*id, node);
+        }
+    }
+    Cow::Owned(picture.with(nodes))
+}
+
+/// Devices of nodes, by rank.
+type Shares = Vec<(NodeId, u32)>;
+
+fn want(ask: &Demand<'_>) -> Want {
+    Want {
+        least: ask.request.devices_min.max(1),
+        most: ask.devices_max.max(ask.request.devices_min).max(1),
+        single_node: ask.request.single_node,
+        spread: ask.request.spread,
+    }
+}
+
+fn search(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    let want = want(ask);
+    // What its earlier epoch holds is free for this lease alone, which the packer does not know.
+    let together = want.single_node || want.spread == Spread::Pack || want.most == 1;
+    if picture.holds(ask.lease) {
+        packing = None;
+    }
+    let packs = together && want.least == want.most && ask.per_node().is_none();
+    let preferring;
+    let ask = match ask.prefer {
+        None => ask,
+        Some(prefer) => {
+            preferring = best_first(ask, prefer);
+            &preferring
+        }
+    };
+    let mut choices = choices(picture, ask);
+    if let Some(packing) = packing.as_deref_mut() {
+        // The cheapest models are often all taken: that costs no look at the nodes.
+        choices.retain(|(models, _)| packing.has_room(ask, models));
+    }
+    let mut packing = packing.filter(|_| packs);
+    if let Some((packing, (models, zones))) = packing.as_deref_mut().zip(choices.first()) {
+        // Most leases go to one of the best nodes, and nothing else is looked at for them.
+        let may = |id: NodeId| {
+            picture
+                .nodes
+                .get(&id)
+                .is_some_and(|node| is_best(id, node, ask, *zones))
+        };
+        if let Some(allocations) = packed(picture, packing, ask, want.most, models, &may) {
+            return Some(allocations);
+        }
+    }
+    let tiers = tiers(picture, ask);
+    let reach = reach(&tiers, ask, want);
+    let mut widest: Option<(usize, Vec<Allocation>)> = None;
+    for (models, zones) in choices {
+        let mut largest: Option<((u32, usize), Shares)> = None;
+        for tier in &tiers {
+            let failed = || tier.iter().any(|(id, _)| ask.failed_on.contains(id));
+            if largest.is_some() && failed() {
+                break;
+            }
+            let tier = in_zones(tier, ask, zones);
+            let packed = packing.as_deref_mut().and_then(|packing| {
+                let may = |node: NodeId| tier.binary_search_by_key(&node, |(id, _)| **id).is_ok();
+                packed(picture, packing, ask, want.most, models, &may)
+            });
+            if packed.is_some() {
+                return packed;
+            }
+            let offers: Vec<Offer<'_>> = tier.iter().map(|(id, node)| offer(**id, node, ask, models)).collect();
+            if let Some(shares) = lay_evenly(offers, want, ask.per_node()) {
+                let devices: u32 = shares.iter().map(|(_, here)| here).sum();
+                let worth = (devices, spread_over(picture, want, &shares));
+                if largest.as_ref().is_none_or(|(most, _)| worth > *most) {
+                    largest = Some((worth, shares));
+                }
+                // An elastic lease looks on, for more; one that is to be spread, for more zones.
+                if worth == (want.most, reach) {
+                    break;
+                }
+            }
+        }
+        if let Some(((_, wide), shares)) = largest
+            && widest.as_ref().is_none_or(|(most, _)| wide > *most)
+        {
+            widest = Some((wide, allocations(picture, ask, models, &shares)));
+        }
+        if widest.as_ref().is_some_and(|(wide, _)| *wide >= reach) {
+            break;
+        }
+    }
+    widest.map(|(_, allocations)| allocations)
+}
+
+/// Over how many zones a gang that is to be spread can be at most; 0 for all others, which want none.
+fn reach(tiers: &[Tier<'_>], ask: &Demand<'_>, want: Want) -> usize {
+    if want.spread == Spread::Pack || want.single_node {
+        return 0;
+    }
+    let open = tiers.iter().flatten();
+    let zones = open.filter(|(id, node)| offer(**id, node, ask, &ask.models).fits > 0);
+    let zones: BTreeSet<&ZoneId> = zones.map(|(_, node)| &node.zone).collect();
+    zones.len().min(ask.fields.nodes.unwrap_or(want.most) as usize)
+}
+
+/// Over how many zones these shares are, where that matters.
+fn spread_over(picture: &Picture, want: Want, shares: &[(NodeId, u32)]) -> usize {
+    if want.spread == Spread::Pack || want.single_node {
+        return 0;
+    }
+    let zones: BTreeSet<&ZoneId> = shares.iter().map(|(node, _)| &picture.nodes[node].zone).collect();
+    zones.len()
+}
+
+/// The one node where it costs the pool least, if one holds it.
+fn packed(
+    picture: &Picture,
+    packing: &mut Packing,
+    ask: &Demand<'_>,
+    devices: u32,
+    models: &[ModelName],
+    may: &dyn Fn(NodeId) -> bool,
+) -> Option<Vec<Allocation>> {
+    let node = packing.node_for(ask, devices, models, may)?;
+    let mut allocations = allocations(picture, ask, models, &[(node, devices)]);
+    let part = packing.part_of(picture, node, ask, models);
+    if let (Some(part), Some(allocation)) = (part, allocations.first_mut()) {
+        allocation.devices = vec![part];
+    }
+    Some(allocations)
+}
+
+/// The same with the models that are preferred before the others.
+fn best_first<'a>(ask: &Demand<'a>, prefer: &Prefer) -> Demand<'a> {
+    let mut ask = ask.clone();
+    if !prefer.models.is_empty() {
+        ask.models.sort_by_key(|model| Reverse(prefer.of_model(model)));
+        ask.alike = 1;
+    }
+    ask
+}
+
+/// Models and the least weight of zones to try, in the order of what is preferred: weights of model and zone add up, and
+/// of a set of models the least preferred one counts.
+fn choices<'a>(picture: &Picture, ask: &'a Demand<'_>) -> Vec<(&'a [ModelName], u16)> {
+    let Some(prefer) = ask.prefer else {
+        return model_sets(ask).map(|models| (models, 0)).collect();
+    };
+    let zones: BTreeSet<u16> = picture.nodes.values().map(|node| prefer.of_zone(&node.zone)).collect();
+    let zones: BTreeSet<u16> = zones.into_iter().chain([0]).collect();
+    let mut choices: Vec<(&[ModelName], u16)> = Vec::new();
+    for models in model_sets(ask) {
+        choices.extend(zones.iter().rev().map(|zones| (models, *zones)));
+    }
+    let weight = |models: &[ModelName]| models.last().map_or(0, |model| prefer.of_model(model));
+    choices.sort_by_key(|(models, zones)| Reverse(u32::from(weight(models)) + u32::from(*zones)));
+    choices
+}
+
+/// The nodes of a tier in zones of at least this weight.
+fn in_zones<'t, 'a>(tier: &'t Tier<'a>, ask: &Demand<'_>, least: u16) -> Cow<'t, Tier<'a>> {
+    if least == 0 {
+        return Cow::Borrowed(tier);
+    }
+    let weight = |zone: &ZoneId| ask.prefer.map_or(0, |prefer| prefer.of_zone(zone));
+    let nodes = tier.iter().filter(|(_, node)| weight(&node.zone) >= least);
+    Cow::Owned(nodes.copied().collect())
+}
+
+/// Sets of models to try in order: each alone when all devices must be of one; else the best, the best two, and so on,
+/// so that a lesser model is mixed in only when it must be.
+pub(crate) fn model_sets<'a>(ask: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {
+    let same = ask.request.same_model;
+    let first = if same { 0 } else { ask.alike.saturating_sub(1) };
+    (first..ask.models.len()).map(move |at| if same { &ask.models[at..=at] } else { &ask.models[..=at] })
+}
+
+type Tier<'a> = Vec<(&'a NodeId, &'a NodePicture)>;
+
+/// Whether a node is of the first tier, in a zone of at least this weight.
+fn is_best(id: NodeId, node: &NodePicture, ask: &Demand<'_>, least: u16) -> bool {
+    let weight = ask.prefer.map_or(0, |prefer| prefer.of_zone(&node.zone));
+    is_open(node, ask) && !node.votes && !ask.failed_on.contains(&id) && weight >= least
+}
+
+fn is_open(node: &NodePicture, ask: &Demand<'_>) -> bool {
+    node.takes == Takes::Work && is_accepted(node, ask)
+}
+
+/// Whether the request takes a node where it is and as it is labelled.
+pub(crate) fn is_accepted(node: &NodePicture, ask: &Demand<'_>) -> bool {
+    in_zone(node, ask.request) && has_all(&node.labels, ask.labels)
+}
+
+/// Nodes to try in order: the best ones alone, then also those that failed or vote.
+fn tiers<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Vec<Tier<'a>> {
+    let all: Tier<'a> = picture.each().filter(|(_, node)| is_open(node, ask)).collect();
+    let willing: Tier<'a> = all
+        .iter()
+        .filter(|(id, _)| !ask.failed_on.contains(id))
+        .copied()
+        .collect();
+    let best: Tier<'a> = willing.iter().filter(|(_, node)| !node.votes).copied().collect();
+    let mut tiers = vec![best, willing, all];
+    tiers.dedup_by_key(|tier| tier.len());
+    tiers
+}
+
+pub(crate) fn in_zone(node: &NodePicture, request: &ResourceRequest) -> bool {
+    request.zones.is_empty() || request.zones.contains(&node.zone)
+}
+
+pub(crate) fn offer<'a>(id: NodeId, node: &'a NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Offer<'a> {
+    let fits = count(node.free_for(ask.lease, ask.milli, models));
+    Offer {
+        node: id,
+        zone: &node.zone,
+        fits: ask.usable(fits.min(node.left(ask.lease).carries(ask.request))),
+        free: count(node.free_for(ask.lease, ask.milli, &ask.models)),
+    }
+}
+
+pub(crate) fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}
+
+fn allocations(picture: &Picture, ask: &Demand<'_>, models: &[ModelName], shares: &[(NodeId, u32)]) -> Vec<Allocation> {
+    let allocation = |(rank, (node, here)): (u32, &(NodeId, u32))| Allocation {
+        node: *node,
+        rank,
+        devices: match ask.milli < WHOLE {
+            true => fullest(&picture.nodes[node], ask, models),
+            false => pick(
+                picture.nodes[node].free_for(ask.lease, ask.milli, models),
+                models,
+                *here,
+            ),
+        },
+        cpu_milli: ask.request.cpu_milli_per_device.saturating_mul(*here),
+        memory_mib: ask.request.memory_mib_per_device.saturating_mul(*here),
+    };
+    (0..).zip(shares).map(allocation).collect()
+}
+
+/// The device of a node that has least left of those that have the part.
+fn fullest(node: &NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Vec<DeviceId> {
+    let fits = node.free_for(ask.lease, ask.milli, models);
+    let fullest = fits.min_by_key(|device| (device.left(ask.lease), device.id));
+    fullest.map(|device| device.id).into_iter().collect()
+}
+
+/// Picks devices of one node: of one model and within one island when one holds all, the smallest such; else from the
+/// preferred model and the largest islands on.
+fn pick<'a>(free: impl Iterator<Item = &'a DevicePicture>, models: &[ModelName], wanted: u32) -> Vec<DeviceId> {
+    let wanted = wanted as usize;
+    let mut groups: BTreeMap<(usize, u16), Vec<DeviceId>> = BTreeMap::new();
+    for device in free {
+        let preference = models
+            .iter()
+            .position(|model| *model == device.model)
+            .unwrap_or(models.len());
+        groups.entry((preference, device.island)).or_default().push(device.id);
+    }
+    let whole = groups.iter().filter(|(_, devices)| devices.len() >= wanted);
+    let tightest = whole.min_by_key(|((preference, island), devices)| (*preference, devices.len(), *island));
+    let mut picked: Vec<DeviceId> = match tightest {
+        Some((_, devices)) => devices.iter().take(wanted).copied().collect(),
+        None => {
+            let mut groups: Vec<_> = groups.into_iter().collect();
+            groups.sort_by_key(|((preference, island), devices)| (*preference, Reverse(devices.len()), *island));
+            groups
+                .into_iter()
+                .flat_map(|(_, devices)| devices)
+                .take(wanted)
+                .collect()
+        }
+    };
+    assert_eq!(picked.len(), wanted, "an offer counts only devices that are there");
+    picked.sort_unstable();
+    picked
+}

@@ -1,0 +1,209 @@
+//! Preemption: which leases give way to the first one in the queue that cannot be placed otherwise.
+//!
+//! The scheduler asks here when the place that it keeps for that lease is not about to be free by itself. Spot gives way first;
+//! leases of a lower priority do where an operator lets them, and only when spot does not suffice. The cost of a
+//! lease is the work that it would lose: the time since it was granted its devices, or a minute when it has a saved
+//! state to go on from, times its devices. The one rule: those that give way cost least together and every one of them is needed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::displacement::{Cause, OutrankedCause};
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::state::Lease;
+use holdfast_storage::machine::{Right, State};
+
+use crate::cluster_view::{NodePicture, Picture};
+use crate::demand::Demand;
+use crate::plan::find;
+use crate::room::RESUMED_MS;
+
+/// Leases that are looked at for one lease at most, those that cost least first.
+const CANDIDATES_MAX: usize = 256;
+
+/// A lease that may give way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Candidate {
+    /// Work that it would lose, in device milliseconds.
+    pub(crate) cost: u64,
+    pub(crate) lease: LeaseId,
+}
+
+/// Who may have to give way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Whom {
+    /// Spot leases.
+    Spot,
+    /// These, and leases up to this priority.
+    UpTo(u8),
+}
+
+/// The leases that give way to `ask`, which waits with this right; none when that would not help.
+pub(crate) fn victims(
+    state: &State,
+    picture: &Picture,
+    ask: &Demand<'_>,
+    (right, whom): (Right, Whom),
+    now: Timestamp,
+) -> Vec<Candidate> {
+    let sets = choices(state, picture, ask, &candidates(state, right, whom, now));
+    let best = sets.into_iter().min_by_key(|set| (cost(set), set.clone()));
+    best.unwrap_or_default()
+}
+
+/// The leases of lower priorities that give way to `ask`: of the lowest that suffice. Whoever gives way takes devices from those
+/// below it in turn, so that taking them from the next lower priority would stop one lease after the other.
+pub(crate) fn outranked(
+    state: &State,
+    picture: &Picture,
+    ask: &Demand<'_>,
+    right: Right,
+    now: Timestamp,
+) -> Vec<Candidate> {
+    let yields = |lease: &&Arc<Lease>| lease.stays() && state.yields_after(lease, right).is_some();
+    let priorities = state.live_leases().filter(yields).map(|lease| lease.right().priority);
+    let priorities: Vec<u8> = priorities.collect::<BTreeSet<u8>>().into_iter().collect();
+    // The more may give way the more room there is, so the lowest that suffices is found by halves.
+    let (mut low, mut high, mut found) = (0, priorities.len(), Vec::new());
+    while low < high {
+        let middle = low.midpoint(high);
+        match victims(state, picture, ask, (right, Whom::UpTo(priorities[middle])), now) {
+            none if none.is_empty() => low = middle + 1,
+            some => (found, high) = (some, middle),
+        }
+    }
+    found
+}
+
+/// Takes the devices of leases for one that waits.
+pub(crate) fn take(state: &State, victims: &[Candidate], by: LeaseId) -> Vec<Command> {
+    let taken = victims.iter().filter_map(|victim| {
+        let lease = state.leases.get(&victim.lease)?;
+        let (id, epoch) = (lease.id(), lease.epoch);
+        Some(match lease.requested.terms.plan {
+            Plan::Spot => Command::PreemptLease { lease: id, epoch, by },
+            Plan::OnDemand | Plan::Reserved => Command::DisplaceLease {
+                lease: id,
+                epoch,
+                cause: Cause::Outranked(Box::new(OutrankedCause {
+                    by,
+                    cost_device_ms: victim.cost,
+                })),
+            },
+        })
+    });
+    taken.collect()
+}
+
+/// What a set of leases loses together.
+pub(crate) fn cost(set: &[Candidate]) -> u64 {
+    let costs = set.iter().map(|candidate| candidate.cost);
+    costs.fold(0, u64::saturating_add)
+}
+
+/// Sets of candidates without which `ask` has a place; each of a set is needed.
+pub(crate) fn choices(
+    state: &State,
+    picture: &Picture,
+    ask: &Demand<'_>,
+    candidates: &[Candidate],
+) -> Vec<Vec<Candidate>> {
+    if candidates.is_empty() {
+        return Vec::new();
+    }
+    // Nodes that are full of others make no difference, and each try takes a copy of the picture.
+    let leases = candidates
+        .iter()
+        .filter_map(|candidate| state.leases.get(&candidate.lease));
+    let theirs: BTreeSet<NodeId> = leases.flat_map(|lease| lease.nodes()).collect();
+    let has_room = |node: &NodePicture| node.devices.iter().any(|device| device.left(ask.lease) >= ask.milli);
+    let matter = picture
+        .nodes
+        .iter()
+        .filter(|(id, node)| theirs.contains(id) || has_room(node));
+    let picture = &picture.with(matter.map(|(id, node)| (*id, node.clone())).collect());
+    let everywhere = chosen(picture, ask, candidates);
+    let on_one = on_single_nodes(state, picture, ask, candidates);
+    everywhere.into_iter().chain(on_one).collect()
+}
+
+/// Leases that may give way now, cheapest first.
+fn candidates(state: &State, right: Right, whom: Whom, now: Timestamp) -> Vec<Candidate> {
+    let asked = |lease: &Lease| {
+        let has = lease.right();
+        has.plan == Plan::Spot || matches!(whom, Whom::UpTo(most) if has.priority <= most)
+    };
+    let leases = state.live_leases().filter(|lease| asked(lease) && lease.stays());
+    let candidates = leases.filter_map(|lease| candidate(state, lease, right, now));
+    let mut candidates: Vec<Candidate> = candidates.collect();
+    candidates.sort_unstable();
+    candidates.truncate(CANDIDATES_MAX);
+    candidates
+}
+
+fn candidate(state: &State, lease: &Lease, right: Right, now: Timestamp) -> Option<Candidate> {
+    let (placement, kept) = (lease.placement.as_ref()?, state.yields_after(lease, right)?);
+    if now < placement.granted.plus(kept) {
+        return None;
+    }
+    let lost = match lease.checkpoints.is_empty() {
+        true => now.since(placement.granted).0,
+        false => RESUMED_MS,
+    };
+    Some(Candidate {
+        cost: lost.saturating_mul(placement.devices().into()),
+        lease: lease.id(),
+    })
+}
+
+/// Of the cheapest that suffice those that are needed.
+fn chosen(picture: &Picture, ask: &Demand<'_>, candidates: &[Candidate]) -> Option<Vec<Candidate>> {
+    let fits = |ended: &[Candidate]| {
+        let mut without = picture.clone();
+        ended.iter().for_each(|candidate| without.end(candidate.lease));
+        find(&without, None, ask).is_some()
+    };
+    if !fits(candidates) {
+        return None;
+    }
+    let (mut too_few, mut enough) = (0, candidates.len());
+    while too_few < enough {
+        let middle = too_few.midpoint(enough);
+        match fits(&candidates[..middle]) {
+            true => enough = middle,
+            false => too_few = middle + 1,
+        }
+    }
+    let mut chosen = candidates[..enough].to_vec();
+    // The dearest are let go first.
+    for at in (0..chosen.len()).rev() {
+        let spared = chosen.remove(at);
+        if !fits(&chosen) {
+            chosen.insert(at, spared);
+        }
+    }
+    Some(chosen)
+}
+
+/// The same for each node alone: the cheapest of all are often scattered over many.
+fn on_single_nodes(
+    state: &State,
+    picture: &Picture,
+    ask: &Demand<'_>,
+    candidates: &[Candidate],
+) -> Vec<Vec<Candidate>> {
+    let mut on: BTreeMap<NodeId, Vec<Candidate>> = BTreeMap::new();
+    for candidate in candidates {
+        let lease = state.leases.get(&candidate.lease);
+        for node in lease.iter().flat_map(|lease| lease.nodes()) {
+            on.entry(node).or_default().push(*candidate);
+        }
+    }
+    let chosen = on
+        .iter()
+        .filter_map(|(node, candidates)| chosen(&picture.only(*node), ask, candidates));
+    chosen.collect()
+}

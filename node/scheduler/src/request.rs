@@ -1,0 +1,190 @@
+//! What a lease that waits asks for, and whether it may be placed yet.
+//!
+//! Every planner of leases asks here, so that all of them plan the same. The one rule: what is not ready is told why, and
+//! not planned.
+
+use holdfast_device::catalog;
+use holdfast_proto::condition::{Condition, labels, milli, only, preferred};
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::{Plan, ResourceRequest};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::{Lease, Member, Placement};
+
+use crate::cluster_view::Picture;
+use crate::demand::Demand;
+use crate::limits::Limits;
+use crate::plan::Ask;
+use crate::reason::{Reason, why};
+
+/// How long after its grace a lease that made room for another one lets that one go first, 1 min.
+const YIELD_MS: u64 = 60_000;
+
+/// What a lease asks for. Its tenant's limits are not looked at.
+pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
+    let requested = &lease.requested;
+    let request = &requested.request;
+    let conditions = state.conditions_of(lease.id());
+    let (models, alike) = models(state, (request, conditions), requested.terms.plan, requested.tariff);
+    let fields = state.lease_fields(lease.id());
+    let ask = Ask {
+        lease: lease.id(),
+        request,
+        models,
+        alike,
+        devices_max: state.most_devices(lease).min(quota_left(state, lease)),
+        milli: state.milli_of(lease.id()),
+        failed_on: &lease.failed_on,
+        prefer: preferred(conditions),
+        only: only(conditions),
+        labels: labels(conditions),
+    };
+    Demand { ask, fields }
+}
+
+/// No lease ever has this id, so nothing that is held counts as its own.
+const NOBODY: LeaseId = LeaseId {
+    cell: u32::MAX,
+    index: u64::MAX,
+};
+
+/// What an order asks for that is no lease yet.
+pub(crate) fn of_order<'a>(
+    state: &State,
+    (request, conditions): (&'a ResourceRequest, &'a [Condition]),
+    plan: Plan,
+) -> Demand<'a> {
+    let (models, alike) = models(state, (request, conditions), plan, state.cluster.tariff);
+    Demand::from(Ask {
+        lease: NOBODY,
+        request,
+        models,
+        alike,
+        devices_max: request.devices_max,
+        milli: milli(conditions),
+        failed_on: &[],
+        prefer: preferred(conditions),
+        only: only(conditions),
+        labels: labels(conditions),
+    })
+}
+
+/// The same within its tenant's limits, if the lease may be placed now.
+pub(crate) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease) -> Result<Demand<'a>, Reason> {
+    let label = |node| {
+        let known = state.nodes.get(&node);
+        known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
+    };
+    // Spot that gave way takes nothing over: what its last members still hold may be what it gave way for.
+    let spot = lease.requested.terms.plan == Plan::Spot;
+    let gives_way = |placement: &Placement| spot && placement.given_up;
+    let holds = |member: &Member| match lease.placement.as_ref().is_some_and(gives_way) {
+        true => !member.released,
+        false => member.may_run(),
+    };
+    let members = || lease.placement.iter().flat_map(|placement| &placement.members);
+    if !lease.is_placeable() || (lease.placement.as_ref().is_some_and(gives_way) && members().any(holds)) {
+        let running = members().filter(|member| holds(member));
+        return Err(Reason::StillRuns {
+            nodes: running.map(|member| label(member.allocation.node)).collect(),
+        });
+    }
+    if let Some(holders) = state_away(state, lease) {
+        return Err(Reason::StateAway {
+            holders: holders.into_iter().map(label).collect(),
+        });
+    }
+    let mut ask = of(state, lease);
+    // What is reserved was within the limits when that was made.
+    if state.claim_of(lease.id()).is_none() {
+        limits.narrow(state, lease, &mut ask)?;
+    }
+    Ok(ask)
+}
+
+/// The lease that this one made room for, while that one still waits for it.
+pub(crate) fn yields_to(state: &State, lease: &Lease, now: Timestamp) -> Option<LeaseId> {
+    let by = state.displaced.get(&lease.id())?.by()?;
+    let waits = state.leases.get(&by).is_some_and(|by| by.queue_key().is_some());
+    let until = lease.since.plus(lease.requested.terms.grace).plus(Span(YIELD_MS));
+    (waits && now < until).then_some(by)
+}
+
+/// Why a lease finds no place now: others still make room for it, or what the picture shows.
+pub(crate) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reason {
+    let holds = |lease: &LeaseId| {
+        let placement = state.leases.get(lease).and_then(|lease| lease.placement.as_ref());
+        placement.is_some_and(|placement| placement.members.iter().any(|member| !member.released))
+    };
+    let displaced = state.displaced.iter();
+    let theirs = displaced.filter(|(lease, cause)| cause.by() == Some(ask.lease) && holds(lease));
+    match theirs.map(|(lease, _)| *lease).collect::<Vec<_>>() {
+        leases if leases.is_empty() => why(picture, ask),
+        leases => Reason::Awaits { leases },
+    }
+}
+
+/// The nodes that hold the lease's saved states when none of them can be heard and some may come back. It then waits for
+/// them: starting from nothing would throw its work away.
+fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
+    let status = |node: &NodeId| state.nodes.get(node).map_or(NodeStatus::Removed, |node| node.status);
+    let mut holders: Vec<_> = lease
+        .checkpoints
+        .iter()
+        .flat_map(|checkpoint| &checkpoint.holders)
+        .copied()
+        .collect();
+    holders.sort_unstable();
+    holders.dedup();
+    holders.retain(|node| status(node) != NodeStatus::Removed);
+    let away = !holders.is_empty() && holders.iter().all(|node| status(node) != NodeStatus::Ready);
+    away.then_some(holders)
+}
+
+/// Models that whoever names none may get: all of one kind when that is asked for, else those of GPUs.
+#[must_use]
+pub fn any(state: &State, conditions: &[Condition]) -> Vec<ModelName> {
+    let mut models = state.models();
+    if only(conditions).is_none_or(|only| only.kind.is_none() && only.devices.is_empty()) {
+        models.retain(|model| !state.is_other(model));
+    }
+    models
+}
+
+/// Models that a request may get, best first: as the tenant orders them; when it names none, the cheapest first. And how many of
+/// the first cost the same, so that it would as soon have any of them.
+fn models(
+    state: &State,
+    (request, conditions): (&ResourceRequest, &[Condition]),
+    plan: Plan,
+    tariff: u32,
+) -> (Vec<ModelName>, usize) {
+    let price = |model: &ModelName| state.price(tariff, model, plan);
+    if !request.models.is_empty() {
+        // Without a price it cannot be granted; a model that is not there is named in the reason.
+        let present = state.models();
+        let offered = |model: &&ModelName| price(model).is_some() || !present.contains(model);
+        return (request.models.iter().filter(offered).cloned().collect(), 1);
+    }
+    // Whoever takes any device means a whole one first.
+    let mut priced: Vec<_> = any(state, conditions)
+        .into_iter()
+        .filter_map(|model| Some(((catalog::is_instance(&model), price(&model)?), model)))
+        .collect();
+    priced.sort();
+    let alike = priced.iter().take_while(|(order, _)| *order == priced[0].0).count();
+    (priced.into_iter().map(|(_, model)| model).collect(), alike)
+}
+
+/// Devices that the tenant's quota leaves for this lease; what it counts for already is granted in any case.
+fn quota_left(state: &State, lease: &Lease) -> u32 {
+    let name = &lease.requested.tenant;
+    let reserved = state.unclaimed(name, state.claim_of(lease.id()), state.applied.stamp);
+    let left = state.tenants.get(name).map_or(0, |tenant| {
+        let others = tenant.held.saturating_sub(lease.devices).saturating_add(reserved);
+        tenant.quota.devices_max.saturating_sub(others)
+    });
+    left.max(lease.devices)
+}

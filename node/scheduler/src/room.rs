@@ -1,0 +1,104 @@
+//! Making room: which leases go on elsewhere, or on fewer devices, so that one that waits has a place.
+//!
+//! The scheduler asks here when enough is free but scattered, or elastic leases have more than their fewest devices, and no
+//! spot lease can give way. The one rule: a lease is moved only when it has a place to go to after the other one has got its
+//! own, when it has run for a while, and when the wait that is saved is worth several times the work that is lost; so it ends.
+
+use holdfast_proto::command::Command;
+use holdfast_proto::displacement::{Cause, RoomCause};
+use holdfast_proto::lease::{LeaseStatus, Plan};
+use holdfast_proto::limits::DISPLACED_RUN_MS_MIN;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+
+use crate::cluster_view::Picture;
+use crate::demand::Demand;
+use crate::limits::Limits;
+use crate::plan::find;
+use crate::preempt::{Candidate, choices, cost};
+use crate::request;
+
+/// What going on from a saved state loses, 1 min.
+pub(crate) const RESUMED_MS: u64 = 60_000;
+/// How long a lease is taken to wait when no end of others would give it a place, 1 h.
+const WAITS_MS: u64 = 3_600_000;
+/// Leases that are looked at for one that waits at most.
+const CANDIDATES_MAX: usize = 64;
+/// Leases that are moved for one at most.
+const MOVED_MAX: usize = 4;
+/// Sets of leases that are tried at most, those that cost least first.
+const TRIED_MAX: usize = 16;
+/// The wait that is saved has to be so many times the work that is lost, both in device time.
+const WORTH: u64 = 4;
+
+/// Sends leases away so that `ask` has a place; nothing when that is not worth it. `starts` is when it would have one by
+/// itself.
+pub(crate) fn make(
+    state: &State,
+    picture: &Picture,
+    ask: &Demand<'_>,
+    starts: Option<Timestamp>,
+    now: Timestamp,
+) -> Vec<Command> {
+    let all = state.live_leases().filter_map(|lease| candidate(state, lease, now));
+    let mut candidates: Vec<Candidate> = all.collect();
+    candidates.sort_unstable();
+    candidates.truncate(CANDIDATES_MAX);
+    let waits_ms = starts.map_or(WAITS_MS, |at| at.since(now).0);
+    let gain = waits_ms.saturating_mul(ask.request.devices_min.into());
+    let mut sets = choices(state, picture, ask, &candidates);
+    sets.retain(|set| set.len() <= MOVED_MAX && cost(set).saturating_mul(WORTH) <= gain);
+    sets.sort_by_key(|set| (cost(set), set.clone()));
+    sets.truncate(TRIED_MAX);
+    let chosen = sets.into_iter().find(|set| all_go_on(state, picture, ask, set));
+    let moved = chosen.into_iter().flatten().filter_map(|candidate| {
+        let cause = RoomCause {
+            by: ask.lease,
+            cost_device_ms: candidate.cost,
+            gain_device_ms: gain,
+        };
+        Some(Command::DisplaceLease {
+            lease: candidate.lease,
+            epoch: state.leases.get(&candidate.lease)?.epoch,
+            cause: Cause::Room(Box::new(cause)),
+        })
+    });
+    moved.collect()
+}
+
+fn candidate(state: &State, lease: &Lease, now: Timestamp) -> Option<Candidate> {
+    let placement = lease.placement.as_ref()?;
+    let settled = now >= placement.granted.plus(Span(DISPLACED_RUN_MS_MIN));
+    let moves = lease.requested.terms.plan != Plan::Spot && state.claim_of(lease.id()).is_none();
+    let runs = lease.status == LeaseStatus::Active && !lease.checkpoints.is_empty();
+    (settled && moves && runs).then(|| Candidate {
+        cost: RESUMED_MS.saturating_mul(placement.devices().into()),
+        lease: lease.id(),
+    })
+}
+
+/// Whether each of the set has a place, on its fewest devices at least, after `ask` has got its own.
+fn all_go_on(state: &State, picture: &Picture, ask: &Demand<'_>, set: &[Candidate]) -> bool {
+    let mut after = picture.clone();
+    set.iter().for_each(|candidate| after.end(candidate.lease));
+    let Some(place) = find(&after, None, ask) else {
+        return false;
+    };
+    after.grant(ask.lease, ask.milli, &place);
+    set.iter().all(|candidate| {
+        let Some(lease) = state.leases.get(&candidate.lease) else {
+            return false;
+        };
+        let mut least = request::of(state, lease);
+        least.devices_max = least.request.devices_min;
+        if Limits::default().narrow(state, lease, &mut least).is_err() {
+            return false;
+        }
+        let place = find(&after, None, &least);
+        if let Some(place) = &place {
+            after.grant(least.lease, least.milli, place);
+        }
+        place.is_some()
+    })
+}

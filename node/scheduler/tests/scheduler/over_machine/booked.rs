@@ -1,0 +1,185 @@
+//! Reservations under load: served in time, used by others until then, and moved when their devices fail.
+
+use holdfast_proto::condition::Claim;
+use holdfast_proto::device::Grade;
+use holdfast_proto::id::ReservationId;
+use holdfast_proto::reservation::{ReserveDevices, Window};
+use holdfast_proto::telemetry::HealthEdge;
+use holdfast_scheduler::calendar::book;
+use holdfast_scheduler::forecast;
+use holdfast_storage::machine::invariant;
+
+use super::*;
+
+impl Cluster {
+    /// Reserves devices for blue, `from_s` seconds from now.
+    pub(super) fn reserve(&mut self, devices: u32, from_s: u64, length_s: u64) -> Result<ReservationId, Rejection> {
+        let (now, span) = (Timestamp(self.now_ms), Span::seconds(length_s));
+        let from = now.plus(Span::seconds(from_s));
+        let mut request = self.order(devices, None).request;
+        request.same_model = false;
+        let until = from.plus(span);
+        let planned = book(self.state(), (&request, &[]), Window { from, until }, now);
+        let asked = ReserveDevices {
+            tenant: name("blue"),
+            label: None,
+            request,
+            from,
+            span,
+            allocations: planned.expect("there is room"),
+        };
+        self.apply(operator(), Command::ReserveDevices(Box::new(asked)))?;
+        Ok(ReservationId(self.index))
+    }
+
+    fn claim(&mut self, reservation: ReservationId, devices: u32) -> LeaseId {
+        let create = CreateLeaseWith {
+            lease: self.order(devices, None),
+            conditions: vec![Condition::Claim(Box::new(Claim { reservation }))],
+        };
+        self.apply(operator(), Command::CreateLeaseWith(Box::new(create)))
+            .unwrap();
+        LeaseId::from_index(self.index)
+    }
+
+    /// Whether a lease has one of the devices of a reservation.
+    fn is_used(&self, reservation: ReservationId) -> bool {
+        let parts = &self.state().reservations.get(&reservation).unwrap().made.allocations;
+        let mut devices = parts.iter().flat_map(|part| &part.devices);
+        devices.any(|device| !self.state().holders(*device).is_empty())
+    }
+}
+
+#[test]
+fn a_reservation_is_served_in_time_under_load_and_its_devices_are_used_until_then() {
+    let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 4);
+    let mut scheduler = Scheduler::new();
+    let reservation = cluster.reserve(4, 1_800, 600).unwrap();
+    cluster.duration = Span::seconds(3_600);
+    let claimant = cluster.claim(reservation, 4);
+    let lengths = [40, 300, 2_000, 9_000];
+    let mut used = 0;
+    for step in 0..89 {
+        cluster.now_ms += 19_000;
+        cluster.duration = Span::seconds(lengths[step % 4]);
+        let plan = if step % 7 == 0 { Plan::Spot } else { Plan::OnDemand };
+        cluster.request_of("green", 1 + step as u32 % 3, plan);
+        cluster.second(&mut scheduler);
+        used += u32::from(cluster.is_used(reservation));
+        assert_eq!(cluster.status(claimant), LeaseStatus::Pending);
+        assert_eq!(invariant::check(cluster.state()), []);
+    }
+    assert!(used > 40, "others used its devices in {used} of 89 looks");
+    let told = cluster.reason(claimant).unwrap();
+    assert!(
+        told.contains(&format!("{reservation}, which it claims, begins at")),
+        "{told}"
+    );
+    cluster.now_ms += 19_000;
+    cluster.second(&mut scheduler);
+    assert_eq!(
+        cluster.status(claimant),
+        LeaseStatus::Active,
+        "{:?}",
+        cluster.reason(claimant)
+    );
+    let placement = cluster.state().leases.get(&claimant).unwrap().placement.clone();
+    assert_eq!(placement.unwrap().micros_per_hour, 0, "the reservation pays");
+    // It ends with its window, and the window with it.
+    cluster.now_ms += 600_000;
+    (0..3).for_each(|_| cluster.second(&mut scheduler));
+    assert_eq!(cluster.status(claimant), LeaseStatus::Ended(EndReason::Expired));
+    assert!(cluster.state().reservations.is_empty());
+}
+
+#[test]
+fn who_waits_for_the_end_of_a_reservation_is_told_it_and_who_claims_one_its_begin() {
+    let mut cluster = Cluster::at_level(&[(4, "a100")], 4);
+    let now = Timestamp(cluster.now_ms);
+    let reservation = cluster.reserve(4, 600, 600).unwrap();
+    cluster.duration = Span::seconds(3_600);
+    let waits = cluster.request(1, None);
+    // Both of them do not fit into it at once.
+    let claims = [3, 2].map(|devices| cluster.claim(reservation, devices));
+    let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
+    let at = |seconds| Some(now.plus(Span::seconds(seconds)));
+    let told = [waits, claims[0], claims[1]].map(|lease| told.get(&lease).copied());
+    assert_eq!(told, [at(1_200), at(600), None]);
+}
+
+#[test]
+fn two_reservations_never_have_one_device_at_a_time_and_what_would_fit_is_told() {
+    let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 4);
+    cluster.reserve(6, 600, 600).unwrap();
+    let now = Timestamp(cluster.now_ms);
+    let window = |from_s, until_s| Window {
+        from: now.plus(Span::seconds(from_s)),
+        until: now.plus(Span::seconds(until_s)),
+    };
+    let request = cluster.order(4, None).request;
+    let instead = book(cluster.state(), (&request, &[]), window(1_199, 1_300), now).unwrap_err();
+    assert_eq!((instead.devices, instead.from), (2, Some(window(1_200, 0).from)));
+    assert!(book(cluster.state(), (&request, &[]), window(1_200, 1_300), now).is_ok());
+    assert!(book(cluster.state(), (&request, &[]), window(0, 600), now).is_ok());
+}
+
+#[test]
+fn devices_of_a_reservation_that_fail_are_replaced_and_nothing_is_charged_while_there_are_none() {
+    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100")], 4);
+    let mut scheduler = Scheduler::new();
+    let reservation = cluster.reserve(2, 0, 7_200).unwrap();
+    let devices = |cluster: &Cluster| {
+        let reserved = cluster.state().reservations.get(&reservation).unwrap();
+        let parts = reserved.made.allocations.clone();
+        parts.into_iter().flat_map(|part| part.devices).collect::<Vec<_>>()
+    };
+    let grade = |cluster: &mut Cluster, device: DeviceId, grade| {
+        let node = cluster.state().devices.get(&device).unwrap().node;
+        let reason = "ECC".to_owned();
+        let edge = HealthEdge {
+            device,
+            grade,
+            xid: None,
+            reason,
+        };
+        cluster.apply(operator(), Command::GradeDevice { node, edge }).unwrap();
+    };
+    let first = devices(&cluster);
+    cluster.now_ms += 1_800_000;
+    grade(&mut cluster, first[0], Grade::Quarantined);
+    cluster.settle(&mut scheduler);
+    let second = devices(&cluster);
+    assert!(second.len() == 2 && !second.contains(&first[0]), "{second:?}");
+    for device in &second {
+        grade(&mut cluster, *device, Grade::Quarantined);
+    }
+    cluster.now_ms += 1_000;
+    cluster.settle(&mut scheduler);
+    assert_eq!(devices(&cluster), []);
+    cluster.now_ms += 1_800_000;
+    grade(&mut cluster, first[0], Grade::Healthy);
+    grade(&mut cluster, second[0], Grade::Healthy);
+    cluster.settle(&mut scheduler);
+    assert_eq!(devices(&cluster).len(), 2);
+    let had = cluster
+        .state()
+        .reservations
+        .get(&reservation)
+        .unwrap()
+        .had(Timestamp(cluster.now_ms));
+    assert_eq!(had, Span(1_801_000));
+}
+
+#[test]
+fn who_waits_because_of_a_reservation_is_told_so_and_from_when_there_is_room() {
+    let mut cluster = Cluster::at_level(&[(4, "a100")], 4);
+    cluster.reserve(3, 1_800, 600).unwrap();
+    let ends = Timestamp(cluster.now_ms).plus(Span::seconds(2_400));
+    cluster.duration = Span::seconds(3_600);
+    let waits = cluster.request_of("green", 2, Plan::OnDemand);
+    cluster.second(&mut Scheduler::new());
+    let told = "busy: 1 of 4 devices free, 2 asked; 3 reserved before it would be over";
+    assert_eq!(cluster.reason(waits).unwrap(), told);
+    let explained = explain::lease(cluster.state(), cluster.state().leases.get(&waits).unwrap());
+    assert_eq!(explained.earliest, Some(ends));
+}

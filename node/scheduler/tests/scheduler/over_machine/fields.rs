@@ -1,0 +1,108 @@
+//! Optional lease fields: a fixed node count, default limits and rendezvous ports.
+
+use holdfast_executor::assigned::duties;
+use holdfast_proto::placement::master_port;
+use serde_json::json;
+
+use super::*;
+
+impl Cluster {
+    fn request_extended(&mut self, create: CreateLease, fields: serde_json::Value) -> LeaseId {
+        let command = Command::CreateLease(Box::new(create)).with_fields(serde_json::from_value(fields).unwrap());
+        self.apply(operator(), command).unwrap();
+        LeaseId::from_index(self.index)
+    }
+
+    fn allocations(&self, lease: LeaseId) -> Vec<holdfast_proto::placement::Allocation> {
+        let placement = self.state().leases.get(&lease).unwrap().placement.as_ref().unwrap();
+        placement
+            .members
+            .iter()
+            .map(|member| member.allocation.clone())
+            .collect()
+    }
+}
+
+#[test]
+fn a_node_count_splits_gpus_evenly_even_where_one_node_has_them_all() {
+    for (spread, devices, nodes) in [
+        (Spread::Pack, 4, 2),
+        (Spread::Zones, 6, 2),
+        (Spread::Pack, 6, 3),
+        (Spread::Zones, 4, 4),
+    ] {
+        let mut cluster = Cluster::at_level(&[(8, "a100"), (3, "a100"), (2, "a100"), (1, "a100")], LEVEL_MAX);
+        let mut create = cluster.order(devices, None);
+        create.request.spread = spread;
+        let lease = cluster.request_extended(create, json!({"nodes": nodes}));
+        cluster.second(&mut Scheduler::new());
+        let sizes: Vec<usize> = cluster
+            .allocations(lease)
+            .iter()
+            .map(|member| member.devices.len())
+            .collect();
+        assert_eq!(sizes, vec![devices as usize / nodes; nodes]);
+    }
+}
+
+#[test]
+fn a_lease_waits_for_its_node_count_and_says_so() {
+    let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], LEVEL_MAX);
+    let mut scheduler = Scheduler::new();
+    let first = cluster.request(3, None);
+    cluster.second(&mut scheduler);
+    let lease = cluster.request_extended(cluster.order(4, None), json!({"nodes": 2}));
+    cluster.second(&mut scheduler);
+    assert_eq!(cluster.reason(lease).unwrap(), "1 of 2 nodes have room for 2 GPUs");
+    cluster
+        .apply(operator(), Command::ReleaseLease { lease: first })
+        .unwrap();
+    cluster.second(&mut scheduler);
+    cluster.second(&mut scheduler);
+    assert_eq!(cluster.nodes_of(lease).len(), 2);
+}
+
+#[test]
+fn only_the_limit_left_open_grows_to_the_gpus_share_of_the_node() {
+    let mut cluster = Cluster::at_level(&[(8, "a100")], LEVEL_MAX);
+    let lease = cluster.request_extended(cluster.order(2, None), json!({"memory_share": true}));
+    cluster.second(&mut Scheduler::new());
+    let reserved = &cluster.allocations(lease)[0];
+    let node = cluster.state().nodes.get(&reserved.node).unwrap();
+    let quarter = node.inventory.as_ref().unwrap().memory_mib / 4;
+    assert!(quarter > reserved.memory_mib);
+    let (_, duty) = duties(cluster.state(), reserved.node, &[]).members.pop_first().unwrap();
+    let limits = &duty.work.allocation;
+    assert_eq!((limits.cpu_milli, limits.memory_mib), (reserved.cpu_milli, quarter));
+}
+
+#[test]
+fn leases_with_the_same_default_port_get_different_ones_on_one_node() {
+    let mut cluster = Cluster::at_level(&[(4, "a100")], LEVEL_MAX);
+    let node = NodeId(1);
+    let leases = [(); 3].map(|()| {
+        cluster.index += 4_999;
+        cluster.request(1, None)
+    });
+    let default = master_port(leases[0], node, 0);
+    assert_eq!(leases.map(|lease| master_port(lease, node, 0)), [default; 3]);
+    cluster.second(&mut Scheduler::new());
+    let state = State::decode(&cluster.state().encode()).unwrap();
+    assert_eq!(
+        leases.map(|lease| state.master_port(lease, node)),
+        [default, default + 1, default + 2]
+    );
+    let (_, duty) = duties(&state, node, &[]).members.pop_last().unwrap();
+    assert_eq!(
+        duty.work.requested.workload.environment,
+        [("MASTER_PORT".to_owned(), (default + 2).to_string())]
+    );
+}
+
+#[test]
+fn an_unpriced_gpu_does_not_block_leases_of_any_model() {
+    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "novel")], LEVEL_MAX);
+    let lease = cluster.request(1, None);
+    cluster.second(&mut Scheduler::new());
+    assert_eq!(cluster.nodes_of(lease), [1]);
+}

@@ -1,0 +1,52 @@
+//! By when leases that wait have started.
+
+use holdfast_scheduler::forecast;
+
+use super::*;
+
+#[test]
+fn leases_that_wait_start_by_the_time_that_was_told() {
+    let mut cluster = Cluster::at_level(&[(8, "a100")], 2);
+    let mut scheduler = Scheduler::new();
+    let running = cluster.request(8, None);
+    cluster.second(&mut scheduler);
+    let waiting = [8, 4, 4, 8].map(|devices| cluster.request(devices, None));
+    cluster.settle(&mut scheduler);
+
+    let over = cluster.state().leases.get(&running).unwrap().expires.unwrap();
+    let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
+    let duration = cluster.duration.0;
+    let after = |leases: u64| Timestamp(over.0 + leases * duration);
+    assert_eq!(
+        told.into_values().collect::<Vec<_>>(),
+        [after(0), after(1), after(1), after(2)]
+    );
+
+    // A second passes until an end is proven, and one until the next lease runs.
+    for (leases, lease) in (0..).zip([&waiting[..1], &waiting[1..3], &waiting[3..]]) {
+        while cluster.now_ms < after(leases).0 + 2_000 * (leases + 1) {
+            cluster.second(&mut scheduler);
+        }
+        assert!(
+            lease.iter().all(|lease| cluster.status(*lease) == LeaseStatus::Active),
+            "{leases}"
+        );
+    }
+}
+
+#[test]
+fn no_time_is_told_to_whom_no_end_of_others_helps() {
+    let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 2);
+    let mut scheduler = Scheduler::new();
+    cluster.request(16, None);
+    cluster.second(&mut scheduler);
+    let (large, small) = (cluster.request(16, None), cluster.request(4, None));
+    let cordon = Command::CordonNode {
+        node: NodeId(2),
+        cordoned: true,
+        reason: "fan".to_owned(),
+    };
+    cluster.apply(operator(), cordon).unwrap();
+    let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
+    assert!(!told.contains_key(&large) && told.contains_key(&small), "{told:?}");
+}

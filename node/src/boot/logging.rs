@@ -1,0 +1,96 @@
+//! Sets up the daemon's log on standard error.
+
+use tracing_subscriber::EnvFilter;
+
+use crate::config::LogConfig;
+
+/// Log targets below `holdfast_node` that released versions had, and the targets that replace them.
+const MOVED: &[(&str, &str)] = &[
+    ("api", "holdfast_api"),
+    ("boot::certificate", "holdfast_control::certificate"),
+    ("boot::device", "holdfast_control::inventory"),
+    ("boot::fleet", "holdfast_tools::fleet::driver"),
+    ("boot::label", "holdfast_control::host"),
+    ("boot::lease", "holdfast_control::node_lease"),
+    ("boot::scheduler", "holdfast_control::scheduler"),
+    ("boot::storage", "holdfast_control::retention"),
+    ("consensus", "holdfast_consensus"),
+    ("consensus::promise", "holdfast_consensus::acknowledged"),
+    ("device", "holdfast_device"),
+    ("executor", "holdfast_executor"),
+    ("net", "holdfast_net"),
+    ("telemetry::task", "holdfast_control::telemetry"),
+    ("transfer", "holdfast_transfer"),
+    ("transfer::courier", "holdfast_transfer::replicator"),
+    ("webhook::deliver", "holdfast_api::dispatcher"),
+];
+
+/// A valid `RUST_LOG` overrides the configured filter.
+pub(super) fn init(config: &LogConfig) {
+    let variable = std::env::var(EnvFilter::DEFAULT_ENV).ok();
+    let filter = variable.and_then(|filter| EnvFilter::try_new(with_moved_targets(&filter)).ok());
+    let filter = filter.unwrap_or_else(|| EnvFilter::new(with_moved_targets(&config.filter)));
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr);
+    // A second node in one process keeps the first one's subscriber.
+    let _ = if config.json {
+        log.json().try_init()
+    } else {
+        log.with_ansi(false).try_init()
+    };
+}
+
+/// Repeats each directive for the moved targets that it would have matched.
+fn with_moved_targets(filter: &str) -> String {
+    let mut directives: Vec<(&str, &str)> = filter
+        .split(',')
+        .map(|directive| directive.split_at(directive.find('=').unwrap_or(directive.len())))
+        .filter(|(target, _)| target.starts_with("holdfast_node") && !target.contains('['))
+        .collect();
+    // Of two directives for one target the later wins, so the more specific and the user's own come last.
+    directives.sort_by_key(|(target, _)| target.len());
+    let mut added = String::new();
+    for (target, level) in directives {
+        for (old, new) in MOVED {
+            let old = format!("holdfast_node::{old}");
+            if let Some(below) = target.strip_prefix(&old).or(old.starts_with(target).then_some("")) {
+                added += &format!("{new}{below}{level},");
+            }
+        }
+    }
+    added + filter
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+    use tracing_subscriber::filter::Targets;
+
+    use super::*;
+
+    #[test]
+    fn filters_written_for_a_release_select_the_moved_code() {
+        let nested = "holdfast_node::net=warn,holdfast_node=debug";
+        for (filter, target, enabled) in [
+            ("info", "holdfast_net::quic", false),
+            (nested, "holdfast_net::quic", false),
+            (nested, "holdfast_control::scheduler", true),
+            ("holdfast_node::net::quic=debug", "holdfast_net::quic::serve", true),
+            ("holdfast_node::net::quic=debug", "holdfast_net::tls", false),
+            (
+                "holdfast_node::transfer::courier",
+                "holdfast_transfer::replicator",
+                true,
+            ),
+            ("holdfast_api=info,holdfast_node=debug", "holdfast_api::lease", false),
+        ] {
+            let targets: Targets = with_moved_targets(filter).parse().expect("a valid filter");
+            assert_eq!(
+                targets.would_enable(target, &Level::DEBUG),
+                enabled,
+                "{filter} on {target}"
+            );
+        }
+    }
+}

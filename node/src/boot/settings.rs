@@ -1,0 +1,140 @@
+//! What a node was told when it was made, kept in its data folder.
+//!
+//! `init` and `join` write it before the folder becomes a node, `serve` reads it. The rule: what is said now wins over
+//! what was kept, and what was kept wins over the defaults.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use holdfast_base::identity::data_dir::{DataFolder, write_durably};
+use holdfast_base::join::Peer;
+use holdfast_proto::id::Name;
+use holdfast_proto::node::{NodeAddress, NodeRole};
+
+use super::sockets::usage;
+use crate::cli::daemon::DaemonError;
+use crate::cli::error::code;
+use crate::config::Config;
+
+/// What a node was told when it was made, so that `serve` needs no flags.
+#[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
+pub(super) struct Kept {
+    pub(super) zone: Name,
+    #[serde(default)]
+    pub(super) labels: BTreeMap<Name, Name>,
+    pub(super) role: NodeRole,
+    pub(super) founds: bool,
+    pub(super) simulate: Option<String>,
+    #[serde(default)]
+    pub(super) drills: bool,
+    pub(super) bind: IpAddr,
+    pub(super) address: NodeAddress,
+    pub(super) peers: Vec<Peer>,
+}
+
+const KEPT_FILE: &str = "settings.json";
+
+impl Kept {
+    pub(super) fn read(folder: &DataFolder) -> Result<Self, DaemonError> {
+        let path = folder.part(KEPT_FILE);
+        let damaged = |why: String| DaemonError {
+            reason: format!(
+                "cannot read {}: {why}; move the data folder away and join again as a new node",
+                path.display()
+            ),
+            exit_code: code::REFUSED,
+        };
+        let bytes = std::fs::read(&path).map_err(|error| damaged(error.to_string()))?;
+        serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))
+    }
+
+    /// Writes it for the next start.
+    pub(super) fn write(&self, folder: &DataFolder) -> Result<(), DaemonError> {
+        let path = folder.part(KEPT_FILE);
+        let text = serde_json::to_vec_pretty(self).map_err(|error| DaemonError::failed(&error))?;
+        write_durably(&path, &text, 0o600).map_err(|error| unwritten(&path, &error))
+    }
+
+    /// The configuration, with what was kept in every place that says nothing of its own.
+    ///
+    /// # Errors
+    /// When it names another zone or label than those by which the cluster knows the node.
+    pub(super) fn under(&self, config: &Config, label: &Name) -> Result<Config, DaemonError> {
+        let mut config = config.clone();
+        let node = &mut config.node;
+        for (what, said, made) in [("zone", &mut node.zone, &self.zone), ("name", &mut node.label, label)] {
+            if let Some(said) = said.replace(made.clone()).filter(|said| said != made) {
+                return Err(usage(format!(
+                    "the {what} of this node is {made}, and it keeps it: take `{said}` out of its flags and configuration, or join it anew"
+                )));
+            }
+        }
+        node.bind.get_or_insert(self.bind);
+        node.port.get_or_insert(self.address.main_port);
+        node.lease_port.get_or_insert(self.address.lease_port);
+        node.bulk_port.get_or_insert(self.address.bulk_port);
+        node.drills.get_or_insert(self.drills);
+        node.labels.get_or_insert_with(|| self.labels.clone());
+        node.host.get_or_insert_with(|| self.address.host.clone());
+        config.devices.simulate = config.devices.simulate.take().or_else(|| self.simulate.clone());
+        Ok(config)
+    }
+}
+
+/// Why a file of the data folder is not there, and what to do.
+pub(super) fn unwritten(path: &Path, error: &std::io::Error) -> DaemonError {
+    DaemonError {
+        reason: format!(
+            "cannot write {}: {error}; free space or mend the disk, then say the same again",
+            path.display()
+        ),
+        exit_code: code::FAILED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn what_is_said_now_wins_over_what_was_kept_but_a_node_keeps_its_zone_and_name() {
+        let kept = Kept {
+            zone: "b".parse().unwrap(),
+            labels: [("cooling".parse().unwrap(), "liquid".parse().unwrap())].into(),
+            role: NodeRole::Replica,
+            founds: false,
+            simulate: Some("8xh100".to_owned()),
+            drills: true,
+            bind: "10.0.0.7".parse().unwrap(),
+            address: NodeAddress {
+                host: "gpu1.lan".to_owned(),
+                main_port: 8_400,
+                lease_port: 8_401,
+                bulk_port: 8_402,
+            },
+            peers: Vec::new(),
+        };
+        let name = "gpu1".parse().unwrap();
+        let under = |text: &str| kept.under(&toml::from_str(text).unwrap(), &name);
+        let silent = under("").unwrap().node;
+        assert_eq!((silent.port, silent.bulk_port), (Some(8_400), Some(8_402)));
+        assert_eq!((silent.bind, silent.zone), (Some(kept.bind), Some(kept.zone.clone())));
+        assert_eq!((silent.drills, silent.labels), (Some(true), Some(kept.labels.clone())));
+        // Also when what is said is what would hold if nothing had ever been said.
+        let said = under("[node]\nzone = \"b\"\nport = 7400\nbind = \"0.0.0.0\"\ndrills = false")
+            .unwrap()
+            .node;
+        assert_eq!((said.port, said.lease_port), (Some(7_400), Some(8_401)));
+        assert!(said.bind.unwrap().is_unspecified());
+        assert_eq!(said.drills, Some(false));
+        for (said, told) in [
+            ("zone = \"a\"", "the zone of this node is b"),
+            ("label = \"x\"", "the name of this node is gpu1"),
+        ] {
+            let refused = under(&format!("[node]\n{said}")).unwrap_err();
+            assert!(refused.reason.contains(told), "{refused}");
+        }
+    }
+}

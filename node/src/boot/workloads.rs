@@ -1,0 +1,163 @@
+//! Starts what this node does: the node lease, the executor, and the duties between them and the log.
+
+use std::sync::Arc;
+
+use holdfast_base::env::Clock;
+use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, LeaseRuntime};
+use holdfast_consensus::nodelease::{AskerSetup, Timing};
+use holdfast_control::context::{NodeKeeper, Shared};
+use holdfast_control::executor::watch_executor;
+use holdfast_control::node_lease::{DutyTask, NodeSurroundings, tell_leaders};
+use holdfast_executor::core::Core;
+use holdfast_executor::journal::Journal;
+use holdfast_executor::launch::Launcher;
+use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::procfs;
+use holdfast_executor::supervised::Supervised;
+use holdfast_executor::worker::Worker;
+use holdfast_net::Class;
+use holdfast_net::router::Router;
+use holdfast_proto::id::BootId;
+use holdfast_proto::limits::NODE_TTL_MS;
+use holdfast_proto::node::BootProof;
+use holdfast_storage::disk::{Disk, PrivateDisk};
+use holdfast_transfer::receive::Receiver;
+use holdfast_transfer::replica::Replica;
+use holdfast_transfer::replicator::Courier;
+use holdfast_transfer::starts::Starts;
+use holdfast_transfer::store::Store;
+use openraft_rt_tokio::TokioRuntime;
+use tokio::sync::mpsc;
+
+use super::bootstrap::Beginning;
+use super::device::Devices;
+use super::executor::ExecutorSurroundings;
+use crate::cli::daemon::DaemonError;
+
+/// Bytes a second that checkpoints may take; they back off further when Raft's round trips grow.
+const BULK_BYTES_PER_S: u64 = 1 << 30;
+
+/// Starts the node lease, asking and answering.
+pub(super) fn start_keeper(
+    parts: &Shared,
+    lease_runtime: &LeaseRuntime,
+) -> (Arc<NodeKeeper>, mpsc::UnboundedReceiver<Duty>) {
+    let (surroundings, received) = NodeSurroundings::of(parts.me, &parts.replica, parts.state.clone());
+    let boot = boot_proof(&*parts.clock);
+    let last_boot = (parts.state)().nodes.get(&parts.me).and_then(|node| node.boot);
+    let (keeper, task) = NodeKeeper::new(KeeperSetup {
+        timing: Timing::METRO,
+        asker: AskerSetup {
+            node: parts.me,
+            incarnation: parts.incarnation,
+            nonce_seed: parts.entropy.random_u64(),
+            rebooted: last_boot.is_some_and(|last| last.boot != boot.boot),
+        },
+        surroundings: Arc::new(surroundings),
+        transport: parts.transport.clone(),
+        clock: parts.clock.clone(),
+        entropy: parts.entropy.clone(),
+    });
+    lease_runtime.handle().spawn(task);
+    tokio::spawn(tell_leaders(Arc::downgrade(&keeper), parts.replica.clone()));
+    (keeper, received)
+}
+
+fn boot_proof(clock: &dyn Clock) -> BootProof {
+    let text: String = procfs::boot_id().chars().filter(char::is_ascii_hexdigit).collect();
+    BootProof {
+        boot: text.parse().unwrap_or(BootId::default()),
+        boot_ms: clock.boot_ms(),
+    }
+}
+
+/// Starts the executor, with the checkpoints of what it runs.
+pub(super) fn start_executor(
+    parts: &Shared,
+    beginning: &Beginning,
+    disk: &Arc<dyn Disk>,
+    keeper: &Arc<NodeKeeper>,
+    devices: &Devices,
+    router: &Arc<Router>,
+) -> Result<Arc<Worker>, DaemonError> {
+    let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
+    let folder = beginning.folder.part("executor");
+    let program = std::env::current_exe().map_err(|error| failed(&error))?;
+    let launcher = Launcher::new(program, &folder).map_err(|error| failed(&error))?;
+    let folder = launcher.folder().to_owned();
+    let group_root = Outfit::group_root_of(parts.me);
+    let outfit = Outfit {
+        node: parts.me,
+        group_root: group_root.clone(),
+        path: std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned()),
+    };
+    let journal = Journal::open(disk.clone(), &folder).map_err(|error| failed(&error))?;
+    let mut core = Core::new(
+        outfit,
+        parts.incarnation,
+        &folder,
+        Supervised::new(launcher, group_root),
+        journal,
+    )
+    .map_err(|error| failed(&error))?;
+    core.gpus = devices.gpus();
+    core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
+        .map_err(|error| failed(&error))?;
+    let store = Store::open(Arc::new(PrivateDisk), beginning.folder.part("checkpoints"));
+    let store = Arc::new(store.map_err(|error| failed(&error))?);
+    let courier = Courier::<TokioRuntime>::new(
+        parts.me,
+        store.clone(),
+        parts.transport.clone(),
+        parts.clock.clone(),
+        BULK_BYTES_PER_S,
+    );
+    let known = Arc::new(Replica::new(parts.me, parts.state.clone(), parts.propose.clone()));
+    router.register(
+        Class::Transfer,
+        Arc::new(Receiver::<TokioRuntime>::new(store, known.clone())),
+    );
+    tokio::spawn(Starts::keep_house(courier.clone(), known.clone()));
+    let runtime = tokio::runtime::Handle::current();
+    let spawn = runtime.clone();
+    let surroundings = ExecutorSurroundings {
+        me: parts.me,
+        state: parts.state.clone(),
+        keeper: keeper.clone(),
+        propose: parts.propose.clone(),
+        starts: Starts::new(courier, known, Arc::new(move |task| drop(spawn.spawn(task)))),
+        devices: devices.inventory(),
+        gpus: devices.gpus(),
+        telemetry: devices.telemetry(),
+        folder,
+        runtime,
+    };
+    let worker = Worker::start(core, parts.clock.clone(), surroundings).map_err(|error| failed(&error))?;
+    let worker = Arc::new(worker);
+    devices.load(worker.at_work());
+    watch_executor(parts, &worker);
+    Ok(worker)
+}
+
+/// Proposes what the node lease asks for.
+pub(super) fn start_duties(
+    parts: &Shared,
+    beginning: &Beginning,
+    duties: mpsc::UnboundedReceiver<Duty>,
+    worker: &Arc<Worker>,
+) {
+    let stopper = parts.stopper.clone();
+    let worker = Arc::downgrade(worker);
+    let task = DutyTask {
+        me: parts.me,
+        incarnation: parts.incarnation,
+        boot: boot_proof(&*parts.clock),
+        address: beginning.sockets.address.clone(),
+        propose: parts.propose.clone(),
+        work: Arc::new(move || worker.upgrade().map(|worker| worker.work()).unwrap_or_default()),
+        superseded: Arc::new(move || {
+            stopper.stop("another start of this node has taken over; two daemons must not share one identity");
+        }),
+    };
+    tokio::spawn(task.run::<TokioRuntime>(duties));
+}

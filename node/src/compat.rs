@@ -1,0 +1,80 @@
+//! Paths under which released versions exported what now lives in other crates. New code imports from those crates.
+
+pub use holdfast_base::{bearer, env, join};
+pub use holdfast_client as client;
+pub use holdfast_client::{history, wire};
+pub use holdfast_device as device;
+pub use holdfast_tools::{bench, demo, fleet, local, trainer};
+
+#[doc(hidden)]
+pub mod allocator {
+    pub use mimalloc::MiMalloc as Allocator;
+}
+
+#[doc(hidden)]
+pub mod api {
+    pub use holdfast_api::{backend as seam, middleware as edge, *};
+}
+
+#[doc(hidden)]
+pub mod consensus {
+    pub use holdfast_consensus::{acknowledged as promise, clock_skew as walls, *};
+}
+
+#[doc(hidden)]
+pub mod executor {
+    pub use holdfast_executor::{assignment as duty, launch_config as outfit, *};
+
+    pub mod supervisor {
+        pub use holdfast_executor::supervisor::{lifecycle as course, *};
+    }
+}
+
+#[doc(hidden)]
+pub mod identity {
+    pub use holdfast_base::identity::{ca as authority, data_dir as folder, *};
+}
+
+#[doc(hidden)]
+pub mod net {
+    pub use holdfast_net::{address_book as book, connection_limit as places, *};
+}
+
+#[doc(hidden)]
+pub mod nodelease {
+    pub use holdfast_consensus::nodelease::{client as asker, server as answerer, *};
+}
+
+#[doc(hidden)]
+pub mod replay {
+    pub use holdfast_tools::replay::*;
+    pub use holdfast_tools::{table, trace};
+}
+
+#[doc(hidden)]
+pub mod scheduler {
+    pub use holdfast_scheduler::{cluster_view as picture, request as ask, *};
+}
+
+#[doc(hidden)]
+pub mod telemetry {
+    pub use holdfast_base::exposition;
+    pub use holdfast_device::telemetry::*;
+
+    pub mod task {
+        pub use holdfast_control::telemetry::{AppliedGrade, report};
+        pub use holdfast_device::telemetry::task::*;
+    }
+}
+
+#[doc(hidden)]
+pub mod transfer {
+    pub use holdfast_net::rate_limit as budget;
+    pub use holdfast_transfer::{replicator as courier, *};
+}
+
+#[doc(hidden)]
+pub mod webhook {
+    pub use holdfast_api::delivery::{egress as reach, lifecycle as course, *};
+    pub use holdfast_api::dispatcher as deliver;
+}

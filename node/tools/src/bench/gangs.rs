@@ -1,0 +1,56 @@
+//! Gangs of 2 to 1,000 devices laid by the scheduler's planner, by best fit and by FGD, on a pool in which they come and go.
+//!
+//! No cluster and no log: what is compared is where gangs go. The world is that of [`crate::replay::gangs`].
+
+use serde_json::{Value, json};
+
+use super::BenchError;
+use crate::output::tell;
+use crate::replay::gangs::lay::Policy;
+use crate::replay::gangs::{Racks, run};
+
+/// Flags of `holdfast bench gangs`.
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct GangsFlags {
+    /// Nodes.
+    #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    nodes: u32,
+    /// GPUs of each node, all of one island.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
+    gpus_per_node: u32,
+    /// Nodes of one rack.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    nodes_per_rack: u32,
+    /// How much is asked for, in per cent of all GPUs.
+    #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
+    load: u8,
+    /// Seed of the gangs.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
+/// Runs the same gangs through each policy.
+pub(super) fn measure(flags: &GangsFlags, json: bool) -> Result<Value, BenchError> {
+    let racks = Racks {
+        nodes: flags.nodes,
+        devices: flags.gpus_per_node,
+        rack: flags.nodes_per_rack,
+    };
+    let mut summary = serde_json::Map::new();
+    for policy in Policy::ALL {
+        let ganged = run(racks, &mut *policy.make(racks), flags.load, flags.seed);
+        if !json {
+            tell(format_args!(
+                "{:8}  {:.2} % in use, waits p50 {} s, p99 {} s, {:.3} times the fewest nodes, {:.3} times the fewest racks",
+                policy.word(),
+                ganged.allocated,
+                ganged.wait_p50_s,
+                ganged.wait_p99_s,
+                ganged.nodes_by_fewest,
+                ganged.racks_by_fewest,
+            ));
+        }
+        summary.insert(policy.word().to_owned(), json!(ganged));
+    }
+    Ok(Value::Object(summary))
+}

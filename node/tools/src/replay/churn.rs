@@ -1,0 +1,407 @@
+//! Churn: recorded requests that come, wait, run and end, while as much of the pool is asked for as was ordered.
+//!
+//! `holdfast replay --churn` calls it, to compare policies on a pool that never stands still. Requests come in even steps,
+//! shuffled by a seed, and last as long as recorded. Whoever does not fit waits; for the first in the queue the node is
+//! kept on which it fits soonest, and others get that one only if they are over in time; or some of them are moved. The one
+//! rule: every policy has the same arrivals, the same queue and the same check of each grant; only where requests go is
+//! its own.
+
+mod moves;
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashSet, VecDeque};
+
+use holdfast_scheduler::pack::{Grant, Request};
+use serde::Serialize;
+
+use super::arrival::Draws;
+use super::check::{Left, fits, give_back, lefts, take};
+use super::policy::Place;
+use crate::trace::{Inventory, Trace};
+
+/// Seconds that a request lasts at most. The trace has a few that last for months; no run could wait for them.
+const LASTS_MAX_S: u64 = 3_600;
+/// The pool fills for so many of the longest requests' times, and is watched for as many more as [`WATCHED`].
+const FILLED: u64 = 2;
+const WATCHED: u64 = 3;
+/// Waiting requests that are looked at when something has ended, from the head of the queue.
+const LOOKED_AT_MAX: usize = 512;
+
+/// What came of one run.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Churned {
+    /// Devices in use, in per cent of all, over the time that was watched.
+    pub allocated: f64,
+    /// Seconds that half of the requests waited at most.
+    pub wait_p50_s: f64,
+    /// The same for 99 of 100.
+    pub wait_p99_s: f64,
+    /// Longest wait.
+    pub wait_max_s: f64,
+    /// Requests of the first half of the watched time that had not begun at its end.
+    pub starved: u64,
+    /// Moves of running requests to make room for one that waited, for a thousand requests that began.
+    pub moved_per_1000: f64,
+    /// Requests of the watched time.
+    pub requests: u64,
+    /// What the checker found.
+    pub violations: u64,
+}
+
+/// Runs the requests of a trace through one policy, at a load in per cent of all devices.
+#[must_use]
+pub fn run(inventory: &Inventory, trace: &Trace, place: Box<dyn Place>, load: u8, seed: u64) -> Churned {
+    let mut pool = Churn::new(inventory, trace, place);
+    let (filled_us, end_us) = (us(FILLED * LASTS_MAX_S), us((FILLED + WATCHED) * LASTS_MAX_S));
+    let step_us = step_us(inventory, trace, load);
+    let mut rows: Vec<usize> = (0..trace.requests.len()).collect();
+    let mut draws = Draws::new(seed);
+    let mut now_us = 0;
+    while now_us < end_us && step_us > 0 {
+        for last in (1..rows.len()).rev() {
+            rows.swap(last, draws.below(last + 1));
+        }
+        for row in &rows {
+            pool.advance(now_us.min(end_us));
+            if now_us >= end_us {
+                break;
+            }
+            if now_us >= filled_us && pool.watched_us.is_none() {
+                pool.watched_us = Some(now_us);
+                pool.used = 0;
+            }
+            pool.come(*row, now_us);
+            now_us += step_us;
+        }
+    }
+    pool.advance(end_us);
+    pool.outcome(inventory, filled_us, end_us)
+}
+
+const fn us(seconds: u64) -> u64 {
+    seconds * 1_000_000
+}
+
+/// How long a request lasts.
+fn lasts_us(trace: &Trace, row: usize) -> u64 {
+    us(trace.lasts_s[row].clamp(1, LASTS_MAX_S))
+}
+
+/// Time between two arrivals; 0 when nothing asks for a device.
+fn step_us(inventory: &Inventory, trace: &Trace, load: u8) -> u64 {
+    let work = |(row, request): (usize, &Request)| u128::from(request.total_milli()) * u128::from(lasts_us(trace, row));
+    let all: u128 = trace.requests.iter().enumerate().map(work).sum();
+    let each = all / trace.requests.len().max(1) as u128;
+    let offered = u128::from(inventory.milli()) * u128::from(load) / 100;
+    u64::try_from(each.checked_div(offered).unwrap_or(0)).unwrap_or(u64::MAX)
+}
+
+/// A request that has not begun.
+#[derive(Debug, Clone, Copy)]
+struct Waiting {
+    number: u64,
+    row: usize,
+    since_us: u64,
+}
+
+/// The node that is kept for the first in the queue.
+#[derive(Debug, Clone, Copy)]
+struct Kept {
+    number: u64,
+    node: u32,
+    from_us: u64,
+}
+
+/// What runs on a node.
+#[derive(Debug, Clone)]
+struct Run {
+    row: usize,
+    began_us: u64,
+    end_us: u64,
+    grant: Grant,
+}
+
+struct Churn<'a> {
+    trace: &'a Trace,
+    place: Box<dyn Place>,
+    nodes: Vec<Left>,
+    /// By node.
+    runs: Vec<Vec<Run>>,
+    ends: BinaryHeap<Reverse<(u64, u32)>>,
+    waiting: VecDeque<Waiting>,
+    kept: Option<Kept>,
+    come: u64,
+    now_us: u64,
+    allocated: u64,
+    /// Milli of devices times microseconds since the watch began.
+    used: u128,
+    watched_us: Option<u64>,
+    /// By request that has begun: when it came, and how long it waited.
+    waited_us: Vec<(u64, u64)>,
+    violations: u64,
+    moved: u64,
+    /// When room may be made again.
+    moves_us: u64,
+}
+
+impl<'a> Churn<'a> {
+    fn new(inventory: &Inventory, trace: &'a Trace, place: Box<dyn Place>) -> Self {
+        Self {
+            trace,
+            place,
+            nodes: lefts(inventory),
+            runs: vec![Vec::new(); inventory.nodes.len()],
+            ends: BinaryHeap::new(),
+            waiting: VecDeque::new(),
+            kept: None,
+            come: 0,
+            now_us: 0,
+            allocated: 0,
+            used: 0,
+            watched_us: None,
+            waited_us: Vec::new(),
+            violations: 0,
+            moved: 0,
+            moves_us: 0,
+        }
+    }
+
+    /// Lets time pass, and whatever is over end.
+    fn advance(&mut self, until_us: u64) {
+        while let Some(Reverse((end_us, node))) = self.ends.peek().copied().filter(|end| end.0.0 <= until_us) {
+            self.ends.pop();
+            self.pass(end_us);
+            let runs = &mut self.runs[node as usize];
+            // None: it was moved.
+            let Some(at) = runs.iter().position(|run| run.end_us == end_us) else {
+                continue;
+            };
+            self.end(node, at);
+            self.serve();
+        }
+        self.pass(until_us);
+    }
+
+    /// Ends one of a node's runs.
+    fn end(&mut self, node: u32, at: usize) {
+        let run = self.runs[node as usize].swap_remove(at);
+        self.allocated -= milli(&run.grant);
+        give_back(&mut self.nodes[node as usize], &run.grant);
+        self.place.give_back(&run.grant);
+    }
+
+    fn pass(&mut self, now_us: u64) {
+        self.used += u128::from(self.allocated) * u128::from(now_us - self.now_us);
+        self.now_us = now_us;
+    }
+
+    /// A request comes: it begins, or waits.
+    fn come(&mut self, row: usize, now_us: u64) {
+        self.place.come(&self.trace.requests[row]);
+        let waiting = Waiting {
+            number: self.come,
+            row,
+            since_us: now_us,
+        };
+        self.come += 1;
+        if !self.begin(waiting) {
+            self.waiting.push_back(waiting);
+            self.keep();
+        }
+    }
+
+    /// Begins those that fit now, from the head of the queue.
+    fn serve(&mut self) {
+        let trace = self.trace;
+        let mut refused: HashSet<&Request> = HashSet::new();
+        let mut at = 0;
+        while at < self.waiting.len().min(LOOKED_AT_MAX) {
+            let waiting = self.waiting[at];
+            let request = &trace.requests[waiting.row];
+            // The first has a place that others have not.
+            if (at > 0 && refused.contains(request)) || !self.begin(waiting) {
+                refused.insert(request);
+                at += 1;
+            } else {
+                self.waiting.remove(at);
+            }
+        }
+        self.keep();
+        self.make_room();
+    }
+
+    fn begin(&mut self, waiting: Waiting) -> bool {
+        let (request, now_us) = (&self.trace.requests[waiting.row], self.now_us);
+        let end_us = now_us + lasts_us(self.trace, waiting.row);
+        let kept = self
+            .kept
+            .filter(|kept| kept.number != waiting.number && end_us > kept.from_us);
+        let may = |node| kept.is_none_or(|kept| kept.node != node);
+        let Some(grant) = self.place.place(request, &may) else {
+            return false;
+        };
+        self.violations += u64::from(!may(grant.node));
+        self.run(waiting.row, end_us, grant);
+        self.waited_us.push((waiting.since_us, now_us - waiting.since_us));
+        if self.kept.is_some_and(|kept| kept.number == waiting.number) {
+            self.kept = None;
+        }
+        true
+    }
+
+    fn run(&mut self, row: usize, end_us: u64, grant: Grant) {
+        self.violations += u64::from(take(&mut self.nodes, &self.trace.requests[row], &grant).is_err());
+        self.allocated += milli(&grant);
+        self.ends.push(Reverse((end_us, grant.node)));
+        self.runs[grant.node as usize].push(Run {
+            row,
+            began_us: self.now_us,
+            end_us,
+            grant,
+        });
+    }
+
+    /// Keeps the node on which the first in the queue fits soonest, until it has begun.
+    fn keep(&mut self) {
+        let Some(first) = self.waiting.front().copied() else {
+            return;
+        };
+        let stands = |kept: Kept| kept.number == first.number && kept.from_us > self.now_us;
+        if self.kept.is_some_and(stands) {
+            return;
+        }
+        let request = &self.trace.requests[first.row];
+        let mut soonest: Option<(u64, u32)> = None;
+        for (number, (node, runs)) in (0..).zip(self.nodes.iter().zip(&self.runs)) {
+            let before = soonest.map_or(u64::MAX, |soonest| soonest.0);
+            if let Some(from_us) = fits_from(node, runs, request, before) {
+                soonest = Some((from_us, number));
+            }
+        }
+        self.kept = soonest.map(|(from_us, node)| Kept {
+            number: first.number,
+            node,
+            from_us,
+        });
+    }
+
+    fn outcome(self, inventory: &Inventory, filled_us: u64, end_us: u64) -> Churned {
+        let watched_us = end_us - self.watched_us.unwrap_or(end_us);
+        let still = self
+            .waiting
+            .iter()
+            .map(|waiting| (waiting.since_us, end_us - waiting.since_us));
+        let all = self.waited_us.iter().copied().chain(still);
+        let mut waited_us: Vec<u64> = all
+            .filter(|(since, _)| *since >= filled_us)
+            .map(|(_, waited)| waited)
+            .collect();
+        waited_us.sort_unstable();
+        let half_us = filled_us + (end_us - filled_us) / 2;
+        let starved = self
+            .waiting
+            .iter()
+            .filter(|waiting| (filled_us..half_us).contains(&waiting.since_us));
+        let seconds = |permille: usize| {
+            let at = (waited_us.len() * permille).div_ceil(1000).saturating_sub(1);
+            waited_us
+                .get(at)
+                .map_or(0.0, |us| (*us as f64 / 100_000.0).round() / 10.0)
+        };
+        let all = inventory.milli() as f64 * watched_us as f64;
+        Churned {
+            allocated: (self.used as f64 * 10_000.0 / all.max(1.0)).round() / 100.0,
+            wait_p50_s: seconds(500),
+            wait_p99_s: seconds(990),
+            wait_max_s: seconds(1000),
+            starved: starved.count() as u64,
+            moved_per_1000: (self.moved as f64 * 100_000.0 / self.come.max(1) as f64).round() / 100.0,
+            requests: waited_us.len() as u64,
+            violations: self.violations,
+        }
+    }
+}
+
+fn milli(grant: &Grant) -> u64 {
+    grant.devices.len() as u64 * u64::from(grant.milli)
+}
+
+/// When a request fits on a node, as far as what runs there ends; none if that is not before `before_us`.
+fn fits_from(node: &Left, runs: &[Run], request: &Request, before_us: u64) -> Option<u64> {
+    let mut later = node.clone();
+    if fits(&later, request) {
+        // It fits now, and something else keeps it from the node: it is tried again at the next end.
+        return (before_us > 0).then_some(0);
+    }
+    let mut ends: Vec<&Run> = runs.iter().filter(|run| run.end_us < before_us).collect();
+    ends.sort_unstable_by_key(|run| run.end_us);
+    for run in ends {
+        give_back(&mut later, &run.grant);
+        if fits(&later, request) {
+            return Some(run.end_us);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replay::MixKnowledge;
+    use crate::replay::policy::PolicyName;
+    use crate::trace::NodeLine;
+
+    fn churned(nodes: usize, trace: &Trace, policy: PolicyName, load: u8) -> Churned {
+        let pool = pool(nodes);
+        let place = policy.make(&pool, trace, MixKnowledge::Online, 3);
+        run(&pool, trace, place, load, 3)
+    }
+
+    fn pool(nodes: usize) -> Inventory {
+        let node = |number: usize| NodeLine {
+            name: format!("n{number}"),
+            model: 0,
+            devices: 4,
+            cpu_milli: 64_000,
+            memory_mib: 64_000,
+        };
+        Inventory {
+            nodes: (0..nodes).map(node).collect(),
+            models: vec!["x".to_owned()],
+        }
+    }
+
+    #[test]
+    fn a_pool_that_is_asked_for_nearly_all_it_has_gives_it_and_starves_nobody() {
+        let sizes = [(1, 1000), (1, 500), (4, 1000), (2, 1000), (1, 250)];
+        let trace = Trace {
+            requests: sizes
+                .iter()
+                .map(|(devices, milli)| Request::of(*devices, *milli, 1_000, 0))
+                .collect(),
+            lasts_s: vec![600, 60, 1_200, 30, 3_000],
+        };
+        for policy in [PolicyName::Waste, PolicyName::BestFit, PolicyName::Fgd] {
+            let churned = churned(10, &trace, policy, 85);
+            assert_eq!((churned.violations, churned.starved), (0, 0), "{policy:?}: {churned:?}");
+            assert!(
+                churned.allocated > 80.0 && churned.allocated < 90.0,
+                "{policy:?}: {churned:?}"
+            );
+            assert!(churned.wait_p50_s <= churned.wait_p99_s && churned.requests > 100);
+        }
+    }
+
+    #[test]
+    fn a_request_for_a_whole_node_is_not_passed_for_ever_by_small_ones() {
+        let mut requests = vec![Request::of(1, 1000, 1_000, 0); 30];
+        requests.push(Request::of(4, 1000, 1_000, 0));
+        let trace = Trace {
+            lasts_s: vec![300; requests.len()],
+            requests,
+        };
+        // More is asked for than there is: whoever fits at once would leave no node empty.
+        let churned = churned(4, &trace, PolicyName::BestFit, 100);
+        assert_eq!((churned.violations, churned.starved), (0, 0), "{churned:?}");
+    }
+}

@@ -1,0 +1,200 @@
+//! How policies lay a gang over what is free: the scheduler's own planner, and best fit and FGD for comparison.
+//!
+//! The gangs' world asks them with what is free on each node. The others place a gang piece by piece, as large as a node
+//! can hold. The one rule: a gang that fits is laid whole.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::device::{DeviceKind, ModelName, Traits};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
+use holdfast_proto::lease::{ResourceRequest, Spread};
+use holdfast_scheduler::cluster_view::{DevicePicture, Hold, NodePicture, Picture, SharedNode, Takes};
+use holdfast_scheduler::pack::WHOLE;
+use holdfast_scheduler::plan::{Ask, plan};
+
+use super::{Racks, SIZES, Shares};
+
+/// Lays gangs.
+pub trait Lay {
+    /// Lays a gang over what is free on each node, in the order of the nodes. It is asked only for what fits.
+    fn lay(&mut self, free: &[u32], devices: u32) -> Shares;
+}
+
+/// A policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Policy {
+    /// The scheduler's planner.
+    Planner,
+    /// Each piece where least is left.
+    BestFit,
+    /// Each piece where fragmentation grows least.
+    Fgd,
+}
+
+impl Policy {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::Planner, Self::BestFit, Self::Fgd];
+
+    /// The word for it.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Planner => "ours",
+            Self::BestFit => "best-fit",
+            Self::Fgd => "fgd",
+        }
+    }
+
+    /// Makes the policy.
+    #[must_use]
+    pub fn make(self, racks: Racks) -> Box<dyn Lay> {
+        let node = racks.devices;
+        match self {
+            Self::Planner => Box::new(Planner::new(racks)),
+            Self::BestFit => Box::new(Pieces {
+                node,
+                score: |_, free, piece| i64::from(free - piece),
+            }),
+            Self::Fgd => Box::new(Pieces {
+                node,
+                score: |node, free, piece| fragmented(node, free - piece) - fragmented(node, free),
+            }),
+        }
+    }
+}
+
+/// Gang after gang, each piece on the node with the lowest score: of the node's size, what is free, and the piece.
+struct Pieces {
+    node: u32,
+    score: fn(u32, u32, u32) -> i64,
+}
+
+impl Lay for Pieces {
+    fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
+        let (mut free, mut left, mut shares) = (free.to_vec(), devices, BTreeMap::new());
+        while left > 0 {
+            // Where no node has room for the whole piece, it is as large as the freest one has.
+            let piece = left.min(self.node).min(free.iter().copied().max().unwrap_or(0));
+            let fits = (0..free.len()).filter(|node| piece > 0 && free[*node] >= piece);
+            let Some(node) = fits.min_by_key(|node| ((self.score)(self.node, free[*node], piece), *node)) else {
+                break;
+            };
+            free[node] -= piece;
+            left -= piece;
+            *shares.entry(node).or_default() += piece;
+        }
+        shares.into_iter().collect()
+    }
+}
+
+/// Devices free on a node that the next piece cannot use, on average, in millionths: all of them when it is larger. FGD knows
+/// how often each comes.
+fn fragmented(node: u32, free: u32) -> i64 {
+    let weight = |size: u32| i64::from(1_000_000 / size);
+    let pieces = SIZES.map(|size| (size.min(node), weight(size) * i64::from(size.div_ceil(node))));
+    let all: i64 = pieces.iter().map(|(_, weight)| weight).sum();
+    let lost: i64 = pieces
+        .iter()
+        .filter(|(piece, _)| *piece > free)
+        .map(|(_, weight)| weight)
+        .sum();
+    lost * 1_000_000 / all * i64::from(free)
+}
+
+/// The scheduler's planner over pictures of what is free.
+struct Planner {
+    model: ModelName,
+    /// By node, and by how much is free on it.
+    nodes: Vec<Vec<SharedNode>>,
+    node: u32,
+}
+
+const NOBODY: LeaseId = LeaseId { cell: 0, index: 1 };
+const ASKS: LeaseId = LeaseId { cell: 0, index: 2 };
+
+impl Planner {
+    fn new(racks: Racks) -> Self {
+        let model: ModelName = "gpu".parse().expect("a short word is a name");
+        let shared = |node: u32, free: u32| {
+            let id = NodeId(node.into());
+            let picture = Picture::over([(id, picture(racks, &model, node, free))]);
+            picture.nodes.into_values().next().expect("it was put there")
+        };
+        let nodes = (0..racks.nodes).map(|node| (0..=racks.devices).map(|free| shared(node, free)).collect::<Vec<_>>());
+        Self {
+            nodes: nodes.collect(),
+            model,
+            node: racks.devices,
+        }
+    }
+}
+
+fn picture(racks: Racks, model: &ModelName, node: u32, free: u32) -> NodePicture {
+    let device = |number: u32| DevicePicture {
+        id: DeviceId((u128::from(node) << 32 | u128::from(number)).to_be_bytes()),
+        model: model.clone(),
+        traits: Traits {
+            kind: DeviceKind::Gpu,
+            memory_mib: 0,
+            compute_capability: 0,
+        },
+        island: 0,
+        hold: match number < free {
+            true => Hold::Free,
+            false => Hold::By(NOBODY),
+        },
+    };
+    let word = |letter: char, number: u32| format!("{letter}{number}");
+    NodePicture {
+        label: word('n', node).parse().expect("a letter and a number are a name"),
+        // The planner keeps gangs within zones: here these are the racks.
+        zone: word('r', node / racks.rack)
+            .parse()
+            .expect("a letter and a number are a name"),
+        labels: std::sync::Arc::default(),
+        votes: false,
+        takes: Takes::Work,
+        cpu_milli: 0,
+        memory_mib: 0,
+        devices: (0..racks.devices).map(device).collect(),
+        grants: BTreeMap::new(),
+    }
+}
+
+impl Lay for Planner {
+    fn lay(&mut self, free: &[u32], devices: u32) -> Shares {
+        let node = |(number, free): (usize, &u32)| (NodeId(number as u64), self.nodes[number][*free as usize].clone());
+        let picture = Picture::default().with(free.iter().enumerate().map(node).collect());
+        let request = ResourceRequest {
+            devices_min: devices,
+            devices_max: devices,
+            models: Vec::new(),
+            same_model: true,
+            single_node: devices <= self.node,
+            cpu_milli_per_device: 0,
+            memory_mib_per_device: 0,
+            zones: Vec::new(),
+            spread: Spread::Pack,
+        };
+        let ask = Ask {
+            lease: ASKS,
+            request: &request,
+            models: vec![self.model.clone()],
+            alike: 1,
+            devices_max: devices,
+            milli: WHOLE,
+            failed_on: &[],
+            prefer: None,
+            only: None,
+            labels: &[],
+        };
+        let planned = plan(&picture, &ask).unwrap_or_default();
+        let share = |allocation: holdfast_proto::placement::Allocation| {
+            let here = u32::try_from(allocation.devices.len()).unwrap_or(u32::MAX);
+            (usize::try_from(allocation.node.0).unwrap_or(usize::MAX), here)
+        };
+        let mut shares: Shares = planned.into_iter().map(share).collect();
+        shares.sort_unstable();
+        shares
+    }
+}
