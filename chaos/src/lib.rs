@@ -15,6 +15,7 @@ pub mod coverage;
 pub mod damage;
 pub mod disk;
 pub mod fault;
+pub mod hunt;
 pub mod live;
 pub mod mutant;
 pub mod net;

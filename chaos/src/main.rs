@@ -18,8 +18,9 @@ use holdfast_base::duration;
 use holdfast_base::env::{Clock as _, OsClock};
 use holdfast_chaos::case::{Case, are_voters};
 use holdfast_chaos::fault::Plan;
+use holdfast_chaos::hunt::{Hunted, hunt};
 use holdfast_chaos::live::{self, LiveArgs};
-use holdfast_chaos::mutant::{self, Hunted, Mutant};
+use holdfast_chaos::mutant::Mutant;
 use holdfast_chaos::real::command::{self, RealArgs};
 use holdfast_chaos::real::work;
 use holdfast_chaos::renewals::{self, Outcome};
@@ -449,7 +450,7 @@ fn mutants(seeds: u64, only: Vec<Mutant>, json: bool) -> Result<Verdict, Box<dyn
     // Bugs make replicas panic, and the checkers say so.
     std::panic::set_hook(Box::new(|_| ()));
     let hunt = |mutant| {
-        let caught = mutant::hunt(mutant, seeds, &|| stopped.load(SeqCst))?;
+        let caught = hunt(mutant, seeds, &|| stopped.load(SeqCst))?;
         if !json {
             let name = mutant
                 .to_possible_value()

@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use holdfast_proto::event::EventRecord;
 use serde::{Serialize, Serializer};
 
 use crate::check::Violation;
@@ -11,7 +12,9 @@ use crate::coverage::Coverage;
 use crate::fault::Plan;
 use crate::net::Traffic;
 use crate::trace::{Event, Kind, RECENT_EVENTS};
-use crate::world::judge::Decided;
+
+/// An event of the log, with the time at which the first replica applied it, in nanoseconds since the run began.
+pub type Decided = (u64, EventRecord);
 
 /// Commands that must have been committed for a run to count.
 pub const COMMANDS_MIN: u64 = 200;

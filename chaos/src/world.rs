@@ -22,6 +22,7 @@ pub mod reads;
 mod replace;
 pub mod saves;
 pub mod shelves;
+pub mod situations;
 pub mod supervisors;
 
 use std::collections::BTreeMap;

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use holdfast_chaos::case::Case;
-use holdfast_chaos::mutant::{self, Mutant};
+use holdfast_chaos::hunt::hunt;
+use holdfast_chaos::mutant::Mutant;
 use holdfast_chaos::report::{Report, Verdict};
 use holdfast_chaos::world::{self, Options};
 
@@ -101,9 +102,7 @@ const PLANTED: [Mutant; 11] = [
 
 #[test]
 fn planted_bugs_are_caught_within_a_few_seeds() {
-    let hunted = PLANTED
-        .iter()
-        .filter_map(|planted| mutant::hunt(*planted, 6, &|| false));
+    let hunted = PLANTED.iter().filter_map(|planted| hunt(*planted, 6, &|| false));
     let unseen: Vec<_> = hunted.filter(|caught| caught.seeds.is_none()).collect();
     assert_eq!(unseen, []);
 }

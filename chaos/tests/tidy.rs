@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -85,6 +86,61 @@ fn ban(folder: &str, words: &[&str], except: &[&str], why: &str, wrong: &mut Vec
 
 fn assert_clean(wrong: &[String]) {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+}
+
+/// The names that follow `prefix`, as in `crate::a::b` or `crate::{a, b}`. Hidden re-exports of released paths do not count.
+fn imported(source: &Source, prefix: &str) -> Vec<String> {
+    let code: String = code_lines(shipped(source)).flat_map(|(_, line)| [line, " "]).collect();
+    let code = code
+        .replace("#[doc(hidden)] pub use crate::", "")
+        .replace("$crate::", "");
+    let is_separator = |letter: char| !letter.is_alphanumeric() && letter != '_';
+    let mut names = Vec::new();
+    for path in code.split(prefix).skip(1) {
+        match path.strip_prefix('{') {
+            Some(group) => names.extend(group.split(';').next().unwrap().split(is_separator)),
+            None => names.extend(path.split(is_separator).next()),
+        }
+    }
+    names.into_iter().map(str::to_owned).collect()
+}
+
+/// Cargo forbids cycles between crates; this forbids them between the top-level modules of one crate.
+#[test]
+fn top_level_modules_form_no_cycle() {
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let all = ["proto", "storage", "node", "chaos"]
+        .into_iter()
+        .flat_map(crate_sources);
+    for source in all.filter(|source| !source.is_test()) {
+        let (package, file) = source.path.split_once("/src/").unwrap();
+        let module = file.split(['/', '.']).next().unwrap();
+        let mut names = imported(&source, "crate::");
+        if !file.contains('/') {
+            names.extend(imported(&source, "super::"));
+        }
+        let others = names
+            .iter()
+            .filter(|name| *name != module)
+            .map(|name| format!("{package}::{name}"));
+        imports
+            .entry(format!("{package}::{module}"))
+            .or_default()
+            .extend(others);
+    }
+    assert!(imports["node/scheduler::plan"].contains("node/scheduler::gang"));
+    // Remove modules that import nothing, or that nothing imports, until only cycles remain.
+    loop {
+        let before = imports.clone();
+        imports.retain(|module, others| {
+            others.retain(|other| before.contains_key(other));
+            !others.is_empty() && before.values().any(|others| others.contains(module))
+        });
+        if imports == before {
+            break;
+        }
+    }
+    assert!(imports.is_empty(), "import cycles: {imports:#?}");
 }
 
 #[test]

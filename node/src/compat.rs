@@ -13,6 +13,8 @@ pub mod allocator {
 
 #[doc(hidden)]
 pub mod api {
+    pub use holdfast_api::read::past;
+    pub use holdfast_api::route::openapi;
     pub use holdfast_api::{backend as seam, middleware as edge, *};
 }
 

@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     let first = arguments.next().unwrap_or_default();
     match first.to_str() {
         // Before anything else: a supervisor has one thread, and every thread started first would break its forks.
-        Some("supervise") => holdfast_executor::supervisor::supervise_command(&arguments.collect::<Vec<_>>()),
+        Some("supervise") => holdfast_executor::command::supervise_command(&arguments.collect::<Vec<_>>()),
         // The work that the demo leases devices for.
         Some("trainer") => trainer::main(std::iter::once(first).chain(arguments)),
         Some(nvml::PROBE_COMMAND) => nvml::probe_main(),

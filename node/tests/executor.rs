@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use holdfast_executor::attach::{Attached, Found, Lost, attach, attach_in, unknown};
+use holdfast_executor::cgroup::spec::GroupChoice;
 use holdfast_executor::cgroup::{Group, inhabited};
 use holdfast_executor::launch::Launcher;
 use holdfast_executor::processes::exit_of;
@@ -21,7 +22,7 @@ use holdfast_executor::supervisor::lifecycle::{EndCause, Order, OrderRefused, Ph
 use holdfast_executor::supervisor::output::{output_end, read_output};
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::record::{ExitRecord, Identity, Namespace};
-use holdfast_executor::supervisor::spec::{DeadlinePolicy, GroupChoice, NamespaceChoice, OutputLimits, Spec};
+use holdfast_executor::supervisor::spec::{DeadlinePolicy, NamespaceChoice, OutputLimits, Spec};
 use holdfast_executor::{isolation, procfs};
 use holdfast_proto::placement::Exit;
 use rustix::process::Signal;

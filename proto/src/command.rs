@@ -6,10 +6,12 @@
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
 
+pub mod extended;
+
+use crate::command::extended::Extended;
 use crate::condition::Condition;
 use crate::displacement::Cause;
 use crate::event::NodeWork;
-use crate::fields::Extended;
 use crate::id::{
     Attempt, ClusterId, Cursor, Digest, Epoch, Era, Fence, Generation, Incarnation, LeaseId, Name, NodeId, Nonce,
     ProjectId, RequestId, ReservationId, TenantId, TokenId,
@@ -25,6 +27,7 @@ use crate::tariff::Tariff;
 use crate::telemetry::{HealthEdge, Rollup};
 use crate::tenant::{AccessToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
+use crate::version::{INITIAL, LABELS};
 use crate::webhook::{CreateWebhook, Delivery, RotateWebhook};
 use crate::workload::{Checkpoint, Workload};
 
@@ -594,4 +597,23 @@ command_table! {
     ReserveDevicesWith 68 "reserve-devices-with" RESERVATION_CONDITIONS;
     KeepTime 69 "keep-time" UNBILLED_OUTAGES;
     Extended 70 "extended" FIELDS;
+}
+
+impl Command {
+    /// Returns the cluster version required to propose this command: an older replica could not decode it.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        let content = match self {
+            Self::Extended(extended) => {
+                let fields = extended.fields.present().map(|(_, version)| version);
+                fields.chain([extended.base.level()]).max()
+            }
+            Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
+            Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
+            Self::DisplaceLease { cause, .. } => Some(cause.level()),
+            Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
+            _ => None,
+        };
+        self.introduced().max(content.unwrap_or(INITIAL))
+    }
 }

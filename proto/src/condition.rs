@@ -8,8 +8,8 @@ use crate::device::{DeviceKind, Traits};
 use crate::id::{DeviceId, Name, ReservationId};
 use crate::label::{self, Label};
 use crate::limits::DEVICE_MILLI;
-use crate::reservation;
 use crate::time::Timestamp;
+use crate::version;
 
 /// Level of the machine's rules from which on leases may have conditions.
 pub const LEVEL: u32 = crate::version::CONDITIONS;
@@ -37,9 +37,9 @@ pub enum Condition {
     Share(Box<Share>),
     /// Some models or zones are better than others; none is ruled out by it.
     Prefer(Box<Prefer>),
-    /// It runs on the devices of a reservation, within its window; from level [`reservation::LEVEL`] on.
+    /// It runs on the devices of a reservation, within its window; from level [`version::RESERVATIONS`] on.
     Claim(Box<Claim>),
-    /// Only devices that can do certain things; from level [`reservation::LEVEL`] on.
+    /// Only devices that can do certain things; from level [`version::RESERVATIONS`] on.
     Only(Box<Only>),
     /// Only on nodes with certain labels; from level [`label::LEVEL`] on.
     Labelled(Box<Labelled>),
@@ -53,7 +53,7 @@ impl Condition {
     pub fn level(&self) -> u32 {
         match self {
             Self::Share(_) | Self::Prefer(_) => LEVEL,
-            Self::Claim(_) | Self::Only(_) => reservation::LEVEL,
+            Self::Claim(_) | Self::Only(_) => version::RESERVATIONS,
             Self::Labelled(_) => label::LEVEL,
             Self::StartBy(_) => START_BY_LEVEL,
         }

@@ -24,6 +24,9 @@ use crate::tariff::{ChargeLine, Tariff};
 use crate::telemetry::{HealthEdge, Rollup};
 use crate::tenant::{AccessToken, JoinToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
+#[doc(hidden)]
+pub use crate::topic::*;
+use crate::version::{of_event_tag, of_rejection};
 use crate::webhook::Webhook;
 use crate::workload::{Checkpoint, Workload};
 
@@ -635,68 +638,6 @@ pub struct LeaseRequested {
     pub tariff: u32,
 }
 
-/// What an event is about; the closed set that subscribers filter by.
-#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
-#[serde(rename_all = "kebab-case")]
-pub enum Topic {
-    /// Requests, terms, ends.
-    Lease,
-    /// Grants, starts, exits, checkpoints.
-    Placement,
-    /// Nodes and devices.
-    Node,
-    /// Rollups.
-    Telemetry,
-    /// Prices and charges.
-    Billing,
-    /// Tokens, tenants, refused requests.
-    Security,
-    /// The cluster itself, and who reads its events.
-    Cluster,
-}
-
-impl Topic {
-    /// All topics, in the order that they are documented in.
-    pub const ALL: [Self; 7] = [
-        Self::Lease,
-        Self::Placement,
-        Self::Node,
-        Self::Telemetry,
-        Self::Billing,
-        Self::Security,
-        Self::Cluster,
-    ];
-
-    /// Returns the public name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Lease => "lease",
-            Self::Placement => "placement",
-            Self::Node => "node",
-            Self::Telemetry => "telemetry",
-            Self::Billing => "billing",
-            Self::Security => "security",
-            Self::Cluster => "cluster",
-        }
-    }
-}
-
 macro_rules! event_table {
     ($($variant:ident $tag:literal $name:literal $topic:ident;)*) => {
         impl Event {
@@ -864,6 +805,17 @@ impl Event {
             | Self::CheckpointCommitted { lease, .. }
             | Self::CheckpointPassedOver { lease, .. } => Some(*lease),
             _ => None,
+        }
+    }
+}
+
+impl Event {
+    /// Returns the version that a reader needs to decode this event.
+    #[must_use]
+    pub fn reader_version(&self) -> u32 {
+        match self {
+            Self::RequestRefused { rejection } => of_rejection(rejection.code()),
+            event => of_event_tag(event.tag()),
         }
     }
 }

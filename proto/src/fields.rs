@@ -3,15 +3,14 @@
 //! rkyv layouts are positional, so released structs are frozen. Everything added since is a member of [`Fields`], which is
 //! stored by name and takes no bytes while unset. Adding a member therefore changes no existing frame or state hash.
 //!
-//! A command carries fields as [`Command::Extended`]. Its rule emits the released events and then a [`FieldsSet`], which the
+//! A command carries fields as `Command::Extended`. Its rule emits the released events and then a [`FieldsSet`], which the
 //! state machine merges into the entity's fields.
 
 mod archive;
 
 use serde::{Deserialize, Serialize};
 
-use self::archive::{Unnested, archive_as_json};
-use crate::command::Command;
+use self::archive::archive_as_json;
 use crate::host::HostReport;
 use crate::id::{LeaseId, NodeId};
 use crate::version;
@@ -105,43 +104,11 @@ archive_as_json!(Fields, archive::exact);
 archive_as_json!(Entity, archive::exact);
 archive_as_json!(FieldsSet, serde_json::from_str);
 
-/// A command with optional fields.
-#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, Serialize, Deserialize)]
-pub struct Extended {
-    /// The command itself; never an extended one.
-    #[rkyv(with = Unnested)]
-    pub base: Command,
-    /// Its fields.
-    pub fields: Fields,
-}
-
-impl Command {
-    /// Attaches fields. Without any, the command keeps its released encoding.
-    #[must_use]
-    pub fn with_fields(self, fields: Fields) -> Self {
-        match self {
-            Self::Extended(mut extended) => {
-                extended.fields.merge(&fields);
-                Self::Extended(extended)
-            }
-            base if fields == *Fields::NONE => base,
-            base => Self::Extended(Box::new(Extended { base, fields })),
-        }
-    }
-
-    /// Returns the base command and its fields.
-    #[must_use]
-    pub fn split(&self) -> (&Self, &Fields) {
-        match self {
-            Self::Extended(extended) => (&extended.base, &extended.fields),
-            base => (base, Fields::NONE),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::Command;
+    use crate::command::extended::Extended;
     use crate::frame::{decode, encode};
 
     fn two_nodes() -> Fields {

@@ -5,7 +5,6 @@
 //! covers the header before it and the payload. Size and checksum are checked before the archive is looked at.
 
 use std::cell::RefCell;
-use std::ops::Range;
 
 use bytes::Bytes;
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -23,7 +22,7 @@ pub const VERSION: u8 = 1;
 pub const HEADER_BYTES: usize = 16;
 
 /// Alignment of archives in memory.
-const ALIGNMENT: usize = 16;
+pub(crate) const ALIGNMENT: usize = 16;
 
 /// Frames up to this length are made on the desk and copied: aligned room of its own costs a small one more than that.
 const DESK_BYTES_MAX: usize = 64 << 10;
@@ -375,66 +374,4 @@ pub mod kind {
     pub const NODE: u16 = 0x8000;
     /// Records on disk start here; `holdfast-storage` and `holdfast-node` number them.
     pub const DISK: u16 = 0xc000;
-}
-
-impl crate::command::Envelope {
-    /// Encodes the envelope; the frame's kind is the command's tag.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        encode(kind::COMMAND + self.command.tag(), self)
-    }
-
-    /// Encodes the envelope behind what `out` holds, where it can be read in place; gives its range there.
-    pub fn encode_behind(&self, out: &mut Vec<u8>) -> Range<usize> {
-        out.resize(out.len().next_multiple_of(ALIGNMENT), 0);
-        let begin = out.len();
-        encode_behind(kind::COMMAND + self.command.tag(), self, out);
-        begin..out.len()
-    }
-
-    /// Decodes an envelope whose frame carries the tag of the command inside.
-    ///
-    /// # Errors
-    /// [`FrameError`] when it is not one, or larger than a command may be.
-    pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
-        if frame.len() > crate::limits::COMMAND_BYTES_MAX {
-            return Err(FrameError::TooLarge { got: frame.len() });
-        }
-        let (got, payload) = open(frame)?;
-        let envelope: Self = decode_payload(payload)?;
-        let expected = kind::COMMAND + envelope.command.tag();
-        if got == expected {
-            Ok(envelope)
-        } else {
-            Err(FrameError::Kind { got, expected })
-        }
-    }
-}
-
-impl crate::event::EventRecord {
-    /// Encodes the record; the frame's kind is the event's tag.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        encode(kind::EVENT + self.event.tag(), self)
-    }
-
-    /// Encodes the record behind what `out` holds.
-    pub fn encode_behind(&self, out: &mut Vec<u8>) {
-        encode_behind(kind::EVENT + self.event.tag(), self, out);
-    }
-
-    /// Decodes a record whose frame carries the tag of the event inside.
-    ///
-    /// # Errors
-    /// [`FrameError`] when it is not one.
-    pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
-        let (got, payload) = open(frame)?;
-        let record: Self = decode_payload(payload)?;
-        let expected = kind::EVENT + record.event.tag();
-        if got == expected {
-            Ok(record)
-        } else {
-            Err(FrameError::Kind { got, expected })
-        }
-    }
 }

@@ -14,6 +14,7 @@
 #[macro_use]
 mod macros;
 
+mod codec;
 pub mod command;
 pub mod condition;
 pub mod device;
@@ -38,6 +39,7 @@ pub mod tariff;
 pub mod telemetry;
 pub mod tenant;
 pub mod time;
+pub mod topic;
 pub mod version;
 pub mod webhook;
 pub mod workload;

@@ -4,8 +4,8 @@
 //! that its reader has acknowledged; everything after it is told again until it is acknowledged too. The rule: a
 //! position never goes back, and a cluster takes subscriptions only at [`LEVEL`], when every replica knows them.
 
-use crate::event::Topic;
 use crate::id::{Cursor, LeaseId, Name, NodeId, TenantId};
+use crate::topic::Topic;
 
 /// Level of the machine's rules from which on there are subscriptions.
 pub const LEVEL: u32 = crate::version::SUBSCRIPTIONS;

@@ -3,12 +3,7 @@
 //! The leader raises the cluster version through the log once all nodes support the next one. A released version is never
 //! extended: new replicated behaviour gets a new number.
 
-use crate::command::Command;
-use crate::condition::Condition;
-use crate::event::Event;
-use crate::lease::EndReason;
 use crate::rejection::Rejection;
-use crate::tenant::Limit;
 
 /// Nodes, tenants, leases, checkpoints and bills.
 pub const INITIAL: u32 = 1;
@@ -34,36 +29,6 @@ pub const LATEST: u32 = FIELDS;
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
 
-impl Command {
-    /// Returns the cluster version required to propose this command: an older replica could not decode it.
-    #[must_use]
-    pub fn level(&self) -> u32 {
-        let content = match self {
-            Self::Extended(extended) => {
-                let fields = extended.fields.present().map(|(_, version)| version);
-                fields.chain([extended.base.level()]).max()
-            }
-            Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
-            Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
-            Self::DisplaceLease { cause, .. } => Some(cause.level()),
-            Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
-            _ => None,
-        };
-        self.introduced().max(content.unwrap_or(INITIAL))
-    }
-}
-
-impl Event {
-    /// Returns the version that a reader needs to decode this event.
-    #[must_use]
-    pub fn reader_version(&self) -> u32 {
-        match self {
-            Self::RequestRefused { rejection } => of_rejection(rejection.code()),
-            event => of_event_tag(event.tag()),
-        }
-    }
-}
-
 /// Returns the version that a reader needs to decode events with this tag.
 #[must_use]
 pub fn of_event_tag(tag: u16) -> u32 {
@@ -74,7 +39,7 @@ pub fn of_event_tag(tag: u16) -> u32 {
     }
 }
 
-fn of_rejection(code: &str) -> u32 {
+pub(crate) fn of_rejection(code: &str) -> u32 {
     match Rejection::CODES.iter().position(|known| *known == code) {
         Some(..50) => READER_DEFAULT,
         Some(50..53) => FIELDS,
@@ -85,6 +50,7 @@ fn of_rejection(code: &str) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::Event;
 
     #[test]
     fn every_event_and_rejection_has_a_version() {

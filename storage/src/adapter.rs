@@ -8,7 +8,6 @@
 //! snapshot that covers them is, because a snapshot is what lets their entries be purged.
 
 mod build;
-mod hashes;
 
 use std::future::poll_fn;
 use std::io;
@@ -18,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 
+pub use build::SnapshotBuilder;
 use futures_util::{Stream, TryStreamExt};
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::event::{Event, EventRecord};
@@ -28,17 +28,13 @@ use openraft::{AsyncRuntime, OptionalSend};
 use crate::Reply;
 use crate::disk::Disk;
 use crate::event_log::{self, EventLog, Found};
+pub use crate::hashes::StateClaim;
 use crate::journal::{WriteError, describe};
 use crate::machine::{Applied, DecodeError, LEVEL_MAX, Machine, State};
 use crate::snapshot::{Pause, SnapshotError, SnapshotFile, SnapshotStore};
 use crate::source::{CommittedSource, Published};
 use crate::types::stored::MembersError;
 use crate::types::{Entry, LeaderId, LogId, Payload, Peer, SnapshotMeta, StoredMembership, Told, Types};
-
-pub use build::SnapshotBuilder;
-pub use hashes::StateClaim;
-
-pub(crate) use hashes::HashPoints;
 
 /// Entries are answered in groups of at most this many, so that the state is published once for all of them. Between two groups the
 /// thread's other tasks have a turn: those who got an answer ask again while the rest is applied.

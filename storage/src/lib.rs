@@ -17,6 +17,7 @@ pub mod adapter;
 pub mod backup;
 pub mod disk;
 pub mod event_log;
+mod hashes;
 pub mod index;
 pub mod journal;
 pub mod machine;

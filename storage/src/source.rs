@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Waker};
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::{Cursor, Digest};
 
-use crate::adapter::{HashPoints, StateClaim};
 use crate::event_log::{EventLog, EventsError, RawEvent};
+use crate::hashes::{HashPoints, StateClaim};
 use crate::machine::State;
 
 /// Reads the newest applied state; cheap.

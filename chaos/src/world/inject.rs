@@ -11,7 +11,6 @@ use holdfast_storage::disk::memory::Faults;
 use super::cluster::{Cluster, Machine};
 use super::replace;
 use crate::check::Observation;
-use crate::coverage;
 use crate::fault::{CardError, DiskError, Fault, Plan, Target, Way};
 use crate::net::Weather;
 use crate::runtime::{self, Host, TRUE_RATE_PPM};
@@ -33,7 +32,9 @@ pub async fn run(cluster: Cluster, plan: Plan) {
         }
         runtime::note(Host::WORLD, Kind::Fault, [number as u64, 0, 0]);
         cluster.judge.count(|counts| counts.faults += 1);
-        cluster.judge.met(step.fault.kind(), &coverage::situations(&cluster));
+        cluster
+            .judge
+            .met(step.fault.kind(), &super::situations::situations(&cluster));
         strike(&cluster, step.fault);
     }
     let end_ns = began_ns + plan.span_ms * 1_000_000;

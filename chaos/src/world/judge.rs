@@ -17,6 +17,8 @@ use crate::coverage::{Coverage, Situation};
 use crate::disk::SimulatedDisk;
 use crate::fault::FaultKind;
 use crate::report::Counts;
+#[doc(hidden)]
+pub use crate::report::Decided;
 use crate::runtime::{self, Host};
 use crate::trace::{Event as Traced, Kind};
 
@@ -46,9 +48,6 @@ pub struct Judged {
     /// What the log was decided into and when, if that was to be kept.
     pub log: Vec<Decided>,
 }
-
-/// An event of the log, with the time at which the first replica applied it, in nanoseconds since the run began.
-pub type Decided = (u64, EventRecord);
 
 /// See the module.
 #[derive(Clone, Default)]

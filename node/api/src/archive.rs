@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use holdfast_client::wire::bill::Bill;
+use holdfast_client::wire::bill::{Bill, BillLine};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_proto::condition;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
@@ -12,12 +12,12 @@ use holdfast_proto::id::{Cursor, LeaseId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
+use holdfast_proto::tariff::ChargeLine;
 use holdfast_storage::index::EndedLease;
 use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::bill::charged_line;
 use crate::cluster::currency_of;
 use crate::problem::Failure;
 
@@ -155,5 +155,20 @@ impl Archived {
             as_of_ms: self.ended.ended_at.0,
             is_final: true,
         }
+    }
+}
+
+/// A line as clients see it.
+pub fn charged_line(line: &ChargeLine, charged_at: Option<Cursor>) -> BillLine {
+    BillLine {
+        meter: line.meter.clone(),
+        epoch: line.epoch.0,
+        from_ms: line.from.0,
+        until_ms: line.until.0,
+        unpaid_ms: line.unpaid.0,
+        micros_per_hour: line.micros_per_hour,
+        amount_micros: line.amount_micros,
+        opened_at: line.opened_at,
+        charged_at,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
-use holdfast_client::wire::bill::{Bill, BillLine, OpenStretch};
+use holdfast_client::wire::bill::{Bill, OpenStretch};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId};
 use holdfast_proto::tariff::ChargeLine;
@@ -12,6 +12,8 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Stretch;
 use serde::Deserialize;
 
+#[doc(hidden)]
+pub use crate::archive::charged_line;
 use crate::auth::Caller;
 use crate::cluster::currency_of;
 use crate::problem::Failure;
@@ -97,21 +99,6 @@ async fn charges(api: &Api, lease: LeaseId) -> Result<BTreeMap<Key, Cursor>, Fai
         _ => None,
     });
     Ok(charged.collect())
-}
-
-/// A line as clients see it.
-pub fn charged_line(line: &ChargeLine, charged_at: Option<Cursor>) -> BillLine {
-    BillLine {
-        meter: line.meter.clone(),
-        epoch: line.epoch.0,
-        from_ms: line.from.0,
-        until_ms: line.until.0,
-        unpaid_ms: line.unpaid.0,
-        micros_per_hour: line.micros_per_hour,
-        amount_micros: line.amount_micros,
-        opened_at: line.opened_at,
-        charged_at,
-    }
 }
 
 /// A running stretch, and what the machine would charge for it now.

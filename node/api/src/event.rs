@@ -6,6 +6,7 @@
 
 pub mod beat;
 pub mod channel;
+pub mod durable;
 mod far;
 pub mod filter;
 pub mod ring;
@@ -24,11 +25,11 @@ use serde::Deserialize;
 
 use self::filter::{Filter, Wishes};
 use self::stream::Form;
+use crate::Api;
 use crate::auth::Caller;
+use crate::event::durable::Owner;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh, read, stale};
-use crate::subscription::Owner;
-use crate::{Api, subscription};
 
 /// Most events of one page.
 const PAGE_MAX: usize = 1_000;
@@ -139,7 +140,7 @@ async fn subscribed(
     let owner = Owner {
         owner: query.owner.clone(),
     };
-    subscription::opened(api, &owner.key(caller, name)?).await
+    durable::opened(api, &owner.key(caller, name)?).await
 }
 
 /// Where a reader begins.

@@ -29,8 +29,7 @@ pub mod log;
 pub mod metrics;
 pub mod middleware;
 pub mod node;
-pub mod openapi;
-pub mod past;
+pub mod order;
 pub mod preview;
 pub mod problem;
 pub mod queue;
@@ -69,7 +68,7 @@ use self::event::beat::Beat;
 use self::event::ring::Ring;
 use self::gzip::Compressors;
 use self::metrics::Requests;
-use self::past::Past;
+use self::read::past::Past;
 use crate::delivery::Outlet;
 
 /// How much the interface takes on at once.

@@ -19,7 +19,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::body::Posted;
 use crate::command::rehearse;
-use crate::lease::{command, conditions, fields, resources, tenant_of};
+use crate::order::{command, conditions, fields, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::Reading;

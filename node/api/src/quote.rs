@@ -25,7 +25,7 @@ use holdfast_storage::machine::state::State as Machine;
 use crate::Api;
 use crate::auth::Caller;
 use crate::body::Posted;
-use crate::lease::{conditions, resources, tenant_of};
+use crate::order::{conditions, resources, tenant_of};
 use crate::problem::Failure;
 use crate::read::fresh;
 

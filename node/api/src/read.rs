@@ -5,6 +5,8 @@
 //! answers from the state after that entry. The one rule: no read is
 //! called fresh without a confirmation that began after it.
 
+pub mod past;
+
 use std::sync::Arc;
 
 use axum::Json;
@@ -18,8 +20,8 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::State;
 use serde::Serialize;
 
+use crate::Api;
 use crate::problem::Failure;
-use crate::{Api, past};
 
 /// A view of committed state that a read is answered from.
 pub struct Reading {

@@ -27,7 +27,7 @@ use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::cluster::currency_of;
 use crate::command::issue;
-use crate::lease::{conditions, resources, tenant_of};
+use crate::order::{conditions, resources, tenant_of};
 use crate::preview::member;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};

@@ -3,6 +3,8 @@
 //! Owns the table that the router, the OpenAPI document and the tests are made from. An endpoint's path and method are those of its
 //! documentation, so a route that is not documented cannot exist. The one rule: each line says whose token the endpoint takes.
 
+pub mod openapi;
+
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::handler::Handler;
@@ -19,7 +21,7 @@ use crate::auth::{Needs, require};
 use crate::problem::Failure;
 use crate::{
     Api, backup, bill, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics, middleware, node,
-    openapi, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
+    preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 
 /// One endpoint.

@@ -23,10 +23,11 @@ use crate::command::{Done, issue};
 use crate::delivery::SigningSecret;
 use crate::delivery::lifecycle::next_try;
 use crate::dispatcher::{Hindrance, hindrance};
+use crate::event::durable::Owner;
 use crate::middleware::voters;
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::subscription::{Meant, Order, Owner, behind, ordered};
+use crate::subscription::{Meant, Order, behind, ordered};
 
 /// Makes a webhook: the cluster posts events to a URL, in order, each at least once under a `webhook-id` that never changes.
 ///

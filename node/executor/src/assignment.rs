@@ -154,6 +154,9 @@ impl Duty {
     }
 }
 
+/// Folders of attempts are named by it and the run.
+pub(crate) const FOLDER_PREFIX: &str = "lease-";
+
 #[cfg(test)]
 mod tests {
     use super::*;

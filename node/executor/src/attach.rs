@@ -12,13 +12,13 @@ use std::{fs, io, thread};
 
 use rustix::process::{Signal, pidfd_send_signal};
 
+use crate::assignment::FOLDER_PREFIX;
 use crate::cgroup::Group;
-use crate::launch::FOLDER_PREFIX;
+use crate::cgroup::spec::GroupChoice;
 use crate::supervisor::control::{ControlClient, ControlError, Status};
 use crate::supervisor::lifecycle::Order;
 use crate::supervisor::record;
 use crate::supervisor::record::{CLAIM_FILE, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity};
-use crate::supervisor::spec::GroupChoice;
 use crate::{cgroup, procfs};
 
 /// How long a supervisor may take to answer. A freeze takes longer than anything else it does, and has its own bound.

@@ -14,10 +14,11 @@ use std::{io, thread};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-use crate::supervisor::spec::{GroupChoice, GroupLimits};
+use crate::cgroup::spec::{GroupChoice, GroupLimits};
 
 pub(crate) mod delegation;
 pub mod hierarchy;
+pub mod spec;
 
 use self::hierarchy::{Hierarchies, Version};
 

@@ -17,10 +17,9 @@ use holdfast_proto::id::{Attempt, Fence, Incarnation, LeaseId};
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Span;
 
-use crate::assignment::{Duties, Duty, RunKey, Standing, Work};
+use crate::assignment::{Duties, Duty, FOLDER_PREFIX, RunKey, Standing, Work};
 use crate::diff::{Actual, Picture, ReportedExit, Step, diff};
 use crate::journal::{Entry, Journal, JournalError, Remembered};
-use crate::launch::FOLDER_PREFIX;
 use crate::launch_config::{Outfit, Until};
 use crate::processes::{Observed, Processes};
 use crate::supervisor::lifecycle::Order;

@@ -10,10 +10,11 @@ use std::process::{Command, ExitCode, Stdio};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::hierarchy::Version;
+use crate::cgroup::spec::{GroupChoice, GroupLimits};
 use crate::cgroup::{Group, delegation};
 use crate::supervisor::process::{become_work, enter_namespace, try_in_child};
 use crate::supervisor::record::Namespace;
-use crate::supervisor::spec::{GroupChoice, GroupLimits, NamespaceChoice};
+use crate::supervisor::spec::NamespaceChoice;
 
 /// What holds here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

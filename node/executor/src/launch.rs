@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 
 use holdfast_storage::planted;
 
+use crate::assignment::FOLDER_PREFIX;
 use crate::attach::{AttachError, Found, attach};
 use crate::cgroup::delegation;
 use crate::supervisor::record;
@@ -118,9 +119,6 @@ impl Launcher {
         }))
     }
 }
-
-/// Folders of attempts are named by it and the run.
-pub(crate) const FOLDER_PREFIX: &str = "lease-";
 
 fn record_exists(folder: &Path) -> bool {
     folder.join(record::IDENTITY_FILE).exists()

@@ -12,7 +12,8 @@ use holdfast_proto::limits::{self, DEVICE_MILLI};
 use holdfast_proto::placement::master_port;
 
 use crate::assignment::{Duty, Part, RunKey, Work};
-use crate::supervisor::spec::{DeadlinePolicy, GroupLimits, Spec};
+use crate::cgroup::spec::GroupLimits;
+use crate::supervisor::spec::{DeadlinePolicy, Spec};
 
 /// Where checkpoints of an attempt are saved, below its folder. A path of its own for each attempt: what a late
 /// writer of an older one leaves there is visible to nobody.

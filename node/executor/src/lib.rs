@@ -10,6 +10,7 @@ pub mod assigned;
 pub mod assignment;
 pub mod attach;
 pub mod cgroup;
+pub mod command;
 pub mod core;
 pub mod diff;
 pub mod isolation;

@@ -7,7 +7,6 @@
 //!
 //! Not here: what ought to run (`diff`), talking to the log, GPUs.
 
-use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -21,6 +20,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, setsid};
+
+#[doc(hidden)]
+pub use crate::command::supervise_command;
 
 mod blame;
 pub(crate) mod clock;
@@ -48,9 +50,9 @@ use self::process_tree::Reach;
 use self::record::{ExitRecord, Identity, Namespace};
 use self::spec::{DeadlinePolicy, Spec};
 use self::termination::Termination;
+use crate::cgroup::Group;
 use crate::cgroup::delegation::STOP_SIGNAL;
-use crate::cgroup::{Group, delegation};
-use crate::{isolation, procfs};
+use crate::procfs;
 
 /// How long the guard waits beyond the supervisor's own times. Together with a freeze it stays within STOP_BOUND.
 const GUARD_SLACK_MS: u64 = 100;
@@ -83,22 +85,6 @@ enum SuperviseError {
     Claimed(#[source] io::Error),
     #[error("could not {0}")]
     System(&'static str, #[source] io::Error),
-}
-
-/// The hidden `holdfast supervise` command: `FOLDER` supervises, `--probe ROOT` prints what isolation holds here.
-pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
-    if let Err(error) = delegation::enter_assigned() {
-        eprintln!("could not enter the delegated cgroup: {error}");
-        return ExitCode::FAILURE;
-    }
-    match arguments {
-        [probe, root] if probe == "--probe" => isolation::print_probe(&root.to_string_lossy()),
-        [folder] => supervise(Path::new(folder)),
-        _ => {
-            eprintln!("usage: holdfast supervise FOLDER (started by the node itself)");
-            ExitCode::FAILURE
-        }
-    }
 }
 
 /// Entry of `holdfast supervise FOLDER`. Returns, in the process that the daemon started, once the detached

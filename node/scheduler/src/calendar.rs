@@ -16,17 +16,11 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::calendar::Reserved;
 use holdfast_storage::machine::state::{Lease, Node};
 
-use crate::cluster_view::{Hold, Machine, Picture};
+use crate::cluster_view::{Hold, Machine, Picture, SOMEBODY};
 use crate::demand::Demand;
 use crate::plan::find;
 use crate::reason::most_fitting;
 use crate::request;
-
-/// Stands in pictures for whoever has reserved something: no lease ever has this id.
-pub(crate) const SOMEBODY: LeaseId = LeaseId {
-    cell: u32::MAX,
-    index: u64::MAX - 1,
-};
 
 /// Later begins at which a reservation is tried when it does not fit.
 const BEGINS_TRIED_MAX: usize = 32;

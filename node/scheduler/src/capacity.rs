@@ -13,10 +13,10 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::map::Map;
 
-use crate::cluster_view::{NodePicture, Picture, SharedNode};
+use crate::cluster_view::{NodePicture, Picture, SharedNode, racks};
 use crate::pack::mix::Mix;
 use crate::packing::Packing;
-use crate::{Flight, calendar, grant_flights, power};
+use crate::{Flight, calendar, grant_flights};
 
 /// Nodes at most of a cluster in which every step is checked, in builds with debug assertions.
 const CHECKED_MAX: usize = 64;
@@ -130,7 +130,7 @@ impl Current {
             return Self { side, seen };
         };
         stale.extend(changed(state, &old));
-        let mates = [state, &old].map(|known| power::mates(known, &stale));
+        let mates = [state, &old].map(|known| racks::mates(known, &stale));
         stale.extend(mates.into_iter().flatten());
         let known = stale.iter().filter_map(|node| state.nodes.get(node));
         let mut picture = calendar::beside_on(state, known, now);

@@ -4,6 +4,8 @@
 //! plans never grants one device twice. Planners look at what would be in copies, which share the nodes that they do not
 //! change. The one rule: free is counted device by device, never computed as a total less what is used.
 
+pub(crate) mod racks;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -19,7 +21,6 @@ use holdfast_storage::machine::map::Map;
 use holdfast_storage::machine::state::Node;
 
 use crate::pack::WHOLE;
-use crate::power;
 
 /// The cluster, as far as it matters for placing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -136,7 +137,7 @@ impl Picture {
         let present = |node: &&Arc<Node>| node.status != NodeStatus::Removed && !node.devices.is_empty();
         let told = nodes.into_iter().filter(present);
         let mut picture = Self::over(told.map(|node| (node.spec.node, NodePicture::of(state, node))));
-        power::darken(&mut picture, state);
+        racks::darken(&mut picture, state);
         picture
     }
 
@@ -428,6 +429,12 @@ fn takes(node: &Node) -> Takes {
         Takes::Work
     }
 }
+
+/// Stands in pictures for whoever has reserved something: no lease ever has this id.
+pub(crate) const SOMEBODY: LeaseId = LeaseId {
+    cell: u32::MAX,
+    index: u64::MAX - 1,
+};
 
 #[cfg(test)]
 mod tests {

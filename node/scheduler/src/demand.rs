@@ -2,9 +2,12 @@
 
 use std::ops::{Deref, DerefMut};
 
+use holdfast_proto::condition::{Only, Prefer};
+use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Fields;
-
-use crate::plan::Ask;
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::label::Label;
+use holdfast_proto::lease::ResourceRequest;
 
 /// An [`Ask`] and the lease's optional fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,4 +51,30 @@ impl<'a> DerefMut for Demand<'a> {
     fn deref_mut(&mut self) -> &mut Ask<'a> {
         &mut self.ask
     }
+}
+
+/// One lease that waits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ask<'a> {
+    /// The lease: what an earlier epoch of it holds is free for it.
+    pub lease: LeaseId,
+    /// What it asks for.
+    pub request: &'a ResourceRequest,
+    /// The models that it may get, best first: those of the request, or all that have a price, cheapest first.
+    pub models: Vec<ModelName>,
+    /// So many of the first models are as good as one another, because they cost the same: where the pool loses least decides
+    /// between them. 1 when the first is better than the rest.
+    pub alike: usize,
+    /// Most devices that may be granted: the request's, or what the quota leaves.
+    pub devices_max: u32,
+    /// How much of each device it asks for, in thousandths.
+    pub milli: u16,
+    /// Nodes that failed to launch it since it last ran.
+    pub failed_on: &'a [NodeId],
+    /// What it prefers.
+    pub prefer: Option<&'a Prefer>,
+    /// What its devices have to be beyond their models.
+    pub only: Option<&'a Only>,
+    /// The labels that each of its nodes has to have.
+    pub labels: &'a [Label],
 }

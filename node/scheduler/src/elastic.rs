@@ -14,9 +14,10 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Placement};
 
 use crate::cluster_view::Picture;
+use crate::fit::count;
 use crate::limits::Limits;
-use crate::plan::{count, find};
-use crate::room::RESUMED_MS;
+use crate::plan::find;
+use crate::preempt::RESUMED_MS;
 use crate::{calendar, request};
 
 /// Time between two looks: a picture of all nodes is made for it.

@@ -18,12 +18,13 @@ use holdfast_storage::machine::{Right, State};
 
 use crate::cluster_view::{NodePicture, Picture, Takes};
 use crate::demand::Demand;
+use crate::fit::{count, in_zone, narrowed};
 use crate::limits::Limits;
 use crate::pack::WHOLE;
 use crate::pack::knobs::LEASES;
 use crate::pack::mix::Mix;
 use crate::packing::{Packing, counted};
-use crate::plan::{count, find, in_zone, narrowed};
+use crate::plan::find;
 use crate::preempt::{Whom, outranked, victims};
 use crate::reason::{Reason, most_fitting};
 use crate::reserve::{Reserved, earliest_for, end};

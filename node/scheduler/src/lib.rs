@@ -16,6 +16,7 @@ mod demand;
 pub mod drain;
 mod elastic;
 pub mod explain;
+mod fit;
 pub mod forecast;
 pub mod gang;
 mod limits;

@@ -14,7 +14,7 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::quota::{Left, Used};
 use holdfast_storage::machine::state::Lease;
 
-use crate::plan::Ask;
+use crate::demand::Ask;
 use crate::reason::Reason;
 
 /// What the tenants with limits have, as plans are made.

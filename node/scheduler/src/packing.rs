@@ -11,10 +11,10 @@ use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::Allocation;
 
 use crate::cluster_view::{DevicePicture, NodePicture, Picture, Takes};
+use crate::demand::Ask;
 use crate::pack::knobs::LEASES;
 use crate::pack::mix::Mix;
 use crate::pack::{Group, Kind, Models, Packer, Request, WHOLE};
-use crate::plan::Ask;
 
 /// Bits of a set of models or zones.
 const NUMBERS_MAX: usize = 128;

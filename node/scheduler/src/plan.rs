@@ -11,46 +11,21 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_proto::condition::{Only, Prefer};
+use holdfast_proto::condition::Prefer;
 use holdfast_proto::device::ModelName;
-use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ZoneId};
-use holdfast_proto::label::{Label, has_all};
-use holdfast_proto::lease::{ResourceRequest, Spread};
+use holdfast_proto::id::{DeviceId, NodeId, ZoneId};
+use holdfast_proto::lease::Spread;
 use holdfast_proto::placement::Allocation;
 
 use crate::cluster_view::{DevicePicture, NodePicture, Picture, Takes};
+pub use crate::demand::Ask;
 use crate::demand::Demand;
+use crate::fit::{is_accepted, model_sets, narrowed, offer};
 use crate::gang::{Offer, Want, lay_evenly};
 use crate::pack::WHOLE;
 use crate::pack::mix::Mix;
 use crate::packing::Packing;
 use crate::reason::{Reason, why};
-
-/// One lease that waits.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ask<'a> {
-    /// The lease: what an earlier epoch of it holds is free for it.
-    pub lease: LeaseId,
-    /// What it asks for.
-    pub request: &'a ResourceRequest,
-    /// The models that it may get, best first: those of the request, or all that have a price, cheapest first.
-    pub models: Vec<ModelName>,
-    /// So many of the first models are as good as one another, because they cost the same: where the pool loses least decides
-    /// between them. 1 when the first is better than the rest.
-    pub alike: usize,
-    /// Most devices that may be granted: the request's, or what the quota leaves.
-    pub devices_max: u32,
-    /// How much of each device it asks for, in thousandths.
-    pub milli: u16,
-    /// Nodes that failed to launch it since it last ran.
-    pub failed_on: &'a [NodeId],
-    /// What it prefers.
-    pub prefer: Option<&'a Prefer>,
-    /// What its devices have to be beyond their models.
-    pub only: Option<&'a Only>,
-    /// The labels that each of its nodes has to have.
-    pub labels: &'a [Label],
-}
 
 /// Plans one lease.
 ///
@@ -69,37 +44,6 @@ pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Deman
         // The packer knows models only.
         Some(_) => search(&narrowed(picture, ask), None, ask),
     }
-}
-
-/// The picture without the devices that a lease's constraint rules out, and of each node one island when they have to be
-/// together: the smallest that suffices.
-pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Picture> {
-    let Some(only) = ask.only else {
-        return Cow::Borrowed(picture);
-    };
-    let mut nodes = BTreeMap::new();
-    for (id, node) in &picture.nodes {
-        let mut node = node.clone();
-        node.devices.retain(|device| only.takes(device.id, device.traits));
-        if only.same_island {
-            let mut free: BTreeMap<u16, u32> = BTreeMap::new();
-            for device in node.free_for(ask.lease, ask.milli, &ask.models) {
-                *free.entry(device.island).or_default() += 1;
-            }
-            let enough = free
-                .iter()
-                .filter(|(_, count)| **count >= ask.per_node().unwrap_or(ask.request.devices_min));
-            let best = enough.min_by_key(|(_, count)| **count);
-            let best = best.or_else(|| free.iter().max_by_key(|(_, count)| **count));
-            let island = best.map(|(island, _)| *island);
-            node.devices
-                .retain(|device| island.is_none_or(|island| device.island == island));
-        }
-        if !node.devices.is_empty() {
-            nodes.insert(*id, node);
-        }
-    }
-    Cow::Owned(picture.with(nodes))
 }
 
 /// Devices of nodes, by rank.
@@ -266,14 +210,6 @@ fn in_zones<'t, 'a>(tier: &'t Tier<'a>, ask: &Demand<'_>, least: u16) -> Cow<'t,
     Cow::Owned(nodes.copied().collect())
 }
 
-/// Sets of models to try in order: each alone when all devices must be of one; else the best, the best two, and so on,
-/// so that a lesser model is mixed in only when it must be.
-pub(crate) fn model_sets<'a>(ask: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {
-    let same = ask.request.same_model;
-    let first = if same { 0 } else { ask.alike.saturating_sub(1) };
-    (first..ask.models.len()).map(move |at| if same { &ask.models[at..=at] } else { &ask.models[..=at] })
-}
-
 type Tier<'a> = Vec<(&'a NodeId, &'a NodePicture)>;
 
 /// Whether a node is of the first tier, in a zone of at least this weight.
@@ -284,11 +220,6 @@ fn is_best(id: NodeId, node: &NodePicture, ask: &Demand<'_>, least: u16) -> bool
 
 fn is_open(node: &NodePicture, ask: &Demand<'_>) -> bool {
     node.takes == Takes::Work && is_accepted(node, ask)
-}
-
-/// Whether the request takes a node where it is and as it is labelled.
-pub(crate) fn is_accepted(node: &NodePicture, ask: &Demand<'_>) -> bool {
-    in_zone(node, ask.request) && has_all(&node.labels, ask.labels)
 }
 
 /// Nodes to try in order: the best ones alone, then also those that failed or vote.
@@ -303,24 +234,6 @@ fn tiers<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Vec<Tier<'a>> {
     let mut tiers = vec![best, willing, all];
     tiers.dedup_by_key(|tier| tier.len());
     tiers
-}
-
-pub(crate) fn in_zone(node: &NodePicture, request: &ResourceRequest) -> bool {
-    request.zones.is_empty() || request.zones.contains(&node.zone)
-}
-
-pub(crate) fn offer<'a>(id: NodeId, node: &'a NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Offer<'a> {
-    let fits = count(node.free_for(ask.lease, ask.milli, models));
-    Offer {
-        node: id,
-        zone: &node.zone,
-        fits: ask.usable(fits.min(node.left(ask.lease).carries(ask.request))),
-        free: count(node.free_for(ask.lease, ask.milli, &ask.models)),
-    }
-}
-
-pub(crate) fn count<T>(items: impl Iterator<Item = T>) -> u32 {
-    u32::try_from(items.count()).unwrap_or(u32::MAX)
 }
 
 fn allocations(picture: &Picture, ask: &Demand<'_>, models: &[ModelName], shares: &[(NodeId, u32)]) -> Vec<Allocation> {

@@ -5,26 +5,17 @@
 //! that somebody has or has reserved, never draw more than their rack may, by the power limits that their drivers enforce,
 //! or else those of their models in the [`catalog`]. A GPU with neither counts nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use holdfast_device::catalog;
 use holdfast_proto::condition::Condition;
-use holdfast_proto::device::ModelName;
-use holdfast_proto::id::{DeviceId, Name, NodeId};
-use holdfast_proto::label::Label;
+use holdfast_proto::id::Name;
 use holdfast_proto::lease::{Plan, ResourceRequest};
-use holdfast_proto::reservation::Window;
-use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 
-use crate::cluster_view::{DevicePicture, Hold, Picture, Takes};
+use crate::cluster_view::racks::{WATTS, bounds, darken_beside};
+use crate::cluster_view::{Hold, Picture, Takes};
 use crate::reason::most_fitting;
 use crate::request;
-
-/// Key of the label that names a node's rack.
-const RACK: &str = "rack";
-/// Key of the label that says how many watts the rack may draw. Where its nodes disagree, the least counts.
-const WATTS: &str = "rack-watts";
 
 /// Checks a node's label: one that bounds a rack has to say by how much.
 ///
@@ -34,70 +25,6 @@ pub fn check(key: &Name, value: &Name) -> Result<(), String> {
     match key.as_str() == WATTS && value.as_str().parse::<u64>().is_err() {
         true => Err(format!("{key} is a number of watts, such as 40000, and not {value}")),
         false => Ok(()),
-    }
-}
-
-fn value<'a>(labels: &'a [Label], key: &str) -> Option<&'a Name> {
-    let found = labels.iter().find(|label| label.key.as_str() == key);
-    found.map(|label| &label.value)
-}
-
-/// The rack of a node with these labels, and what it may draw, in milliwatts; none when nothing bounds it.
-fn bound(labels: &[Label]) -> Option<(&Name, u64)> {
-    let watts: u64 = value(labels, WATTS)?.as_str().parse().ok()?;
-    Some((value(labels, RACK)?, watts.saturating_mul(1_000)))
-}
-
-/// Whether something bounds any rack.
-fn bounds(state: &State) -> bool {
-    state.index.shapes.keys().any(|shape| bound(&shape.labels).is_some())
-}
-
-/// The nodes of the racks that these nodes are in, where something bounds racks: what one gets, all of a rack go without.
-pub(crate) fn mates(state: &State, nodes: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    if !bounds(state) {
-        return Vec::new();
-    }
-    let rack = |node: &NodeId| value(state.labels_of(*node), RACK);
-    let racks: BTreeSet<&Name> = nodes.iter().filter_map(rack).collect();
-    let of_them = |labels: &[Label]| value(labels, RACK).is_some_and(|rack| racks.contains(rack));
-    let all = state.labels.iter().filter(|(_, labels)| of_them(labels));
-    all.map(|(node, _)| *node).collect()
-}
-
-/// Darkens the free cards that their racks cannot power. The picture has all nodes of a rack, or none.
-pub(crate) fn darken(picture: &mut Picture, state: &State) {
-    let ahead = Window {
-        from: state.applied.stamp,
-        until: Timestamp(u64::MAX),
-    };
-    darken_beside(picture, state, &|node, device| match device.hold {
-        Hold::Free => state
-            .reserved_on(node, ahead)
-            .any(|one| one.has_any(node, &[device.id])),
-        // What is out may run on all the same.
-        Hold::Out => !state.holders(device.id).is_empty(),
-        _ => true,
-    });
-}
-
-/// The same beside the cards that draw power, or have to be able to, as `draws` says.
-fn darken_beside(picture: &mut Picture, state: &State, draws: &dyn Fn(NodeId, &DevicePicture) -> bool) {
-    let mut racks: BTreeMap<Name, (u64, Vec<NodeId>)> = BTreeMap::new();
-    for (rack, most_mw) in picture.each().filter_map(|(_, node)| bound(&node.labels)) {
-        let known = racks.entry(rack.clone()).or_insert((most_mw, Vec::new()));
-        known.0 = known.0.min(most_mw);
-    }
-    if racks.is_empty() {
-        return;
-    }
-    for (id, node) in picture.each() {
-        if let Some(known) = value(&node.labels, RACK).and_then(|rack| racks.get_mut(rack)) {
-            known.1.push(*id);
-        }
-    }
-    for (most_mw, nodes) in racks.into_values() {
-        darken_rack(picture, state, draws, most_mw, &nodes);
     }
 }
 
@@ -118,52 +45,4 @@ pub fn most_ever(state: &State, request: &ResourceRequest, conditions: &[Conditi
         &picture,
         &request::of_order(state, (request, conditions), Plan::OnDemand),
     ))
-}
-
-/// The driver's power limit in milliwatts. MIG instances share their GPU's equally.
-fn enforced_limit(state: &State, node: NodeId, device: DeviceId) -> Option<u64> {
-    let gpus = &state.host_of(node)?.gpus;
-    let gpu = gpus.iter().find(|gpu| gpu.id == device)?;
-    let siblings = |parent| gpus.iter().filter(|other| other.mig_parent == Some(parent)).count();
-    Some(u64::from(gpu.power_limit_mw?) / gpu.mig_parent.map_or(1, siblings) as u64)
-}
-
-fn darken_rack(
-    picture: &mut Picture,
-    state: &State,
-    draws: &dyn Fn(NodeId, &DevicePicture) -> bool,
-    most_mw: u64,
-    nodes: &[NodeId],
-) {
-    let mut limits: BTreeMap<ModelName, u64> = BTreeMap::new();
-    let mut limit_of = |model: &ModelName| match limits.get(model) {
-        Some(limit) => *limit,
-        None => {
-            let limit = catalog::find(model.as_str()).map_or(0, |known| known.power_limit_mw.into());
-            limits.insert(model.clone(), limit);
-            limit
-        }
-    };
-    let (mut left, mut free) = (most_mw, Vec::new());
-    for id in nodes {
-        let Some(node) = picture.nodes.get(id) else { continue };
-        for (at, device) in node.devices.iter().enumerate() {
-            let limit = enforced_limit(state, *id, device.id).unwrap_or_else(|| limit_of(&device.model));
-            if draws(*id, device) {
-                left = left.saturating_sub(limit);
-            } else if device.hold == Hold::Free {
-                free.push((*id, at, limit));
-            }
-        }
-    }
-    for (id, at, limit) in free {
-        match left.checked_sub(limit) {
-            Some(rest) => left = rest,
-            None => {
-                if let Some(node) = picture.nodes.get_mut(&id) {
-                    node.devices[at].hold = Hold::Dark;
-                }
-            }
-        }
-    }
 }

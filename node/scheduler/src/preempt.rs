@@ -19,7 +19,6 @@ use holdfast_storage::machine::{Right, State};
 use crate::cluster_view::{NodePicture, Picture};
 use crate::demand::Demand;
 use crate::plan::find;
-use crate::room::RESUMED_MS;
 
 /// Leases that are looked at for one lease at most, those that cost least first.
 const CANDIDATES_MAX: usize = 256;
@@ -207,3 +206,6 @@ fn on_single_nodes(
         .filter_map(|(node, candidates)| chosen(&picture.only(*node), ask, candidates));
     chosen.collect()
 }
+
+/// What going on from a saved state loses, 1 min.
+pub(crate) const RESUMED_MS: u64 = 60_000;

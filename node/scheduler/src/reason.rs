@@ -9,10 +9,9 @@ use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
 
-use crate::calendar::SOMEBODY;
-use crate::cluster_view::{Hold, Machine, NodePicture, Picture, SharedNode, Takes};
+use crate::cluster_view::{Hold, Machine, NodePicture, Picture, SOMEBODY, SharedNode, Takes};
 use crate::demand::Demand;
-use crate::plan::{count, is_accepted, model_sets, narrowed, offer};
+use crate::fit::{count, is_accepted, model_sets, narrowed, offer};
 
 /// Why a lease waits.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,9 +14,8 @@ use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Member, Placement};
 
 use crate::cluster_view::Picture;
-use crate::demand::Demand;
+use crate::demand::{Ask, Demand};
 use crate::limits::Limits;
-use crate::plan::Ask;
 use crate::reason::{Reason, why};
 
 /// How long after its grace a lease that made room for another one lets that one go first, 1 min.

@@ -16,11 +16,9 @@ use crate::cluster_view::Picture;
 use crate::demand::Demand;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::preempt::{Candidate, choices, cost};
+use crate::preempt::{Candidate, RESUMED_MS, choices, cost};
 use crate::request;
 
-/// What going on from a saved state loses, 1 min.
-pub(crate) const RESUMED_MS: u64 = 60_000;
 /// How long a lease is taken to wait when no end of others would give it a place, 1 h.
 const WAITS_MS: u64 = 3_600_000;
 /// Leases that are looked at for one that waits at most.

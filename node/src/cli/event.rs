@@ -10,10 +10,11 @@ use holdfast_client::wire::cluster::TariffView;
 use holdfast_client::wire::event::{CloudEvent, EventPage};
 use holdfast_client::wire::node::{NodeList, NodeView};
 use holdfast_client::{Answer, Client, View, segment};
-use holdfast_proto::event::{Event, Topic};
+use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId, Name, NodeId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::subscription::EventFilter;
+use holdfast_proto::topic::Topic;
 use holdfast_proto::version::LATEST;
 
 use super::console::Console;

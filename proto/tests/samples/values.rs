@@ -5,7 +5,7 @@
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::condition::{Condition, Labelled};
 use holdfast_proto::device::{Device, DeviceKind, Grade};
-use holdfast_proto::event::{Event, EventRecord, NodeWork, RequestKey, Topic};
+use holdfast_proto::event::{Event, EventRecord, NodeWork, RequestKey};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{
     Attempt, BootId, Cursor, DeviceId, Digest, Epoch, Era, Fence, FencingToken, LeaseId, Name, NodeId, RequestId,
@@ -20,6 +20,7 @@ use holdfast_proto::tariff::{ChargeLine, Price, Tariff};
 use holdfast_proto::telemetry::{HealthEdge, Range, Rollup};
 use holdfast_proto::tenant::{AccessToken, Limit, ModelLimit, Principal, Role, SpendLimit};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::topic::Topic;
 use holdfast_proto::webhook::Undelivered;
 use holdfast_proto::workload::{Checkpoint, Workload};
 

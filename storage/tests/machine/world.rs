@@ -9,7 +9,7 @@ use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith, Envelope, I
 use holdfast_proto::condition::{Claim, Condition, Labelled, Only, Prefer, Share, StartBy, Weight};
 use holdfast_proto::device::{Device, DeviceKind, Grade};
 use holdfast_proto::displacement::{Cause, OutrankedCause, ReservedCause, ResizedCause, RoomCause};
-use holdfast_proto::event::{EventRecord, NodeWork, Topic};
+use holdfast_proto::event::{EventRecord, NodeWork};
 use holdfast_proto::id::{
     Attempt, BootId, ClusterId, Cursor, DeviceId, Digest, Epoch, Era, Fence, FencingToken, Generation, Incarnation,
     LeaseId, Name, NodeId, Nonce, RequestId, ReservationId, TokenId,
@@ -25,6 +25,7 @@ use holdfast_proto::tariff::{Price, Tariff};
 use holdfast_proto::telemetry::{HealthEdge, Rollup};
 use holdfast_proto::tenant::{AccessToken, Limit, ModelLimit, Principal, PriorityLimit, Quota, Role, SpendLimit};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::topic::Topic;
 use holdfast_proto::webhook::{CreateWebhook, Delivery, RotateWebhook, Undelivered};
 use holdfast_proto::workload::{Checkpoint, Workload};
 use holdfast_storage::machine::{Applied, Machine};

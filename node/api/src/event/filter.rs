@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_proto::event::{Event, EventRecord, Topic};
+use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::subscription::EventFilter;
+use holdfast_proto::topic::Topic;
 use holdfast_proto::version;
 use holdfast_storage::machine::state::State as Machine;
 use serde::Deserialize;

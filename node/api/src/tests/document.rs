@@ -18,7 +18,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::backend::Committed;
-use crate::openapi::openapi;
+use crate::route::openapi::openapi;
 use crate::route::table;
 use crate::testing::{World, name, shown};
 

@@ -14,7 +14,7 @@ use holdfast_proto::tenant::{Quota, Role};
 use reqwest::Method;
 
 use crate::backend::Committed;
-use crate::past;
+use crate::read::past;
 use crate::testing::{World, name, shown};
 
 async fn ordered(world: &World, client: &Client) -> LeaseAccepted {

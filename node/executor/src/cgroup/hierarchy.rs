@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::supervisor::spec::GroupChoice;
+use crate::cgroup::spec::GroupChoice;
 
 /// Which cgroup interface a directory has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

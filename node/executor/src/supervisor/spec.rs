@@ -9,6 +9,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::cgroup::spec::{GroupChoice, GroupLimits};
+
 /// What happens to the work when the node lease has run out (DESIGN section 5, isolation policies).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -21,21 +24,6 @@ pub enum DeadlinePolicy {
     Keep,
 }
 
-/// Which cgroup interface to use.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum GroupChoice {
-    /// The version that carries the controllers on this machine.
-    #[default]
-    Auto,
-    /// Only version 1 hierarchies.
-    V1,
-    /// Only the unified hierarchy.
-    V2,
-    /// No cgroup: stop signals and descendant scans do the work.
-    Off,
-}
-
 /// Whether the work gets its own PID namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -45,17 +33,6 @@ pub enum NamespaceChoice {
     Auto,
     /// None: the supervisor is a subreaper and scans its descendants.
     Off,
-}
-
-/// Resource limits of the work; `None` is unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupLimits {
-    /// Memory in bytes.
-    pub memory_bytes: Option<u64>,
-    /// CPU in thousandths of a core.
-    pub cpu_millis: Option<u64>,
-    /// Processes and threads.
-    pub pids_max: Option<u64>,
 }
 
 /// How much of the work's output is kept. Disk use is bounded by `segment_bytes` × `segments`.

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use holdfast_base::env::OsClock;
 use holdfast_executor::cgroup;
+use holdfast_executor::cgroup::spec::GroupChoice;
 use holdfast_executor::launch_config::Outfit;
 use holdfast_executor::supervisor::output::read_output;
-use holdfast_executor::supervisor::spec::GroupChoice;
 use serde_json::{Value, json};
 
 use super::{BenchError, percentile};

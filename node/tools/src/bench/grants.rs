@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use holdfast_api::lease::command;
+use holdfast_api::order::command;
 use holdfast_base::env::OsClock;
 use holdfast_client::Client;
 use holdfast_client::event::Item;

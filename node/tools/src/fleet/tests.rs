@@ -40,7 +40,7 @@ fn place(world: &World, devices: u32, program: &str) -> LeaseId {
     let mut order = LeaseOrder::new(devices, 600_000, vec![program.to_owned()]);
     order.models = vec![name("a100")];
     (order.cpu_milli_per_device, order.memory_mib_per_device) = (1_000, 1_000);
-    world.operate(holdfast_api::lease::command(order, name("blue")));
+    world.operate(holdfast_api::order::command(order, name("blue")));
     let state = world.state();
     for command in Scheduler::new().step(0, state.applied.stamp, &state) {
         world.say(command);

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use holdfast_api::lease::command;
+use holdfast_api::order::command;
 use holdfast_base::env::OsClock;
 use holdfast_client::Client;
 use holdfast_client::event::{EventStream, Item};

@@ -1,0 +1,54 @@
+//! Looks up the durable subscription that a request names.
+
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::subscription::SubscriptionKey;
+use holdfast_proto::tenant::Role;
+use holdfast_storage::machine::state::{State as Machine, Subscribed};
+use serde::Deserialize;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::problem::Failure;
+use crate::read::{fresh, stale};
+
+/// Whose subscription is meant.
+#[derive(Debug, Default, Deserialize)]
+pub struct Owner {
+    /// The tenant; that of the caller when absent.
+    pub owner: Option<String>,
+}
+
+impl Owner {
+    /// The full name of a subscription of this owner, as `caller` may say it.
+    pub fn key(&self, caller: &Caller, name: &str) -> Result<SubscriptionKey, Failure> {
+        let own = caller.tenant.clone().filter(|_| !caller.sees_all());
+        let tenant = match &self.owner {
+            None => own,
+            Some(named) => Some(named.parse()?),
+        };
+        if caller.role != Role::Operator && tenant != caller.tenant {
+            return Err(Failure::not_allowed("this token sees no subscriptions of that owner"));
+        }
+        Ok(SubscriptionKey {
+            tenant,
+            subscription: name.parse()?,
+        })
+    }
+}
+
+/// The subscription that a reader opens: as fresh as can be had, or else as it is known here. An older position is told more than it
+/// needs, which its reader has to bear anyway.
+pub async fn opened(api: &Api, key: &SubscriptionKey) -> Result<Subscribed, Failure> {
+    match fresh(api).await {
+        Ok(reading) => found(&reading.state, key).cloned(),
+        Err(failure) => found(&stale(api).state, key).cloned().map_err(|_| failure),
+    }
+}
+
+pub(crate) fn found<'a>(state: &'a Machine, key: &SubscriptionKey) -> Result<&'a Subscribed, Failure> {
+    let unknown = || {
+        let subscription = key.subscription.clone();
+        Failure::refused(Rejection::SubscriptionUnknown { subscription }, None)
+    };
+    state.subscriptions.get(key).map(AsRef::as_ref).ok_or_else(unknown)
+}

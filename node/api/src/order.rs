@@ -1,0 +1,141 @@
+//! Translates a JSON lease request into a command.
+
+use std::collections::BTreeMap;
+
+use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE};
+use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
+use holdfast_proto::condition::{Claim, Condition, Labelled, Only, Prefer, Share, StartBy, Weight};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{Name, TenantId};
+use holdfast_proto::lease::{ResourceRequest, Terms};
+use holdfast_proto::tenant::Role;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version;
+use holdfast_proto::workload::Workload;
+
+use crate::auth::Caller;
+use crate::problem::Failure;
+
+/// An order as the log takes it.
+pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
+    let conditions = conditions(&order);
+    let fields = fields(&order);
+    let lease = plain(order, tenant);
+    let base = match conditions.is_empty() {
+        true => Command::CreateLease(Box::new(lease)),
+        false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
+    };
+    base.with_fields(fields)
+}
+
+/// The optional fields that an order sets.
+pub(crate) fn fields(order: &LeaseOrder) -> Fields {
+    let mut fields = Fields::default();
+    fields.nodes = order.nodes;
+    fields
+}
+
+/// Marks the limits that an order leaves open. Until the cluster is upgraded, the reserved amounts stay the limits.
+pub(crate) fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
+    let open = |amount| (amount == NODE_SHARE && cluster_version >= version::FIELDS).then_some(true);
+    let mut fields = Fields::default();
+    fields.cpu_share = open(order.cpu_milli_per_device);
+    fields.memory_share = open(order.memory_mib_per_device);
+    fields
+}
+
+/// An order but for its conditions.
+pub(crate) fn plain(order: LeaseOrder, tenant: TenantId) -> CreateLease {
+    CreateLease {
+        tenant,
+        kind: order.kind,
+        label: order.label.clone(),
+        terms: Terms {
+            duration: Span(order.duration_ms),
+            plan: order.plan,
+            cap_micros: order.cap_micros,
+            isolation: order.isolation,
+            priority: order.priority,
+            grace: Span(order.grace_ms),
+        },
+        workload: Workload {
+            command: order.command.clone(),
+            environment: order.environment.clone().into_iter().collect(),
+            folder: order.folder.clone(),
+            image: None,
+            checkpoints: order.checkpoints,
+        },
+        request: resources(order),
+    }
+}
+
+/// What an order says beyond its resource request.
+pub fn conditions(order: &LeaseOrder) -> Vec<Condition> {
+    let share = |milli| Condition::Share(Box::new(Share { milli }));
+    let weights = |weights: &BTreeMap<Name, u16>| -> Vec<Weight> {
+        let weight = |(name, weight): (&Name, &u16)| Weight {
+            name: name.clone(),
+            weight: *weight,
+        };
+        weights.iter().map(weight).collect()
+    };
+    let prefer = Prefer {
+        models: weights(&order.prefer_models),
+        zones: weights(&order.prefer_zones),
+    };
+    let prefers = !(prefer.models.is_empty() && prefer.zones.is_empty());
+    let prefer = prefers.then(|| Condition::Prefer(Box::new(prefer)));
+    let only = Only {
+        kind: order.device_kind,
+        memory_mib_min: order.device_memory_mib_min,
+        compute_capability_min: order.compute_capability_min,
+        same_island: order.same_island,
+        devices: order.device_ids.clone(),
+    };
+    let only = (only != Only::default()).then(|| Condition::Only(Box::new(only)));
+    // In one order, whoever asks.
+    let mut labels = order.labels.clone();
+    labels.sort();
+    let labelled = (!labels.is_empty()).then(|| Condition::Labelled(Box::new(Labelled { labels })));
+    let start = |at| {
+        let at = Timestamp(at);
+        Condition::StartBy(Box::new(StartBy { at }))
+    };
+    let claim = |reservation| Condition::Claim(Box::new(Claim { reservation }));
+    let share = order.share_milli.map(share).into_iter();
+    share
+        .chain(prefer)
+        .chain(only)
+        .chain(labelled)
+        .chain(order.start_by_ms.map(start))
+        .chain(order.reservation.map(claim))
+        .collect()
+}
+
+/// Which devices an order asks for, as the log knows it.
+pub fn resources(order: LeaseOrder) -> ResourceRequest {
+    let (cpu_milli_per_device, memory_mib_per_device) = order.reserved_per_device();
+    ResourceRequest {
+        devices_min: order.devices,
+        devices_max: order.devices_max.unwrap_or(order.devices),
+        models: order.models,
+        same_model: order.same_model,
+        single_node: order.single_node,
+        cpu_milli_per_device,
+        memory_mib_per_device,
+        zones: order.zones,
+        spread: order.spread,
+    }
+}
+
+/// Who pays: the token's tenant, or the one that an operator names.
+pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, Failure> {
+    match (&caller.tenant, named) {
+        (Some(own), Some(named)) if *own != named && caller.role != Role::Operator => Err(Failure::not_allowed(
+            format!("this token is of tenant {own}; it cannot order for {named}"),
+        )),
+        (_, Some(named)) => Ok(named),
+        (Some(own), None) => Ok(own.clone()),
+        (None, None) => "default".parse().map_err(Failure::from),
+    }
+}

@@ -1,0 +1,25 @@
+//! The entry point of the processes that the executor starts.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+use crate::cgroup::delegation;
+use crate::isolation;
+use crate::supervisor::supervise;
+
+/// The hidden `holdfast supervise` command: `FOLDER` supervises, `--probe ROOT` prints what isolation holds here.
+pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
+    if let Err(error) = delegation::enter_assigned() {
+        eprintln!("could not enter the delegated cgroup: {error}");
+        return ExitCode::FAILURE;
+    }
+    match arguments {
+        [probe, root] if probe == "--probe" => isolation::print_probe(&root.to_string_lossy()),
+        [folder] => supervise(Path::new(folder)),
+        _ => {
+            eprintln!("usage: holdfast supervise FOLDER (started by the node itself)");
+            ExitCode::FAILURE
+        }
+    }
+}

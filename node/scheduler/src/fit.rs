@@ -1,0 +1,75 @@
+//! Which nodes and GPUs meet a request's constraints.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::label::has_all;
+use holdfast_proto::lease::ResourceRequest;
+
+use crate::cluster_view::{NodePicture, Picture};
+use crate::demand::Demand;
+use crate::gang::Offer;
+
+/// The picture without the devices that a lease's constraint rules out, and of each node one island when they have to be
+/// together: the smallest that suffices.
+pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Picture> {
+    let Some(only) = ask.only else {
+        return Cow::Borrowed(picture);
+    };
+    let mut nodes = BTreeMap::new();
+    for (id, node) in &picture.nodes {
+        let mut node = node.clone();
+        node.devices.retain(|device| only.takes(device.id, device.traits));
+        if only.same_island {
+            let mut free: BTreeMap<u16, u32> = BTreeMap::new();
+            for device in node.free_for(ask.lease, ask.milli, &ask.models) {
+                *free.entry(device.island).or_default() += 1;
+            }
+            let enough = free
+                .iter()
+                .filter(|(_, count)| **count >= ask.per_node().unwrap_or(ask.request.devices_min));
+            let best = enough.min_by_key(|(_, count)| **count);
+            let best = best.or_else(|| free.iter().max_by_key(|(_, count)| **count));
+            let island = best.map(|(island, _)| *island);
+            node.devices
+                .retain(|device| island.is_none_or(|island| device.island == island));
+        }
+        if !node.devices.is_empty() {
+            nodes.insert(*id, node);
+        }
+    }
+    Cow::Owned(picture.with(nodes))
+}
+
+/// Sets of models to try in order: each alone when all devices must be of one; else the best, the best two, and so on,
+/// so that a lesser model is mixed in only when it must be.
+pub(crate) fn model_sets<'a>(ask: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {
+    let same = ask.request.same_model;
+    let first = if same { 0 } else { ask.alike.saturating_sub(1) };
+    (first..ask.models.len()).map(move |at| if same { &ask.models[at..=at] } else { &ask.models[..=at] })
+}
+
+/// Whether the request takes a node where it is and as it is labelled.
+pub(crate) fn is_accepted(node: &NodePicture, ask: &Demand<'_>) -> bool {
+    in_zone(node, ask.request) && has_all(&node.labels, ask.labels)
+}
+
+pub(crate) fn in_zone(node: &NodePicture, request: &ResourceRequest) -> bool {
+    request.zones.is_empty() || request.zones.contains(&node.zone)
+}
+
+pub(crate) fn offer<'a>(id: NodeId, node: &'a NodePicture, ask: &Demand<'_>, models: &[ModelName]) -> Offer<'a> {
+    let fits = count(node.free_for(ask.lease, ask.milli, models));
+    Offer {
+        node: id,
+        zone: &node.zone,
+        fits: ask.usable(fits.min(node.left(ask.lease).carries(ask.request))),
+        free: count(node.free_for(ask.lease, ask.milli, &ask.models)),
+    }
+}
+
+pub(crate) fn count<T>(items: impl Iterator<Item = T>) -> u32 {
+    u32::try_from(items.count()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,71 @@
+//! Encodes commands and events as frames whose kind is their tag.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::command::Envelope;
+use crate::event::EventRecord;
+use crate::frame::{ALIGNMENT, FrameError, decode_payload, encode, encode_behind, kind, open};
+
+impl Envelope {
+    /// Encodes the envelope; the frame's kind is the command's tag.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        encode(kind::COMMAND + self.command.tag(), self)
+    }
+
+    /// Encodes the envelope behind what `out` holds, where it can be read in place; gives its range there.
+    pub fn encode_behind(&self, out: &mut Vec<u8>) -> Range<usize> {
+        out.resize(out.len().next_multiple_of(ALIGNMENT), 0);
+        let begin = out.len();
+        encode_behind(kind::COMMAND + self.command.tag(), self, out);
+        begin..out.len()
+    }
+
+    /// Decodes an envelope whose frame carries the tag of the command inside.
+    ///
+    /// # Errors
+    /// [`FrameError`] when it is not one, or larger than a command may be.
+    pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
+        if frame.len() > crate::limits::COMMAND_BYTES_MAX {
+            return Err(FrameError::TooLarge { got: frame.len() });
+        }
+        let (got, payload) = open(frame)?;
+        let envelope: Self = decode_payload(payload)?;
+        let expected = kind::COMMAND + envelope.command.tag();
+        if got == expected {
+            Ok(envelope)
+        } else {
+            Err(FrameError::Kind { got, expected })
+        }
+    }
+}
+
+impl EventRecord {
+    /// Encodes the record; the frame's kind is the event's tag.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        encode(kind::EVENT + self.event.tag(), self)
+    }
+
+    /// Encodes the record behind what `out` holds.
+    pub fn encode_behind(&self, out: &mut Vec<u8>) {
+        encode_behind(kind::EVENT + self.event.tag(), self, out);
+    }
+
+    /// Decodes a record whose frame carries the tag of the event inside.
+    ///
+    /// # Errors
+    /// [`FrameError`] when it is not one.
+    pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
+        let (got, payload) = open(frame)?;
+        let record: Self = decode_payload(payload)?;
+        let expected = kind::EVENT + record.event.tag();
+        if got == expected {
+            Ok(record)
+        } else {
+            Err(FrameError::Kind { got, expected })
+        }
+    }
+}
