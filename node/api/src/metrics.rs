@@ -4,13 +4,13 @@
 //! [`crate::backend::MetricSource`]s. The one rule: a series is documented where it is written, and no label holds a secret or a free text.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::{Mutex, PoisonError};
 
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use holdfast_base::exposition::{self, Exposition, Kind};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::status_name;
@@ -43,17 +43,20 @@ impl Requests {
         *count = count.saturating_add(answers);
     }
 
-    fn write(&self, out: &mut String) {
-        family(
-            out,
+    fn write(&self, out: &mut Exposition) {
+        out.family(
             "holdfast_http_requests_total",
-            "counter",
+            Kind::Counter,
             "Answers given, by endpoint and status.",
         );
         let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for ((method, path, status), count) in counts.iter() {
-            let labels = format!("method=\"{method}\",path=\"{path}\",status=\"{status}\"");
-            sample(out, "holdfast_http_requests_total", &labels, *count);
+            let labels = [
+                ("method", method.as_str()),
+                ("path", path),
+                ("status", &status.to_string()),
+            ];
+            out.sample(&labels, *count);
         }
     }
 }
@@ -62,69 +65,51 @@ impl Requests {
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, description = "Series", body = String, content_type = "text/plain")))]
 pub async fn metrics(State(api): State<Api>) -> Response {
     let parts = api.parts();
-    let mut out = String::new();
+    let mut out = Exposition::default();
     api.requests.write(&mut out);
 
-    family(&mut out, "holdfast_http_in_flight", "gauge", "Requests being served.");
     let busy = parts
         .limits
         .in_flight_max
         .saturating_sub(api.in_flight.available_permits());
-    sample(&mut out, "holdfast_http_in_flight", "", busy as u64);
-    family(
-        &mut out,
-        "holdfast_http_streams",
-        "gauge",
-        "Event and log streams open.",
-    );
+    out.gauge("holdfast_http_in_flight", "Requests being served.", busy);
     let open = parts.limits.streams_max.saturating_sub(api.streams.available_permits());
-    sample(&mut out, "holdfast_http_streams", "", open as u64);
+    out.gauge("holdfast_http_streams", "Event and log streams open.", open);
 
     let strangers = "holdfast_connections_without_token";
-    family(
-        &mut out,
+    out.gauge(
         strangers,
-        "gauge",
         "Connections that have shown no valid token.",
+        api.strangers.taken(),
     );
-    sample(&mut out, strangers, "", api.strangers.taken() as u64);
 
     let leadership = parts.standing.leadership();
-    family(&mut out, "holdfast_raft_term", "gauge", "Term that this replica is in.");
-    sample(&mut out, "holdfast_raft_term", "", leadership.term);
-    family(
-        &mut out,
+    out.gauge("holdfast_raft_term", "Term that this replica is in.", leadership.term);
+    out.gauge(
         "holdfast_raft_is_leader",
-        "gauge",
         "1 on the node that leads.",
-    );
-    sample(
-        &mut out,
-        "holdfast_raft_is_leader",
-        "",
         u64::from(leadership.leader == Some(parts.node)),
     );
     write_state(&mut out, &parts.committed.state());
+    let mut out = out.into_text();
     for source in &parts.metrics {
         source.write(&mut out);
     }
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], out).into_response()
+    ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], out).into_response()
 }
 
-fn write_state(out: &mut String, state: &Machine) {
-    family(
-        out,
+fn write_state(out: &mut Exposition, state: &Machine) {
+    out.gauge(
         "holdfast_applied_index",
-        "gauge",
         "Log index of the last entry applied here.",
+        state.applied.index,
     );
-    sample(out, "holdfast_applied_index", "", state.applied.index);
 
     let mut leases: BTreeMap<&str, u64> = BTreeMap::new();
     for lease in state.leases.values().filter(|lease| !lease.status.is_ended()) {
         *leases.entry(status_name(lease.status)).or_default() += 1;
     }
-    family(out, "holdfast_leases", "gauge", "Live leases by status.");
+    out.family("holdfast_leases", Kind::Gauge, "Live leases by status.");
     let all = [
         LeaseStatus::Pending,
         LeaseStatus::Placed,
@@ -134,18 +119,13 @@ fn write_state(out: &mut String, state: &Machine) {
         LeaseStatus::Migrating,
     ];
     for status in all.map(status_name).into_iter().chain(["ending"]) {
-        sample(
-            out,
-            "holdfast_leases",
-            &format!("status=\"{status}\""),
-            leases.get(status).copied().unwrap_or(0),
-        );
+        out.sample(&[("status", status)], leases.get(status).copied().unwrap_or(0));
     }
 
     write_subscriptions(out, state);
     write_webhooks(out, state);
 
-    family(out, "holdfast_nodes", "gauge", "Nodes by status, removed ones apart.");
+    out.family("holdfast_nodes", Kind::Gauge, "Nodes by status, removed ones apart.");
     let statuses = [
         ("joined", NodeStatus::Joined),
         ("ready", NodeStatus::Ready),
@@ -154,13 +134,12 @@ fn write_state(out: &mut String, state: &Machine) {
     ];
     for (word, status) in statuses {
         let count = state.nodes.values().filter(|node| node.status == status).count();
-        sample(out, "holdfast_nodes", &format!("status=\"{word}\""), count as u64);
+        out.sample(&[("status", word)], count);
     }
 
-    family(
-        out,
+    out.family(
         "holdfast_devices",
-        "gauge",
+        Kind::Gauge,
         "Devices of present nodes by model, and whether a lease may have them now.",
     );
     let mut devices: BTreeMap<(&str, bool), u64> = BTreeMap::new();
@@ -172,57 +151,41 @@ fn write_state(out: &mut String, state: &Machine) {
         }
     }
     for ((model, free), count) in devices {
-        sample(
-            out,
-            "holdfast_devices",
-            &format!("model=\"{model}\",free=\"{free}\""),
-            count,
-        );
+        out.sample(&[("model", model), ("free", &free.to_string())], count);
     }
 }
 
-fn labels(key: &SubscriptionKey) -> String {
+fn sample_of(out: &mut Exposition, key: &SubscriptionKey, value: u64) {
     let owner = key.tenant.as_ref().map(ToString::to_string).unwrap_or_default();
-    format!("owner=\"{owner}\",subscription=\"{}\"", key.subscription)
+    out.sample(&[("owner", &owner), ("subscription", key.subscription.as_str())], value);
 }
 
-fn write_webhooks(out: &mut String, state: &Machine) {
+fn write_webhooks(out: &mut Exposition, state: &Machine) {
     let tries = "holdfast_webhook_failed_attempts";
     let help = "How often a webhook's next event was tried in vain; 0 when its receiver takes events.";
-    family(out, tries, "gauge", help);
+    out.family(tries, Kind::Gauge, help);
     for (key, hook) in &state.webhooks {
         let attempts = hook.failing.as_ref().map_or(0, |failing| failing.attempts);
-        sample(out, tries, &labels(key), attempts.into());
+        sample_of(out, key, attempts.into());
     }
     let letters = "holdfast_webhook_dead_letters";
-    family(out, letters, "gauge", "Events that a webhook has given up.");
+    out.family(letters, Kind::Gauge, "Events that a webhook has given up.");
     for (key, hook) in &state.webhooks {
-        sample(out, letters, &labels(key), hook.letters.len() as u64);
+        sample_of(out, key, hook.letters.len() as u64);
     }
 }
 
-fn write_subscriptions(out: &mut String, state: &Machine) {
+fn write_subscriptions(out: &mut Exposition, state: &Machine) {
     let lag = "holdfast_subscription_lag_entries";
     let help = "Entries of the log since a durable subscription's acknowledged position, with events for it or not.";
-    family(out, lag, "gauge", help);
+    out.family(lag, Kind::Gauge, help);
     for (key, one) in &state.subscriptions {
-        sample(out, lag, &labels(key), behind(state, one));
+        sample_of(out, key, behind(state, one));
     }
     let last = "holdfast_subscription_acknowledged_timestamp_seconds";
     let help = "When the reader of a durable subscription last acknowledged anything, in seconds since 1970.";
-    family(out, last, "gauge", help);
+    out.family(last, Kind::Gauge, help);
     for (key, one) in &state.subscriptions {
-        sample(out, last, &labels(key), one.acknowledged_at.0 / 1_000);
+        sample_of(out, key, one.acknowledged_at.0 / 1_000);
     }
-}
-
-fn family(out: &mut String, name: &str, kind: &str, help: &str) {
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-}
-
-fn sample(out: &mut String, name: &str, labels: &str, value: u64) {
-    let _ = match labels {
-        "" => writeln!(out, "{name} {value}"),
-        labels => writeln!(out, "{name}{{{labels}}} {value}"),
-    };
 }

@@ -1,9 +1,11 @@
-//! Prometheus's text format, written by hand: families, samples, escaped labels.
-//!
-//! `/metrics` makes one, every part of the node writes its series into it, and the API sends the text. The rule kept
-//! here: a family is announced before its samples and only once, and a label's value can never break a line.
+//! Collects metric families at scrape time and encodes them with `prometheus-client`.
 
-use std::fmt::Write as _;
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 
 /// The content type of the text.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -17,11 +19,18 @@ pub enum Kind {
     Gauge,
 }
 
-/// The text so far.
+/// The families of one scrape.
 #[derive(Debug, Default)]
 pub struct Exposition {
-    text: String,
-    families: Vec<String>,
+    families: Vec<Family>,
+}
+
+#[derive(Debug)]
+struct Family {
+    name: String,
+    kind: MetricType,
+    help: String,
+    samples: Vec<(Vec<(String, String)>, String)>,
 }
 
 impl Exposition {
@@ -31,37 +40,58 @@ impl Exposition {
     /// When it was announced before: two parts of the node then write the same series.
     pub fn family(&mut self, name: &str, kind: Kind, help: &str) {
         assert!(
-            !self.families.iter().any(|known| known == name),
+            !self.families.iter().any(|known| known.name == name),
             "the metric {name} is announced twice"
         );
-        self.families.push(name.to_owned());
-        let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-        };
-        let help = help.replace('\\', "\\\\").replace('\n', "\\n");
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        self.families.push(Family {
+            name: name.to_owned(),
+            kind: match kind {
+                Kind::Counter => MetricType::Counter,
+                Kind::Gauge => MetricType::Gauge,
+            },
+            help: help.replace('\\', "\\\\").replace('\n', "\\n"),
+            samples: Vec::new(),
+        });
     }
 
-    /// Writes one sample of the family that was announced last.
-    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl std::fmt::Display) {
-        self.text.push_str(self.families.last().map_or("", String::as_str));
-        for (index, (name, value)) in labels.iter().enumerate() {
-            let opening = if index == 0 { '{' } else { ',' };
-            let _ = write!(self.text, "{opening}{name}=\"{}\"", escaped(value));
+    /// Adds a sample to the family that was announced last.
+    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl fmt::Display) {
+        let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        if let Some(family) = self.families.last_mut() {
+            family.samples.push((labels.collect(), value.to_string()));
         }
-        let closing = if labels.is_empty() { "" } else { "}" };
-        let _ = writeln!(self.text, "{closing} {value}");
+    }
+
+    /// Adds a gauge with one unlabelled sample.
+    pub fn gauge(&mut self, name: &str, help: &str, value: impl fmt::Display) {
+        self.family(name, Kind::Gauge, help);
+        self.sample(&[], value);
     }
 
     /// The whole text.
     pub fn into_text(self) -> String {
-        self.text
+        let (mut registry, mut out) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        text::encode_registry(&mut out, &registry).expect("writing to a string succeeds");
+        out
     }
 }
 
-fn escaped(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+impl Collector for Exposition {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for family in &self.families {
+            let mut encoder = encoder.encode_descriptor(&family.name, &family.help, None, family.kind)?;
+            for (labels, value) in &family.samples {
+                let mut sample = encoder.encode_family(labels)?;
+                // `encode_counter` would append `_total`, which DCGM's counter names lack.
+                match value.parse::<i64>() {
+                    Ok(whole) => sample.encode_gauge(&whole)?,
+                    Err(_) => sample.encode_gauge(&value.parse().unwrap_or(f64::NAN))?,
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -77,6 +107,17 @@ mod tests {
         let expected = "# HELP holdfast_up 1 while\\nit runs\n# TYPE holdfast_up gauge\nholdfast_up 1\n\
                         holdfast_up{a=\"x\\\"y\\\\z\\n\",b=\"\"} 0.5\n";
         assert_eq!(text.into_text(), expected);
+    }
+
+    #[test]
+    fn a_counter_keeps_its_exact_name() {
+        let mut text = Exposition::default();
+        text.family("DCGM_ROWS", Kind::Counter, "Rows.");
+        text.sample(&[], 2.0);
+        assert_eq!(
+            text.into_text(),
+            "# HELP DCGM_ROWS Rows.\n# TYPE DCGM_ROWS counter\nDCGM_ROWS 2\n"
+        );
     }
 
     #[test]

@@ -13,3 +13,4 @@ pub mod identity;
 pub mod interrupt;
 pub mod join;
 pub mod moment;
+pub mod text;

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use holdfast_base::duration;
+use holdfast_base::text::decode;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -114,16 +115,6 @@ impl Script {
         cues.sort_by_key(|cue| cue.at_ms);
         Ok(Self { cues })
     }
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. Only comments can be non-ASCII.
-fn decode(bytes: &[u8]) -> String {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(bytes).into_owned(),
-    };
-    String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
 }
 
 fn parse_cue(line: &str) -> Result<Cue, String> {

@@ -5,10 +5,10 @@
 //! a boot id, or it is held as a pidfd, before anything is done to it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 
+use procfs::process::{Process, all_processes};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The fields of `/proc/PID/stat` that this crate reads.
@@ -24,48 +24,35 @@ pub struct ProcessStat {
 
 /// The random id of this boot of the kernel. Empty when `/proc` does not show it, which then never matches a record.
 pub fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .map(|text| text.trim().to_owned())
-        .unwrap_or_default()
+    procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 /// State, parent and start time of a process; `None` when there is no such process.
 pub fn stat(pid: i32) -> Option<ProcessStat> {
-    parse_stat(&String::from_utf8_lossy(&read::<1024>(pid, "stat")?))
+    let stat = Process::new(pid).ok()?.stat().ok()?;
+    Some(ProcessStat {
+        state: stat.state,
+        parent: stat.ppid,
+        start_ticks: stat.starttime,
+    })
 }
 
 /// The arguments of a process, each ended by a zero byte, as far as 4 KiB go; empty when there is no such process.
 pub fn command_line(pid: i32) -> Vec<u8> {
-    read::<4096>(pid, "cmdline").unwrap_or_default()
-}
-
-/// The first `SIZE` bytes of a file of a process in one read: these files have no length, and growing a buffer would
-/// take eight.
-fn read<const SIZE: usize>(pid: i32, file: &str) -> Option<Vec<u8>> {
-    let mut buffer = [0; SIZE];
-    let mut file = fs::File::open(format!("/proc/{pid}/{file}")).ok()?;
-    let count = file.read(&mut buffer).ok()?;
-    Some(buffer[..count].to_vec())
-}
-
-/// Reads a line of `/proc/PID/stat`. The command may hold spaces and brackets, so fields count from the last `)`.
-fn parse_stat(line: &str) -> Option<ProcessStat> {
-    let rest = line.get(line.rfind(')')? + 2..)?;
-    let mut fields = rest.split(' ');
-    let state = fields.next()?.chars().next()?;
-    let parent = fields.next()?.parse().ok()?;
-    let start_ticks = fields.nth(17)?.parse().ok()?;
-    Some(ProcessStat {
-        state,
-        parent,
-        start_ticks,
-    })
+    // `Process::cmdline` would fail on arguments that are not UTF-8.
+    let mut line = Vec::new();
+    if let Ok(file) = Process::new(pid).and_then(|process| process.open_relative("cmdline")) {
+        drop(file.take(4096).read_to_end(&mut line));
+    }
+    line
 }
 
 /// The pids that `/proc` shows.
 pub fn pids() -> io::Result<impl Iterator<Item = i32>> {
-    let entries = fs::read_dir("/proc")?.flatten();
-    Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+    Ok(all_processes()
+        .map_err(io::Error::other)?
+        .flatten()
+        .map(|process| process.pid))
 }
 
 /// Every process that `/proc` shows, in order of pid.
@@ -129,16 +116,18 @@ mod tests {
 
     #[test]
     fn a_command_with_brackets_and_spaces_does_not_shift_the_fields() {
-        let line = "42 (a) b (c)) T 7 42 42 0 -1 4194304 100 0 0 0 1 2 3 4 20 0 1 0 987654 1 2 3";
+        let me = stat(std::process::id().cast_signed()).expect("this process is in /proc");
+        let named = std::thread::spawn(|| {
+            rustix::thread::set_name(c"a) T 7 (\xff)").expect("a thread may rename itself");
+            stat(rustix::thread::gettid().as_raw_pid())
+        });
+        let named = named.join().ok().flatten().expect("a thread is in /proc");
         assert_eq!(
-            parse_stat(line),
-            Some(ProcessStat {
-                state: 'T',
-                parent: 7,
-                start_ticks: 987_654
-            })
+            (named.state, named.parent),
+            ('R', std::os::unix::process::parent_id().cast_signed())
         );
-        assert_eq!(parse_stat("nonsense"), None);
+        assert!(named.start_ticks >= me.start_ticks);
+        assert_eq!(boot_id().len(), 36, "stored records compare it without a line break");
     }
 
     #[test]

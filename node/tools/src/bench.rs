@@ -14,9 +14,8 @@ mod log;
 mod replica;
 mod scheduler;
 
-use std::path::Path;
-
 use holdfast_client::ClientError;
+use procfs::process::Process;
 use serde_json::Value;
 
 use crate::demo::{DemoError, interruptible};
@@ -145,35 +144,22 @@ fn metric(told: &str, name: &str) -> u64 {
 
 /// CPU time that a process has used so far, in microseconds; 0 when it is gone.
 fn cpu_us(pid: i32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let after_name = stat.rsplit_once(')').map(|(_, rest)| rest).unwrap_or_default();
-    let ticks: u64 = after_name
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .filter_map(|field| field.parse::<u64>().ok())
-        .sum();
-    // The kernel counts in hundredths of a second for every program.
-    ticks * 10_000
+    let stat = Process::new(pid).and_then(|process| process.stat());
+    stat.map_or(0, |stat| {
+        (stat.utime + stat.stime) * 1_000_000 / procfs::ticks_per_second()
+    })
 }
 
 /// The most memory of this process that was in RAM at once, in MiB.
 fn peak_mib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    kib_of(&status, "VmHWM:") / 1024
+    let status = Process::myself().and_then(|process| process.status());
+    status.ok().and_then(|status| status.vmhwm).unwrap_or(0) / 1024
 }
 
 /// Memory of a process that is in RAM now, in MiB; 0 when it is gone.
 fn resident_mib(pid: i32) -> u64 {
-    let status = std::fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("status")).unwrap_or_default();
-    kib_of(&status, "VmRSS:") / 1024
-}
-
-/// A figure of a process's status, in KiB; 0 when it is not there.
-fn kib_of(status: &str, name: &str) -> u64 {
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let kib = line.and_then(|line| line.split_whitespace().next());
-    kib.and_then(|kib| kib.parse().ok()).unwrap_or_default()
+    let status = Process::new(pid).and_then(|process| process.status());
+    status.ok().and_then(|status| status.vmrss).unwrap_or(0) / 1024
 }
 
 #[cfg(test)]

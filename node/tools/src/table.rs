@@ -1,9 +1,8 @@
-//! Tables in files: comma-separated values with a header, read with the place of every mistake.
-//!
-//! The trace reader asks it for columns by name. The one rule: a mistake is told with file, line and column; nothing is
-//! guessed.
+//! CSV files with a header. Every error names its file, line and column.
 
 use std::path::{Path, PathBuf};
+
+use csv::{ReaderBuilder, StringRecord, Trim};
 
 /// Largest file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -47,16 +46,19 @@ pub enum TableError {
 pub struct Table {
     path: PathBuf,
     text: String,
+    delimiter: u8,
     columns: Vec<String>,
+    /// The fields of all rows, in one allocation.
+    fields: StringRecord,
+    /// The byte offset of each row in `text`.
+    offsets: Vec<usize>,
 }
 
 /// One line of a table.
 #[derive(Debug, Clone)]
 pub struct Row<'a> {
     table: &'a Table,
-    line: usize,
-    /// Where each field begins, as a count of characters before it, and the field.
-    fields: Vec<(usize, &'a str)>,
+    index: usize,
 }
 
 /// Reads a file as text, if it is not too large.
@@ -71,33 +73,71 @@ pub fn read(path: &Path) -> Result<String, TableError> {
     if bytes > FILE_BYTES_MAX {
         return Err(TableError::TooLarge { path: at(), bytes });
     }
-    std::fs::read_to_string(path).map_err(|cause| TableError::Read { path: at(), cause })
+    let bytes = std::fs::read(path).map_err(|cause| TableError::Read { path: at(), cause })?;
+    Ok(holdfast_base::text::decode(&bytes)
+        .trim_start_matches('\u{feff}')
+        .to_owned())
+}
+
+/// Returns a reader that yields the header as a record, and the delimiter that the header uses most.
+pub(crate) fn reader(text: &str) -> (csv::Reader<&[u8]>, u8) {
+    let header = text.trim_start().lines().next().unwrap_or_default();
+    let uses = |delimiter: &u8| header.matches(char::from(*delimiter)).count();
+    let delimiter = [b'\t', b';', b','].into_iter().max_by_key(uses).unwrap_or(b',');
+    let mut builder = ReaderBuilder::new();
+    builder
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .trim(Trim::All);
+    (builder.from_reader(text.as_bytes()), delimiter)
 }
 
 impl Table {
     /// Reads a file; its first line names the columns.
     ///
     /// # Errors
-    /// When it cannot be read, has no header, or nothing else.
+    /// When it cannot be read, is malformed or has no rows.
     pub fn open(path: &Path) -> Result<Self, TableError> {
         Self::of(path, read(path)?)
     }
 
     fn of(path: &Path, text: String) -> Result<Self, TableError> {
-        let header = text.lines().next().unwrap_or_default().trim_start_matches('\u{feff}');
-        let columns: Vec<String> = header.split(',').map(|name| name.trim().to_owned()).collect();
-        let table = Self {
+        let (mut reader, delimiter) = reader(&text);
+        let mut table = Self {
             path: path.to_owned(),
-            columns,
-            text,
+            text: text.clone(),
+            delimiter,
+            columns: Vec::new(),
+            fields: StringRecord::new(),
+            offsets: Vec::new(),
         };
-        if table.columns.iter().all(String::is_empty) {
-            return Err(table.wrong(1, 1, "a first line that names the columns is expected"));
+        let mut record = StringRecord::new();
+        while reader
+            .read_record(&mut record)
+            .map_err(|error| table.wrong(1, 1, error.to_string()))?
+        {
+            let offset = record.position().map_or(0, |position| position.byte() as usize);
+            let (has, needs) = (record.len(), table.columns.len());
+            // The parser lets an unclosed quote swallow the rows after it.
+            let raw = text[offset..reader.position().byte() as usize].trim();
+            if raw.contains('\n') && raw.matches('"').count() % 2 == 1 {
+                return Err(table.wrong_field(offset, has - 1, "this quote is not closed"));
+            } else if record.iter().all(str::is_empty) {
+                continue;
+            } else if needs == 0 {
+                table.columns = record.iter().map(str::to_owned).collect();
+            } else if has == needs {
+                table.fields.extend(&record);
+                table.offsets.push(offset);
+            } else {
+                return Err(table.wrong_field(offset, needs, format!("{has} fields, the header has {needs}")));
+            }
         }
-        let has_rows = table.rows().next().is_some();
-        match has_rows {
-            false => Err(table.wrong(2, 1, "there is nothing after the line that names the columns")),
-            true => Ok(table),
+        match (table.columns.len(), table.offsets.len()) {
+            (0, _) => Err(table.wrong(1, 1, "expected a header row")),
+            (_, 0) => Err(table.wrong(2, 1, "no rows follow the header")),
+            _ => Ok(table),
         }
     }
 
@@ -113,43 +153,24 @@ impl Table {
     /// The place of a column that need not be there.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
-        self.columns.iter().position(|column| column == name)
+        self.columns.iter().position(|column| column.eq_ignore_ascii_case(name))
     }
 
     /// The lines after the header; empty ones are left out.
-    ///
-    /// # Errors
-    /// Each line that has another number of fields than the header, or a quote.
     pub fn rows(&self) -> impl Iterator<Item = Result<Row<'_>, TableError>> {
-        let lines = (1..)
-            .zip(self.text.lines())
-            .skip(1)
-            .filter(|(_, line)| !line.trim().is_empty());
-        lines.map(|(number, line)| self.row(number, line))
+        (0..self.offsets.len()).map(|index| Ok(Row { table: self, index }))
     }
 
-    fn row<'a>(&'a self, number: usize, line: &'a str) -> Result<Row<'a>, TableError> {
-        if let Some((at, _)) = (1..).zip(line.chars()).find(|(_, letter)| *letter == '"') {
-            return Err(self.wrong(number, at, "quoted fields are not read"));
-        }
-        let mut start = 0;
-        let place = |field: &'a str| {
-            let here = start;
-            start += field.chars().count() + 1;
-            (here, field)
-        };
-        let fields: Vec<_> = line.split(',').map(place).collect();
-        let (has, needs) = (fields.len(), self.columns.len());
-        if has != needs {
-            let end = line.chars().count() + 1;
-            let column = fields.get(needs).map_or(end, |(start, _)| start + 1);
-            return Err(self.wrong(number, column, format!("{has} fields, the header has {needs}")));
-        }
-        Ok(Row {
-            table: self,
-            line: number,
-            fields,
-        })
+    /// Locates a field of the row at `offset`, or the row's end if it has fewer.
+    fn wrong_field(&self, offset: usize, field: usize, what: impl Into<String>) -> TableError {
+        let row = self.text[offset..].trim_start_matches(['\r', '\n']);
+        let line = self.text[..self.text.len() - row.len()].matches('\n').count();
+        let mut quoted = false;
+        let fields = row.lines().next().unwrap_or_default().split_inclusive(|letter| {
+            quoted ^= letter == '"';
+            !quoted && letter == char::from(self.delimiter)
+        });
+        self.wrong(line + 1, fields.take(field).flat_map(str::chars).count() + 1, what)
     }
 
     fn wrong(&self, line: usize, column: usize, what: impl Into<String>) -> TableError {
@@ -166,7 +187,7 @@ impl<'a> Row<'a> {
     /// A field as it stands there.
     #[must_use]
     pub fn text(&self, column: usize) -> &'a str {
-        self.fields[column].1.trim()
+        &self.table.fields[self.index * self.table.columns.len() + column]
     }
 
     /// A field as a number of a range.
@@ -193,7 +214,7 @@ impl<'a> Row<'a> {
     /// A mistake in a field.
     #[must_use]
     pub fn wrong(&self, column: usize, what: impl Into<String>) -> TableError {
-        self.table.wrong(self.line, self.fields[column].0 + 1, what)
+        self.table.wrong_field(self.table.offsets[self.index], column, what)
     }
 }
 
@@ -225,13 +246,26 @@ mod tests {
     }
 
     #[test]
+    fn spreadsheet_exports_are_read() {
+        for text in [
+            "\"a\",\"n\"\r\n\"x,y\",\"2\"\r\n,\r\n",
+            "A;N\nx,y; 2",
+            "\na\tn\nx,y\t2\n",
+        ] {
+            let table = Table::of(Path::new("t.csv"), text.to_owned()).unwrap();
+            let rows = table
+                .rows()
+                .flatten()
+                .map(|row| ["a", "n"].map(|name| row.text(table.column(name).unwrap())));
+            assert_eq!(rows.collect::<Vec<_>>(), [["x,y", "2"]], "{text}");
+        }
+    }
+
+    #[test]
     fn a_mistake_is_told_with_its_place() {
         for (text, told) in [
-            ("", "t.csv:1:1: a first line that names the columns is expected"),
-            (
-                "a,n\n\n",
-                "t.csv:2:1: there is nothing after the line that names the columns",
-            ),
+            ("", "t.csv:1:1: expected a header row"),
+            ("a,n\n\n", "t.csv:2:1: no rows follow the header"),
             ("a,b\n1,2\n", "t.csv:1:1: no column n; there are a, b"),
             (
                 "a,n\nü,x\n",
@@ -243,7 +277,8 @@ mod tests {
             ),
             ("a,n\n1\n", "t.csv:2:2: 1 fields, the header has 2"),
             ("a,n\n1,2,3\n", "t.csv:2:5: 3 fields, the header has 2"),
-            ("a,n\n\"x\",2\n", "t.csv:2:1: quoted fields are not read"),
+            ("a,n\r\n\"x,y\",2,3\r\n", "t.csv:2:9: 3 fields, the header has 2"),
+            ("n,a\n1,\"x\n2,y\n", "t.csv:2:3: this quote is not closed"),
             (
                 "a,n\n1,18446744073709551616\n",
                 "t.csv:2:3: n is `18446744073709551616`, a whole number from 1 to 9 is expected",

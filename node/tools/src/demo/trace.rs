@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
+use holdfast_base::error::chain;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use serde_json::{Value, json};
@@ -18,6 +19,7 @@ use tokio::task::JoinSet;
 use super::story::ready;
 use super::{DemoError, Stage, events, three_zones, until};
 use crate::local::LocalCluster;
+use crate::table;
 
 /// Seconds that the arrivals take when no speed is asked for.
 const ARRIVALS_S: u64 = 30;
@@ -48,7 +50,7 @@ pub(super) async fn replay(
         path: path.display().to_string(),
         why,
     };
-    let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+    let text = table::read(path).map_err(|error| wrong(chain(&error)))?;
     let arrivals = parse(&text, usize::try_from(count).unwrap_or(usize::MAX)).map_err(wrong)?;
     let (first, last) = (arrivals[0].at_s, arrivals[arrivals.len() - 1].at_s);
     let speed_up = speed_up.unwrap_or_else(|| ((last - first) / ARRIVALS_S).max(1));
@@ -199,30 +201,26 @@ fn devices_of(placement: &Value) -> Vec<String> {
 
 /// Reads the first `count` arrivals that ask for a card and have both times, in order of arrival.
 fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
-    let mut lines = text.lines();
-    let header: Vec<&str> = lines
-        .next()
-        .ok_or("the file is empty")?
-        .trim_start_matches('\u{feff}')
-        .split(',')
-        .collect();
+    let records = table::reader(text).0.into_records().flatten();
+    let mut records = records.filter(|record| !record.iter().all(str::is_empty));
+    let header = records.next().ok_or("the file is empty")?;
     let column = |name: &str| {
-        let found = header.iter().position(|title| title.trim() == name);
+        let found = header.iter().position(|title| title.eq_ignore_ascii_case(name));
         found.ok_or_else(|| format!("its first line has no column {name}"))
     };
     let (cards, created, deleted) = (column("num_gpu")?, column("creation_time")?, column("deletion_time")?);
     let mut arrivals = Vec::new();
-    for (at, line) in lines.enumerate().filter(|(_, line)| !line.trim().is_empty()) {
-        let fields: Vec<&str> = line.split(',').collect();
-        let field = |column: usize| fields.get(column).map(|text| text.trim()).unwrap_or_default();
+    for fields in records {
+        let line = fields.position().map_or(0, csv::Position::line);
+        let field = |column: usize| fields.get(column).unwrap_or_default();
         let number = |column: usize| {
             let parsed = field(column).parse::<u64>();
-            parsed.map_err(|_| format!("line {}: `{}` is not a number", at + 2, field(column)))
+            parsed.map_err(|_| format!("line {line}: `{}` is not a number", field(column)))
         };
         if number(cards)? == 0 || field(deleted).is_empty() {
             continue;
         }
-        let devices = u32::try_from(number(cards)?).map_err(|_| format!("line {}: too many cards", at + 2))?;
+        let devices = u32::try_from(number(cards)?).map_err(|_| format!("line {line}: too many GPUs"))?;
         let (at_s, until_s) = (number(created)?, number(deleted)?);
         arrivals.push(Arrival {
             devices,
