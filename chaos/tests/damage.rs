@@ -31,7 +31,7 @@ fn log_that_was_rolled_back_is_found_out_when_the_replica_starts() {
     holds(Damage::LogRolledBack);
 }
 
-/// CASES 46: a slow disk led to one election after another, though the leader lived.
+/// Seen in other systems: a slow disk led to one election after another, though the leader lived.
 #[test]
 fn write_that_went_elsewhere_is_found_out_when_the_replica_starts() {
     holds(Damage::Misdirected);

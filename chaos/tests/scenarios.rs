@@ -52,7 +52,7 @@ fn rolling_restart_loses_no_node() {
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
-/// CASES 139: work was started elsewhere while the original went on behind a partition.
+/// Seen in other systems: work was started elsewhere while the original went on behind a partition.
 #[test]
 fn node_that_is_cut_off_is_lost_its_work_moves_and_it_comes_back_to_the_rest() {
     let counts = holds(12_000, &[(1_500, away(Target::Replica(2), Way::Both, 9_000))]);
@@ -60,7 +60,7 @@ fn node_that_is_cut_off_is_lost_its_work_moves_and_it_comes_back_to_the_rest() {
     assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
 }
 
-/// CASES 27: a slow network made a server forget work, which held its devices for weeks beside what had replaced it.
+/// Seen in other systems: a slow network made a server forget work, which held its devices for weeks beside what had replaced it.
 #[test]
 fn work_exists_once_after_a_time_in_which_nearly_nothing_came_through() {
     let weather = Weather {
@@ -193,7 +193,6 @@ fn events_that_every_replica_has_stepped_over_once_are_on_all_of_them_in_the_end
     assert!(counts.snapshots_installed >= 3, "{counts:?}");
 }
 
-/// CASES 48.
 #[test]
 fn follower_that_comes_and_goes_unseats_nobody() {
     let turns = (0..8).map(|turn| (1_000 + 3_000 * turn, away(Target::Replica(2), Way::Both, 1_400)));
@@ -201,7 +200,7 @@ fn follower_that_comes_and_goes_unseats_nobody() {
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
-/// CASES 51, 101: whoever leads first after a long silence gives every node time to be heard.
+/// Whoever leads first after a long silence gives every node time to be heard.
 #[test]
 fn time_without_a_leader_is_held_against_no_node() {
     let alone = (0..3).map(|place| (1_500, away(Target::Replica(place), Way::Both, 30_000)));
@@ -209,7 +208,7 @@ fn time_without_a_leader_is_held_against_no_node() {
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
-/// CASES 44: neither reads nor leases go by a wall clock.
+/// Neither reads nor leases go by a wall clock.
 #[test]
 fn wall_clocks_that_jump_by_an_hour_change_nothing() {
     let step = |place, by_ms| Fault::ClockStep {
@@ -225,7 +224,7 @@ fn wall_clocks_that_jump_by_an_hour_change_nothing() {
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
-/// CASES 142: a node that cannot be seen now and then is not lost, however often.
+/// A node that cannot be seen now and then is not lost, however often.
 #[test]
 fn node_that_is_unheard_again_and_again_is_not_lost() {
     let turns = (0..8).map(|turn| (1_000 + 6_000 * turn, away(Target::Replica(1), Way::Both, 2_800)));
@@ -234,7 +233,7 @@ fn node_that_is_unheard_again_and_again_is_not_lost() {
     assert_eq!(counts.losses, 0, "{counts:?}");
 }
 
-/// CASES 98: it may end or revoke nothing that was renewed under another leader.
+/// A deposed leader may end or revoke nothing that was renewed under another leader.
 #[test]
 fn leader_that_stood_still_wakes_to_a_cluster_that_went_on() {
     let pause = Fault::Pause {
@@ -245,7 +244,7 @@ fn leader_that_stood_still_wakes_to_a_cluster_that_went_on() {
     assert!(counts.leader_changes > 0 && counts.losses > 0, "{counts:?}");
 }
 
-/// CASES 53, 54, 67: the new node learns before it votes, and there are as many voters as before.
+/// The new node learns before it votes, and there are as many voters as before.
 #[test]
 fn machine_that_burns_down_is_replaced_under_load_and_its_work_goes_on() {
     let burn = Fault::Burn {

@@ -314,7 +314,7 @@ async fn every_process_is_given_the_devices_that_the_log_names_and_no_two_the_sa
     assert_ne!(given[0], given[1]);
 }
 
-/// CASES 4, 11: a lease that was cancelled under a new leader ran after all; restarts took finished work for live.
+/// Seen in other systems: a lease that was cancelled under a new leader ran after all; restarts took finished work for live.
 #[tokio::test]
 async fn what_was_cancelled_under_a_new_leader_never_runs_and_no_device_is_lost_over_restarts() {
     let _alone = alone().await;
@@ -365,7 +365,7 @@ async fn what_was_cancelled_under_a_new_leader_never_runs_and_no_device_is_lost_
     assert!(!events.to_string().contains("placement-committed"), "{events}");
 }
 
-/// CASES 71: whoever joined with an expired token could not make out what was wrong.
+/// Seen in other systems: whoever joined with an expired token could not make out what was wrong.
 #[tokio::test]
 async fn four_wrong_join_tokens_get_four_different_answers() {
     let _alone = alone().await;
@@ -508,7 +508,7 @@ async fn a_stopped_lease_takes_its_whole_process_group_along() {
     );
 }
 
-/// CASES 37: events were told by the leader alone, and so by nobody during an election.
+/// Seen in other systems: events were told by the leader alone, and so by nobody during an election.
 #[tokio::test]
 async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_old_it_is() {
     let _alone = alone().await;

@@ -95,7 +95,7 @@ async fn load(client: Client, number: u64, stop: Arc<AtomicBool>, acked: Arc<Sha
     }
 }
 
-/// CASES 32: a fifth of what was acknowledged was gone after the leader had been killed.
+/// Seen in other systems: a fifth of what was acknowledged was gone after the leader had been killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_acknowledged_is_lost_or_doubled_when_daemons_are_killed_under_load() {
     let _alone = ONE_AT_A_TIME.lock().await;
@@ -209,7 +209,7 @@ const ALONE: [&str; 8] = [
     "0",
 ];
 
-/// CASES 76: backups were called good for weeks, and none of them could be restored.
+/// Seen in other systems: backups were called good for weeks, and none of them could be restored.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() {
     let _alone = ONE_AT_A_TIME.lock().await;

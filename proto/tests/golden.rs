@@ -78,7 +78,8 @@ fn events_have_the_bytes_that_were_written_down() {
     );
 }
 
-/// CASES 181: telemetry in the consensus store filled it. Samples stay on their node; what goes into the log is a digest of a minute.
+/// Seen in other systems: telemetry in the consensus store filled it. Samples stay on their node; what goes into the log is
+/// a digest of a minute.
 #[test]
 fn an_hour_of_a_thousand_cards_takes_less_than_64_mib_of_the_log() {
     let cards = 1_000;

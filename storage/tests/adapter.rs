@@ -169,7 +169,7 @@ async fn a_snapshot_and_the_rest_of_the_log_give_the_same_state_and_events_as_th
     assert_eq!(events(&*source, Cursor::default()), all);
 }
 
-/// CASES 50: a large snapshot was written on the thread of Raft, so that heartbeats failed and one election followed another.
+/// Seen in other systems: a large snapshot was written on the thread of Raft, so that heartbeats failed and one election followed another.
 #[tokio::test]
 async fn entries_are_applied_while_a_snapshot_waits_for_its_disk() {
     let gate = GateDisk::new(MemoryDisk::new(1));

@@ -167,7 +167,7 @@ async fn a_read_for_replication_gives_nothing_where_its_first_entry_is_purged() 
     assert_eq!(log.limited_get_log_entries(5, 6).await.unwrap(), [entry(1, 5)]);
 }
 
-/// CASES 84: the storage said "on disk" before it was.
+/// Seen in other systems: the storage said "on disk" before it was.
 #[tokio::test]
 async fn nothing_is_reported_flushed_before_the_sync_has_returned() {
     let disk = GateDisk::new(MemoryDisk::new(1));
@@ -186,7 +186,7 @@ async fn nothing_is_reported_flushed_before_the_sync_has_returned() {
     thread.join();
 }
 
-/// CASES 85: openraft counts unflushed entries as flushed once a vote is saved, so the vote must wait for them.
+/// openraft counts unflushed entries as flushed once a vote is saved, so the vote must wait for them.
 #[tokio::test]
 async fn a_vote_is_never_durable_before_the_appends_ahead_of_it() {
     let disk = GateDisk::new(MemoryDisk::new(1));

@@ -467,7 +467,7 @@ mod tests {
         (token, key, request, answer)
     }
 
-    /// CASES 72: a member that was added again took its removed id from a peer that lagged; here its own key names it.
+    /// Seen in other systems: a member that was added again took its removed id from a peer that lagged; here its own key names it.
     #[test]
     fn an_admitted_machine_gets_a_certificate_of_its_own() {
         let (token, key, request, answer) = joined();
@@ -492,7 +492,7 @@ mod tests {
         ));
     }
 
-    /// CASES 68: a join hung and gave no reason; the machine's clock was slow, and the certificate not valid yet.
+    /// Seen in other systems: a join hung and gave no reason; the machine's clock was slow, and the certificate not valid yet.
     #[test]
     fn a_clock_ten_minutes_slow_joins_and_one_two_hours_slow_is_told_both_times() {
         let (token, key, _, answer) = joined();

@@ -118,7 +118,7 @@ mod tests {
         }
     }
 
-    /// CASES 187: on the day when clocks change, a nightly job ran thousands of times, or never again.
+    /// Seen in other systems: on the day when clocks change, a nightly job ran thousands of times, or never again.
     #[test]
     fn a_time_that_clocks_skip_or_show_twice_is_one_moment() {
         let (berlin, new_york) = ("CET-1CEST,M3.5.0,M10.5.0/3", "EST5EDT,M3.2.0,M11.1.0");

@@ -209,7 +209,7 @@ where
 mod tests {
     use super::*;
 
-    /// CASES 74: the log was purged while a follower took a snapshot in, so that it needed the next one, for ever.
+    /// Seen in other systems: the log was purged while a follower took a snapshot in, so that it needed the next one, for ever.
     #[test]
     fn nothing_goes_that_a_fall_back_or_a_follower_needs() {
         assert_eq!(purge_upto(None, None, None), None);

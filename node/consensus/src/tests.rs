@@ -390,7 +390,7 @@ async fn commands_go_on_when_the_leader_dies_and_nothing_acknowledged_is_lost() 
         .await;
 }
 
-/// CASES 41, 42: a leader that was cut off answered from what it knew, though another one led by then.
+/// Seen in other systems: a leader that was cut off answered from what it knew, though another one led by then.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_cut_off_gives_no_fresh_read_and_proposes_nothing() {
     let cluster = Cluster::of(3, |_| {}).await;
@@ -480,7 +480,7 @@ async fn a_late_node_is_brought_up_by_a_snapshot() {
     assert!(cluster.wires.opened(Class::Snapshot) > 0);
 }
 
-/// CASES 52: a follower that was being sent a snapshot was sent no heartbeats.
+/// Seen in other systems: a follower that was being sent a snapshot was sent no heartbeats.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_gets_nowhere_holds_up_no_heartbeat() {
     let (mut cluster, leader) = purged().await;

@@ -142,7 +142,7 @@ mod tests {
         }
     }
 
-    /// CASES 40: what was measured while nobody led is told when somebody does, and nothing is left out.
+    /// What was measured while nobody led is told when somebody does, and nothing is left out.
     #[tokio::test]
     async fn a_minute_is_told_until_the_log_has_it_and_the_next_span_reaches_back_to_it() {
         let shared = SharedTelemetry::new(Arc::new(FastClock));

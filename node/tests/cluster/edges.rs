@@ -327,7 +327,7 @@ async fn a_damaged_log_is_mended_at_its_end_and_stops_the_node_with_a_text_befor
     machine.start(&["serve"], &data).await.unwrap().stop().await;
 }
 
-/// CASES 198: nobody could go back behind an upgrade, because its data could not.
+/// Seen in other systems: nobody could go back behind an upgrade, because its data could not.
 #[tokio::test]
 async fn new_rules_wait_until_no_node_holds_the_upgrade() {
     let _alone = alone().await;

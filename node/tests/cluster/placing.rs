@@ -95,7 +95,7 @@ async fn a_card_is_shared_up_to_the_whole_and_each_part_pays_its_part_over_a_res
     );
 }
 
-/// CASES 128, 133: a drain was called complete while work still stopped, and that work was started elsewhere beside itself.
+/// Seen in other systems: a drain was called complete while work still stopped, and that work was started elsewhere beside itself.
 #[tokio::test]
 async fn a_drained_node_is_empty_when_it_says_so_even_when_its_leader_is_killed_meanwhile() {
     let _alone = alone().await;

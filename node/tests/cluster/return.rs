@@ -28,7 +28,7 @@ fn age(identity: &Path, signer: &Path) {
     std::fs::write(identity.join("node.crt"), pem(&old.unwrap())).unwrap();
 }
 
-/// CASES 63, 69: nodes that came back at other addresses, or after their certificates had run out, did not meet again.
+/// Seen in other systems: nodes that came back at other addresses, or after their certificates had run out, did not meet again.
 #[tokio::test]
 async fn a_cluster_that_was_off_for_years_forms_again_when_one_node_is_told_where_the_others_are() {
     let _alone = alone().await;

@@ -358,7 +358,7 @@ fn numbers(lines: &[String]) -> Vec<u64> {
         .collect()
 }
 
-/// CASES 33: a rolling restart delivered some messages twice.
+/// Seen in other systems: a rolling restart delivered some messages twice.
 #[tokio::test]
 async fn a_subscription_is_told_each_number_once_while_its_nodes_are_restarted_one_by_one() {
     let _alone = alone().await;

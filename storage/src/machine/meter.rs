@@ -191,7 +191,7 @@ mod tests {
         assert_eq!(due(&lease), Some((Timestamp(1560), EndReason::Capped)));
     }
 
-    /// CASES 114: whole seconds were billed for each interval, and the rest was lost each time.
+    /// Seen in other systems: whole seconds were billed for each interval, and the rest was lost each time.
     #[test]
     fn parts_of_a_moved_lease_are_each_rounded_once_and_add_up() {
         // 13 moves, 250 minutes in all, at a rate that does not divide.

@@ -178,7 +178,7 @@ async fn a_stream_goes_on_strictly_behind_its_last_event_however_often_nodes_die
     assert_eq!(told, all);
 }
 
-/// CASES 152: a network blocked UDP, and its clients saw nothing but time-outs.
+/// Seen in other systems: a network blocked UDP, and its clients saw nothing but time-outs.
 #[tokio::test]
 async fn where_udp_does_not_come_through_the_stream_goes_over_https() {
     let world = World::start().await;

@@ -219,7 +219,7 @@ async fn a_tenant_sees_and_touches_only_what_is_its_own() {
     );
 }
 
-/// CASES 190: a subscription to everything showed the events of all tenants.
+/// Seen in other systems: a subscription to everything showed the events of all tenants.
 #[tokio::test]
 async fn the_event_stream_shows_a_tenant_nothing_of_another() {
     let world = World::start().await;

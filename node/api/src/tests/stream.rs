@@ -191,7 +191,7 @@ async fn a_position_that_is_gone_is_told_and_the_client_goes_on_behind_it() {
     assert_eq!(compacted, Some(through));
 }
 
-/// CASES 29: a watch dropped an event when compaction landed on it.
+/// Seen in other systems: a watch dropped an event when compaction landed on it.
 #[tokio::test]
 async fn a_reader_that_stands_where_retention_cut_is_told_the_next_event_and_no_gap() {
     let world = World::start().await;
@@ -221,7 +221,7 @@ async fn a_reader_that_stands_where_retention_cut_is_told_the_next_event_and_no_
     assert_eq!(error.problem().unwrap().code, "compacted");
 }
 
-/// CASES 31: events were dropped and swapped at the cut-over from replay to live.
+/// Seen in other systems: events were dropped and swapped at the cut-over from replay to live.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_backlog_is_joined_to_what_is_written_meanwhile_without_a_gap() {
     const BACKLOG: usize = 3_000;
@@ -277,7 +277,7 @@ async fn a_page_holds_what_was_acknowledged_before_it_and_says_when_nobody_confi
     assert_eq!(refused.problem().unwrap().code, "not-fresh");
 }
 
-/// CASES 200: monitoring ran through the cluster that had failed.
+/// Seen in other systems: monitoring ran through the cluster that had failed.
 #[tokio::test]
 async fn a_cluster_without_a_leader_is_still_looked_into() {
     let world = World::start().await;
@@ -359,7 +359,7 @@ async fn a_subscriber_that_does_not_read_is_told_and_loses_nothing() {
     );
 }
 
-/// CASES 35: a full buffer dropped events silently, and the stream went on as if nothing had happened.
+/// Seen in other systems: a full buffer dropped events silently, and the stream went on as if nothing had happened.
 #[tokio::test]
 async fn a_subscriber_that_reads_slowly_is_told_where_it_ended_and_is_given_the_rest_when_it_comes_back() {
     const NOTES: usize = 4_000;

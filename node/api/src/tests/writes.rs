@@ -651,7 +651,7 @@ async fn the_quote_is_what_the_bill_charges() {
     );
 }
 
-/// CASES 111: a lease on spot was priced as one on demand.
+/// Seen in other systems: a lease on spot was priced as one on demand.
 #[tokio::test]
 async fn each_plan_is_quoted_and_billed_at_its_own_price() {
     let world = World::start().await;

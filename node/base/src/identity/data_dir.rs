@@ -377,7 +377,7 @@ mod tests {
         assert!(text(&refused).contains("another cluster"), "{refused}");
     }
 
-    /// CASES 55: a node with an empty disk founded a second cluster beside its own.
+    /// Seen in other systems: a node with an empty disk founded a second cluster beside its own.
     #[test]
     fn serving_an_empty_or_missing_folder_says_how_to_begin() {
         let folder = tempfile::tempdir().unwrap();

@@ -148,7 +148,7 @@ mod tests {
         at.store.save(&header, body).unwrap()
     }
 
-    /// CASES 73: a snapshot that did not arrive in time was begun anew, for ever.
+    /// Seen in other systems: a snapshot that did not arrive in time was begun anew, for ever.
     #[test]
     fn a_snapshot_arrives_whole_and_goes_on_where_it_stopped() {
         let (from, to) = (snapshots(1), snapshots(2));

@@ -412,7 +412,7 @@ fn an_end_that_was_recorded_is_reported_after_every_restart_and_stays_the_same()
     }
 }
 
-/// CASES 40: what could not be sent in an outage overflowed its queue, and was lost as if it had been sent.
+/// Seen in other systems: what could not be sent in an outage overflowed its queue, and was lost as if it had been sent.
 #[test]
 fn however_many_ends_nobody_could_be_told_of_are_all_told_when_somebody_listens() {
     const LEASES: u64 = 2_000;

@@ -220,7 +220,7 @@ mod tests {
         assert!(ACCEPTED.take().is_none());
     }
 
-    /// CASES 151: a driver that said that it sends batches refused them, and nothing was sent any more.
+    /// Seen in other systems: a driver that said that it sends batches refused them, and nothing was sent any more.
     #[tokio::test]
     async fn once_the_system_refuses_a_batch_packets_are_sent_one_by_one() {
         let other = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

@@ -357,7 +357,7 @@ fn hand_made(
     tls
 }
 
-/// CASES 57: two clusters of one name merged, and the data of one was wiped.
+/// Seen in other systems: two clusters of one name merged, and the data of one was wiped.
 #[tokio::test]
 async fn a_cluster_of_the_same_authority_but_another_id_is_refused_on_every_protocol() {
     let authority = authority();
@@ -447,7 +447,7 @@ async fn a_removed_node_is_refused_on_every_protocol_and_its_connections_end() {
     assert_eq!(a.served(), before);
 }
 
-/// CASES 47: a leader kept its dead connection to a follower that had restarted, which then called for elections.
+/// Seen in other systems: a leader kept its dead connection to a follower that had restarted, which then called for elections.
 #[test]
 fn a_peer_that_restarted_on_the_same_address_is_reached_by_the_second_call() {
     let authority = authority();
@@ -557,7 +557,7 @@ async fn way_to(port: u16, lost_permille: Arc<AtomicUsize>) -> u16 {
     at
 }
 
-/// CASES 150: packets that were lost under load were taken for too large, and a transfer crept on in small ones.
+/// Seen in other systems: packets that were lost under load were taken for too large, and a transfer crept on in small ones.
 #[tokio::test]
 async fn bulk_arrives_whole_where_one_packet_of_twenty_is_lost() {
     let (a, b) = pair(&authority());
@@ -582,7 +582,7 @@ async fn bulk_arrives_whole_where_one_packet_of_twenty_is_lost() {
     assert!(returned == pieces, "{} pieces came back", returned.len());
 }
 
-/// CASES 152: a network blocked UDP for a while, and a client saw time-outs until it was started anew.
+/// Seen in other systems: a network blocked UDP for a while, and a client saw time-outs until it was started anew.
 #[tokio::test]
 async fn a_way_that_lets_no_udp_through_is_named_as_such_and_taken_again_once_it_does() {
     let (a, b) = pair(&authority());

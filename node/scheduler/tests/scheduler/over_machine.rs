@@ -445,7 +445,7 @@ fn a_lease_is_placed_on_the_cheapest_model_and_the_next_ones_beside_it() {
     );
 }
 
-/// CASES 118: two gangs each held a part of the pool, and neither could start.
+/// Seen in other systems: two gangs each held a part of the pool, and neither could start.
 #[test]
 fn of_two_gangs_that_want_everything_one_runs_and_the_other_holds_nothing() {
     let nodes = vec![(1, "a100"); 20];
@@ -628,7 +628,7 @@ fn expiry_names_the_renewal_that_was_seen_so_a_stalled_leader_ends_nothing() {
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
 }
 
-/// CASES 99: each change of leader gave leases their whole time again.
+/// Seen in other systems: each change of leader gave leases their whole time again.
 #[test]
 fn a_lease_ends_in_its_time_however_often_the_leader_changes() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
@@ -652,7 +652,7 @@ fn a_lease_ends_in_its_time_however_often_the_leader_changes() {
     assert_eq!(cluster.status(lease), LeaseStatus::Ending(EndReason::Expired));
 }
 
-/// CASES 112: work whose money was gone ran on free of charge, because nobody settled.
+/// Seen in other systems: work whose money was gone ran on free of charge, because nobody settled.
 #[test]
 fn a_lease_ends_when_its_money_is_up() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
@@ -679,7 +679,7 @@ fn a_lease_ends_when_its_money_is_up() {
     let _ = (Attempt(0), Generation(0));
 }
 
-/// CASES 123: a stream of small jobs kept a large one waiting for ever.
+/// Seen in other systems: a stream of small jobs kept a large one waiting for ever.
 #[test]
 fn a_stream_of_small_leases_does_not_starve_a_large_one() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
@@ -846,7 +846,7 @@ fn parts_of_devices_are_packed_and_never_add_up_to_more_than_the_whole() {
     assert_eq!(holdfast_storage::machine::invariant::check(cluster.state()), []);
 }
 
-/// CASES 128: a drain was called complete while work still stopped.
+/// Seen in other systems: a drain was called complete while work still stopped.
 #[test]
 fn a_drained_node_is_left_by_all_and_called_drained_when_they_have_proven_it() {
     let mut cluster = Cluster::new(&[(2, "a100"), (2, "a100"), (2, "a100")]);

@@ -234,7 +234,7 @@ fn a_spread_gang_is_over_as_many_zones_as_can_be() {
     );
 }
 
-/// CASES 8: two devices of any model were refused on a node that had one each of two.
+/// Seen in other systems: two devices of any model were refused on a node that had one each of two.
 #[test]
 fn any_two_devices_may_be_of_two_models_unless_one_model_is_asked() {
     check(
@@ -272,7 +272,7 @@ fn models_are_taken_as_the_tenant_prefers_them() {
     check(&[], &[("1 any", "no node has model none; there are none")]);
 }
 
-/// CASES 122: enough devices were free for a large lease, and nobody said why it waited.
+/// Seen in other systems: enough devices were free for a large lease, and nobody said why it waited.
 #[test]
 fn scattered_devices_are_called_fragmented() {
     let nodes = ["n1 a 1/8xa100", "n2 a 2/8xa100", "n3 a 1/8xa100"];
@@ -289,7 +289,7 @@ fn scattered_devices_are_called_fragmented() {
     );
 }
 
-/// CASES 121: what fitted by its total and not by its shape was admitted, and a part of it waited for ever.
+/// Seen in other systems: what fitted by its total and not by its shape was admitted, and a part of it waited for ever.
 #[test]
 fn what_can_never_fit_names_the_most_that_could() {
     let ten: Vec<String> = (1..=10).map(|id| format!("n{id} a 6/6xa100 cpu=5900")).collect();

@@ -323,7 +323,7 @@ fn a_resume_at_another_offset_is_answered_with_the_right_one() {
     assert!(too_long.0.contains("longer than the manifest says"), "{too_long}");
 }
 
-/// CASES 140: after a partition two copies of one work wrote to one volume.
+/// Seen in other systems: after a partition two copies of one work wrote to one volume.
 #[test]
 fn an_older_token_is_refused_at_every_step_and_the_newer_one_is_durable() {
     let mut pair = Pair::new(&[("a", content(1, 100))]);

@@ -130,7 +130,7 @@ fn frozen_work_is_stopped_by_a_kill_because_a_stop_does_not_permit_it_to_run() {
     );
 }
 
-/// CASES 107: while the server was down, nobody ended what was over, and it was billed for hours.
+/// Seen in other systems: while the server was down, nobody ended what was over, and it was billed for hours.
 #[test]
 fn run_until_binds_under_every_policy() {
     for policy in [DeadlinePolicy::Freeze, DeadlinePolicy::Stop, DeadlinePolicy::Keep] {

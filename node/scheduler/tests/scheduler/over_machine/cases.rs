@@ -1,5 +1,4 @@
-//! Failures of other schedulers, replayed on this one. Each test names its row of CASES.md; rows that a test elsewhere shows are named
-//! there.
+//! Failures of other schedulers, replayed on this one.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +53,7 @@ impl Cluster {
     }
 }
 
-/// CASES 2: devices were counted and not named, so that a full node was offered again.
+/// Seen in other systems: devices were counted and not named, so that a full node was offered again.
 #[test]
 fn a_place_is_free_devices_and_not_a_number_of_them() {
     let mut cluster = Cluster::new(&[(8, "a100")]);
@@ -92,7 +91,7 @@ fn a_place_is_free_devices_and_not_a_number_of_them() {
     assert_eq!((cluster.status(last), cluster.devices_held()), (LeaseStatus::Active, 8));
 }
 
-/// CASES 7: a node from which work had been sent away for a lease still counted as full for it.
+/// Seen in other systems: a node from which work had been sent away for a lease still counted as full for it.
 #[test]
 fn two_devices_at_once_are_taken_from_two_that_leave() {
     let mut cluster = Cluster::at_level(&[(2, "a100")], 5);
@@ -112,7 +111,7 @@ fn two_devices_at_once_are_taken_from_two_that_leave() {
     assert!(low.iter().all(|lease| cluster.status(*lease) == LeaseStatus::Migrating));
 }
 
-/// CASES 106: a machine that was added to a pool while that was deleted was nobody's, for ever.
+/// Seen in other systems: a machine that was added to a pool while that was deleted was nobody's, for ever.
 #[test]
 fn a_node_that_is_removed_while_a_lease_comes_to_it_takes_no_lease_along() {
     for removed_first in [true, false] {
@@ -142,7 +141,7 @@ fn a_node_that_is_removed_while_a_lease_comes_to_it_takes_no_lease_along() {
     }
 }
 
-/// CASES 109: idle machines of a pool of fixed size were destroyed and made again without end.
+/// Seen in other systems: idle machines of a pool of fixed size were destroyed and made again without end.
 #[test]
 fn a_pool_with_nothing_to_do_is_left_as_it_is() {
     let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100")], 5);
@@ -159,7 +158,7 @@ fn a_pool_with_nothing_to_do_is_left_as_it_is() {
     );
 }
 
-/// CASES 125: nodes that waited for the rest of a gang were taken away as idle.
+/// Seen in other systems: nodes that waited for the rest of a gang were taken away as idle.
 #[test]
 fn a_gang_begins_when_the_last_of_its_nodes_is_back() {
     let mut cluster = Cluster::new(&[(1, "a100"); 6]);
@@ -180,7 +179,7 @@ fn a_gang_begins_when_the_last_of_its_nodes_is_back() {
     assert_eq!((cluster.status(gang), cluster.devices_held()), (LeaseStatus::Active, 6));
 }
 
-/// CASES 127: one bad node refused every launch, and jobs used up their tries on it.
+/// Seen in other systems: one bad node refused every launch, and jobs used up their tries on it.
 #[test]
 fn a_node_that_rejects_every_launch_is_left_alone_and_its_leases_run_elsewhere() {
     let mut cluster = Cluster::new(&[(8, "a100"), (8, "a100"), (8, "a100")]);
@@ -202,7 +201,7 @@ fn a_node_that_rejects_every_launch_is_left_alone_and_its_leases_run_elsewhere()
     assert!(bad.cordoned.is_some() && cluster.state().leases_on(NodeId(2)).is_empty());
 }
 
-/// CASES 129: a drain hung when work belonged to others than who drained.
+/// Seen in other systems: a drain hung when work belonged to others than who drained.
 #[test]
 fn a_drain_ends_whoever_the_leases_belong_to() {
     let mut cluster = Cluster::at_level(&[(3, "a100"), (3, "a100"), (3, "a100")], 2);
@@ -228,7 +227,7 @@ fn a_drain_ends_whoever_the_leases_belong_to() {
     assert!(leases.iter().all(|lease| cluster.nodes_of(*lease) == [3]));
 }
 
-/// CASES 132: a count of tries closed leases that were paid for while their machines were being maintained.
+/// Seen in other systems: a count of tries closed leases that were paid for while their machines were being maintained.
 #[test]
 fn a_lease_outlives_more_lost_nodes_than_it_may_fail_launches() {
     let nodes = vec![(1, "a100"); LEASE_ATTEMPTS_MAX as usize + 3];

@@ -65,7 +65,7 @@ impl Cluster {
     }
 }
 
-/// CASES 122: enough devices were free for a large lease, but scattered, and it never started.
+/// Seen in other systems: enough devices were free for a large lease, but scattered, and it never started.
 #[test]
 fn scattered_leases_move_together_when_a_large_one_then_fits_and_not_for_ever() {
     let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100"), (8, "a100")], 4);

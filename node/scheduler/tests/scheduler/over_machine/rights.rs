@@ -268,7 +268,7 @@ fn outranked(said: &[Command]) -> Vec<(LeaseId, Option<LeaseId>)> {
     said.iter().filter_map(victim).collect()
 }
 
-/// CASES 7: a node from which work had been sent away for a lease still counted as full for it.
+/// Seen in other systems: a node from which work had been sent away for a lease still counted as full for it.
 #[test]
 fn a_higher_priority_takes_as_little_as_will_do_and_is_never_displaced_by_whom_it_displaced() {
     let mut cluster = Cluster::at_level(&[(4, "a100"), (4, "a100")], 5);
