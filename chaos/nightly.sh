@@ -30,7 +30,7 @@ part() {
     touch "$done_in/$name"
 }
 
-test_of() { cargo test --profile "$PROFILE" --workspace --test "$1" -- --nocapture "$2"; }
+test_of() { cargo test --profile "$PROFILE" --workspace --test node --test chaos -- --nocapture "$1::$2"; }
 
 for ((at = 0; at < KILLS; at += BATCH)); do
     HOLDFAST_KILLS=$(least $BATCH $((KILLS - at))) part "kills-$at" test_of disaster nothing_acknowledged

@@ -5,7 +5,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-#[path = "../tests/support/commands.rs"]
+#[path = "../tests/storage/support/commands.rs"]
 #[allow(dead_code, reason = "each user takes its own part")]
 mod commands;
 

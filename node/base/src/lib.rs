@@ -13,4 +13,6 @@ pub mod identity;
 pub mod interrupt;
 pub mod join;
 pub mod moment;
+#[doc(hidden)]
+pub mod testing;
 pub mod text;

@@ -111,7 +111,7 @@ mod tests {
     fn the_reserve_is_made_once_and_counts_as_taken() {
         let data = tempfile::tempdir().unwrap();
         if !free_bytes(data.path()).is_ok_and(|free| free > 2 * PLENTY_BYTES) {
-            eprintln!("skipped: this disk has no room for a reserve");
+            holdfast_base::testing::skip("this disk has no room for a reserve");
             return;
         }
         hold_reserve(data.path());

@@ -117,10 +117,9 @@ mod tests {
 
     #[test]
     fn captures_of_real_hosts() {
-        let Some(data) = std::env::var_os("HOLDFAST_DATA") else {
-            return eprintln!("skipped: HOLDFAST_DATA is not set");
+        let Some(captures) = holdfast_base::testing::data("hardware/infiniband") else {
+            return;
         };
-        let captures = Path::new(&data).join("hardware/infiniband");
         let capture = |name| check_tree(&fs::read_to_string(captures.join(name)).unwrap());
 
         let h100 = capture("h100-sysfs.txt");

@@ -446,7 +446,7 @@ mod tests {
     fn another_users_folder_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can make a folder of another user");
+            crate::testing::skip("only root can make a folder of another user");
             return;
         }
         std::os::unix::fs::chown(folder.path(), Some(12_345), None).unwrap();

@@ -94,7 +94,6 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use std::collections::{BTreeMap, BTreeSet};
-    use std::path::Path;
 
     use super::*;
     use crate::catalog::{MODELS, plain};
@@ -139,10 +138,10 @@ mod tests {
 
     #[test]
     fn the_drivers_products_share_a_model_only_if_they_are_the_same_gpu() {
-        let Some(data) = std::env::var_os("HOLDFAST_DATA") else {
-            return println!("skipped: HOLDFAST_DATA is not set");
+        let Some(data) = holdfast_base::testing::data("hardware/names/product-names.tsv") else {
+            return;
         };
-        let table = std::fs::read_to_string(Path::new(&data).join("hardware/names/product-names.tsv")).unwrap();
+        let table = std::fs::read_to_string(data).unwrap();
         let mut products = BTreeMap::<Name, BTreeSet<String>>::new();
         for (product, _) in table.lines().skip(1).map(|row| row.split_once('\t').unwrap()) {
             products.entry(model_of(product, 0)).or_default().insert(plain(product));

@@ -68,11 +68,10 @@ mod tests {
 
     #[test]
     fn classes_follow_the_actions_in_nvidias_catalog() -> Result<(), Box<dyn std::error::Error>> {
-        let Some(data) = std::env::var_os("HOLDFAST_DATA") else {
-            println!("skipped: HOLDFAST_DATA is not set");
+        let Some(data) = holdfast_base::testing::data("hardware/xid/catalog.csv") else {
             return Ok(());
         };
-        let catalog = std::fs::read_to_string(std::path::Path::new(&data).join("hardware/xid/catalog.csv"))?;
+        let catalog = std::fs::read_to_string(data)?;
         assert!(catalog.lines().count() > 170);
         for row in catalog.lines().skip(1) {
             let xid = row.split(',').next().unwrap_or_default().parse()?;

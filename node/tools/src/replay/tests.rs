@@ -2,24 +2,14 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::arrival::{endless, orders};
 use super::*;
 
 /// The folder of recorded data; a clone of the project has none.
 fn openb() -> Option<PathBuf> {
-    let named = std::env::var_os("HOLDFAST_DATA").map(PathBuf::from);
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../shared/data");
-    let folder = named.unwrap_or(beside).join("openb");
-    if !folder.is_dir() {
-        println!(
-            "skipped: there is no {}; HOLDFAST_DATA names the folder above it",
-            folder.display()
-        );
-        return None;
-    }
-    Some(folder)
+    holdfast_base::testing::data("openb")
 }
 
 #[test]

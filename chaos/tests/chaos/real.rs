@@ -1,0 +1,137 @@
+//! Faults on real processes, through the program that an operator runs. Without root, or a tool, they say so and pass.
+
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use holdfast_tools::local::{LocalCluster, LocalSpec};
+use serde_json::Value;
+
+const WITHIN: Duration = Duration::from_secs(240);
+const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
+
+fn holdfast() -> Option<std::path::PathBuf> {
+    let beside = Path::new(PROGRAM).with_file_name("holdfast");
+    if !beside.exists() {
+        holdfast_base::testing::skip("no `holdfast` beside holdfast-chaos; `cargo test --workspace` builds both");
+    }
+    beside.exists().then_some(beside)
+}
+
+/// The last line of what a program printed, which is JSON.
+fn last_line(output: &Output) -> Value {
+    let text = String::from_utf8_lossy(&output.stdout);
+    let line = text.lines().last().unwrap_or_default();
+    serde_json::from_str(line).unwrap_or_else(|_| panic!("{text}{}", String::from_utf8_lossy(&output.stderr)))
+}
+
+#[test]
+fn writes_go_on_after_the_leader_is_killed_and_nothing_is_left_behind() {
+    let missing = |tool: &&&str| Command::new(tool).arg("--version").output().is_err();
+    if !rustix::process::geteuid().is_root() {
+        return holdfast_base::testing::skip("network namespaces need root");
+    }
+    if let Some(tool) = ["ip", "nft", "nsenter"].iter().find(missing) {
+        return holdfast_base::testing::skip(format!("`{tool}` is missing"));
+    }
+    if holdfast().is_none() {
+        return;
+    }
+    let child = Command::new(PROGRAM)
+        .args(["real", "--profile", "leader-kill", "--runs", "1", "--json"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let tag = format!("hf{}n", child.id());
+    let output = child.wait_with_output().unwrap();
+    let told = last_line(&output);
+    assert_eq!(
+        (output.status.code(), &told["violations"]),
+        (Some(0), &0.into()),
+        "{output:?}"
+    );
+    assert_eq!((&told["double_runs"], &told["leaders"]), (&0.into(), &1.into()));
+    assert!(told["failover_s"]["p50"].as_f64() > Some(0.0), "{told}");
+    let namespaces = std::fs::read_dir("/run/netns").unwrap().flatten();
+    let left: Vec<_> = namespaces
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .filter(|name| name.starts_with(&tag))
+        .collect();
+    assert_eq!(left, Vec::<String>::new());
+}
+
+fn live(cluster: &LocalCluster, more: &[&str]) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(PROGRAM);
+    command
+        .args(["live", "--profile", "leader-kill", "--json"])
+        .args(more)
+        .env("HOLDFAST_CONFIG", cluster.credentials().parent().unwrap())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command
+}
+
+/// Asks until the cluster would survive it: at first not all nodes vote.
+async fn leader_of_dry_run(cluster: &LocalCluster) -> usize {
+    loop {
+        let output = live(cluster, &["--dry-run"]).output().await.unwrap();
+        if output.status.success() {
+            let leader = last_line(&output)["would_kill"].clone();
+            let labels = cluster.nodes().iter().map(|node| &node.spec.label);
+            return labels.into_iter().position(|label| leader == **label).unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_live_leader_is_killed_once_the_cluster_can_do_without_it() {
+    let Some(program) = holdfast() else { return };
+    tokio::time::timeout(WITHIN, drill(&program)).await.unwrap();
+}
+
+async fn drill(program: &Path) {
+    let folder = tempfile::tempdir().unwrap();
+    let config = folder.path().join("holdfast.toml");
+    std::fs::write(&config, "[node]\ndrills = true\n").unwrap();
+    let specs = ["a", "b", "c"].map(|zone| LocalSpec {
+        config: Some(config.clone()),
+        ..LocalSpec::new(&format!("{zone}1"), zone, "1xa100")
+    });
+    let mut cluster = LocalCluster::start(program, &specs).await.unwrap();
+    let leader = leader_of_dry_run(&cluster).await;
+    cluster.kill_daemon((leader + 1) % 3).await;
+    loop {
+        let refused = live(&cluster, &["--dry-run"]).output().await.unwrap();
+        assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+        // The last look may have met a late heartbeat, and then says that instead.
+        if String::from_utf8_lossy(&refused.stderr).contains("a majority is 2") {
+            let told = last_line(&refused)["spared"].clone();
+            assert!(told.as_str().unwrap().contains("a majority is 2"), "{told}");
+            break;
+        }
+    }
+    cluster.restart((leader + 1) % 3).await.unwrap();
+
+    leader_of_dry_run(&cluster).await;
+    let ended = |cluster: &mut LocalCluster| (0..3).find(|place| cluster.ended(*place).is_some());
+    assert_eq!(ended(&mut cluster), None, "a dry run kills nobody");
+    let drill = live(&cluster, &[]).spawn().unwrap();
+    let killed = loop {
+        if let Some(place) = ended(&mut cluster) {
+            break place;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    // As systemd would.
+    cluster.restart(killed).await.unwrap();
+    let output = drill.wait_with_output().await.unwrap();
+    let told = last_line(&output);
+    assert_eq!(
+        (output.status.code(), &told["violations"]),
+        (Some(0), &0.into()),
+        "{output:?}"
+    );
+    assert_eq!(told["runs"], 1);
+}

@@ -1,0 +1,307 @@
+//! The checks of style that a compiler does not make: who may import what, which calls are banned where, and how long
+//! files and functions may grow. A failure names the file, the line and the rule.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+struct Source {
+    path: String,
+    text: String,
+}
+
+impl Source {
+    fn is_test(&self) -> bool {
+        self.path.contains("tests") || self.path.ends_with("/testing.rs")
+    }
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the crate lies in the workspace")
+        .to_owned()
+}
+
+fn sources(folder: &str) -> Vec<Source> {
+    let mut found = Vec::new();
+    let mut folders = vec![root().join(folder)];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.extension().is_some_and(|ending| ending == "rs") {
+                let text = fs::read_to_string(&path).unwrap();
+                let path = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
+                found.push(Source { path, text });
+            }
+        }
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    assert!(!found.is_empty(), "no sources in {folder}");
+    found
+}
+
+/// The files under `src` of every crate in or below `folder`.
+fn crate_sources(folder: &str) -> impl Iterator<Item = Source> {
+    sources(folder)
+        .into_iter()
+        .filter(|source| source.path.contains("/src/"))
+}
+
+/// The part of a file that ships: all before its test module.
+fn shipped(source: &Source) -> &str {
+    source
+        .text
+        .split("\n#[cfg(test)]\nmod tests")
+        .next()
+        .unwrap_or(&source.text)
+}
+
+fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    text.lines()
+        .enumerate()
+        .map(|(at, line)| (at + 1, line))
+        .filter(|(_, line)| !line.trim_start().starts_with("//"))
+}
+
+fn ban(folder: &str, words: &[&str], except: &[&str], why: &str, wrong: &mut Vec<String>) {
+    for source in crate_sources(folder) {
+        if except.iter().any(|allowed| source.path.starts_with(allowed)) {
+            continue;
+        }
+        for (at, line) in code_lines(shipped(&source)) {
+            for word in words {
+                // `RT::Instant` is the clock of the runtime that the caller chose.
+                if line.contains(word) && !line.contains("RT::Instant") {
+                    wrong.push(format!("{}:{at}: `{word}`: {why}", source.path));
+                }
+            }
+        }
+    }
+}
+
+fn assert_clean(wrong: &[String]) {
+    assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+}
+
+/// The names that follow `prefix`, as in `crate::a::b` or `crate::{a, b}`. Hidden re-exports of released paths do not count.
+fn imported(source: &Source, prefix: &str) -> Vec<String> {
+    let code: String = code_lines(shipped(source)).flat_map(|(_, line)| [line, " "]).collect();
+    let code = code
+        .replace("#[doc(hidden)] pub use crate::", "")
+        .replace("$crate::", "");
+    let is_separator = |letter: char| !letter.is_alphanumeric() && letter != '_';
+    let mut names = Vec::new();
+    for path in code.split(prefix).skip(1) {
+        match path.strip_prefix('{') {
+            Some(group) => names.extend(group.split(';').next().unwrap().split(is_separator)),
+            None => names.extend(path.split(is_separator).next()),
+        }
+    }
+    names.into_iter().map(str::to_owned).collect()
+}
+
+/// Cargo forbids cycles between crates; this forbids them between the top-level modules of one crate.
+#[test]
+fn top_level_modules_form_no_cycle() {
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let all = ["proto", "storage", "node", "chaos"]
+        .into_iter()
+        .flat_map(crate_sources);
+    for source in all.filter(|source| !source.is_test()) {
+        let (package, file) = source.path.split_once("/src/").unwrap();
+        let module = file.split(['/', '.']).next().unwrap();
+        let mut names = imported(&source, "crate::");
+        if !file.contains('/') {
+            names.extend(imported(&source, "super::"));
+        }
+        let others = names
+            .iter()
+            .filter(|name| *name != module)
+            .map(|name| format!("{package}::{name}"));
+        imports
+            .entry(format!("{package}::{module}"))
+            .or_default()
+            .extend(others);
+    }
+    assert!(imports["node/scheduler::plan"].contains("node/scheduler::gang"));
+    // Remove modules that import nothing, or that nothing imports, until only cycles remain.
+    loop {
+        let before = imports.clone();
+        imports.retain(|module, others| {
+            others.retain(|other| before.contains_key(other));
+            !others.is_empty() && before.values().any(|others| others.contains(module))
+        });
+        if imports == before {
+            break;
+        }
+    }
+    assert!(imports.is_empty(), "import cycles: {imports:#?}");
+}
+
+#[test]
+fn the_machine_is_pure() {
+    let mut wrong = Vec::new();
+    let words = [
+        "std::time",
+        "SystemTime",
+        "Instant",
+        "HashMap",
+        "HashSet",
+        "f32",
+        "f64",
+        "rand::",
+        "getrandom",
+        "tokio",
+        "openraft",
+        "sled",
+        "std::fs",
+        "std::net",
+        "std::thread",
+        "std::env",
+    ];
+    let why = "the machine is a pure function of the log";
+    ban("storage/src/machine", &words, &[], why, &mut wrong);
+    let proto = [
+        "std::time",
+        "SystemTime",
+        "HashMap",
+        "std::fs",
+        "std::net",
+        "std::thread",
+        "std::env",
+        "tokio",
+    ];
+    ban(
+        "proto/src",
+        &proto,
+        &[],
+        "the vocabulary has no IO and no clock",
+        &mut wrong,
+    );
+    assert_clean(&wrong);
+}
+
+#[test]
+fn clocks_and_randomness_come_through_the_seam() {
+    let mut wrong = Vec::new();
+    let why = "read it through node/base/src/env.rs";
+    ban(
+        "node",
+        &["SystemTime::now", "Instant::now", "getrandom::"],
+        &["node/base/src/env.rs"],
+        why,
+        &mut wrong,
+    );
+    ban(
+        "storage/src",
+        &["SystemTime::now", "Instant::now", "getrandom::"],
+        &[],
+        why,
+        &mut wrong,
+    );
+    assert_clean(&wrong);
+}
+
+#[test]
+fn foreign_crates_are_named_in_few_places() {
+    let mut wrong = Vec::new();
+    let openraft = [
+        "storage/src/types.rs",
+        "storage/src/raft_log",
+        "storage/src/adapter",
+        "storage/src/snapshot",
+        "storage/src/source",
+    ];
+    ban(
+        "storage/src",
+        &["openraft::"],
+        &openraft,
+        "openraft stays behind the adapter",
+        &mut wrong,
+    );
+    ban(
+        "storage/src",
+        &["sled::"],
+        &["storage/src/index"],
+        "sled holds only what can be rebuilt",
+        &mut wrong,
+    );
+    ban(
+        "node",
+        &["openraft::"],
+        &["node/consensus", "node/control", "node/src/boot"],
+        "openraft stays behind consensus",
+        &mut wrong,
+    );
+    ban(
+        "node",
+        &["quinn::"],
+        &["node/net", "node/transfer"],
+        "quinn stays behind the transport",
+        &mut wrong,
+    );
+    assert_clean(&wrong);
+}
+
+#[test]
+fn nothing_unfinished_or_vague_ships() {
+    let mut wrong = Vec::new();
+    for folder in ["proto", "storage", "node", "chaos"] {
+        for source in sources(folder) {
+            if source.path.ends_with("tidy.rs") {
+                continue;
+            }
+            for (at, line) in source.text.lines().enumerate() {
+                for word in ["todo!(", "unimplemented!(", "FIXME", "TODO", "#[ignore"] {
+                    if line.contains(word) {
+                        wrong.push(format!("{}:{}: `{word}`", source.path, at + 1));
+                    }
+                }
+            }
+            let name = source.path.rsplit('/').next().unwrap_or_default();
+            for vague in ["manager", "handler", "helper", "util", "common", "misc"] {
+                if name.contains(vague) {
+                    wrong.push(format!("{}: `{vague}` names nothing", source.path));
+                }
+            }
+            if name == "mod.rs" {
+                wrong.push(format!("{}: use foo.rs beside foo/", source.path));
+            }
+        }
+    }
+    assert_clean(&wrong);
+}
+
+#[test]
+fn every_shipped_file_says_what_it_owns() {
+    let mut wrong = Vec::new();
+    for folder in ["proto/src", "storage/src", "node", "chaos/src"] {
+        for source in crate_sources(folder) {
+            if !source.is_test() && !source.text.starts_with("//!") {
+                wrong.push(format!("{}: opens without //!", source.path));
+            }
+        }
+    }
+    assert_clean(&wrong);
+}
+
+#[test]
+fn files_stay_one_thing() {
+    const LINES_MAX: usize = 600;
+    let mut wrong = Vec::new();
+    for folder in ["storage/src", "node", "chaos/src"] {
+        for source in crate_sources(folder) {
+            let lines = shipped(&source).lines().count();
+            if lines > LINES_MAX && !source.is_test() {
+                wrong.push(format!(
+                    "{}: {lines} lines, {LINES_MAX} at most without its tests",
+                    source.path
+                ));
+            }
+        }
+    }
+    assert_clean(&wrong);
+}

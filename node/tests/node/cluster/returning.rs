@@ -1,0 +1,132 @@
+//! A whole cluster that comes back changed: years later, and everywhere else.
+
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_base::identity::ca::{Authority, NodeKey};
+use holdfast_base::identity::certificate::{Subject, cluster_of_authority};
+use holdfast_base::identity::pem;
+use holdfast_base::identity::secret::Secret;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::*;
+
+const YEAR_MS: u64 = 365 * 86_400_000;
+
+fn certificate(path: &Path) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(&std::fs::read(path).unwrap()).unwrap()
+}
+
+/// Gives a node that is off the certificate that it has after three years; `signer` is the identity of the founder.
+fn age(identity: &Path, signer: &Path) {
+    let secret = |path: PathBuf| Secret::new(std::fs::read_to_string(path).unwrap());
+    let root = certificate(&signer.join("ca.crt"));
+    let cluster = cluster_of_authority(&root).unwrap();
+    let authority = Authority::load(root, &secret(signer.join("ca.key"))).unwrap();
+    let key = NodeKey::from_pem(&secret(identity.join("node.key"))).unwrap();
+    let old = authority.issue(&key.spki(), cluster, &[], OsClock.wall_ms() - 3 * YEAR_MS);
+    std::fs::write(identity.join("node.crt"), pem(&old.unwrap())).unwrap();
+}
+
+/// Seen in other systems: nodes that came back at other addresses, or after their certificates had run out, did not meet again.
+#[tokio::test]
+async fn a_cluster_that_was_off_for_years_forms_again_when_one_node_is_told_where_the_others_are() {
+    let _slot = cluster_slot().await;
+    let mut cluster = cluster(3).await;
+    for node in 0..3 {
+        cluster.kill_daemon(node).await;
+    }
+    let identities: Vec<PathBuf> = cluster.nodes().iter().map(|node| node.data.join("identity")).collect();
+    for identity in &identities {
+        age(identity, &identities[0]);
+    }
+    // One that does not hold the authority's key has to ask for its certificate; it may not have been given it yet.
+    let _ = std::fs::remove_file(identities[2].join("ca.key"));
+
+    let elsewhere = ["--port", "0", "--lease-port", "0", "--bulk-port", "0"];
+    for node in 0..2 {
+        cluster.restart_with(node, &elsewhere).await.unwrap();
+    }
+    let others = [0, 1].map(|node| cluster.nodes()[node].address.clone());
+    let told = ["--peer", &others[0], "--peer", &others[1]];
+    cluster
+        .restart_with(2, &[&elsewhere[..], &told].concat())
+        .await
+        .unwrap();
+
+    // These commands do not talk to a node whose certificate has run out.
+    let addresses: BTreeSet<String> = cluster.nodes().iter().map(|node| node.address.clone()).collect();
+    until(&cluster, &["nodes"], |list| {
+        let list = list["nodes"].as_array()?;
+        let shown = list.iter().filter(|node| node["status"] == "ready");
+        let shown: BTreeSet<String> = shown
+            .filter_map(|node| Some(node["address"].as_str()?.to_owned()))
+            .collect();
+        (shown == addresses).then_some(())
+    })
+    .await;
+    let renewed = async {
+        let runs = |identity: &PathBuf| {
+            let subject = Subject::read(&certificate(&identity.join("node.crt"))).unwrap();
+            subject.not_after_s > i64::try_from(OsClock.wall_ms() / 1_000).unwrap()
+        };
+        while !identities.iter().all(runs) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(WITHIN, renewed).await.unwrap();
+}
+
+/// A machine was cloned with its disk: both would be the same node.
+#[tokio::test]
+async fn a_daemon_on_a_copy_of_a_data_folder_takes_part_in_nothing_and_says_so() {
+    let _slot = cluster_slot().await;
+    let mut cluster = cluster(3).await;
+    cluster.kill_daemon(2).await;
+    let copy = cluster.path().join("copy");
+    let copied = std::process::Command::new("cp")
+        .arg("-r")
+        .arg(&cluster.nodes()[2].data)
+        .arg(&copy)
+        .status();
+    assert!(copied.unwrap().success());
+    cluster.restart(2).await.unwrap();
+    let ready = |list: &Value| {
+        let list = list["nodes"].as_array()?;
+        let c1 = list
+            .iter()
+            .find(|node| node["label"] == "c1" && node["status"] == "ready")?;
+        Some(c1["address"].as_str()?.to_owned())
+    };
+    let address = until(&cluster, &["nodes"], ready).await;
+
+    let serve = [
+        "serve",
+        "--data",
+        copy.to_str().unwrap(),
+        "--bind",
+        "127.0.0.1",
+        "--port",
+        "0",
+        "--lease-port",
+        "0",
+    ];
+    let mut second = cluster
+        .command(&[&serve[..], &["--bulk-port", "0"]].concat())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut said = BufReader::new(second.stderr.take().unwrap()).lines();
+    let told = async {
+        while let Some(line) = said.next_line().await.unwrap() {
+            if line.contains("another daemon runs as this node") {
+                return;
+            }
+        }
+        panic!("it ended and did not say why");
+    };
+    tokio::time::timeout(WITHIN, told).await.unwrap();
+    assert_eq!(until(&cluster, &["nodes"], ready).await, address);
+    second.kill().await.unwrap();
+}

@@ -1,0 +1,482 @@
+//! The event log: order, cursors, retention and crashes.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::Cursor;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::disk::memory::{Faults, MemoryDisk};
+use holdfast_storage::event_log::{EventLog, EventsError, FillError, Found, Options, Retention};
+
+const OPTIONS: Options = Options {
+    segment_bytes: 4096,
+    recent_max: 20,
+};
+
+fn dir() -> &'static Path {
+    Path::new("/events")
+}
+
+fn open(disk: &MemoryDisk) -> (EventLog, Found) {
+    EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS).unwrap()
+}
+
+/// The events of entry `index`: none, one, two or three.
+fn events(index: u64) -> Vec<EventRecord> {
+    let one = |sub| EventRecord {
+        cursor: Cursor { index, sub },
+        at: Timestamp(1000 + index),
+        request: None,
+        event: Event::MachineLevelRaised {
+            level: (index * 10) as u32 + sub,
+        },
+    };
+    (0..(index % 4) as u32).map(one).collect()
+}
+
+fn append(log: &EventLog, entries: std::ops::RangeInclusive<u64>) {
+    for index in entries {
+        log.append(events(index)).unwrap();
+        log.write().unwrap();
+        if let Some(job) = log.spare_job() {
+            job.run();
+        }
+    }
+}
+
+fn read_all(log: &EventLog, mut after: Cursor, step: usize) -> Vec<EventRecord> {
+    let mut all = Vec::new();
+    loop {
+        let some = log.after(after, step).unwrap();
+        let Some(last) = some.last() else { return all };
+        assert!(some.len() <= step);
+        after = last.cursor;
+        all.extend(some.iter().map(|event| (**event).clone()));
+    }
+}
+
+fn expected(entries: std::ops::RangeInclusive<u64>) -> Vec<EventRecord> {
+    entries.flat_map(events).collect()
+}
+
+#[test]
+fn every_cursor_gets_all_events_after_it_in_order_from_memory_and_from_disk() {
+    let disk = MemoryDisk::new(1);
+    let (log, _) = open(&disk);
+    append(&log, 1..=300);
+    assert!(
+        disk.bytes(&dir().join("0000000004.seg")).is_some(),
+        "too few segments for this test"
+    );
+    let all = expected(1..=300);
+    let reopened = {
+        log.sync().unwrap();
+        open(&disk).0
+    };
+    for log in [&log, &reopened] {
+        for step in [1, 7, 1000] {
+            assert_eq!(read_all(log, Cursor::default(), step), all);
+        }
+        for (at, event) in all.iter().enumerate() {
+            let next = log.after(event.cursor, 2).unwrap();
+            let next: Vec<EventRecord> = next.iter().map(|event| (**event).clone()).collect();
+            assert_eq!(next, all[at + 1..all.len().min(at + 3)], "after {}", event.cursor);
+        }
+        let whole_entry = Cursor {
+            index: 7,
+            sub: u32::MAX,
+        };
+        assert_eq!(
+            log.after(whole_entry, 1).unwrap()[0].cursor,
+            Cursor { index: 9, sub: 0 }
+        );
+    }
+}
+
+#[test]
+fn events_as_they_lie_on_disk_join_those_in_memory_without_a_gap_from_every_cursor() {
+    let disk = MemoryDisk::new(1);
+    let (log, _) = open(&disk);
+    append(&log, 1..=300);
+    log.sync().unwrap();
+    let reopened = open(&disk).0;
+    let all = expected(1..=300);
+    for log in [&log, &reopened] {
+        for bytes in [1, 700, 1 << 20] {
+            for from in (0..all.len()).step_by(7) {
+                let mut after = from.checked_sub(1).map(|at| all[at].cursor).unwrap_or_default();
+                let mut read = Vec::new();
+                while let Some(some) = log.raw_after(after, bytes).unwrap() {
+                    assert!(!some.is_empty());
+                    for raw in some {
+                        let event = EventRecord::decode(&raw.frame).unwrap();
+                        assert_eq!(event.cursor, raw.cursor);
+                        after = raw.cursor;
+                        read.push(event);
+                    }
+                }
+                read.extend(read_all(log, after, 100));
+                assert_eq!(read, all[from..]);
+            }
+        }
+    }
+    log.retain(Retention {
+        bytes_max: 3 * 4096,
+        since: Timestamp(0),
+    })
+    .unwrap();
+    let gone = log.floor();
+    match log.raw_after(Cursor::default(), 100) {
+        Err(EventsError::Compacted { gone: told }) => assert_eq!(told, gone),
+        other => panic!("{other:?}"),
+    }
+    let next = log.raw_after(gone, 1).unwrap().unwrap();
+    assert!(next[0].cursor > gone);
+}
+
+#[test]
+fn trimmed_events_take_less_of_the_disk_and_are_told_as_whole_frames_behind_those_written_before() {
+    let disks = [1, 2].map(MemoryDisk::new);
+    let [log, whole] = [&disks[0], &disks[1]].map(|disk| open(disk).0);
+    append(&whole, 1..=900);
+    append(&log, 1..=300);
+    log.trim();
+    append(&log, 301..=900);
+    assert!(log.disk_bytes() < whole.disk_bytes());
+    log.sync().unwrap();
+    let (reopened, _) = open(&disks[0]);
+    let all = expected(1..=900);
+    assert!(read_all(&reopened, Cursor::default(), 1000) == all);
+    let (mut after, mut read) = (Cursor::default(), 0);
+    while let Some(some) = reopened.raw_after(after, 1 << 20).unwrap() {
+        for raw in some {
+            assert_eq!(raw.frame, all[read].encode());
+            (after, read) = (raw.cursor, read + 1);
+        }
+    }
+    assert_eq!(read, all.len());
+}
+
+#[test]
+fn appending_an_entry_again_changes_nothing() {
+    let disk = MemoryDisk::new(1);
+    let (log, _) = open(&disk);
+    append(&log, 1..=50);
+    append(&log, 30..=60);
+    assert_eq!(read_all(&log, Cursor::default(), 100), expected(1..=60));
+    log.sync().unwrap();
+    drop(log);
+    let (log, found) = open(&disk);
+    assert_eq!(found.last, Cursor { index: 59, sub: 2 });
+    append(&log, 1..=70);
+    assert_eq!(read_all(&log, Cursor::default(), 100), expected(1..=70));
+}
+
+#[test]
+fn a_cursor_below_the_retained_events_is_told_so_and_where_to_go_on() {
+    let disk = MemoryDisk::new(1);
+    let (log, _) = open(&disk);
+    append(&log, 1..=300);
+    log.sync().unwrap();
+    log.retain(Retention {
+        bytes_max: 2 * 4096,
+        since: Timestamp(0),
+    })
+    .unwrap();
+    let floor = log.floor();
+    assert!(floor > Cursor::default());
+    for log in [log, open(&disk).0] {
+        assert_eq!(log.floor(), floor);
+        let below = Cursor {
+            index: floor.index - 1,
+            sub: 0,
+        };
+        let Err(EventsError::Compacted { gone }) = log.after(below, 10) else {
+            panic!("events were made up")
+        };
+        assert_eq!(gone, floor);
+        let kept: Vec<EventRecord> = expected(1..=300)
+            .into_iter()
+            .filter(|event| event.cursor > floor)
+            .collect();
+        assert_eq!(read_all(&log, floor, 10), kept);
+    }
+}
+
+#[test]
+fn retention_by_time_goes_by_the_stamps_and_keeps_the_newest_segment() {
+    let disk = MemoryDisk::new(1);
+    let (log, _) = open(&disk);
+    append(&log, 1..=300);
+    log.retain(Retention {
+        bytes_max: u64::MAX,
+        since: Timestamp(1100),
+    })
+    .unwrap();
+    let first = read_all(&log, log.floor(), 1000)[0].clone();
+    assert!(first.at <= Timestamp(1100) && log.floor().index > 1);
+    log.retain(Retention {
+        bytes_max: 0,
+        since: Timestamp(u64::MAX),
+    })
+    .unwrap();
+    let left = read_all(&log, log.floor(), 1000);
+    assert_eq!(left.last(), expected(1..=300).last());
+}
+
+/// What another replica sends of its log after a position.
+fn fetched(from: &EventLog, after: Cursor, bytes: usize) -> Vec<EventRecord> {
+    let raw = from.copy_after(after, bytes).unwrap();
+    raw.iter().map(|raw| EventRecord::decode(&raw.frame).unwrap()).collect()
+}
+
+/// Fills every gap from another log, piece by piece.
+fn fill_all(log: &EventLog, from: &EventLog) -> Result<(), FillError> {
+    while let Some(gap) = log.gap() {
+        log.fill(gap, fetched(from, gap.after, 300))?;
+    }
+    Ok(())
+}
+
+/// Applies up to `20`, steps over `21..=100`, goes on to `120`, steps over up to `203`, and goes on to `220`.
+fn with_two_gaps(disk: &MemoryDisk) -> EventLog {
+    let (log, _) = open(disk);
+    append(&log, 1..=20);
+    for (last, until) in [(at(99, 2), 120), (at(203, 2), 220)] {
+        log.reset(last, Timestamp(9000)).unwrap();
+        append(&log, last.index + 1..=until);
+    }
+    log
+}
+
+fn at(index: u64, sub: u32) -> Cursor {
+    Cursor { index, sub }
+}
+
+#[test]
+fn a_snapshot_that_steps_over_events_takes_none_that_were_here_and_readers_are_told_where_some_are_missing() {
+    let disk = MemoryDisk::new(1);
+    let mut log = with_two_gaps(&disk);
+    log.sync().unwrap();
+    for is_over in [false, true] {
+        for (after, last, gone) in [
+            (Cursor::default(), at(19, 2), at(99, 2)),
+            (at(99, 2), at(119, 2), at(203, 2)),
+        ] {
+            let read = log.after(after, 1000).unwrap();
+            assert_eq!(read.last().unwrap().cursor, last);
+            for told in [log.after(last, 1).map(drop), log.copy_after(last, 1).map(drop)] {
+                assert!(
+                    matches!(told, Err(EventsError::Reset { gone: told }) if told == gone),
+                    "{told:?}"
+                );
+            }
+        }
+        assert_eq!(log.floor(), at(203, 2));
+        assert_eq!(read_all(&log, log.floor(), 7), expected(204..=220));
+        if !is_over {
+            disk.crash();
+            log = open(&disk).0;
+        }
+    }
+}
+
+#[test]
+fn missing_events_are_filled_in_from_another_replica_newest_gap_first() {
+    let (disk, whole) = (MemoryDisk::new(1), open(&MemoryDisk::new(2)).0);
+    append(&whole, 1..=230);
+    let mut log = with_two_gaps(&disk);
+    let newest = log.gap().unwrap();
+    assert_eq!((newest.after, newest.upto), (at(119, 2), at(203, 2)));
+    fill_all(&log, &whole).unwrap();
+    log.sync().unwrap();
+    for is_over in [false, true] {
+        assert_eq!((log.gap(), log.floor()), (None, Cursor::default()));
+        for step in [1, 9, 1000] {
+            assert_eq!(read_all(&log, Cursor::default(), step), expected(1..=220));
+        }
+        let mut copied = Vec::new();
+        loop {
+            let after = copied
+                .last()
+                .map_or(Cursor::default(), |event: &EventRecord| event.cursor);
+            let some = fetched(&log, after, 500);
+            if some.is_empty() {
+                break;
+            }
+            copied.extend(some);
+        }
+        assert_eq!(copied, expected(1..=220));
+        if !is_over {
+            disk.crash();
+            log = open(&disk).0;
+        }
+    }
+}
+
+#[test]
+fn events_that_cannot_be_the_missing_ones_are_refused() {
+    let log = with_two_gaps(&MemoryDisk::new(1));
+    let gap = log.gap().unwrap();
+    let mut without_end = expected(121..=205);
+    without_end.retain(|event| event.cursor.index != 203);
+    let twice: Vec<EventRecord> = [expected(121..=122), expected(121..=122)].concat();
+    let torn = vec![events(122)[0].clone(), events(123)[1].clone()];
+    for wrong in [without_end, twice, torn, vec![events(122)[1].clone()]] {
+        assert!(matches!(log.fill(gap, wrong), Err(FillError::Contradicts { .. })));
+        assert_eq!(log.gap(), Some(gap));
+    }
+}
+
+#[test]
+fn events_that_no_replica_has_any_more_are_told_as_gone_and_older_ones_are_kept() {
+    let disk = MemoryDisk::new(1);
+    let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
+    append(&whole, 1..=230);
+    let gap = log.gap().unwrap();
+    log.give_up(gap, at(150, 1)).unwrap();
+    fill_all(&log, &whole).unwrap();
+    let told = log.after(gap.after, 1);
+    assert!(
+        matches!(told, Err(EventsError::Compacted { gone }) if gone == at(150, 1)),
+        "{told:?}"
+    );
+    assert_eq!(log.floor(), at(150, 1));
+    assert_eq!(read_all(&log, at(150, 1), 10), expected(151..=220));
+    assert_eq!(
+        log.after(Cursor::default(), 1000).unwrap().len(),
+        expected(1..=119).len()
+    );
+
+    log.sync().unwrap();
+    let again = open(&disk).0;
+    let gap = again.gap().unwrap();
+    assert_eq!(
+        (gap.after, gap.upto),
+        (at(119, 2), at(150, 1)),
+        "whether they are gone is asked again"
+    );
+    again.give_up(gap, at(180, 0)).unwrap();
+    assert_eq!(again.gap(), None);
+}
+
+#[test]
+fn retention_takes_the_oldest_over_all_that_was_filled_in() {
+    let disk = MemoryDisk::new(1);
+    let (log, whole) = (with_two_gaps(&disk), open(&MemoryDisk::new(2)).0);
+    append(&whole, 1..=230);
+    fill_all(&log, &whole).unwrap();
+    let mut floor = log.floor();
+    for segments in (1..=log.disk_bytes() / 4096).rev() {
+        log.retain(Retention {
+            bytes_max: segments * 4096,
+            since: Timestamp(0),
+        })
+        .unwrap();
+        assert!(log.disk_bytes() <= segments * 4096 && log.floor() >= floor);
+        floor = log.floor();
+        let reopened = open(&disk).0;
+        for log in [&log, &reopened] {
+            let kept: Vec<EventRecord> = expected(1..=220)
+                .into_iter()
+                .filter(|event| event.cursor > floor)
+                .collect();
+            assert_eq!(read_all(log, floor, 50), kept);
+            assert!(!kept.is_empty());
+        }
+    }
+    log.retain(Retention {
+        bytes_max: u64::MAX,
+        since: Timestamp(u64::MAX),
+    })
+    .unwrap();
+    assert_eq!(read_all(&log, log.floor(), 50).last(), expected(1..=220).last());
+}
+
+#[test]
+fn a_crash_at_every_disk_call_of_stepping_over_and_filling_is_gone_on_from() {
+    let whole = open(&MemoryDisk::new(2)).0;
+    append(&whole, 1..=130);
+    let snapshot = at(99, 2);
+    let live = |disk: &MemoryDisk| -> Option<()> {
+        let (log, _) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS).ok()?;
+        // What a replica does that starts with the snapshot.
+        if log.last() < snapshot {
+            log.append(events(19)).ok()?;
+            log.write().ok()?;
+            log.reset(snapshot, Timestamp(9000)).ok()?;
+        }
+        for index in 100..=130 {
+            log.append(events(index)).and_then(|()| log.write()).ok()?;
+        }
+        log.sync().ok()?;
+        fill_all(&log, &whole).ok()
+    };
+    let calls = {
+        let disk = MemoryDisk::new(0);
+        live(&disk).unwrap();
+        disk.calls()
+    };
+    for call in 0..=calls {
+        let disk = MemoryDisk::new(call);
+        disk.set_faults(Faults {
+            power_off_after: Some(call),
+            ..Faults::default()
+        });
+        live(&disk);
+        disk.crash();
+        live(&disk).unwrap_or_else(|| panic!("call {call}: it does not go on"));
+        let log = open(&disk).0;
+        let read = read_all(&log, at(19, 2), 50);
+        assert_eq!(read, expected(20..=130), "call {call}");
+    }
+}
+
+#[test]
+fn a_crash_at_every_disk_call_keeps_what_was_synced_and_the_rest_can_be_appended_again() {
+    let live = |disk: &MemoryDisk| {
+        let mut synced = 0;
+        let Ok((log, _)) = EventLog::open(Arc::new(disk.clone()), dir(), OPTIONS) else {
+            return 0;
+        };
+        for index in 1..=120 {
+            if log.append(events(index)).and_then(|()| log.write()).is_err() {
+                return synced;
+            }
+            if index % 10 == 0 {
+                if log.sync().is_err() {
+                    return synced;
+                }
+                synced = index;
+            }
+        }
+        synced
+    };
+    let calls = {
+        let disk = MemoryDisk::new(0);
+        live(&disk);
+        disk.calls()
+    };
+    for call in 0..=calls {
+        let disk = MemoryDisk::new(call);
+        disk.set_faults(Faults {
+            power_off_after: Some(call),
+            ..Faults::default()
+        });
+        let synced = live(&disk);
+        disk.crash();
+        let (log, found) = open(&disk);
+        let kept = expected(1..=120)
+            .into_iter()
+            .filter(|event| event.cursor <= found.last)
+            .collect::<Vec<_>>();
+        assert_eq!(read_all(&log, Cursor::default(), 7), kept, "call {call}");
+        assert!(
+            kept.len() >= expected(1..=synced).len(),
+            "call {call}: synced events are gone"
+        );
+        append(&log, 1..=150);
+        assert_eq!(read_all(&log, Cursor::default(), 50), expected(1..=150), "call {call}");
+    }
+}

@@ -1,0 +1,10 @@
+//! The state machine, under golden scripts, random commands and forged commands.
+
+mod forged;
+mod random;
+mod randomized;
+mod script;
+mod scripts;
+mod witness;
+mod words;
+mod world;
