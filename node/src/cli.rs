@@ -16,6 +16,7 @@ pub mod drain;
 pub mod error;
 pub mod event;
 pub mod gpu;
+mod help;
 pub mod init;
 pub mod interrupt;
 pub mod join;
@@ -45,7 +46,7 @@ mod tests;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::ClusterCommand;
 use console::Console;
 use daemon::Daemon;
@@ -220,7 +221,8 @@ pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<
         .iter()
         .take_while(|argument| *argument != "--")
         .any(|argument| argument == "--json");
-    let cli = match Cli::try_parse_from(arguments) {
+    let matches = help::command().try_get_matches_from(arguments);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if !error.use_stderr() => {
             return console.print(&error.to_string()).map_or(code::IO, |()| code::DONE);
