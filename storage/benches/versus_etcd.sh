@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Committed 256-byte writes a second: Holdfast against etcd, three local processes each, fsync on, on the same disk in the same minutes.
+# A Holdfast log append against an etcd indexed put, 256 bytes each: three local processes a side, fsync on, on one disk.
 #
-#   storage/benches/versus_etcd.sh [--pairs 5] [--seconds 4] [--clients "1 64 256 1000"] [--json]
+#   storage/benches/versus_etcd.sh [--pairs 5] [--seconds 60] [--clients "1 64 256 1000"] [--json]
 #
 # Both sides are measured in turn (A/B/A/B …), each time with a fresh cluster; medians over the pairs are printed, and the ratio of the
 # medians. The last line is JSON. Ours: separate client processes over the client lane, through authentication, deduplication, decide,
 # events and state hash. etcd: eight persistent HTTP/2 connections to its leader from a compiled client. A run is void when that client
 # used 15 % of the CPU of the run or more, or when the machine was more than 30 % idle in etcd's 256-client cell.
 #
-# Needs etcd (Debian: apt-get install etcd-server), awk, and what deploy/release.sh needs, which builds our side; HOLDFAST names another
+# Needs etcd (Debian: apt-get install etcd-server), awk and cargo. Our side is a plain release build; HOLDFAST names another
 # build instead. TMPDIR says which disk is measured; a memory file system is refused.
 set -euo pipefail
 export LC_ALL=C
 
-pairs=5 seconds=4 cells="1 64 256 1000" json=0
+pairs=5 seconds=60 cells="1 64 256 1000" json=0
 while [ $# -gt 0 ]; do
   case "$1" in
     --pairs) pairs=$2; shift 2 ;;
@@ -33,10 +33,9 @@ etcd=${ETCD:-$(command -v etcd || true)}
 root=$(cd "$(dirname "$0")/../.." && pwd)
 if [ -z "${HOLDFAST:-}" ] || [ -z "${ETCD_LOAD:-}" ]; then
   command -v cargo > /dev/null || die "cargo is missing, and HOLDFAST and ETCD_LOAD name no built programs"
-  (cd "$root" && cargo build --release -p holdfast-storage --example etcd_load) >&2
+  (cd "$root" && cargo build --release --bin holdfast --example etcd_load) >&2
 fi
-# Both programs as they are shipped.
-holdfast=${HOLDFAST:-$("$root/deploy/release.sh")}
+holdfast=${HOLDFAST:-$root/target/release/holdfast}
 load=${ETCD_LOAD:-$root/target/release/examples/etcd_load}
 
 scratch=$(mktemp -d "${TMPDIR:-/tmp}/versus-etcd-XXXXXX")
@@ -125,6 +124,8 @@ run_ours() {
   say "$(tail -n 1 "$scratch/cells" | awk '{ printf "%-8s %5d clients %7d writes/s  p50 %7.2f ms  p99 %7.2f ms  %6.1f us CPU/write  %5.1f entries/fsync", $1, $2, $3, $5, $4, $6, $7 }')"
 }
 
+etcd_version=$(ETCD_UNSUPPORTED_ARCH=$(uname -m) "$etcd" --version | sed -n 's/^etcd Version: //p')
+say "Holdfast log append against etcd $etcd_version indexed put, $seconds s per run"
 : > "$scratch/cells"
 for pair in $(seq "$pairs"); do
   say "pair $pair of $pairs"
@@ -168,7 +169,7 @@ if awk -v i="$(median etcd 256 9)" 'BEGIN { exit !(i > 0.30) }'; then
 fi
 [ -z "$void" ] || echo "versus_etcd.sh: this run is void: $void" >&2
 
-printf '{"ratio":{%s},"p99_ratio_256":%s,"cpu_us_per_write_1000":%s,"ratio_no_fsync_256":%s,"ratio_json_256":%s,"entries_per_fsync":{%s}%s}\n' \
-  "${ratios%,}" "$(ratio "$(median holdfast 256 4)" "$(median etcd 256 4)")" "$(median holdfast 1000 6)" \
+printf '{"etcd_version":"%s","ratio":{%s},"p99_ratio_256":%s,"cpu_us_per_write_1000":%s,"ratio_no_fsync_256":%s,"ratio_json_256":%s,"entries_per_fsync":{%s}%s}\n' \
+  "$etcd_version" "${ratios%,}" "$(ratio "$(median holdfast 256 4)" "$(median etcd 256 4)")" "$(median holdfast 1000 6)" \
   "$(ratio "$(median holdfast 256 3)" "$(median nofsync 256 3)")" "$(ratio "$(median https 256 3)" "$(median gateway 256 3)")" "${per_fsync%,}" "${void:+,\"void\":\"$void\"}"
 [ -z "$void" ] || exit 3
