@@ -81,7 +81,7 @@ impl Daemon for RealDaemon {
 struct Sub<T: clap::Args> {
     #[command(flatten)]
     flags: T,
-    /// Print JSON, also for errors.
+    /// Print results and errors as JSON.
     #[arg(long, global = true)]
     json: bool,
 }

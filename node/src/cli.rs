@@ -58,47 +58,47 @@ use holdfast_client::View;
 /// What the exit codes mean, for `--help`.
 const EXIT_CODES: &str = "\
 Exit codes:
-    0  done
+    0  success
     1  `holdfast doctor` found an error
-   64  the command line is wrong
-   65  refused: the rules or the cluster said no, and nothing happened
-   66  the lease ended before its work did (released, expired, preempted, capped, or it could not be started)
-   69  no node answers
-   70  the node failed
-   74  reading or writing here failed
-   75  it is not known whether the command took effect; check, then try again
-   76  a node answered with something that is not understood
-   77  the token does not allow this, or is not valid
-   78  the configuration or the credentials cannot be used
-  130  interrupted with Ctrl-C (143 by SIGTERM, 129 when the terminal is gone); what runs in the cluster goes on
-`holdfast lease` without --detach ends with the exit code of the work.
+   64  usage error
+   65  request rejected; nothing changed
+   66  the lease ended before its workload finished (released, expired, preempted, capped, or failed to start)
+   69  no node is reachable
+   70  internal node error
+   74  local I/O error
+   75  outcome unknown; check whether the command took effect before retrying
+   76  invalid response from a node
+   77  permission denied or invalid token
+   78  invalid configuration or credentials
+  130  interrupted by Ctrl-C (143 for SIGTERM, 129 for SIGHUP); workloads keep running
+`holdfast lease` without --detach exits with the workload's exit code.
 
 Environment:
-  HOLDFAST_ADDRESS  nodes to talk to (host:port, with commas)
+  HOLDFAST_ADDRESS  node addresses (comma-separated host:port)
   HOLDFAST_TOKEN    access token
-  HOLDFAST_CA       certificate of the cluster's authority, a path or PEM
-  HOLDFAST_CONFIG   folder of credentials.toml; ~/.config/holdfast when absent";
+  HOLDFAST_CA       cluster CA certificate, as a path or PEM
+  HOLDFAST_CONFIG   directory of credentials.toml (default: ~/.config/holdfast)";
 
 /// Heading of the options that every command has.
-const GLOBAL: &str = "Options of every command";
+const GLOBAL: &str = "Global options";
 
-/// Leases GPUs: joins machines into one cluster, runs work on them, and bills exactly what was used.
+/// Pool GPU machines into a cluster, run workloads on leased GPUs, and bill for usage.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", version, after_help = EXIT_CODES, max_term_width = 120, disable_help_subcommand = true)]
 pub struct Cli {
-    /// Print JSON, also for failures.
+    /// Print results and errors as JSON.
     #[arg(long, global = true, help_heading = GLOBAL)]
     pub json: bool,
-    /// Nodes to talk to (host:port, with commas) instead of those in the credentials.
+    /// Comma-separated node addresses; overrides those in the credentials.
     #[arg(long, global = true, value_name = "HOST:PORT", help_heading = GLOBAL)]
     pub address: Option<String>,
-    /// Read what one node knows, also without a leader; the answer may be out of date.
+    /// Read one node's local state, which may be outdated; needs no leader.
     #[arg(long, global = true, help_heading = GLOBAL)]
     pub stale: bool,
-    /// Read the cluster as it was after this entry of the log.
+    /// Read the cluster state as of this log index.
     #[arg(id = "at_index", long = "at", global = true, value_name = "INDEX", conflicts_with = "stale", help_heading = GLOBAL)]
     pub at: Option<u64>,
-    /// What to do.
+    /// Command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -106,96 +106,104 @@ pub struct Cli {
 /// Every command.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a cluster of one node, and run it.
+    /// Create a cluster and run its first node.
     Init(init::InitArgs),
-    /// Join this machine to a cluster, and run its node.
+    /// Join a cluster and run this machine's node.
     Join(join::JoinArgs),
-    /// Run this machine's node again.
+    /// Start this machine's existing node.
     Serve(serve::ServeArgs),
-    /// Check this machine's driver, frameworks, network, limits and clock. Needs no cluster.
+    /// Check this host's driver, frameworks, network and limits.
+    ///
+    /// Also checks the clock. Needs no cluster.
     Doctor(doctor::DoctorArgs),
-    /// Make, list and revoke tokens: for machines that join, for people and for programs.
+    /// Manage join tokens and access tokens.
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Make and list tenants.
+    /// Manage tenants, quotas and limits.
     #[command(subcommand)]
     Tenant(tenant::TenantCommand),
-    /// Show and change what devices cost.
+    /// List and set device prices.
     #[command(subcommand)]
     Price(price::PriceCommand),
     /// List nodes.
     Nodes,
-    /// List devices.
+    /// List GPUs and other devices.
     Gpus,
-    /// Keep new work away from a node.
+    /// Mark a node as unschedulable.
     Cordon(node::CordonArgs),
-    /// Let new work in again.
+    /// Mark a node as schedulable and cancel any drain.
     Uncordon(node::NodeArgs),
-    /// Empty a node, or take it out for good.
+    /// Drain or remove a node, or clear a GPU fault.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Lease devices and run a command on them: price, y/n, then attached to its output.
+    /// Lease GPUs and run a command on them.
     Lease(lease::LeaseArgs),
-    /// Say where a lease would go now, or what keeps it from anywhere. Leases nothing.
+    /// Preview a lease's placement or what blocks it (dry run).
     Plan(plan::PlanArgs),
-    /// Show who waits for devices, in which order, and what tenants have had.
+    /// List waiting leases in order, and recent tenant usage.
     #[command(after_help = queue::QUEUE_HELP)]
     Queue,
-    /// Have devices for yourself in a window of time, booked ahead: price, y/n.
+    /// Reserve GPUs for a time window.
     Reserve(reserve::ReserveArgs),
     /// List reservations.
     Reservations,
-    /// Give a reservation back.
+    /// Cancel a reservation.
     Unreserve(reserve::UnreserveArgs),
     /// List leases.
     Leases(show::LeasesArgs),
-    /// Show one lease.
+    /// Show a lease's details.
     Show(show::ShowArgs),
-    /// Show what the work of a lease writes.
+    /// Print a lease's logs.
     Logs(log::LogsArgs),
-    /// Give a lease back.
+    /// End a lease and stop its workload.
     Release(show::ShowArgs),
-    /// Ask for more time for a lease.
+    /// Extend a lease.
     Renew(show::RenewArgs),
-    /// Give an elastic lease another size.
+    /// Resize an elastic lease.
     #[command(after_help = show::RESIZE_HELP)]
     Resize(show::ResizeArgs),
-    /// Tell what happened to a lease, in words.
+    /// Explain a lease's history and current state.
     Why(why::WhyArgs),
-    /// Show what happens in the cluster.
+    /// List or follow cluster events.
     Events(event::EventsArgs),
-    /// Read events under a name that the cluster keeps, with how far you have come: nothing is missed while you are away.
+    /// Stream events through a durable subscription.
+    ///
+    /// The cluster stores the acknowledged position, so a subscriber resumes where it left off.
     Subscribe(subscribe::SubscribeArgs),
-    /// List durable subscriptions, and how far their readers have come.
+    /// List durable subscriptions and their positions.
     Subscriptions,
-    /// Acknowledge the events of a durable subscription by hand.
+    /// Acknowledge a subscription's events manually.
     Acknowledge(subscribe::AcknowledgeArgs),
-    /// Forget a durable subscription.
+    /// Delete a durable subscription.
     Unsubscribe(subscribe::UnsubscribeArgs),
-    /// Have the cluster post events to a URL: signed, in order, tried again, none lost.
+    /// Manage webhooks that post events to a URL.
+    ///
+    /// Events are signed, delivered in order, and retried; undeliverable ones are kept as dead letters.
     #[command(subcommand)]
     Webhook(webhook::WebhookCommand),
-    /// Show what a lease has cost.
+    /// Show a lease's charges.
     Bill(bill::BillArgs),
-    /// Show how the cluster is.
+    /// Inspect and administer the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Write a note into the event log, for whoever reads it.
+    /// Add a note to the event log.
     Note(cluster::NoteArgs),
-    /// Print completions for a shell.
+    /// Print a shell completion script.
     Completions {
-        /// The shell.
+        /// Target shell.
         shell: clap_complete::Shell,
     },
-    /// Replay recorded requests against the nodes of a file: capacity planning, and our benchmark. Needs no cluster.
+    /// Replay a request trace for capacity planning or benchmarks.
+    ///
+    /// Needs no cluster.
     Replay(replay::ReplayArgs),
-    /// Show it all on this machine: three nodes, real work, a failure, a bill.
+    /// Run a local three-node demo with a job, failover and bill.
     #[command(disable_help_flag = true)]
     Demo(PassedOn),
-    /// Measure writes, leases and failovers on this machine.
+    /// Benchmark writes, leases and failover on this machine.
     #[command(disable_help_flag = true)]
     Bench(PassedOn),
-    /// Break a cluster on purpose (runs `holdfast-chaos`).
+    /// Run fault-injection tests (runs `holdfast-chaos`).
     #[command(disable_help_flag = true)]
     Chaos(PassedOn),
 }
@@ -203,7 +211,7 @@ pub enum Command {
 /// Arguments that another part reads.
 #[derive(Debug, Clone, clap::Args)]
 pub struct PassedOn {
-    /// What it is given.
+    /// Arguments to pass through.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENTS")]
     pub arguments: Vec<OsString>,
 }
@@ -237,7 +245,7 @@ pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<
         (false, None) => View::Fresh,
     };
     if (cli.stale || cli.at.is_some()) && !reads(&cli.command) {
-        let wrong = "--stale and --at are for commands that read the cluster, and this one does more: leave them out";
+        let wrong = "--stale and --at apply only to commands that read cluster state";
         return console.fail(&CliError::Usage(wrong.to_owned()));
     }
     match perform(cli.command, daemon, console) {
@@ -346,7 +354,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Bill(args) => bill::bill(args, client, console).await?,
         Command::Cluster(command) => cluster::cluster(command, client, console).await?,
         Command::Note(args) => cluster::note(args, client, console).await?,
-        other => unreachable!("{other:?} does not talk to a cluster"),
+        other => unreachable!("{other:?} is not a client command"),
     }
     Ok(code::DONE)
 }

@@ -133,7 +133,7 @@ fn networks<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Vec<IpNet>, D::E
         let network = text
             .parse::<IpNet>()
             .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-        network.map_err(|_| D::Error::custom(format!("`{text}` is not a network such as 10.0.0.0/8")))
+        network.map_err(|_| D::Error::custom(format!("`{text}` is not a CIDR network such as 10.0.0.0/8")))
     };
     Vec::<String>::deserialize(deserializer)?
         .into_iter()
@@ -233,7 +233,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is not a configuration.
-    #[error("the configuration {path:?} is wrong at line {line}: {what}")]
+    #[error("invalid configuration {path:?} at line {line}: {what}")]
     Parse {
         /// The file.
         path: PathBuf,

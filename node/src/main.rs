@@ -33,7 +33,7 @@ fn plant() {
 
     if let Ok(name) = std::env::var(VARIABLE) {
         let Some(named) = Plant::named(&name) else {
-            eprintln!("holdfast: {VARIABLE}={name} names no plant");
+            eprintln!("holdfast: {VARIABLE}={name} is not a known injected bug");
             std::process::exit(64);
         };
         plant(Some(named));

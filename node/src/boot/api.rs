@@ -70,7 +70,7 @@ pub(super) fn start(
             let _ = stopping.wait_for(|stop| *stop).await;
         };
         if let Err(error) = holdfast_api::server::serve(&built, listener, tls, stopped).await {
-            stopper.stop(format!("the HTTPS interface has stopped: {error}"));
+            stopper.stop(format!("HTTPS server stopped: {error}"));
         }
     });
     Ok(stop)

@@ -280,7 +280,7 @@ fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
     }
     DaemonError {
         reason: format!(
-            "no node answers at {address}; is one running there, and may this machine reach its TCP port? ({})",
+            "cannot reach a node at {address}; check that it is running and its TCP port is open ({})",
             chain(error.source().unwrap_or(error))
         ),
         exit_code: code::UNAVAILABLE,
@@ -314,7 +314,7 @@ async fn ask(address: &str, token: &JoinToken, request: &JoinRequest) -> Result<
             exit_code: code::REFUSED,
         }),
         Err(_) => Err(DaemonError {
-            reason: format!("the node at {address} answered {status}"),
+            reason: format!("the node at {address} returned {status}"),
             exit_code: code::UNAVAILABLE,
         }),
     }
@@ -325,7 +325,7 @@ fn aged(problem: Problem, now_ms: u64) -> String {
     match problem.rejection {
         Some(Rejection::TokenExpired { expired, .. }) => {
             let ago = Span::seconds(Timestamp(now_ms).since(expired).0 / 1_000);
-            format!("{} (that was {ago} ago)", problem.detail)
+            format!("{} ({ago} ago)", problem.detail)
         }
         _ => problem.detail,
     }

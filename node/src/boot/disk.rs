@@ -39,17 +39,17 @@ pub(super) fn make_room(data: &Path) {
             tracing::warn!(
                 free,
                 ?given,
-                "the disk is full: the reserve was given up so that this node can start; free space on this disk soon"
+                "disk is full: released the reserve so that this node can start; free disk space soon"
             );
         }
         Ok(free) if free < RESERVE_BYTES => {
             tracing::warn!(
                 free,
-                "the disk is nearly full and there is no reserve any more; free space on this disk now"
+                "disk is nearly full and the reserve is used up; free disk space now"
             );
         }
         Ok(_) => {}
-        Err(error) => tracing::warn!(%error, "it is not known how much of the disk is free"),
+        Err(error) => tracing::warn!(%error, "cannot determine free disk space"),
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn hold_reserve(data: &Path) {
         .open(&reserve)
         .and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?));
     if let Err(error) = made {
-        tracing::debug!(%error, "no reserve is held on this disk");
+        tracing::debug!(%error, "cannot allocate the disk reserve");
         // A part of one would only be in the way.
         let _ = fs::remove_file(&reserve);
     }

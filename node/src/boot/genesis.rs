@@ -32,7 +32,7 @@ pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Resu
     let members = BTreeMap::from([(parts.me.0, Peer { address })]);
     if let Err(error) = parts.replica.raft().initialize(members).await {
         // A founding that was interrupted goes on here: the log has its first member already.
-        tracing::info!(%error, "the log has members already");
+        tracing::info!(%error, "the Raft log is already initialized");
     }
     let operator = beginning.operator()?;
     // A restored cluster begins with a state that has everything but an identity and nodes.
@@ -103,7 +103,7 @@ pub(super) fn effected(outcome: Outcome, what: &str) -> Result<(), DaemonError> 
         Outcome::Applied { .. } => Ok(()),
         Outcome::Refused { rejection, .. } => Err(DaemonError::refused(&rejection)),
         Outcome::Unknown { reason } => Err(DaemonError {
-            reason: format!("{what} was not written: {reason}"),
+            reason: format!("cannot commit {what}: {reason}"),
             exit_code: 70,
         }),
     }
@@ -147,14 +147,14 @@ pub(super) async fn wait_member(
     let why = tokio::select! {
         registered = tokio::time::timeout(MEMBER_WITHIN, registered) => match registered {
             Ok(()) => return Ok(()),
-            Err(_) => format!("it was not registered within {MEMBER_WITHIN:?}"),
+            Err(_) => format!("registration timed out after {MEMBER_WITHIN:?}"),
         },
         fatal = stopped.wait_for(Option::is_some) => {
             fatal.ok().and_then(|fatal| fatal.clone()).map_or_else(String::new, |Fatal(why)| why)
         }
     };
     Err(DaemonError {
-        reason: format!("the node could not become a member: {why}"),
+        reason: format!("cannot add the node to the cluster: {why}"),
         exit_code: 70,
     })
 }
@@ -185,7 +185,7 @@ pub(super) async fn serving(
             match parts.propose.propose(envelope).await {
                 Outcome::Applied { .. } => Some(format!("holdfast join {address} --token {}", token.reveal())),
                 other => {
-                    tracing::warn!(?other, "no first join token was made");
+                    tracing::warn!(?other, "cannot create the initial join token");
                     None
                 }
             }

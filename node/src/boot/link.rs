@@ -123,7 +123,9 @@ impl Link {
                 })
             },
             on_forgot: Arc::new(move |leader| {
-                stopper.stop(format!("node {leader} found that {FORGOT}; move the data folder away and join this machine again as a new node"));
+                stopper.stop(format!(
+                    "node {leader} reports: {FORGOT}; move the data directory aside and rejoin as a new node"
+                ));
             }),
         });
         let started = started.await.map_err(|error| DaemonError::failed(&error))?;
@@ -144,10 +146,10 @@ impl Link {
                 let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
                 let (host, port) = (host.trim_matches(['[', ']']), port.parse().unwrap_or(MAIN_PORT));
                 while let Err(why) = quic.meet(host, port).await {
-                    tracing::info!(%address, why, "no member of this cluster answers there yet");
+                    tracing::info!(%address, why, "no cluster member responds at this address yet");
                     tokio::time::sleep(MEET_AGAIN).await;
                 }
-                tracing::info!(%address, "met a member of this cluster");
+                tracing::info!(%address, "discovered a cluster member");
             });
         }
     }

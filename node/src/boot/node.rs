@@ -70,7 +70,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     let mut storage = Storage::open(&beginning)?;
     tracing::info!(
         applied = (storage.state)().applied.index,
-        "the snapshot and the log are read"
+        "loaded the snapshot and Raft log"
     );
     let link = Link::bind(&beginning, &lease_runtime, rest)?;
     link.meet(&config.node.peers);
@@ -98,7 +98,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     members::follow(&shared, link.book.clone(), link.admission.clone());
     discovery::look_for_others(&shared, link.book.clone());
     signer.start(&shared);
-    tracing::info!("consensus runs; trying which isolation holds on this machine, and finding work that runs here");
+    tracing::info!("Raft started; probing isolation support and looking for running workloads");
     let operator = match beginning.founds {
         true => Some(genesis::found_cluster(&shared, &beginning).await?),
         false => recover::begin_anew(&shared, &beginning)
@@ -115,7 +115,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     let serving = genesis::serving(&shared, &beginning, operator, devices).await?;
     match ready(&serving) {
         Ok(()) => beginning.operator_delivered(),
-        Err(error) => tracing::error!(error = %error.told(), "cannot tell that the node is ready"),
+        Err(error) => tracing::error!(error = %error.told(), "cannot report node readiness"),
     }
     rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
     let why = wait_stop(&mut stopped).await;
@@ -139,7 +139,7 @@ async fn tell_waiting(state: ReadState, replica: Weak<NodeReplica>) {
         let leads = replica.leadership().leader.is_some();
         if leads && replica.heard_ms_ago().is_some_and(|silent| silent < HEARD_WITHIN_MS) {
             if told {
-                tracing::info!("a leader is there: this node takes part");
+                tracing::info!("leader found; this node is participating");
             }
             return;
         }
@@ -149,7 +149,7 @@ async fn tell_waiting(state: ReadState, replica: Weak<NodeReplica>) {
             .map(|voter| format!("{} at {}", voter.spec.label, voter.spec.address))
             .collect();
         tracing::info!(
-            "waiting for a leader: a majority of the voters must run and reach each other ({})",
+            "waiting for a leader: a quorum of voters must be running and connected ({})",
             voters.join(", ")
         );
         told = true;

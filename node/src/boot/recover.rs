@@ -57,13 +57,13 @@ async fn recover_in(folder: &DataFolder, file: &NodeFile, dry_run: bool) -> Resu
     let me = file.node;
     if !found.members.voter_ids().any(|voter| voter == me.0) {
         return Err(refused(format!(
-            "node {me} does not vote where its log ends; go on with a voter"
+            "node {me} is not a voter at the end of its log; recover from a voter"
         )));
     }
     let without: BTreeSet<u64> = found.members.voter_ids().filter(|voter| *voter != me.0).collect();
     if without.is_empty() {
         return Err(refused(format!(
-            "node {me} is the only voter already; run `holdfast serve`"
+            "node {me} is already the only voter; run `holdfast serve`"
         )));
     }
     if !dry_run {
@@ -166,7 +166,7 @@ pub(super) async fn begin_anew(parts: &Shared, beginning: &Beginning) -> Result<
     };
     if tokio::time::timeout(ALONE_WITHIN, alone).await.is_err() {
         return Err(DaemonError {
-            reason: format!("this node does not lead alone within {ALONE_WITHIN:?}; look at its log"),
+            reason: format!("this node did not become leader within {ALONE_WITHIN:?}; check its log"),
             exit_code: 70,
         });
     }
@@ -179,6 +179,6 @@ pub(super) async fn begin_anew(parts: &Shared, beginning: &Beginning) -> Result<
         .await;
     effected(begun, "the first entry of the new era")?;
     std::fs::remove_file(&mark).map_err(|error| DaemonError::failed(&error))?;
-    tracing::warn!(era = era.0, "this node goes on alone; a new era has begun");
+    tracing::warn!(era = era.0, "recovered as the only voter; started a new era");
     Ok(Some(operator))
 }

@@ -40,7 +40,7 @@ impl Kept {
         let path = folder.part(KEPT_FILE);
         let damaged = |why: String| DaemonError {
             reason: format!(
-                "cannot read {}: {why}; move the data folder away and join again as a new node",
+                "cannot read {}: {why}; move the data directory aside and rejoin as a new node",
                 path.display()
             ),
             exit_code: code::REFUSED,
@@ -66,7 +66,8 @@ impl Kept {
         for (what, said, made) in [("zone", &mut node.zone, &self.zone), ("name", &mut node.label, label)] {
             if let Some(said) = said.replace(made.clone()).filter(|said| said != made) {
                 return Err(usage(format!(
-                    "the {what} of this node is {made}, and it keeps it: take `{said}` out of its flags and configuration, or join it anew"
+                    "the {what} of this node is {made} and cannot change; remove `{said}` from its flags \
+                     and configuration, or rejoin as a new node"
                 )));
             }
         }
@@ -86,7 +87,7 @@ impl Kept {
 pub(super) fn unwritten(path: &Path, error: &std::io::Error) -> DaemonError {
     DaemonError {
         reason: format!(
-            "cannot write {}: {error}; free space or mend the disk, then say the same again",
+            "cannot write {}: {error}; free space or repair the disk, then retry",
             path.display()
         ),
         exit_code: code::FAILED,

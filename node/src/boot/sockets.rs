@@ -33,7 +33,7 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
     for (place, port) in wanted.iter().enumerate() {
         if *port != 0 && wanted[..place].contains(port) {
             return Err(usage(format!(
-                "port {port} is named twice; --port, --lease-port and --bulk-port must differ"
+                "port {port} is specified twice; --port, --lease-port and --bulk-port must differ"
             )));
         }
     }
@@ -68,7 +68,8 @@ fn udp(ip: IpAddr, wanted: u16) -> Result<UdpSocket, DaemonError> {
 
 fn taken(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> DaemonError {
     let reason = format!(
-        "cannot listen on {kind} {ip}:{port}: {error}; stop what uses the port, or choose others with --port, --lease-port and --bulk-port"
+        "cannot listen on {kind} {ip}:{port}: {error}; free the port, or choose others with --port, \
+         --lease-port and --bulk-port"
     );
     DaemonError {
         reason,
@@ -80,7 +81,7 @@ fn taken(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> DaemonErr
 fn advertised(host: Option<&str>, ip: IpAddr, toward: Option<IpAddr>) -> Result<String, DaemonError> {
     match host {
         Some("0.0.0.0" | "::") => Err(usage(
-            "--host: an unspecified address reaches nobody; name one that others can reach".to_owned(),
+            "--host: cannot advertise a wildcard address; use one that other nodes can reach".to_owned(),
         )),
         Some(host) => Ok(host.to_owned()),
         None if !ip.is_unspecified() => Ok(ip.to_string()),
@@ -94,7 +95,7 @@ fn advertised(host: Option<&str>, ip: IpAddr, toward: Option<IpAddr>) -> Result<
             match local {
                 Ok(address) if !address.ip().is_unspecified() => Ok(address.ip().to_string()),
                 _ => Err(usage(
-                    "no address of this machine was found that others could reach; name one with --host".to_owned(),
+                    "cannot detect an address to advertise; set one with --host".to_owned(),
                 )),
             }
         }
@@ -134,8 +135,8 @@ mod tests {
             ([tcp, 0, 0], code::REFUSED, format!("TCP 127.0.0.1:{tcp}")),
             ([0, udp_port, 0], code::REFUSED, format!("UDP 127.0.0.1:{udp_port}")),
             ([0, 0, udp_port], code::REFUSED, format!("UDP 127.0.0.1:{udp_port}")),
-            ([7, 7, 0], code::USAGE, "port 7 is named twice".to_owned()),
-            ([0, 7, 7], code::USAGE, "port 7 is named twice".to_owned()),
+            ([7, 7, 0], code::USAGE, "port 7 is specified twice".to_owned()),
+            ([0, 7, 7], code::USAGE, "port 7 is specified twice".to_owned()),
         ] {
             let error = refused(&config(ports, None, "127.0.0.1"));
             assert!(
@@ -173,7 +174,7 @@ mod tests {
         assert_eq!(told("0.0.0.0", None, Some("127.0.0.1")).unwrap(), "127.0.0.1");
         match told("0.0.0.0", None, None) {
             Ok(host) => assert!(!host.parse::<IpAddr>().unwrap().is_unspecified(), "{host}"),
-            Err(error) => assert!(error.reason.contains("name one with --host"), "{error}"),
+            Err(error) => assert!(error.reason.contains("set one with --host"), "{error}"),
         }
     }
 }

@@ -49,14 +49,14 @@ impl Storage {
         });
         let opened = opened.map_err(|error| failed(&error))?;
         if let Some(repair) = &opened.repair {
-            tracing::warn!(?repair, "the end of the raft log was torn by a crash and was cut off");
+            tracing::warn!(?repair, "truncated a torn write at the end of the Raft log");
         }
         let (log, log_thread) = opened
             .start_thread::<TokioRuntime>(None)
             .map_err(|error| failed(&error))?;
         let (mut machine, opening) = adapter.map_err(|error| failed(&error))?;
         for damaged in &opening.damaged {
-            tracing::warn!(%damaged, "a snapshot is damaged and was passed over");
+            tracing::warn!(%damaged, "skipped a corrupt snapshot");
         }
         machine.pace_snapshots(Arc::new(|bytes| {
             std::thread::sleep(Duration::from_micros(
@@ -93,7 +93,7 @@ pub(super) const DIVERGED_FILE: &str = "diverged";
 /// Keeps the reason across restarts.
 pub(super) fn keep_divergence(file: &Path, reason: &str) {
     if let Err(error) = write_durably(file, reason.as_bytes(), 0o600) {
-        tracing::error!(%error, "cannot keep why this node was stopped; do not start it again");
+        tracing::error!(%error, "cannot record why this node was stopped; do not restart it");
     }
 }
 

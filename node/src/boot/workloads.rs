@@ -156,7 +156,7 @@ pub(super) fn start_duties(
         propose: parts.propose.clone(),
         work: Arc::new(move || worker.upgrade().map(|worker| worker.work()).unwrap_or_default()),
         superseded: Arc::new(move || {
-            stopper.stop("another start of this node has taken over; two daemons must not share one identity");
+            stopper.stop("another instance of this node has taken over; two daemons must not share one identity");
         }),
     };
     tokio::spawn(task.run::<TokioRuntime>(duties));

@@ -8,9 +8,9 @@ use holdfast_proto::limits::CAP_MICROS_MAX;
 /// A text that says what is wrong and what is right.
 pub fn money(text: &str) -> Result<u64, String> {
     let micros = decimal(text, 6)
-        .ok_or_else(|| "an amount is a number with at most six decimals, such as 60 or 0.25".to_owned())?;
+        .ok_or_else(|| "expected an amount with at most six decimals, such as 60 or 0.25".to_owned())?;
     if micros > CAP_MICROS_MAX {
-        return Err(format!("an amount is at most {}", CAP_MICROS_MAX / 1_000_000));
+        return Err(format!("the amount must be at most {}", CAP_MICROS_MAX / 1_000_000));
     }
     Ok(micros)
 }
@@ -26,7 +26,7 @@ pub fn cpu(text: &str) -> Result<u32, String> {
     };
     milli
         .and_then(|milli| u32::try_from(milli).ok())
-        .ok_or_else(|| "CPU is a number of cores, such as 4, 0.5 or 500m".to_owned())
+        .ok_or_else(|| "expected a number of cores, such as 4, 0.5 or 500m".to_owned())
 }
 
 /// Reads a speed in TFLOPS into GFLOPS: `34`, `9.7`.
@@ -35,7 +35,7 @@ pub fn cpu(text: &str) -> Result<u32, String> {
 /// A text that says what is right.
 pub fn tflops(text: &str) -> Result<u32, String> {
     let gflops = decimal(text, 3).and_then(|gflops| u32::try_from(gflops).ok());
-    gflops.ok_or_else(|| "a speed is a number of TFLOPS, such as 34 or 9.7".to_owned())
+    gflops.ok_or_else(|| "expected a number of TFLOPS, such as 34 or 9.7".to_owned())
 }
 
 /// Reads an amount of memory into MiB: `512MiB`, `16GiB`, `1TiB`.
@@ -43,7 +43,7 @@ pub fn tflops(text: &str) -> Result<u32, String> {
 /// # Errors
 /// A text that says what is right.
 pub fn memory(text: &str) -> Result<u32, String> {
-    let wrong = || "memory is a whole number with MiB, GiB or TiB, such as 16GiB".to_owned();
+    let wrong = || "expected an integer with MiB, GiB or TiB, such as 16GiB".to_owned();
     let units = [("MiB", 1_u64), ("GiB", 1 << 10), ("TiB", 1 << 20)];
     let (number, mib) = units
         .iter()
@@ -60,7 +60,7 @@ pub fn memory(text: &str) -> Result<u32, String> {
 /// # Errors
 /// A text that says what is right.
 pub fn card_memory(text: &str) -> Result<u32, String> {
-    let wrong = || "the memory of a card is a whole number with GB, MiB or GiB, such as 80GB".to_owned();
+    let wrong = || "expected an integer with GB, MiB or GiB, such as 80GB".to_owned();
     let Some(named) = text.strip_suffix("GB") else {
         return memory(text).map_err(|_| wrong());
     };

@@ -29,8 +29,9 @@ pub async fn attach(
     console: &mut Console<'_>,
     interrupts: &mut Interrupts,
 ) -> Result<u8, CliError> {
-    let goes_on =
-        format!("{lease} goes on: `holdfast logs -f {lease}` shows its output, `holdfast release {lease}` ends it");
+    let goes_on = format!(
+        "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
+    );
     let mut printer = Printer::new(lease);
     let followed = tokio::select! {
         followed = follow(lease, client, console, &mut printer) => followed,

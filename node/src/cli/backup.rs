@@ -26,7 +26,7 @@ use super::render;
 pub async fn backup(file: &Path, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     if file.exists() {
         return Err(CliError::Usage(format!(
-            "{} is there already; choose another name",
+            "{} already exists; choose another name",
             file.display()
         )));
     }
@@ -90,16 +90,17 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
     }
     if !args.yes {
         console.tell(&tell_recovery(&found));
-        if !console.ask("go on with this node alone?")? {
+        if !console.ask("Make this node the only voter?")? {
             return Err(CliError::Usage(
-                "nothing was changed; add --yes to go on without being asked".to_owned(),
+                "nothing was changed; pass --yes to skip confirmation".to_owned(),
             ));
         }
     }
     let done = daemon.recover(config, false)?;
     console.show(&done, |_, done| {
         format!(
-            "{}node {} is the only voter now: run `holdfast serve` here\nthen on it, for each machine that was lost: `holdfast node remove NODE`\n",
+            "{}node {} is now the only voter: run `holdfast serve` here\nthen run `holdfast node remove \
+             NODE` for each lost machine\n",
             tell_recovery(done),
             done.node
         )
@@ -112,14 +113,14 @@ fn tell_recovery(recovery: &Recovery) -> String {
         ("cluster", recovery.cluster.to_string()),
         ("node", recovery.node.to_string()),
         (
-            "log ends",
+            "log end",
             format!("entry {}, term {}", recovery.last_index, recovery.last_term),
         ),
         (
             "committed",
-            format!("entry {}, as far as is known here", recovery.committed_index),
+            format!("entry {}, as known to this node", recovery.committed_index),
         ),
-        ("goes on without", without.join(", ")),
+        ("excluded", without.join(", ")),
     ])
 }
 
@@ -153,11 +154,11 @@ fn tell(file: &Path, backup: &Backup, console: &mut Console<'_>) -> Result<(), C
             format!("{} at {}", header.index, render::when(header.stamp.0, &console.zone)),
         ),
         (
-            "holds",
+            "contents",
             format!("{} leases, {} tenants", state.leases.len(), state.tenants.len()),
         ),
         ("digest", backup.digest.to_string()),
-        ("verified", "it can be restored".to_owned()),
+        ("verified", "backup is valid".to_owned()),
     ]);
     console.show(&said, |_, _| text)
 }

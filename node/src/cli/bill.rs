@@ -14,10 +14,10 @@ use super::which::{self, Which};
 /// Which lease, and how much to tell.
 #[derive(Debug, Args)]
 pub struct BillArgs {
-    /// Its id, such as lease-12, or the label that it was given with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
-    /// Name the events behind each line.
+    /// Show the events behind each line item.
     #[arg(long)]
     pub explain: bool,
 }
@@ -37,7 +37,7 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
 
 fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let (an_hour, amount) = (
-        format!("{} an hour", bill.currency),
+        format!("{} per hour", bill.currency),
         format!("amount {}", bill.currency),
     );
     let mut head = vec!["what", "from", "for", "free", an_hour.trim(), amount.trim()];
@@ -83,7 +83,7 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let open = bill.open.as_ref().map_or(0, |open| open.unpaid_ms);
     if explain && (open > 0 || bill.lines.iter().any(|line| line.unpaid_ms > 0)) {
         text.push_str(
-            "free is time in which the work stood still: its node could not be heard, or no leader had a majority\n",
+            "free time is not billed: the workload was paused because its node was unreachable or the cluster had no quorum\n",
         );
     }
     text.push_str(&match bill.is_final {

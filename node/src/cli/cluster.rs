@@ -22,48 +22,49 @@ use super::{backup, node, render, show};
 /// What to ask of the cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show how the cluster is.
+    /// Show cluster status.
     Status,
-    /// Show everything in it at one position of the log: nodes, devices, tenants and leases; with --at as it was then.
+    /// Print a consistent snapshot of nodes, devices, tenants and leases; --at selects a past log index.
     State,
-    /// Let leases of a higher priority take the devices of those of a lower one, or no longer.
+    /// Enable or disable priority preemption.
     #[command(after_help = PREEMPTION_HELP)]
     Preemption {
-        /// How long a lease keeps its devices at least, such as 10m; `off` for as long as it runs.
+        /// Minimum run time before a lease can be preempted by priority, such as 10m, or `off` to disable.
         #[arg(value_parser = kept)]
         keeps: Kept,
     },
-    /// Write a backup of the whole cluster into a file, and verify it.
+    /// Back up the cluster state to a file and verify it.
     ///
-    /// It holds what is known at one entry of the log: tenants, tokens' digests, prices, leases and their bills. It does
-    /// not hold past events, the work's output and saved states, private keys or the secrets of tokens.
+    /// The backup holds tenants, token digests, prices, leases and bills as of one log entry. It excludes past events, workload
+    /// logs, checkpoints, private keys and token secrets.
     Backup {
-        /// The file; it must not be there yet.
+        /// Output file; must not exist.
         file: PathBuf,
     },
-    /// Verify a backup, without a cluster.
+    /// Verify a backup offline.
     BackupVerify {
-        /// The file.
+        /// Backup file.
         file: PathBuf,
     },
-    /// Make a new cluster from a backup, and run its first node.
+    /// Create a cluster from a backup and run its first node.
     ///
-    /// Machines are not taken from the backup: each joins anew. Leases that were live wait for new devices. The era
-    /// rises, so whatever still runs under the old cluster is refused by every gate.
+    /// Nodes are not restored and must rejoin. Active leases are requeued. The era is incremented, which fences off anything
+    /// still running under the old cluster.
     Restore(Box<RestoreArgs>),
-    /// Go on with this node alone after a majority of the voters was lost for ever.
+    /// Make this node the only voter after permanent loss of quorum.
     ///
-    /// Run it on the survivor whose log reaches furthest (`--dry-run` tells how far it does), while no node of the
-    /// cluster runs. Entries that only the lost voters had are lost. Never start a lost voter again.
+    /// Stop all nodes, then run this on the survivor with the most recent log (see `--dry-run`). Entries held only by the lost
+    /// voters are lost. Never restart a lost voter.
     Recover(RecoverArgs),
 }
 
 /// Who gives way to whom, for `--help`.
 const PREEMPTION_HELP: &str = "\
-Without it only spot leases give their devices up. With it a lease that fits in no other way takes those of leases with a lower
---priority: of the lowest that suffices the ones that lose least, and only when spot does not suffice. They are stopped with their grace, go back
-into the queue, and go on from their saved state. Equal priority takes nothing. `holdfast tenant limit NAME --priority 100` bounds
-what a tenant may ask for.";
+When enabled, a lease that cannot otherwise fit, even by preempting spot leases, preempts leases with a lower --priority.
+Victims are those of the lowest sufficient priority that lose the least progress. They get their grace period, return to
+the queue, and resume from their checkpoints. Equal priority never preempts. Spot preemption is always on.
+
+`holdfast tenant limit NAME --priority 100` caps the priority that a tenant may request.";
 
 /// How long leases keep their devices from those of a higher priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,12 +80,12 @@ fn kept(text: &str) -> Result<Kept, String> {
 /// What `restore` is given.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// The backup.
+    /// Backup file.
     pub file: PathBuf,
-    /// Keep the cluster's identity; the old cluster must be gone for ever.
+    /// Keep the cluster's identity; the old cluster must be permanently shut down.
     #[arg(long)]
     pub adopt: bool,
-    /// How the node is set up.
+    /// Node options.
     #[command(flatten)]
     pub node: NodeFlags,
 }
@@ -92,26 +93,26 @@ pub struct RestoreArgs {
 /// What `recover` is given.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
-    /// Only tell how far this node's log reaches, and who would be left out.
+    /// Only print this node's last log entry and the nodes that would be excluded.
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not ask.
+    /// Skip confirmation.
     #[arg(long, short)]
     pub yes: bool,
     /// Configuration file.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Folder of everything that the node remembers.
-    #[arg(long, value_name = "FOLDER")]
+    /// Node data directory.
+    #[arg(long, value_name = "DIRECTORY")]
     pub data: Option<PathBuf>,
 }
 
 /// A note.
 #[derive(Debug, Args)]
 pub struct NoteArgs {
-    /// What it is about.
+    /// Subject of the note.
     pub subject: Name,
-    /// The note.
+    /// Text of the note.
     pub text: String,
 }
 
@@ -125,7 +126,7 @@ pub async fn cluster(command: ClusterCommand, client: &Client, console: &mut Con
         ClusterCommand::State => state(client, console).await,
         ClusterCommand::Preemption { keeps } => preemption(keeps, client, console).await,
         ClusterCommand::Backup { file } => backup::backup(&file, client, console).await,
-        other => unreachable!("{other:?} does not talk to a cluster"),
+        other => unreachable!("{other:?} is not a client command"),
     }
 }
 
@@ -140,11 +141,8 @@ async fn preemption(Kept(run): Kept, client: &Client, console: &mut Console<'_>)
 /// Who gives way to whom, in words.
 fn preempts(run_ms: Option<u64>) -> String {
     match run_ms {
-        Some(run_ms) => format!(
-            "a higher priority takes devices that a lower one has had for {}",
-            Span(run_ms)
-        ),
-        None => "spot leases alone give their devices up".to_owned(),
+        Some(run_ms) => format!("by priority, after a minimum run time of {}", Span(run_ms)),
+        None => "spot leases only".to_owned(),
     }
 }
 
@@ -170,21 +168,21 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
                 "nodes",
                 format!("{} of {} ready{}", view.nodes_ready, view.nodes, last_known(view)),
             ),
-            ("reached from here", reach),
+            ("reachability", reach),
             ("devices", format!("{} of {} free", view.devices_free, view.devices)),
             (
                 "leases",
-                format!("{} live, {} waiting", view.leases, view.leases_pending),
+                format!("{} active, {} waiting", view.leases, view.leases_pending),
             ),
             (
                 "index",
                 format!("{} at {}", view.applied, render::when(view.time_ms, &console.zone)),
             ),
             ("preemption", preempts(view.preemption_run_ms)),
-            ("rules", format!("level {}, era {}", view.machine_level, view.era)),
+            ("version", format!("{}, era {}", view.machine_level, view.era)),
             ("served by", labels.of(view.served_by)),
-            ("drills there", drills(view)),
-            ("disk there", disk_use(&view.disk)),
+            ("node drills", drills(view)),
+            ("node disk", disk_use(&view.disk)),
         ])
     })
 }
@@ -201,7 +199,7 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
             ),
             (
                 "position",
-                format!("{}; `holdfast events --after {0}` goes on from here", view.cursor),
+                format!("{}; resume with `holdfast events --after {0}`", view.cursor),
             ),
             (
                 "devices",
@@ -209,7 +207,7 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
             ),
             (
                 "leases",
-                format!("{} live, {} waiting", cluster.leases, cluster.leases_pending),
+                format!("{} active, {} waiting", cluster.leases, cluster.leases_pending),
             ),
         ]);
         let (nodes, leases) = (node::table(console, &view.nodes), show::table(console, &view.leases));
@@ -224,10 +222,10 @@ fn silence(view: &ClusterView) -> Option<u64> {
 
 fn leader(view: &ClusterView, labels: &Labels) -> String {
     match (view.leader, silence(view)) {
-        (None, _) => "none known".to_owned(),
+        (None, _) => "unknown".to_owned(),
         (Some(leader), None) => format!("{}, term {}", labels.of(leader), view.term),
         (Some(leader), Some(silent)) => format!(
-            "none heard: {} led in term {} and was last heard {} ago",
+            "none reachable: {} led term {} and was last seen {} ago",
             labels.of(leader),
             view.term,
             render::length(silent)
@@ -238,14 +236,14 @@ fn leader(view: &ClusterView, labels: &Labels) -> String {
 /// Only said where something can happen.
 fn drills(view: &ClusterView) -> String {
     match view.drills {
-        true => "allowed: an operator may have this daemon killed (`holdfast chaos live`)".to_owned(),
+        true => "allowed: an operator can kill this daemon with `holdfast chaos live`".to_owned(),
         false => String::new(),
     }
 }
 
 fn last_known(view: &ClusterView) -> String {
     silence(view).map_or(String::new(), |silent| {
-        format!(" when a leader was last heard, {} ago", render::length(silent))
+        format!(" at last leader contact, {} ago", render::length(silent))
     })
 }
 
@@ -253,8 +251,8 @@ fn last_known(view: &ClusterView) -> String {
 async fn reach(client: &Client, nodes: &[NodeView]) -> String {
     let asked = nodes.iter().map(|node| async {
         let word = match client.answers(&node.address).await {
-            true => "answers",
-            false => "does not answer",
+            true => "reachable",
+            false => "unreachable",
         };
         format!("{} {word}", node.label)
     });

@@ -21,28 +21,28 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// What happens to leases, for `--help`.
 const DRAIN_HELP: &str = "\
-The node takes no new work at once. A lease with a saved state (or that has not begun) moves as soon as there is a place
-for it elsewhere; any other may go on until the deadline and is then stopped, with its grace, and placed anew. It stops
-first and starts then. `holdfast uncordon NODE` calls the drain off; draining again sets a new deadline.
+The node is cordoned immediately. A lease that has a checkpoint, or has not started, moves as soon as it fits elsewhere.
+Others run until the deadline, then get their grace period and are rescheduled. A workload always stops before its
+replacement starts. `holdfast uncordon NODE` cancels the drain; draining again sets a new deadline.
 
-Ctrl-C ends the watching only. Exit code 0: nothing is left on the node (with --detach: the drain has begun).";
+Ctrl-C only stops watching. Exit code 0 means the node is drained (with --detach, that the drain has started).";
 
 /// A node, and until when it is to be empty.
 #[derive(Debug, Args)]
 #[command(after_help = DRAIN_HELP)]
 pub struct DrainArgs {
-    /// Its label or id.
+    /// Node name or ID.
     pub node: String,
-    /// How long leases may go on there.
+    /// How long leases may keep running on the node.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "30m")]
     pub deadline: Span,
-    /// Why, for people.
+    /// Reason to record.
     #[arg(short = 'm', long = "reason", default_value = "")]
     pub reason: String,
-    /// Do not stay to watch.
+    /// Start the drain and return immediately.
     #[arg(long, short, conflicts_with = "watch")]
     pub detach: bool,
-    /// Watch a drain that goes on; change nothing.
+    /// Watch a drain in progress without changing it.
     #[arg(long)]
     pub watch: bool,
 }
@@ -62,7 +62,7 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
         let done: Applied = client.command(Method::POST, &path, &order).await?.body;
         if args.detach {
             return console.show(&done, |_, _| {
-                format!("{name} is being drained; `holdfast node drain {name} --watch` shows how far it is")
+                format!("{name} is draining; follow progress with `holdfast node drain {name} --watch`")
             });
         }
     }
@@ -73,7 +73,7 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
             console.tell(&line);
         }
         if view.drained_ms.is_some() {
-            return console.show(&view, |_, _| format!("{name} is drained: nothing is left on it"));
+            return console.show(&view, |_, _| format!("{name} is drained: no leases remain"));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -84,14 +84,14 @@ fn news(told: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
     let gone = told
         .iter()
         .filter(|old| now.iter().all(|lease| lease.lease != old.lease));
-    let mut lines: Vec<String> = gone.map(|old| format!("{} has left", old.lease)).collect();
+    let mut lines: Vec<String> = gone.map(|old| format!("{} has left the node", old.lease)).collect();
     for lease in now.iter().filter(|lease| !told.contains(lease)) {
         let how = match lease.leaves.as_str() {
-            "when-placed" => "moves when there is a place elsewhere",
-            "at-deadline" => "may go on until the deadline",
-            _ => "is being stopped here",
+            "when-placed" => "moves once it fits elsewhere",
+            "at-deadline" => "may run until the deadline",
+            _ => "is stopping on this node",
         };
-        let step = lease.checkpoint_step.map(|step| format!(", saved at step {step}"));
+        let step = lease.checkpoint_step.map(|step| format!(", checkpoint at step {step}"));
         lines.push(format!(
             "{} of {} is {}: it {how}{}",
             lease.lease,
@@ -125,8 +125,8 @@ mod tests {
         assert_eq!(
             news(&mut told, &first),
             [
-                "lease-1 of blue is active: it may go on until the deadline",
-                "lease-2 of blue is active: it moves when there is a place elsewhere, saved at step 40",
+                "lease-1 of blue is active: it may run until the deadline",
+                "lease-2 of blue is active: it moves once it fits elsewhere, checkpoint at step 40",
             ]
         );
         assert_eq!(news(&mut told, &first), [""; 0]);
@@ -134,8 +134,8 @@ mod tests {
         assert_eq!(
             news(&mut told, &then),
             [
-                "lease-2 has left",
-                "lease-1 of blue is active: it is being stopped here"
+                "lease-2 has left the node",
+                "lease-1 of blue is active: it is stopping on this node"
             ]
         );
     }

@@ -64,16 +64,16 @@ pub enum CliError {
     #[error(transparent)]
     Daemon(#[from] DaemonError),
     /// Reading or writing here failed.
-    #[error("cannot read or write here")]
+    #[error("local I/O error")]
     Io(#[source] io::Error),
     /// No node has this label or id.
-    #[error("there is no node `{0}`; `holdfast nodes` lists them")]
+    #[error("node `{0}` not found; see `holdfast nodes`")]
     NodeUnknown(String),
     /// A label names no lease, or several.
     #[error("{0}")]
     LeaseUnknown(String),
     /// A backup cannot be restored from.
-    #[error("{file} cannot be restored from")]
+    #[error("cannot restore from {file}")]
     Backup {
         /// The file.
         file: String,
@@ -93,7 +93,7 @@ pub enum CliError {
         exit_code: u8,
     },
     /// Whoever read the output is gone.
-    #[error("nobody reads the output any more; {told}")]
+    #[error("standard output was closed; {told}")]
     Unread {
         /// What goes on, and what to type next.
         told: String,
@@ -106,7 +106,8 @@ pub enum CliError {
     NotTaken(String),
     /// A program that belongs to this one is not here.
     #[error(
-        "cannot run {program}; build it with `cargo build --release --bin {program}`, or put it beside this program or into PATH"
+        "cannot run {program}; build it with `cargo build --release --bin {program}`, or install it next \
+         to this binary or on PATH"
     )]
     Absent {
         /// The program.

@@ -28,13 +28,13 @@ const PAGE: usize = 1_000;
 /// Which events.
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Go on as they happen.
+    /// Stream new events as they occur.
     #[arg(short, long)]
     pub follow: bool,
-    /// Begin strictly after this position; without it -f begins now, and a list at the first that is kept.
+    /// Start after this position [default: now with -f, otherwise the oldest retained event].
     #[arg(long, value_name = "POSITION")]
     pub after: Option<Cursor>,
-    /// Which ones.
+    /// Event filters.
     #[command(flatten)]
     pub filter: FilterArgs,
 }
@@ -42,19 +42,19 @@ pub struct EventsArgs {
 /// What events are asked for; all of it has to be met.
 #[derive(Debug, Default, Args)]
 pub struct FilterArgs {
-    /// Only these types, with commas, such as lease-ended.
+    /// Filter by comma-separated event types, such as lease-ended.
     #[arg(long = "type", value_name = "TYPES")]
     pub kind: Option<String>,
-    /// Only these topics, with commas: lease, placement, node, telemetry, billing, security, cluster.
+    /// Filter by comma-separated topics: lease, placement, node, telemetry, billing, security, cluster.
     #[arg(long, visible_alias = "topics", value_name = "TOPICS", value_delimiter = ',', value_parser = topic)]
     pub topic: Vec<Topic>,
-    /// Only about this lease.
+    /// Filter by lease.
     #[arg(long)]
     pub lease: Option<LeaseId>,
-    /// Only about this tenant.
+    /// Filter by tenant.
     #[arg(long)]
     pub tenant: Option<Name>,
-    /// Only about this node: its label or id.
+    /// Filter by node name or ID.
     #[arg(long)]
     pub node: Option<String>,
 }
@@ -70,7 +70,7 @@ fn topic(text: &str) -> Result<Topic, String> {
     let found = Topic::ALL.iter().find(|topic| topic.name() == text);
     found
         .copied()
-        .ok_or_else(|| format!("there is no such topic; topics are {}", known()))
+        .ok_or_else(|| format!("unknown topic; valid topics are {}", known()))
 }
 
 impl EventsArgs {
@@ -142,7 +142,7 @@ pub async fn events(args: EventsArgs, client: &Client, console: &mut Console<'_>
         let item = tokio::select! {
             item = stream.next() => item?,
             exit_code = interrupts.next() => {
-                let next = stream.position().map_or("stopped".to_owned(), |at| format!("stopped; go on with --after {at}"));
+                let next = stream.position().map_or("stopped".to_owned(), |at| format!("stopped; resume with --after {at}"));
                 return Err(interrupted(exit_code, next));
             }
         };
@@ -154,7 +154,7 @@ pub async fn events(args: EventsArgs, client: &Client, console: &mut Console<'_>
                 }
             }
             Item::Compacted(next) => {
-                console.tell(&format!("events up to {next} are no longer kept; going on after them"))
+                console.tell(&format!("events up to {next} are no longer retained; skipping them"))
             }
             Item::Bookmark(_) => {}
         }
@@ -172,7 +172,7 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
         let Answer { body: page, age_ms, .. } = client.get::<EventPage>(&path).await?;
         if expects_all && age_ms.is_some() {
             expects_all = false;
-            console.tell("no leader confirms that these are all events: newer ones may be missing");
+            console.tell("no leader confirmed this read; newer events may be missing");
             // One wait for a leader is enough.
             query.push_str("&consistency=stale");
         }

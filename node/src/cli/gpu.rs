@@ -29,6 +29,6 @@ pub(super) async fn clear(args: ClearArgs, client: &Client, console: &mut Consol
     };
     let done: Applied = client.command(Method::POST, &path, &order).await?.body;
     console.show(&done, |_, _| {
-        "GPU cleared; its node takes it out again if the fault persists".to_owned()
+        "GPU cleared; its node takes it out of service again if the fault persists".to_owned()
     })
 }

@@ -23,7 +23,7 @@ pub const JOIN_HINT: &str =
 /// What `init` is given.
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// How the node is set up.
+    /// Node options.
     #[command(flatten)]
     pub node: NodeFlags,
 }
@@ -34,17 +34,17 @@ pub struct NodeFlags {
     /// Configuration file.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Folder of everything that the node remembers [default: /var/lib/holdfast, or ~/.local/share/holdfast without root].
-    #[arg(long, value_name = "FOLDER")]
+    /// Node data directory [default: /var/lib/holdfast, or ~/.local/share/holdfast without root].
+    #[arg(long, value_name = "DIRECTORY")]
     pub data: Option<PathBuf>,
-    /// Label for people [default: the host's name].
+    /// Node name [default: the hostname].
     #[arg(long)]
     pub name: Option<Name>,
-    /// Failure domain, such as a power feed or a data centre: replicas and restarts are spread over zones [default: a].
+    /// Failure domain, such as a power feed or data centre; replicas and restarts are spread across zones [default: a].
     #[arg(long)]
     pub zone: Option<Name>,
-    /// What leases may ask for of this node beyond zone and devices, such as cooling=liquid; may be repeated. The cards
-    /// of all nodes with the same rack=NAME together draw no more than their rack-watts=40000 says.
+    /// Label that leases can select, such as cooling=liquid; repeatable. GPUs on nodes with the same rack=NAME share the power
+    /// budget set by a label such as rack-watts=40000.
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
     /// Simulate devices, such as 8xh100 or 4xa100,4xt4 [default: discover NVIDIA GPUs].
@@ -53,27 +53,27 @@ pub struct NodeFlags {
     /// Inject faults into the simulated devices, one per line, such as `10s gpu3 xid 79`.
     #[arg(long, value_name = "FILE")]
     pub simulate_script: Option<PathBuf>,
-    /// Carry models of the hosts in a file of nodes, for measurements.
+    /// Simulate the hosts in this node list, for benchmarks.
     #[arg(long, value_name = "FILE", hide = true)]
     pub model_hosts: Option<PathBuf>,
     /// Address to listen on [default: 0.0.0.0].
     #[arg(long, value_name = "ADDRESS")]
     pub bind: Option<IpAddr>,
-    /// Host name or address under which others reach this node [default: found out].
+    /// Hostname or address to advertise [default: auto-detected].
     #[arg(long, value_name = "HOST")]
     pub host: Option<String>,
-    /// TCP port of HTTPS, and UDP port of Raft; 0 for a free one [default: 7400].
+    /// Port for HTTPS (TCP) and Raft (UDP); 0 picks a free port [default: 7400].
     #[arg(long, value_name = "PORT")]
     pub port: Option<u16>,
-    /// UDP port of node-lease renewals [default: 7401].
+    /// UDP port for node lease renewals [default: 7401].
     #[arg(long, value_name = "PORT")]
     pub lease_port: Option<u16>,
-    /// UDP port of bulk transfers [default: 7402].
+    /// UDP port for bulk transfers [default: 7402].
     #[arg(long, value_name = "PORT")]
     pub bulk_port: Option<u16>,
-    /// Let an operator have this daemon killed, to see what the cluster survives (`holdfast chaos live`). Whatever runs
-    /// the daemon must start it again. `--drills=false` takes it back.
-    #[arg(long, value_name = "WHETHER", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    /// Allow operators to kill this daemon with `holdfast chaos live`; a service manager must restart it. Disable with
+    /// `--drills=false`.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub drills: Option<bool>,
 }
 
@@ -104,7 +104,7 @@ impl NodeFlags {
         node.drills = self.drills.or(node.drills);
         for (place, label) in self.label.iter().enumerate() {
             if let Some(other) = self.label[..place].iter().find(|other| other.key == label.key) {
-                return Err(CliError::Usage(format!("a node is {other} or {label}, not both")));
+                return Err(CliError::Usage(format!("conflicting labels {other} and {label}")));
             }
             let labels = node.labels.get_or_insert_default();
             labels.insert(label.key.clone(), label.value.clone());
@@ -113,7 +113,7 @@ impl NodeFlags {
             power::check(key, value).map_err(CliError::Usage)?;
         }
         if node.labels.as_ref().is_some_and(|labels| labels.len() > LABELS_MAX) {
-            return Err(CliError::Usage(format!("a node has {LABELS_MAX} labels at most")));
+            return Err(CliError::Usage(format!("a node can have at most {LABELS_MAX} labels")));
         }
         config.devices.simulate = self.simulate.or(config.devices.simulate);
         config.devices.simulate_script = self.simulate_script.or(config.devices.simulate_script);
@@ -148,7 +148,7 @@ pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliE
         let kept = path.with_file_name(format!("credentials-{}.toml", other.cluster));
         std::fs::rename(&path, &kept).map_err(CliError::at(&kept))?;
         console.tell(&format!(
-            "the credentials of cluster {} are kept in {}",
+            "credentials for cluster {} saved in {}",
             other.cluster,
             kept.display()
         ));
@@ -177,10 +177,10 @@ pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliE
         }
         match &serving.operator {
             Some(_) => text.push_str(&format!(
-                "the operator's token is in {}; commands here need no flags\n",
+                "operator token saved in {}; commands on this machine need no flags\n",
                 path.display()
             )),
-            None => text.push_str(&format!("where the cluster is was written to {}\n", path.display())),
+            None => text.push_str(&format!("cluster address saved in {}\n", path.display())),
         }
         text
     })

@@ -12,13 +12,13 @@ use crate::config::MAIN_PORT;
 /// What `join` is given.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// A node of the cluster.
+    /// Address of any cluster node.
     #[arg(value_name = "HOST:PORT")]
     pub at: String,
-    /// The join token; HOLDFAST_JOIN_TOKEN when absent.
+    /// Join token; defaults to HOLDFAST_JOIN_TOKEN.
     #[arg(long, value_name = "TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// How the node is set up.
+    /// Node options.
     #[command(flatten)]
     pub node: NodeFlags,
 }
@@ -33,7 +33,7 @@ pub fn join(args: JoinArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
         .or_else(|| (console.env)("HOLDFAST_JOIN_TOKEN"))
         .ok_or_else(|| {
             CliError::Usage(
-                "a join token is needed: `holdfast token create` on a node of the cluster prints the whole line"
+                "a join token is required; `holdfast token create` on a cluster node prints the full join command"
                     .to_owned(),
             )
         })?;

@@ -23,66 +23,66 @@ use super::{amount, render};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
-Standard output carries what the work writes; what happens to the lease is told on standard error.
+Shows the price, asks for confirmation, then streams the workload's output to stdout and lease status to stderr.
 
-Ctrl-C, or a terminal that goes away:
-  at the price      nothing was leased
-  while it is sent  it is not known whether it was leased; `holdfast leases` shows it
-  afterwards        the lease goes on and is charged: `holdfast logs -f LEASE` shows its output,
-                    `holdfast release LEASE` ends it
+On Ctrl-C or terminal hangup:
+  at the prompt      nothing is leased
+  during submission  the outcome is unknown; check `holdfast leases`
+  afterwards         the lease stays active and is billed: `holdfast logs -f LEASE` follows its logs,
+                     `holdfast release LEASE` ends it
 
-Exit codes: the work's own (128 and the number when a signal ended it, 126 and 127 when it could not be run);
-with --detach 0 once the lease is accepted. 65 refused or said no to the price, 66 the lease ended before its work
-did, 74 nobody reads the output, 75 not known whether it was leased, 129, 130 or 143 ended by a signal;
-`holdfast --help` lists the others. Work may end with any of these itself: with --json the last line tells.";
+Exit codes: the workload's own (128+N if killed by signal N, 126 or 127 if it could not be executed);
+with --detach, 0 once the lease is accepted. 65 rejected or price declined, 66 lease ended before the workload
+finished, 74 stdout closed, 75 outcome unknown, 129, 130 or 143 interrupted by a signal; see `holdfast --help`
+for the rest. A workload can exit with these codes too; with --json, the last line distinguishes the cases.";
 
 /// What to lease, on what terms, to run what.
 #[derive(Debug, Args)]
 #[command(after_help = LEASE_HELP)]
 pub struct LeaseArgs {
-    /// What is wanted, and where.
+    /// Resources and placement constraints.
     #[command(flatten)]
     pub shape: ShapeArgs,
-    /// Length, counted from the first start, such as 2h.
+    /// Lease duration from the first start, such as 2h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub length: Span,
-    /// End it by itself, at no cost, if it has not started by then: 18:00, '2027-01-15 18:00', or 2h for two hours from now.
+    /// Cancel at no cost if not started by this time: 18:00, '2027-01-15 18:00', or a delay such as 2h.
     #[arg(long, value_name = "WHEN", value_parser = moment::parse)]
     pub start_by: Option<Moment>,
-    /// The reservation on whose devices it runs: it waits for its begin, ends with it, and costs nothing beside it.
+    /// Run on this reservation's devices at no extra cost; the lease waits for the window and ends with it.
     #[arg(long, value_name = "RESERVATION")]
     pub reservation: Option<ReservationId>,
-    /// Most that it may cost, in units of the currency.
+    /// Maximum total cost, in the cluster's currency.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     pub cap: Option<u64>,
-    /// Price class.
+    /// Pricing plan.
     #[arg(long, value_enum, default_value = "on-demand")]
     pub plan: PlanWord,
-    /// What happens to the work while its node cannot be heard.
+    /// What to do with the workload while its node is unreachable.
     #[arg(long, value_enum, default_value = "freeze")]
     pub isolation: IsolationWord,
-    /// What the work is.
+    /// Workload kind; recorded only, with no effect on how the lease runs.
     #[arg(long, value_enum, default_value = "job")]
     pub kind: KindWord,
-    /// The work saves its state in HOLDFAST_CHECKPOINT_DIR and resumes from it.
+    /// Declare that the workload writes checkpoints to HOLDFAST_CHECKPOINT_DIR and resumes from them.
     #[arg(long)]
     pub checkpoints: bool,
-    /// Extra environment; may be repeated.
+    /// Set an environment variable; repeatable.
     #[arg(long, value_name = "NAME=VALUE", value_parser = assignment)]
     pub env: Vec<(String, String)>,
-    /// Working folder on the node.
-    #[arg(long, value_name = "FOLDER")]
+    /// Working directory on the node.
+    #[arg(long, value_name = "DIRECTORY")]
     pub folder: Option<String>,
-    /// Time between SIGTERM and SIGKILL at a stop.
+    /// Grace period between SIGTERM and SIGKILL.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10s")]
     pub grace: Span,
-    /// Label for people.
+    /// Lease name, usable in place of its ID.
     #[arg(long)]
     pub name: Option<Name>,
-    /// Do not ask about the price.
+    /// Accept the price without confirmation.
     #[arg(long, short)]
     pub yes: bool,
-    /// Do not stay attached.
+    /// Return once the lease is accepted.
     #[arg(long, short)]
     pub detach: bool,
     /// Program and arguments.
@@ -93,11 +93,11 @@ pub struct LeaseArgs {
 /// Price classes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PlanWord {
-    /// Per second, never reclaimed.
+    /// Billed per second; preemptible by higher priority if the operator enables it.
     OnDemand,
-    /// Committed for a term.
+    /// Billed at the reserved rate; to book capacity, use `holdfast reserve`.
     Reserved,
-    /// Reclaimed with notice.
+    /// Preemptible by non-spot leases, with the grace period as notice.
     Spot,
 }
 
@@ -114,29 +114,29 @@ impl From<PlanWord> for Plan {
 /// What happens while a node cannot be heard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum IsolationWord {
-    /// Frozen, and thawed if the node returns in time.
+    /// Freeze it, and thaw it if the node returns in time.
     Freeze,
-    /// Stopped.
+    /// Stop it.
     Stop,
-    /// Goes on: for work without state or exclusive output.
+    /// Keep it running; for stateless workloads with no exclusive output.
     Keep,
 }
 
 /// What work is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum KindWord {
-    /// Runs to its end.
+    /// Batch job.
     Job,
-    /// Interactive.
+    /// Recorded as a session; runs like a job.
     Session,
-    /// Runs until released.
+    /// Recorded as a service; runs like a job.
     Service,
 }
 
 fn assignment(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("an environment entry is NAME=VALUE".to_owned()),
+        _ => Err("expected NAME=VALUE".to_owned()),
     }
 }
 
@@ -144,7 +144,7 @@ impl LeaseArgs {
     fn order(self, console: &Console<'_>) -> Result<LeaseOrder, CliError> {
         let start_by = self.start_by.as_ref().map(|start| {
             let at = start.ms(console.clock.wall_ms(), &console.zone);
-            at.ok_or_else(|| CliError::Usage("no calendar has the time that --start-by names".to_owned()))
+            at.ok_or_else(|| CliError::Usage("--start-by is out of range".to_owned()))
         });
         let mut order = self.shape.order(self.length.0, self.command)?;
         order.label = self.name;
@@ -160,9 +160,7 @@ impl LeaseArgs {
             KindWord::Service => LeaseKind::Service,
         };
         if self.cap == Some(0) {
-            return Err(CliError::Usage(
-                "--cap is the most that it may cost: more than 0".to_owned(),
-            ));
+            return Err(CliError::Usage("--cap must be greater than 0".to_owned()));
         }
         order.cap_micros = self.cap;
         order.reservation = self.reservation;
@@ -188,7 +186,7 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
     if !yes {
         if !console.is_terminal {
             return Err(CliError::Usage(
-                "nobody can be asked about the price here: say --yes to take it, and --cap AMOUNT to bound it"
+                "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost"
                     .to_owned(),
             ));
         }
@@ -202,7 +200,7 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
     let accepted: LeaseAccepted = tokio::select! {
         accepted = client.command(Method::POST, "/v1/leases", &order) => accepted?.body,
         exit_code = interrupts.next() => {
-            let told = "it is not known whether it was leased; `holdfast leases` shows it, `holdfast release LEASE` ends it";
+            let told = "the lease may or may not have been created; check `holdfast leases`, and end it with `holdfast release LEASE`";
             return Err(interrupted(exit_code, told));
         }
     };
@@ -232,7 +230,7 @@ fn priced(quote: &Quote, order: &LeaseOrder) -> String {
             None => format!("{}x{}", order.devices, offer.model),
         };
         text.push_str(&format!(
-            "{devices}: {rate} an hour, {total} for {}",
+            "{devices}: {rate} per hour, {total} for {}",
             Span(order.duration_ms)
         ));
         text.push_str(&match offer.capped_after_ms {
@@ -249,10 +247,10 @@ fn priced(quote: &Quote, order: &LeaseOrder) -> String {
         .iter()
         .filter(|model| quote.offers.iter().all(|offer| offer.model != **model))
     {
-        text.push_str(&format!("There is no {absent} here. "));
+        text.push_str(&format!("This cluster has no {absent}. "));
     }
     text.push_str(&format!(
-        "At most {}, for the seconds that it runs.",
+        "At most {}, billed per second.",
         money(quote.most_micros, &quote.currency)
     ));
     text

@@ -29,13 +29,13 @@ const BULK_BYTES: usize = 32 * 1_024;
 /// Which lease.
 #[derive(Debug, Args)]
 pub struct LogsArgs {
-    /// Its id, such as lease-12, or the label that it was given with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
-    /// Go on until the lease has ended.
+    /// Stream logs until the lease ends.
     #[arg(short, long)]
     pub follow: bool,
-    /// Only the member of this rank; of several members, each line has its rank in front.
+    /// Print only this rank; with several ranks, each line is prefixed with its rank.
     #[arg(long)]
     pub rank: Option<u32>,
     /// Print only the last N lines of each rank.
@@ -76,7 +76,7 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
     let outcome = loop {
         tokio::select! {
             biased;
-            exit_code = interrupts.next() => break Err(interrupted(exit_code, format!("stopped reading; {lease} goes on"))),
+            exit_code = interrupts.next() => break Err(interrupted(exit_code, format!("stopped reading logs; {lease} is unaffected"))),
             line = log.next() => match line {
                 Ok(Some(line)) => printer.print(&line, client, console).await?,
                 Ok(None) => break Ok(()),

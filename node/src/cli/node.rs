@@ -18,16 +18,16 @@ use super::resource::percent;
 /// A node.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// Its label or id.
+    /// Node name or ID.
     pub node: String,
 }
 
 /// A node and why work is kept away from it.
 #[derive(Debug, Args)]
 pub struct CordonArgs {
-    /// Its label or id.
+    /// Node name or ID.
     pub node: String,
-    /// Why, for people.
+    /// Reason to record.
     #[arg(short = 'm', long = "reason", default_value = "")]
     pub reason: String,
 }
@@ -35,9 +35,9 @@ pub struct CordonArgs {
 /// What to do with nodes.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Empty a node and watch it: leases move or end there, at the latest at the deadline.
+    /// Drain a node and watch until its leases have moved or ended.
     Drain(DrainArgs),
-    /// Take a node out for good.
+    /// Remove a node permanently.
     Remove(NodeArgs),
     /// Return a quarantined or suspect GPU to service after a reset or repair.
     ClearGpu(super::gpu::ClearArgs),
@@ -154,7 +154,7 @@ pub async fn cordon(args: CordonArgs, client: &Client, console: &mut Console<'_>
         .command(Method::POST, &path, &CordonOrder { reason: args.reason })
         .await?
         .body;
-    console.show(&done, |_, _| format!("{} takes no new work", render::plain(&args.node)))
+    console.show(&done, |_, _| format!("{} cordoned", render::plain(&args.node)))
 }
 
 /// Lets new work in again.
@@ -164,7 +164,7 @@ pub async fn cordon(args: CordonArgs, client: &Client, console: &mut Console<'_>
 pub async fn uncordon(args: NodeArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let path = format!("/v1/nodes/{}/uncordon", segment(&args.node));
     let done: Applied = client.command(Method::POST, &path, &json!({})).await?.body;
-    console.show(&done, |_, _| format!("{} takes work again", render::plain(&args.node)))
+    console.show(&done, |_, _| format!("{} uncordoned", render::plain(&args.node)))
 }
 
 /// Takes a node out.
@@ -179,5 +179,5 @@ pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'
     };
     let path = format!("/v1/nodes/{}", segment(&args.node));
     let done: Applied = client.command(Method::DELETE, &path, &json!({})).await?.body;
-    console.show(&done, |_, _| format!("{} is removed", render::plain(&args.node)))
+    console.show(&done, |_, _| format!("{} removed", render::plain(&args.node)))
 }

@@ -16,13 +16,13 @@ use super::shape::ShapeArgs;
 /// What to plan.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// What is wanted, and where.
+    /// Resources and placement constraints.
     #[command(flatten)]
     pub shape: ShapeArgs,
-    /// Length: a short lease may fit in before a reservation or a lease that waits.
+    /// Lease duration; a short lease may backfill ahead of a reservation or a waiting lease.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse, default_value = "1h")]
     pub length: Span,
-    /// Price class.
+    /// Pricing plan.
     #[arg(long, value_enum, default_value = "on-demand")]
     pub plan: PlanWord,
 }
@@ -59,7 +59,7 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
         return text;
     }
     if let Some(reason) = &preview.reason {
-        text.push_str(&format!("has to wait: {}\n", render::plain(reason)));
+        text.push_str(&format!("would wait: {}\n", render::plain(reason)));
     }
     let left = preview
         .removed
@@ -69,22 +69,22 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
     for removed in &preview.removed {
         text.push_str(&format!("  {:>5}  {}\n", removed.nodes, render::plain(&removed.what)));
     }
-    text.push_str(&format!("  {left:>5}  have room for some of it\n"));
+    text.push_str(&format!("  {left:>5}  can fit part of the request\n"));
     text.push_str(&format!("largest that fits now: {} devices\n", preview.largest));
     if let Some(ms) = preview.earliest_ms {
         text.push_str(&format!(
-            "could start at {}, if other leases end as they say\n",
+            "could start at {}, if other leases end on schedule\n",
             render::when(ms, &console.zone)
         ));
     }
     if preview.give_way > 0 {
         text.push_str(&format!(
-            "with a lesser right, so that they give way to it when it is the first that waits: {} leases\n",
+            "would preempt once first in the queue: {} leases\n",
             preview.give_way
         ));
     }
     if preview.before > 0 {
-        text.push_str(&format!("waiting before it: {}\n", preview.before));
+        text.push_str(&format!("ahead in the queue: {}\n", preview.before));
     }
     text
 }

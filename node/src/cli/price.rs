@@ -18,17 +18,17 @@ use super::{amount, render, resource};
 /// What to do with prices.
 #[derive(Debug, Subcommand)]
 pub enum PriceCommand {
-    /// List them.
+    /// List prices.
     List,
-    /// Set what one device of a model costs in an hour, for leases requested from now on. Those that exist keep their prices.
+    /// Set a model's price per device-hour for new leases; existing leases keep their prices.
     Set {
-        /// The model, such as h100 or a100:1g.10gb.
+        /// Device model, such as h100 or a100:1g.10gb.
         #[arg(value_parser = resource::model)]
         model: Name,
-        /// Units of the cluster's currency, such as 2.90.
+        /// Price in the cluster's currency, such as 2.90.
         #[arg(value_parser = amount::money)]
         amount: u64,
-        /// Price class.
+        /// Pricing plan.
         #[arg(long, value_enum, default_value = "on-demand")]
         plan: PlanWord,
     },
@@ -73,7 +73,7 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         Err(_) => "; it is not a built-in model, so check that `holdfast gpus` spells it this way".to_owned(),
     };
     console.show(&done, |_, _| {
-        format!("{model} costs {costs} an hour{under} from now on{unknown}")
+        format!("{model} now costs {costs} per hour{under}{unknown}")
     })
 }
 

@@ -10,12 +10,12 @@ use super::render::{self, word};
 
 /// How the order comes about, for `--help`.
 pub const QUEUE_HELP: &str = "\
-Spot leases go after all others. Then priority decides (`holdfast lease --priority`). Within one priority, work that has lost
-its place goes first; then whoever has waited for an hour, oldest first; then the tenant that has had least of the cluster:
-what it had six hours ago counts half, and each device that it has now counts as if it had had it for an hour already.
+Spot leases go last. Then higher priority goes first (`holdfast lease --priority`). Within a priority, the order is:
+leases that lost their placement; leases that have waited an hour, oldest first; the tenant with the least recent usage.
+Usage has a half-life of six hours, and each device currently held counts as one device-hour.
 
-A lease that does not fit does not stop those behind it: they go ahead when they do not delay it. \"starts by\" is told for the
-first 32, as if everybody before them used all their time; most start sooner.";
+Later leases backfill past one that does not fit, provided they do not delay it. \"starts by\" is shown for the first 32
+leases and assumes that all leases ahead use their full duration; most start sooner.";
 
 /// Shows the queue.
 ///
@@ -28,7 +28,7 @@ pub async fn queue(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
             true => String::new(),
             false => {
                 let head = [
-                    "place",
+                    "position",
                     "lease",
                     "tenant",
                     "devices",
@@ -36,7 +36,7 @@ pub async fn queue(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
                     "priority",
                     "since",
                     "starts by",
-                    "waits because",
+                    "reason",
                 ];
                 let row = |lease: &QueueLease| row(lease, console);
                 render::table(console.width, &head, queue.leases.iter().map(row))
@@ -44,7 +44,7 @@ pub async fn queue(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
         };
         text.push_str(&format!("{} waiting\n", queue.waiting));
         if !queue.tenants.is_empty() {
-            let head = ["tenant", "waiting", "has", "has had"];
+            let head = ["tenant", "waiting", "in use", "recent usage"];
             text.push_str(&render::table(console.width, &head, queue.tenants.iter().map(share)));
         }
         text

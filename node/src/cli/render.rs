@@ -52,7 +52,7 @@ pub fn when(ms: u64, zone: &TimeZone) -> String {
             .to_zoned(zone.clone())
             .strftime("%Y-%m-%d %H:%M:%S %:z")
             .to_string(),
-        None => "beyond all calendars".to_owned(),
+        None => "out of range".to_owned(),
     }
 }
 
@@ -172,7 +172,7 @@ mod tests {
             assert_eq!(when(1_806_193_800_000, &zone), "2027-03-28 01:30:00 +01:00");
             assert_eq!(when(1_806_197_400_000, &zone), "2027-03-28 03:30:00 +02:00");
         }
-        assert_eq!(when(u64::MAX, &zone), "beyond all calendars");
+        assert_eq!(when(u64::MAX, &zone), "out of range");
     }
 
     #[test]

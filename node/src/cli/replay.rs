@@ -19,16 +19,16 @@ use super::render;
 
 /// The formats, for `--help`.
 const REPLAY_HELP: &str = "\
-Nodes and requests are tables such as these; gpu_milli is how much of each GPU is asked for, in thousandths, and gpu_spec names the models
-that will do, with | between them:
+Nodes and requests are CSV files. gpu_milli is the requested fraction of each GPU in thousandths; gpu_spec lists the
+acceptable models, separated by |:
 
   sn,cpu_milli,memory_mib,gpu,model         name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec
   n1,64000,262144,8,A100                    p1,4000,16384,1,1000,A100|V100
                                             p2,2000,8192,1,250,
 
-Without --order, requests are repeated until 130 % of all GPUs have been asked for. `at 100 %` is the share that was granted when as much as
-there is had been asked for, `at 130 %` the same at the end. A few nodes tell little about a policy: it needs some hundred requests to
-learn from. --churn needs two columns more, creation_time and deletion_time, in seconds.";
+Without --order, requests repeat until demand reaches 130 % of GPU capacity. `at 100 %` and `at 130 %` are the share
+allocated at that demand. Small clusters are not representative: a policy needs a few hundred requests to learn from.
+--churn also requires the columns creation_time and deletion_time, in seconds.";
 
 /// What to replay.
 #[derive(Debug, Args)]
@@ -37,31 +37,29 @@ pub struct ReplayArgs {
     /// Nodes: a CSV file with the columns sn, cpu_milli, memory_mib, gpu and model.
     #[arg(long, value_name = "FILE")]
     pub nodes: PathBuf,
-    /// Requests: a CSV file with the columns name, cpu_milli, memory_mib, num_gpu, gpu_milli and, if wanted, gpu_spec.
+    /// Requests: a CSV file with the columns name, cpu_milli, memory_mib, num_gpu, gpu_milli and optionally gpu_spec.
     #[arg(long, value_name = "FILE")]
     pub pods: PathBuf,
-    /// Orders of arrival: lines of a seed and row numbers from 0, with spaces between them. Without it, requests arrive in the order of the file.
+    /// Arrival orders, one per line: a seed, then zero-based row numbers, space-separated [default: file order].
     #[arg(long, value_name = "FILE")]
     pub order: Option<PathBuf>,
-    /// With --order, the one order to replay (all when not given); without, shuffle the requests by it.
+    /// With --order, replay only this seed's order instead of all; otherwise, shuffle the requests with this seed.
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Policies to compare, with commas.
+    /// Comma-separated policies to compare.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "waste")]
     pub policy: Vec<PolicyName>,
-    /// Whether the mix of requests is learned as they come, or known beforehand.
+    /// Whether the request mix is learned online or known in advance.
     #[arg(long, value_enum, default_value = "online")]
     pub mix: MixKnowledge,
-    /// Write a picture of allocation over load.
+    /// Write an SVG plot of allocation against load.
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
-    /// Let requests end as recorded (after an hour at the latest) and wait for room, while so many per cent of all devices
-    /// are asked for at any time.
+    /// Hold demand at this percentage of capacity; requests queue, and run for their recorded duration (at most an hour).
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=200),
         conflicts_with_all = ["order", "svg"])]
     pub churn: Option<u8>,
-    /// Send every request for devices as a lease through the API, the log and the scheduler of a cluster that is started
-    /// here for it, with models of the nodes.
+    /// Submit each GPU request as a lease through the API, log and scheduler of a temporary local cluster with modelled hosts.
     #[arg(long, conflicts_with_all = ["churn", "policy", "mix"])]
     pub through_cluster: bool,
 }
@@ -103,8 +101,7 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
             points: outcome.curve.clone(),
         };
         let lines: Vec<Line> = runs.iter().map(line).collect();
-        std::fs::write(path, draw("Allocated devices over the load that has arrived", &lines))
-            .map_err(CliError::at(path))?;
+        std::fs::write(path, draw("Device allocation against offered load", &lines)).map_err(CliError::at(path))?;
     }
     if !console.json {
         console.print(&table(console.width, &runs))?;
@@ -130,7 +127,7 @@ fn through_cluster<'a>(
         let work = through::run(&program, &args.nodes, (inventory, trace), &order.rows, &mut tell);
         let Some(outcome) = runtime.block_on(interruptible(work)) else {
             return Err(CliError::Interrupted {
-                told: "interrupted; everything that was started is gone".to_owned(),
+                told: "interrupted; cleanup complete".to_owned(),
                 exit_code: code::INTERRUPTED,
             });
         };
@@ -151,7 +148,8 @@ fn churned(
     if trace.lasts_s.iter().all(|lasts| *lasts == 0) {
         let path = args.pods.display();
         let text = format!(
-            "holdfast replay: --churn needs requests that last: columns creation_time and deletion_time, in seconds, in {path}"
+            "holdfast replay: --churn requires request durations: columns creation_time and \
+             deletion_time, in seconds, in {path}"
         );
         return Err(CliError::Usage(render::plain(&text)));
     }
@@ -172,7 +170,7 @@ fn churned(
             "wait p99",
             "longest",
             "starved",
-            "moved of 1000",
+            "moves per 1000",
             "violations",
             "requests",
         ];

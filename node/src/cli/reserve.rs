@@ -21,34 +21,34 @@ use super::show::money;
 
 /// What a reservation is, for `--help`.
 const RESERVE_HELP: &str = "\
-From its begin until its end the devices are yours alone. Until then others may use them for work that gives way, or that is over
-in time if it takes five minutes to start. It costs its rate for the whole window, used or not; leases on it cost nothing more:
+Shows the price and asks for confirmation. The devices are exclusively yours during the window. Before it, they can run
+leases that are preemptible or will end in time, allowing five minutes for startup. The whole window is billed, used or
+not; leases on the reservation cost nothing extra:
 
   holdfast reserve 8xh100 --from 18:00 --for 4h
   holdfast lease 8xh100 --reservation reservation-12 --for 4h --yes -- python3 train.py
 
-Such a lease waits for the begin, and ends with the window at the latest. A device or node that fails is replaced when there is
-another one; nothing is charged while there is none. `holdfast unreserve` gives it back: what it had is charged, and a tenth of
-the whole at least.";
+Such a lease waits for the window and cannot outlast it. Failed devices and nodes are replaced; billing pauses while no
+replacement is available. `holdfast unreserve` cancels and charges for the time held, at least 10 % of the total.";
 
 /// What to reserve, and when.
 #[derive(Debug, Args)]
 #[command(after_help = RESERVE_HELP)]
 pub struct ReserveArgs {
-    /// What is wanted, and where: whole devices, and a certain number of them.
+    /// Resources and placement constraints: a fixed number of whole devices.
     #[command(flatten)]
     pub place: PlaceArgs,
-    /// When it begins: now, after a length such as 2h, at 18:00, or at '2027-01-15 18:00'. Of a time that clocks show twice the first
-    /// is meant; one that they skip counts on from the hour before.
+    /// Start time: now, a delay such as 2h, 18:00, or '2027-01-15 18:00'. At a daylight saving change, a repeated time means
+    /// its first occurrence, and a skipped time uses the previous UTC offset.
     #[arg(long, value_name = "TIME", value_parser = moment::parse, default_value = "now")]
     pub from: Moment,
-    /// How long it is, such as 4h.
+    /// Reservation duration, such as 4h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub length: Span,
-    /// Label for people.
+    /// Reservation name.
     #[arg(long)]
     pub name: Option<Name>,
-    /// Do not ask about the price.
+    /// Accept the price without confirmation.
     #[arg(long, short)]
     pub yes: bool,
 }
@@ -56,7 +56,7 @@ pub struct ReserveArgs {
 /// A reservation.
 #[derive(Debug, Args)]
 pub struct UnreserveArgs {
-    /// Its id, such as reservation-12.
+    /// Reservation ID, such as reservation-12.
     pub reservation: ReservationId,
 }
 
@@ -68,7 +68,7 @@ pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'
     let order = order(&args, console)?;
     if !args.yes {
         if !console.is_terminal {
-            let told = "nobody can be asked about the price here: say --yes to take it";
+            let told = "cannot prompt for confirmation: pass --yes to accept the price";
             return Err(CliError::Usage(told.to_owned()));
         }
         let quote: ReservationQuote = client.ask("/v1/reservations/quote", &order).await?.body;
@@ -84,14 +84,14 @@ pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'
 fn order(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, CliError> {
     let place = &args.place;
     if place.devices.share_milli.is_some() || place.devices.most.is_some() {
-        let told = "whole devices are reserved, and a certain number of them, such as 8xh100";
+        let told = "a reservation requires a fixed number of whole devices, such as 8xh100";
         return Err(CliError::Usage(told.to_owned()));
     }
     let from_ms = match args.from {
         Moment::After(Span(0)) => None,
         _ => {
             let from = args.from.ms(console.clock.wall_ms(), &console.zone);
-            Some(from.ok_or_else(|| CliError::Usage("no calendar has the time that --from names".to_owned()))?)
+            Some(from.ok_or_else(|| CliError::Usage("--from is out of range".to_owned()))?)
         }
     };
     let mut shape = place.clone().order(args.length.0, Vec::new())?;
@@ -102,7 +102,7 @@ fn order(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, 
 fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
     let price = |amount| money(amount, &quote.currency);
     format!(
-        "{} from {} until {}: {} an hour, {} in all, used or not; {} at least if it is cancelled.",
+        "{} from {} until {}: {} per hour, {} in total, used or not; at least {} if cancelled.",
         places(&quote.members),
         render::when(quote.from_ms, &console.zone),
         render::when(quote.until_ms, &console.zone),
@@ -131,7 +131,7 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
         let row = |one: &ReservationView| {
             let leases: Vec<String> = one.leases.iter().map(ToString::to_string).collect();
             let places = match one.members.is_empty() {
-                true => format!("none of {} can serve it now", one.devices),
+                true => format!("none of {} available now", one.devices),
                 false => places(&one.members),
             };
             vec![
@@ -141,7 +141,7 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
                 render::when(one.until_ms, &console.zone),
                 places,
                 leases.join(", "),
-                format!("{} an hour", money(one.micros_per_hour, &one.currency)),
+                format!("{} per hour", money(one.micros_per_hour, &one.currency)),
                 one.label.as_ref().map(ToString::to_string).unwrap_or_default(),
             ]
         };
@@ -168,7 +168,7 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
     let path = format!("/v1/reservations/{id}");
     let done: ReservationCancelled = client.command(Method::DELETE, &path, &json!({})).await?.body;
     console.show(&done, |_, done| match done.charged_micros {
-        Some(amount) => format!("{id} is over; it came to {}", holdfast_client::history::micros(amount)),
-        None => format!("{id} is over"),
+        Some(amount) => format!("{id} ended; charged {}", holdfast_client::history::micros(amount)),
+        None => format!("{id} ended"),
     })
 }

@@ -26,18 +26,18 @@ impl FromStr for Devices {
             return Err(wrong(
                 text,
                 text,
-                &format!("an x is missing between count and model: {meant}"),
+                &format!("missing x between count and model: {meant}"),
             ));
         }
         let (count, models) = text
             .split_once('x')
-            .ok_or_else(|| wrong(text, text, "the devices are not a count and a model"))?;
+            .ok_or_else(|| wrong(text, text, "invalid device request"))?;
         let (count, most) = match count.split_once('-') {
             Some((least, most)) => (number(text, least)?, Some(number(text, most)?)),
             None => (number(text, count)?, None),
         };
         if most.is_some_and(|most| most <= count) {
-            return Err(wrong(text, text, "the fewest devices come first, then the most"));
+            return Err(wrong(text, text, "the minimum count must come before the maximum"));
         }
         let (models, part_of) = models
             .split_once(':')
@@ -50,14 +50,14 @@ impl FromStr for Devices {
         let inner = match models.strip_prefix('(') {
             Some(open) => open
                 .strip_suffix(')')
-                .ok_or_else(|| wrong(text, models, "the bracket is not closed"))?,
+                .ok_or_else(|| wrong(text, models, "unclosed parenthesis"))?,
             None => models,
         };
         if let ("any", Some(_)) = (inner, &instance) {
             return Err(wrong(
                 text,
                 inner,
-                "a MIG profile is that of a model, such as a100:1g.10gb",
+                "a MIG profile requires a model, such as a100:1g.10gb",
             ));
         }
         if inner == "any" {
@@ -72,7 +72,8 @@ impl FromStr for Devices {
         for word in inner.split(['|', ',']) {
             // Nodes are given several kinds of cards so (`--simulate 4xa100,4xt4`); a lease is of one shape.
             if word.parse::<Self>().is_ok() {
-                let either = "a lease is of one shape: 2x(h100|t4) takes either model, two leases take both";
+                let either =
+                    "a lease takes one device request: use 2x(h100|t4) for either model, or two leases for both";
                 return Err(wrong(text, word, either));
             }
             let name: Name = format!(
@@ -83,7 +84,7 @@ impl FromStr for Devices {
             .parse()
             .map_err(|error| wrong(text, word, &format!("{error}")))?;
             if models.contains(&name) {
-                return Err(wrong(text, word, &format!("{name} is named twice")));
+                return Err(wrong(text, word, &format!("{name} is listed twice")));
             }
             models.push(name);
         }
@@ -115,7 +116,7 @@ pub fn model(text: &str) -> Result<Name, String> {
     let devices: Devices = format!("1x{text}").parse()?;
     match (devices.models.as_slice(), devices.share_milli) {
         ([model], None) => Ok(model.clone()),
-        _ => Err("name one model, such as h100 or a100:1g.10gb".to_owned()),
+        _ => Err("expected one model, such as h100 or a100:1g.10gb".to_owned()),
     }
 }
 
@@ -131,9 +132,9 @@ fn number(text: &str, count: &str) -> Result<u32, String> {
 /// Reads `40%` or `12.5%`, a part of one device, in thousandths.
 fn part(text: &str, count: u32, share: &str) -> Result<u16, String> {
     if count != 1 {
-        return Err(wrong(text, share, "only one device can be shared"));
+        return Err(wrong(text, share, "a fractional GPU requires a count of 1"));
     }
-    let range = || wrong(text, share, "a share is 0.1% to 99.9%, such as 40%");
+    let range = || wrong(text, share, "the fraction must be 0.1% to 99.9%, such as 40%");
     let (whole, tenth) = share
         .strip_suffix('%')
         .map(|share| share.split_once('.').unwrap_or((share, "0")))
@@ -169,7 +170,7 @@ fn wrong(text: &str, part: &str, why: &str) -> String {
     let before = (part.as_ptr() as usize).saturating_sub(text.as_ptr() as usize);
     let at = text.get(..before).map_or(0, |before| before.chars().count()) + 1;
     format!(
-        "at character {at}: {why}; write a count, an x and models, such as 8xh100, '4x(a100|h100)', 2xany, 2-8xh100 or 1xa100:40%"
+        "at character {at}: {why}; expected COUNTxMODEL, such as 8xh100, '4x(a100|h100)', 2xany, 2-8xh100 or 1xa100:40%"
     )
 }
 
@@ -225,7 +226,7 @@ mod tests {
     fn several_shapes_are_no_models() {
         for text in ["2xh100,2xt4", "4x(a100|2xh100)"] {
             let told = read(text).unwrap_err();
-            assert!(told.contains("a lease is of one shape"), "{told}");
+            assert!(told.contains("a lease takes one device request"), "{told}");
         }
     }
 
@@ -246,30 +247,27 @@ mod tests {
     #[test]
     fn a_mistake_is_told_with_its_place() {
         for (text, told) in [
-            ("h100", "at character 1: the devices are not a count and a model"),
-            (
-                "8h100",
-                "at character 1: an x is missing between count and model: 8xh100;",
-            ),
+            ("h100", "at character 1: invalid device request"),
+            ("8h100", "at character 1: missing x between count and model: 8xh100;"),
             (
                 "1rtx4090",
-                "at character 1: an x is missing between count and model: 1xrtx4090;",
+                "at character 1: missing x between count and model: 1xrtx4090;",
             ),
             ("0xh100", "at character 1: the count must be 1 to 1024"),
-            ("4x(a100|h100", "at character 3: the bracket is not closed"),
+            ("4x(a100|h100", "at character 3: unclosed parenthesis"),
             ("4x(a100|h_100)", "at character 9: "),
-            ("4x(a100|H100|h100)", "at character 14: h100 is named twice"),
+            ("4x(a100|H100|h100)", "at character 14: h100 is listed twice"),
             ("8xa||b", "at character 5: "),
-            ("2xa100:40%", "at character 8: only one device can be shared"),
-            ("1xa100:", "at character 8: a share is 0.1% to 99.9%"),
-            ("2xany:1g.10gb", "at character 3: a MIG profile is that of a model"),
-            ("1xa100:40", "at character 8: a share is 0.1% to 99.9%"),
-            ("1xa100:0%", "at character 8: a share is 0.1% to 99.9%"),
-            ("1xa100:0.0%", "at character 8: a share is 0.1% to 99.9%"),
-            ("1xa100:100%", "at character 8: a share is 0.1% to 99.9%"),
-            ("1xa100:-4%", "at character 8: a share is 0.1% to 99.9%"),
-            ("1xa100:4.25%", "at character 8: a share is 0.1% to 99.9%"),
-            ("1xa100:99999999%", "at character 8: a share is 0.1% to 99.9%"),
+            ("2xa100:40%", "at character 8: a fractional GPU requires a count of 1"),
+            ("1xa100:", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("2xany:1g.10gb", "at character 3: a MIG profile requires a model"),
+            ("1xa100:40", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("1xa100:0%", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("1xa100:0.0%", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("1xa100:100%", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("1xa100:-4%", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("1xa100:4.25%", "at character 8: the fraction must be 0.1% to 99.9%"),
+            ("1xa100:99999999%", "at character 8: the fraction must be 0.1% to 99.9%"),
             ("1xa_100:40%", "at character 3: "),
         ] {
             let error = read(text).unwrap_err();

@@ -12,14 +12,13 @@ use super::join::with_port;
 /// What `serve` is given.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
-    /// How the node is set up.
+    /// Node options.
     #[command(flatten)]
     pub node: NodeFlags,
-    /// Where another node answers now: needed on one node when all came back under new addresses. May be repeated.
+    /// Current address of another node; repeatable. Needed on one node if all addresses have changed.
     #[arg(long = "peer", value_name = "HOST:PORT")]
     pub peers: Vec<String>,
-    /// Hold the cluster at the rules that it has, so that all nodes can go back to the version before; start without it to finish the
-    /// upgrade.
+    /// Pin the cluster version to allow rollback; restart without this flag to finish the upgrade.
     #[arg(long)]
     pub hold_upgrade: bool,
 }
@@ -34,7 +33,7 @@ pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) ->
     config.node.hold_upgrade |= args.hold_upgrade;
     // After a crash the log is read and mended first.
     console.tell(&format!(
-        "starting the node in {}: reading what it remembers",
+        "starting the node in {}: loading state",
         config.data.display()
     ));
     Ok(daemon.serve(config, &mut |serving| tell(serving, console))?)

@@ -17,10 +17,10 @@ use super::resource::Devices;
 /// Which devices are wanted, and where.
 #[derive(Debug, Clone, Args)]
 pub struct PlaceArgs {
-    /// Devices: 8xh100, '4x(a100|h100)' (best first), 2xany, 2-8xh100 (as many as are free), a part of one: 1xa100:40%, or MIG
-    /// instances: 2xa100:1g.10gb.
+    /// Devices: 8xh100, '4x(a100|h100)' (in order of preference), 2xany, 2-8xh100 (elastic: as many as are free), 1xa100:40%
+    /// (fractional GPU), or 2xa100:1g.10gb (MIG instances).
     pub devices: Devices,
-    /// Only in this zone; may be repeated.
+    /// Restrict to this zone; repeatable.
     #[arg(long)]
     pub zone: Vec<Name>,
     /// CPU cores per GPU, such as 4, 0.5 or 500m [default: up to the GPU's share of the node].
@@ -29,45 +29,43 @@ pub struct PlaceArgs {
     /// Host memory per GPU, such as 16GiB [default: up to the GPU's share of the node].
     #[arg(long, value_parser = amount::memory)]
     pub memory: Option<u32>,
-    /// All devices of one model.
+    /// Require all devices to be the same model.
     #[arg(long)]
     pub same_model: bool,
-    /// All devices on one node.
+    /// Require all devices to be on one node.
     #[arg(long)]
     pub single_node: bool,
-    /// Over as many zones as possible, also where that takes dearer models, instead of packing.
+    /// Spread across as many zones as possible instead of packing, even on more expensive models.
     #[arg(long, conflicts_with = "single_node")]
     pub spread: bool,
-    /// Least memory of each device, such as 80GB.
+    /// Minimum memory per device, such as 80GB.
     #[arg(long, value_parser = amount::card_memory)]
     pub gpu_memory: Option<u32>,
-    /// Least CUDA compute capability of each device, such as 9.0.
+    /// Minimum CUDA compute capability, such as 9.0.
     #[arg(long, value_name = "VERSION", value_parser = capability)]
     pub compute_capability: Option<u16>,
-    /// Least speed of each device with double precision, in TFLOPS outside of tensor cores, such as 9.7.
+    /// Minimum FP64 TFLOPS per device, excluding tensor cores, such as 9.7.
     #[arg(long, value_name = "TFLOPS", value_parser = amount::tflops)]
     pub fp64: Option<u32>,
-    /// What the devices are: gpu, fpga or other.
+    /// Device kind: gpu, fpga or other.
     #[arg(long, value_parser = kind)]
     pub kind_of_device: Option<DeviceKind>,
-    /// The devices of each node have full mutual bandwidth.
+    /// Require each node's devices to be in one full-bandwidth (NVLink) group.
     #[arg(long)]
     pub same_island: bool,
-    /// Only this device, by its UUID; may be repeated. `holdfast gpus` lists them.
+    /// Restrict to this device UUID (see `holdfast gpus`); repeatable.
     #[arg(long, value_name = "GPU-UUID")]
     pub device: Vec<DeviceId>,
-    /// Only on nodes that their operators have labelled so, such as cooling=liquid; may be repeated. `holdfast nodes` shows
-    /// labels.
+    /// Require this node label, such as cooling=liquid (see `holdfast nodes`); repeatable.
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
-    /// What the work is: it then prefers the models that suit it, the cheapest first, and takes others when those are not free.
+    /// Workload class; prefers suitable models, cheapest first, and falls back to others.
     #[arg(long, value_enum, value_name = "CLASS")]
     pub work: Option<WorkClass>,
-    /// What is better, and how much: `MODEL=WEIGHT` or `zone:ZONE=WEIGHT`, weights 1 to 1000; may be repeated. It rules
-    /// nothing out; weights of model and zone add up.
-    #[arg(long, value_name = "WHAT=WEIGHT", value_parser = prefer)]
+    /// Soft preference: `MODEL=WEIGHT` or `zone:ZONE=WEIGHT`, weights 1 to 1000; repeatable. Model and zone weights add up.
+    #[arg(long, value_name = "TARGET=WEIGHT", value_parser = prefer)]
     pub prefer: Vec<Preference>,
-    /// Who pays.
+    /// Tenant to bill.
     #[arg(long)]
     pub tenant: Option<Name>,
 }
@@ -75,13 +73,13 @@ pub struct PlaceArgs {
 /// What is wanted, where, and in which order.
 #[derive(Debug, Args)]
 pub struct ShapeArgs {
-    /// Which devices, and where.
+    /// Resources and placement constraints.
     #[command(flatten)]
     pub place: PlaceArgs,
     /// Split the GPUs evenly over exactly N nodes: `16xh100 --nodes 2` is 8 on each.
     #[arg(long, value_name = "N", aliases = ["nnodes", "num-nodes"], conflicts_with = "single_node", value_parser = clap::value_parser!(u32).range(1..))]
     pub nodes: Option<u32>,
-    /// Place in the queue; higher first.
+    /// Scheduling priority; higher goes first, and preempts lower if the operator enables it.
     #[arg(long, default_value_t = PRIORITY_DEFAULT)]
     pub priority: u8,
 }
@@ -162,7 +160,7 @@ fn capability(text: &str) -> Result<u16, String> {
     let version = digits(major, 3).zip(digits(minor, 1));
     version
         .map(|(major, minor)| major * 10 + minor)
-        .ok_or_else(|| "a compute capability is such as 9.0".to_owned())
+        .ok_or_else(|| "expected a compute capability such as 9.0".to_owned())
 }
 
 fn kind(text: &str) -> Result<DeviceKind, String> {
@@ -170,12 +168,12 @@ fn kind(text: &str) -> Result<DeviceKind, String> {
         "gpu" => Ok(DeviceKind::Gpu),
         "fpga" => Ok(DeviceKind::Fpga),
         "other" => Ok(DeviceKind::Other),
-        _ => Err("a device is a gpu, an fpga or other".to_owned()),
+        _ => Err("expected gpu, fpga or other".to_owned()),
     }
 }
 
 fn prefer(text: &str) -> Result<Preference, String> {
-    let wrong = || "write what is better and how much, such as a100=3 or zone:a=2, weights 1 to 1000".to_owned();
+    let wrong = || "expected a preference such as a100=3 or zone:a=2, weights 1 to 1000".to_owned();
     let (what, weight) = text.split_once('=').ok_or_else(wrong)?;
     let (zone, name) = match what.strip_prefix("zone:") {
         Some(zone) => (true, zone.to_owned()),

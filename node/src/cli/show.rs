@@ -20,13 +20,13 @@ use super::which::{self, Which};
 /// Which leases.
 #[derive(Debug, Args)]
 pub struct LeasesArgs {
-    /// Ended ones instead of live ones.
+    /// List ended leases instead of active ones.
     #[arg(long)]
     pub ended: bool,
-    /// Only this tenant's.
+    /// Filter by tenant.
     #[arg(long)]
     pub tenant: Option<Name>,
-    /// At most this many.
+    /// Maximum number of leases to list.
     #[arg(long, default_value_t = 100)]
     pub limit: u32,
 }
@@ -34,7 +34,7 @@ pub struct LeasesArgs {
 /// A lease.
 #[derive(Debug, Args)]
 pub struct ShowArgs {
-    /// Its id, such as lease-12, or the label that it was given with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
 }
@@ -42,27 +42,27 @@ pub struct ShowArgs {
 /// A lease and how much more time.
 #[derive(Debug, Args)]
 pub struct RenewArgs {
-    /// Its id, such as lease-12, or the label that it was given with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
-    /// How much more, such as 1h.
+    /// Time to add, such as 1h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub more: Span,
 }
 
 /// What becomes of the work, for `--help`.
 pub const RESIZE_HELP: &str = "\
-The lease must have been asked for as elastic, such as 2-8xh100. Its work is stopped (SIGTERM, its grace, SIGKILL) as soon as
-the other size can be had, and goes on from its newest saved state; without one it begins anew. HOLDFAST_GANG_DEVICES,
-HOLDFAST_LOCAL_DEVICES and HOLDFAST_WORLD_SIZE tell it the new size.";
+The lease must be elastic, such as 2-8xh100. Once the new size is available, the workload is stopped (SIGTERM, grace
+period, SIGKILL) and resumes from its latest checkpoint, or from scratch if it has none. HOLDFAST_GANG_DEVICES,
+HOLDFAST_LOCAL_DEVICES and HOLDFAST_WORLD_SIZE hold the new size.";
 
 /// An elastic lease and its size.
 #[derive(Debug, Args)]
 pub struct ResizeArgs {
-    /// Its id, such as lease-12, or the label that it was given with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
-    /// Most devices that it is to have, within what was asked for.
+    /// New maximum device count, within the range originally requested.
     pub devices: u32,
 }
 
@@ -81,7 +81,7 @@ pub async fn leases(args: LeasesArgs, client: &Client, console: &mut Console<'_>
         .body;
     console.show(&list, |console, list| table(console, &list.leases))?;
     if list.leases.is_empty() && !args.ended {
-        console.tell("no live leases; `holdfast leases --ended` lists those that have ended");
+        console.tell("no active leases; `holdfast leases --ended` lists ended ones");
     }
     Ok(())
 }
@@ -127,7 +127,7 @@ pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>)
         .await?
         .body;
     console.show(&done, |_, _| {
-        format!("{lease} ends; work that runs is being stopped, and what it ran is charged")
+        format!("{lease} released; any running workload is being stopped, and time used is billed")
     })
 }
 
@@ -142,7 +142,7 @@ pub async fn renew(args: RenewArgs, client: &Client, console: &mut Console<'_>) 
         .command(Method::POST, &format!("/v1/leases/{lease}/renew"), &order)
         .await?
         .body;
-    console.show(&done, |_, _| format!("{lease} may run {} longer", args.more))
+    console.show(&done, |_, _| format!("{lease} extended by {}", args.more))
 }
 
 /// Gives an elastic lease another size.
@@ -158,7 +158,7 @@ pub async fn resize(args: ResizeArgs, client: &Client, console: &mut Console<'_>
         .body;
     console.show(&done, |_, _| {
         format!(
-            "{lease} is to have {} devices at most; `holdfast why {lease}` tells how it goes on",
+            "{lease} will be resized to at most {} devices; see `holdfast why {lease}` for progress",
             args.devices
         )
     })
@@ -193,7 +193,7 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             lease.label.as_ref().map(ToString::to_string).unwrap_or_default(),
         ),
         ("status", format!("{} since {}", status(lease), when(lease.since_ms))),
-        ("waits", lease.waits_because.clone().unwrap_or_default()),
+        ("wait reason", lease.waits_because.clone().unwrap_or_default()),
         (
             "exit code",
             lease.exit_code.map(|code| code.to_string()).unwrap_or_default(),
@@ -204,11 +204,11 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             lease.reservation.map(|claimed| claimed.to_string()).unwrap_or_default(),
         ),
         ("requested", when(lease.requested_ms)),
-        ("length", Span(lease.duration_ms).to_string()),
+        ("duration", Span(lease.duration_ms).to_string()),
         ("starts by", lease.start_by_ms.map(when).unwrap_or_default()),
         ("expires", lease.expires_ms.map(when).unwrap_or_default()),
         ("plan", word(&lease.plan)),
-        ("if unheard", word(&lease.isolation)),
+        ("isolation", word(&lease.isolation)),
         (
             "cap",
             lease
@@ -220,7 +220,7 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             "rate",
             lease
                 .micros_per_hour
-                .map(|rate| format!("{} an hour", money(rate, &lease.currency)))
+                .map(|rate| format!("{} per hour", money(rate, &lease.currency)))
                 .unwrap_or_default(),
         ),
         (
@@ -231,7 +231,7 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             },
         ),
         (
-            "saved step",
+            "checkpoint step",
             lease.checkpoint_step.map(|step| step.to_string()).unwrap_or_default(),
         ),
         (
@@ -239,7 +239,7 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             if lease.epoch == 0 {
                 String::new()
             } else {
-                format!("epoch {}, start {}", lease.epoch, lease.attempt)
+                format!("epoch {}, attempt {}", lease.epoch, lease.attempt)
             },
         ),
         ("command", render::command(&lease.command)),

@@ -39,21 +39,21 @@ const LAST_WORD: Duration = Duration::from_secs(3);
 /// Which subscription, and what it is about when it is new.
 #[derive(Debug, Args)]
 pub struct SubscribeArgs {
-    /// Its name. The first use makes it; later ones go on behind what was acknowledged last.
+    /// Subscription name; created on first use, then resumed after the last acknowledged event.
     pub name: Name,
-    /// Where a new one begins: now, start (the first event that is kept), or strictly after a position.
-    #[arg(long, value_name = "PLACE", default_value = "now")]
+    /// Where a new subscription starts: now, start (the oldest retained event), or after a given position.
+    #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: String,
-    /// Print what there is, acknowledge it, and end.
+    /// Print and acknowledge pending events, then exit.
     #[arg(long)]
     pub once: bool,
-    /// Acknowledge nothing: whoever reads the output does, with `holdfast acknowledge`.
+    /// Do not acknowledge automatically; use `holdfast acknowledge`.
     #[arg(long)]
     pub no_acknowledge: bool,
-    /// The tenant that it belongs to, when that is not your own; for operators.
+    /// Owning tenant, if not your own (operators only).
     #[arg(long, value_name = "TENANT")]
     pub owner: Option<Name>,
-    /// What a new one is about; one that exists keeps its own.
+    /// Filters for a new subscription; an existing one keeps its own.
     #[command(flatten)]
     pub filter: FilterArgs,
 }
@@ -61,9 +61,9 @@ pub struct SubscribeArgs {
 /// Which subscription.
 #[derive(Debug, Args)]
 pub struct UnsubscribeArgs {
-    /// Its name.
+    /// Subscription name.
     pub name: Name,
-    /// The tenant that it belongs to, when that is not your own; for operators.
+    /// Owning tenant, if not your own (operators only).
     #[arg(long, value_name = "TENANT")]
     pub owner: Option<Name>,
 }
@@ -71,11 +71,11 @@ pub struct UnsubscribeArgs {
 /// How far a reader has come.
 #[derive(Debug, Args)]
 pub struct AcknowledgeArgs {
-    /// The subscription.
+    /// Subscription name.
     pub name: Name,
-    /// The last position that is done with, such as 12.0.
+    /// Last processed position, such as 12.0.
     pub through: Cursor,
-    /// The tenant that it belongs to, when that is not your own; for operators.
+    /// Owning tenant, if not your own (operators only).
     #[arg(long, value_name = "TENANT")]
     pub owner: Option<Name>,
 }
@@ -88,7 +88,7 @@ pub async fn subscribe(args: SubscribeArgs, client: &Client, console: &mut Conso
     let labels = Labels::fetch(client).await;
     let view = open(&args, &labels, client).await?;
     let through = view.acknowledged;
-    console.tell(&format!("subscription {}: reading on after {through}", args.name));
+    console.tell(&format!("subscription {}: resuming after {through}", args.name));
     let mut acks = Acks::new(client, path(&args.name, args.owner.as_ref(), "/cursor"), through);
     acks.asleep = args.no_acknowledge;
     let read = match args.once {
@@ -100,7 +100,7 @@ pub async fn subscribe(args: SubscribeArgs, client: &Client, console: &mut Conso
     match read {
         Err(CliError::Interrupted { exit_code, .. }) => {
             let goes_on = format!(
-                "stopped; `holdfast subscribe {}` goes on after {}",
+                "stopped; `holdfast subscribe {}` resumes after {}",
                 args.name, acks.done
             );
             finished?;
@@ -119,8 +119,8 @@ async fn open(args: &SubscribeArgs, labels: &Labels, client: &Client) -> Result<
         Ok(found) if wanted == EventFilter::default() || wanted == found.body.filter => return Ok(found.body),
         Ok(_) => {
             return Err(CliError::Usage(format!(
-                "subscription {0} is about other events (`holdfast subscriptions` says which): leave the filters out, \
-                 or take another name, or begin anew after `holdfast unsubscribe {0}`",
+                "subscription {0} has different filters (see `holdfast subscriptions`); omit the filters, \
+                 use another name, or run `holdfast unsubscribe {0}` first",
                 args.name
             )));
         }
@@ -197,7 +197,7 @@ async fn read_for_ever(
                 acks.written(at);
             }
             Item::Compacted(next) => {
-                console.tell(&format!("events up to {next} are no longer kept; going on after them"));
+                console.tell(&format!("events up to {next} are no longer retained; skipping them"));
                 acks.written(next);
             }
             Item::Bookmark(next) => acks.passed(next),
@@ -336,7 +336,7 @@ pub async fn acknowledge(args: AcknowledgeArgs, client: &Client, console: &mut C
     let cursor = path(&args.name, args.owner.as_ref(), "/cursor");
     let done: Applied = client.command(Method::PUT, &cursor, &said).await?.body;
     console.show(&done, |_, _| {
-        format!("subscription {} is told what is after {}", args.name, args.through)
+        format!("subscription {} acknowledged through {}", args.name, args.through)
     })
 }
 
@@ -350,7 +350,7 @@ pub async fn unsubscribe(args: UnsubscribeArgs, client: &Client, console: &mut C
         .command(Method::DELETE, &place, &serde_json::json!({}))
         .await?
         .body;
-    console.show(&done, |_, _| format!("subscription {} is forgotten", args.name))
+    console.show(&done, |_, _| format!("subscription {} deleted", args.name))
 }
 
 /// Lists subscriptions.
@@ -373,9 +373,9 @@ pub async fn subscriptions(client: &Client, console: &mut Console<'_>) -> Result
         let heads = [
             "subscription",
             "owner",
-            "about",
+            "filter",
             "acknowledged",
-            "entries since",
+            "entries behind",
             "last",
         ];
         render::table(console.width, &heads, rows)

@@ -15,15 +15,15 @@ use super::{amount, render};
 /// What to do with tenants.
 #[derive(Debug, Subcommand)]
 pub enum TenantCommand {
-    /// Make a tenant, or change what it may hold; what is not named stays as it is.
+    /// Create a tenant or update its quota; omitted settings are unchanged.
     Set {
-        /// Its name.
+        /// Tenant name.
         tenant: Name,
-        /// Most devices in all its leases together, or `any` [a new tenant: any].
+        /// Maximum devices across all its leases, or `any` (the default for a new tenant).
         #[arg(long, value_name = "DEVICES", value_parser = most)]
         devices: Option<Most>,
     },
-    /// Bound what a tenant may have of single models, spend in an hour, and ask for in the queue; what is not named stays as it is.
+    /// Limit a tenant's devices per model, hourly spend and priority; omitted limits are unchanged.
     #[command(after_help = LIMIT_HELP)]
     Limit(LimitArgs),
     /// List tenants.
@@ -32,24 +32,24 @@ pub enum TenantCommand {
 
 /// How limits count, for `--help`.
 const LIMIT_HELP: &str = "\
-A lease that waits counts with the model that it names alone and with the least that it can cost; one that has devices with
-what it was granted. A request is refused when nothing that it accepts is left; one that was accepted and finds too little
-left when its turn comes waits. A limit that is lowered stops no work.
+A waiting lease counts at its lowest possible cost, and against a model's limit only if it names that model alone.
+A placed lease counts as allocated. A request is rejected if the limits leave nothing that it accepts; an accepted lease
+that would exceed a limit when scheduled keeps waiting. Lowering a limit does not stop running workloads.
 
 Example: holdfast tenant limit blue --model h100=8 --model a100=any --per-hour 60";
 
 /// A tenant and its limits.
 #[derive(Debug, Args)]
 pub struct LimitArgs {
-    /// Its name.
+    /// Tenant name.
     pub tenant: Name,
-    /// Most devices of a model, or `any`; may be repeated.
+    /// Maximum devices of a model, or `any`; repeatable.
     #[arg(long = "model", value_name = "MODEL=DEVICES", value_parser = model_limit, required_unless_present_any = ["per_hour", "priority"])]
     pub models: Vec<(Name, Most)>,
-    /// Most that its leases may cost together in an hour, in units of the currency, or `any`.
+    /// Maximum hourly cost across all its leases, in the cluster's currency, or `any`.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = spend)]
     pub per_hour: Option<Spend>,
-    /// Greatest priority that each of its leases may ask for, or `any`.
+    /// Maximum lease priority, or `any`.
     #[arg(long, value_name = "PRIORITY", value_parser = rank)]
     pub priority: Option<Rank>,
 }
@@ -64,7 +64,7 @@ fn rank(text: &str) -> Result<Rank, String> {
         most => most
             .parse()
             .map(|most| Rank(Some(most)))
-            .map_err(|_| "write a priority from 0 to 255, or `any`".to_owned()),
+            .map_err(|_| "expected a priority from 0 to 255, or `any`".to_owned()),
     }
 }
 
@@ -80,7 +80,7 @@ fn spend(text: &str) -> Result<Spend, String> {
 }
 
 fn model_limit(text: &str) -> Result<(Name, Most), String> {
-    let wrong = || "write a model and how many devices of it, such as h100=8 or h100=any".to_owned();
+    let wrong = || "expected MODEL=DEVICES, such as h100=8 or h100=any".to_owned();
     let (model, count) = text.split_once('=').ok_or_else(wrong)?;
     let model: Name = model
         .to_ascii_lowercase()
@@ -99,7 +99,7 @@ fn most(text: &str) -> Result<Most, String> {
         count => count
             .parse()
             .map(|count| Most(Some(count)))
-            .map_err(|_| "write how many devices, or `any`".to_owned()),
+            .map_err(|_| "expected a device count, or `any`".to_owned()),
     }
 }
 
@@ -118,8 +118,8 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                 .await?
                 .body;
             console.show(&done, |_, _| match devices {
-                Some(Most(most)) => format!("tenant {tenant} may hold {}", allowance(most)),
-                None => format!("tenant {tenant} is there; what it may hold is as it was (`--devices` changes it)"),
+                Some(Most(most)) => format!("tenant {tenant} quota set to {}", allowance(most)),
+                None => format!("tenant {tenant} configured; quota unchanged (set it with `--devices`)"),
             })
         }
         TenantCommand::Limit(args) => limit(args, client, console).await,
@@ -134,7 +134,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                         limits(tenant),
                     ]
                 });
-                render::table(console.width, &["tenant", "may have", "has", "limits"], rows)
+                render::table(console.width, &["tenant", "quota", "in use", "limits"], rows)
             })
         }
     }
@@ -156,7 +156,7 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
         .await?
         .body;
     console.show(&done, |_, _| {
-        format!("the limits of tenant {tenant} are in force; `holdfast tenant list` shows them")
+        format!("limits of tenant {tenant} updated; see `holdfast tenant list`")
     })
 }
 
@@ -164,7 +164,7 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
 fn has(tenant: &TenantView) -> String {
     match tenant.devices_held.saturating_sub(tenant.devices) {
         0 => tenant.devices.to_string(),
-        waits => format!("{}, {waits} more asked for", tenant.devices),
+        waits => format!("{}, {waits} more requested", tenant.devices),
     }
 }
 
@@ -176,8 +176,8 @@ fn limits(tenant: &TenantView) -> String {
         .map(|limit| format!("{} of {} {}", limit.devices_held, limit.devices_max, limit.model));
     let money = tenant
         .micros_per_hour_max
-        .map(|most| format!("{} of {} an hour", micros(tenant.micros_per_hour), micros(most)));
-    let priority = tenant.priority_max.map(|most| format!("priority {most} at most"));
+        .map(|most| format!("{} of {} per hour", micros(tenant.micros_per_hour), micros(most)));
+    let priority = tenant.priority_max.map(|most| format!("max priority {most}"));
     models.chain(money).chain(priority).collect::<Vec<_>>().join(", ")
 }
 

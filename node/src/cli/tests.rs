@@ -298,7 +298,7 @@ async fn a_lease_is_priced_agreed_to_followed_and_ends_with_the_exit_code_of_its
         assert_eq!(i32::from(ended.code), wanted, "{ended:?}");
         assert_eq!(ended.out, "step 1\nstep 2\n");
         for said in [
-            "5.00 USD an hour",
+            "5.00 USD per hour",
             "10.00 USD for 2h",
             "lease? [y/N]",
             "Submitted lease-",
@@ -352,11 +352,11 @@ async fn commands_print_what_a_person_reads_and_what_a_program_parses() {
         ),
         ("tenant set blue --devices 4".to_owned(), "4 devices", "/index"),
         ("tenant list".to_owned(), "default", "/tenants/0/tenant"),
-        ("cordon n1 -m fan".to_owned(), "no new work", "/index"),
-        ("uncordon n1".to_owned(), "takes work", "/index"),
+        ("cordon n1 -m fan".to_owned(), "n1 cordoned", "/index"),
+        ("uncordon n1".to_owned(), "n1 uncordoned", "/index"),
         ("note tests hello".to_owned(), "written", "/index"),
-        (format!("renew {lease} --for 1h"), "longer", "/index"),
-        (format!("release {lease}"), "ends", ""),
+        (format!("renew {lease} --for 1h"), "extended by", "/index"),
+        (format!("release {lease}"), "released", ""),
     ] {
         let told = person.run(&line).await;
         assert_eq!(told.code, code::DONE, "{line}: {told:?}");
@@ -407,9 +407,9 @@ async fn without_a_leader_a_read_says_so_soon_and_what_one_node_knows_is_there_f
     }
     let status = person.run("cluster status --stale").await;
     for said in [
-        "none heard: n1 led in term 1 and was last heard 7s ago",
-        "1 of 1 ready when a leader was last heard, 7s ago",
-        "n1 answers",
+        "none reachable: n1 led term 1 and was last seen 7s ago",
+        "1 of 1 ready at last leader contact, 7s ago",
+        "n1 reachable",
     ] {
         assert!(status.out.contains(said), "{said}: {status:?}");
     }
@@ -455,7 +455,7 @@ async fn a_lease_is_named_by_its_id_or_by_its_label() {
         .await;
     let both = person.run("release training").await;
     assert_eq!(both.code, code::REFUSED, "{both:?}");
-    assert!(both.err.contains(&lease) && both.err.contains("by its id"), "{both:?}");
+    assert!(both.err.contains(&lease) && both.err.contains("by ID"), "{both:?}");
     world.finish(lease.parse().unwrap(), 0);
     let ended = person.run(&format!("show {lease}")).await;
     assert!(!ended.out.contains("so far"), "{ended:?}");
@@ -475,9 +475,9 @@ async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
     assert_eq!(made.code, code::DONE, "{made:?}");
     for said in [
         "2xh100 on n1",
-        "5.00 USD an hour",
-        "20.00 USD in all",
-        "2.00 USD at least if it is cancelled",
+        "5.00 USD per hour",
+        "20.00 USD in total",
+        "at least 2.00 USD if cancelled",
         "reserve? [y/N]",
     ] {
         assert!(made.err.contains(said), "{said}: {made:?}");
@@ -507,7 +507,7 @@ async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
     assert!(in_use.err.contains(&format!("{lease} claims {id}")), "{in_use:?}");
     person.run(&format!("release {lease}")).await;
     let over = person.run(&format!("unreserve {id}")).await;
-    assert!(over.out.contains("it came to 2.00"), "{over:?}");
+    assert!(over.out.contains("charged 2.00"), "{over:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -521,19 +521,19 @@ async fn tokens_and_tenants_keep_what_was_said_of_them() {
         .json();
     assert!(person.run("token list").await.out.contains("dashboard"));
     let revoke = format!("token revoke {}", made["id"].as_str().unwrap());
-    assert!(person.run(&revoke).await.out.contains("is revoked"));
+    assert!(person.run(&revoke).await.out.trim_end().ends_with(" revoked"));
     let again = person.run(&revoke).await;
     assert_eq!(again.code, code::DONE, "{again:?}");
-    assert!(again.out.contains("was revoked before; nothing changed"), "{again:?}");
+    assert!(again.out.contains("was already revoked; nothing changed"), "{again:?}");
 
     assert!(
         person
             .run("tenant set blue --devices 4")
             .await
             .out
-            .contains("may hold 4 devices")
+            .contains("quota set to 4 devices")
     );
-    assert!(person.run("tenant set blue").await.out.contains("as it was"));
+    assert!(person.run("tenant set blue").await.out.contains("quota unchanged"));
     assert!(person.run("tenant list").await.out.contains("4 devices"));
     assert!(
         person

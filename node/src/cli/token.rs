@@ -20,14 +20,13 @@ use super::render;
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Make a token. By default it admits one machine; with --role operator, tenant, subscriber or read-only it speaks for a
-    /// person or a program.
+    /// Create a single-use join token (default), or an access token with --role operator, tenant, subscriber or read-only.
     Create(CreateArgs),
     /// List tokens.
     List,
     /// Revoke a token.
     Revoke {
-        /// Its id, as `holdfast token list` shows it.
+        /// Token ID, from `holdfast token list`.
         token: TokenId,
     },
 }
@@ -35,19 +34,19 @@ pub enum TokenCommand {
 /// What a token is made with.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// What it allows: replica, worker or witness admit a machine; operator, tenant, subscriber and read-only speak for somebody.
+    /// Role: replica, worker or witness for a join token; operator, tenant, subscriber or read-only for an access token.
     #[arg(long, value_enum, default_value = "replica")]
     pub role: RoleWord,
-    /// The tenant that it is bound to.
+    /// Tenant to scope the token to.
     #[arg(long)]
     pub tenant: Option<Name>,
-    /// The project that its leases belong to.
+    /// Project for leases created with the token.
     #[arg(long)]
     pub project: Option<Name>,
-    /// What it is for; only of a token that speaks for somebody.
+    /// Description (access tokens only).
     #[arg(long, short = 'm', default_value = "")]
     pub note: String,
-    /// How long it works, such as 30m [default: 15m for a machine, for ever otherwise].
+    /// Lifetime, such as 30m [default: 15m for join tokens, unlimited for access tokens].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub life: Option<Span>,
 }
@@ -55,19 +54,19 @@ pub struct CreateArgs {
 /// Every role that a token can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RoleWord {
-    /// A machine with devices that may vote.
+    /// Node with devices that is eligible to vote.
     Replica,
-    /// A machine with devices that never votes.
+    /// Non-voting node with devices.
     Worker,
-    /// A machine that votes and has no devices.
+    /// Voting node without devices.
     Witness,
-    /// Everything.
+    /// Full access.
     Operator,
-    /// Leases and reads of one tenant.
+    /// Lease and read access for one tenant.
     Tenant,
-    /// The event stream.
+    /// Event stream access.
     Subscriber,
-    /// Reads.
+    /// Read-only access.
     ReadOnly,
 }
 
@@ -83,7 +82,7 @@ impl CreateArgs {
         };
         if let Some(role) = access(self.role) {
             if role == Role::Tenant && self.tenant.is_none() {
-                return Err(CliError::Usage("a tenant's token needs --tenant".to_owned()));
+                return Err(CliError::Usage("a tenant token requires --tenant".to_owned()));
             }
             return Ok(TokenOrder::Access {
                 role,
@@ -99,14 +98,12 @@ impl CreateArgs {
             _ => NodeRole::Replica,
         };
         if self.tenant.is_some() || self.project.is_some() {
-            return Err(CliError::Usage(
-                "a token that admits a machine belongs to no tenant".to_owned(),
-            ));
+            return Err(CliError::Usage("a join token cannot belong to a tenant".to_owned()));
         }
         if !self.note.is_empty() {
             return Err(CliError::Usage(
-                "a token that admits a machine lives for minutes and carries no note: name the machine when it joins \
-                 (`holdfast join --name`), or write one into the log (`holdfast note`)"
+                "a join token is short-lived and cannot have a note; name the node with `holdfast join \
+                 --name`, or use `holdfast note`"
                     .to_owned(),
             ));
         }
@@ -124,13 +121,13 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
             let order = args.order()?;
             let made: TokenMade = client.command(Method::POST, "/v1/tokens", &order).await?.body;
             console.show(&made, |console, made| {
-                let until = made.expires_ms.map_or("until it is revoked".to_owned(), |at| {
+                let until = made.expires_ms.map_or("until revoked".to_owned(), |at| {
                     format!("until {}", render::when(at, &console.zone))
                 });
                 match &made.join_line {
-                    Some(line) => format!("{line}\n# admits one machine, works {until}; {JOIN_HINT}\n"),
+                    Some(line) => format!("{line}\n# admits one machine, valid {until}; {JOIN_HINT}\n"),
                     None => format!(
-                        "{}\n# token {}, works {until}; it is not shown again\n",
+                        "{}\n# token {}, valid {until}; it is not shown again\n",
                         made.token, made.id
                     ),
                 }
@@ -165,14 +162,14 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                 .command::<Applied>(Method::DELETE, &format!("/v1/tokens/{token}"), &serde_json::json!({}))
                 .await;
             match revoked {
-                Ok(done) => console.show(&done.body, |_, _| format!("token {token} is revoked")),
+                Ok(done) => console.show(&done.body, |_, _| format!("token {token} revoked")),
                 // What was wanted is so already: nothing is refused to whoever asks again.
                 Err(ClientError::Refused { problem })
                     if problem.rejection == Some(Rejection::TokenRevoked { token }) && problem.index.is_some() =>
                 {
                     let index = problem.index.unwrap_or_default();
                     console.show(&Applied { index }, |_, _| {
-                        format!("token {token} was revoked before; nothing changed")
+                        format!("token {token} was already revoked; nothing changed")
                     })
                 }
                 Err(error) => Err(error.into()),

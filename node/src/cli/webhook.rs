@@ -27,37 +27,37 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// What to do with webhooks.
 #[derive(Debug, Subcommand)]
 pub enum WebhookCommand {
-    /// Post events to a URL from now on. Prints the secret that they are signed with, once.
+    /// Create a webhook and print its signing secret once.
     Add(AddArgs),
-    /// List webhooks, and how their receivers are.
+    /// List webhooks and their delivery status.
     List,
-    /// Show one: how far its receiver is, what waits, and its dead letters.
+    /// Show a webhook's position, pending deliveries and dead letters.
     Show(WhichArgs),
-    /// Take one away.
+    /// Delete a webhook.
     Remove(WhichArgs),
-    /// Sign its events with another secret from now on. Prints that, once; the receiver keeps its place.
+    /// Rotate the signing secret and print it once; the delivery position is kept.
     Rotate(WhichArgs),
-    /// Post an event that says nothing, and tell whether the receiver takes it.
+    /// Send a test event and report whether the receiver accepts it.
     Test(WhichArgs),
-    /// Try dead letters once more, and what waits to be tried again now.
+    /// Retry dead letters and pending deliveries now.
     Retry(WhichArgs),
 }
 
 /// A new webhook.
 #[derive(Debug, Args)]
 pub struct AddArgs {
-    /// Where events are posted to: https://HOST/PATH.
+    /// Receiver URL, such as `https://HOST/PATH`.
     pub url: String,
-    /// Its name [default: made of the URL's host].
+    /// Webhook name [default: derived from the URL's host].
     #[arg(long)]
     pub name: Option<Name>,
-    /// Where it begins: now, start (the first event that is kept), or strictly after a position.
-    #[arg(long, value_name = "PLACE", default_value = "now")]
+    /// Where delivery starts: now, start (the oldest retained event), or after a given position.
+    #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: String,
-    /// The tenant that it belongs to, when that is not your own; for operators.
+    /// Owning tenant, if not your own (operators only).
     #[arg(long, value_name = "TENANT")]
     pub owner: Option<Name>,
-    /// What it is about; everything when nothing is said.
+    /// Event filters; all events by default.
     #[command(flatten)]
     pub filter: FilterArgs,
 }
@@ -65,9 +65,9 @@ pub struct AddArgs {
 /// Which webhook.
 #[derive(Debug, Args)]
 pub struct WhichArgs {
-    /// Its name.
+    /// Webhook name.
     pub name: Name,
-    /// The tenant that it belongs to, when that is not your own; for operators.
+    /// Owning tenant, if not your own (operators only).
     #[arg(long, value_name = "TENANT")]
     pub owner: Option<Name>,
 }
@@ -100,14 +100,14 @@ pub async fn webhook(command: WebhookCommand, client: &Client, console: &mut Con
         }
         WebhookCommand::Remove(which) => {
             let done: Applied = client.command(Method::DELETE, &which.path(""), &nothing).await?.body;
-            console.show(&done, |_, _| format!("webhook {} is removed\n", which.name))
+            console.show(&done, |_, _| format!("webhook {} removed\n", which.name))
         }
         WebhookCommand::Rotate(which) => {
             let path = which.path("/rotate");
             let made: WebhookMade = client.command(Method::POST, &path, &nothing).await?.body;
             console.show(&made, |_, made| {
                 format!(
-                    "{}\n# webhook {}: its events are signed with this secret from now on; it is not shown again\n",
+                    "{}\n# webhook {}: new signing secret, effective now; it is not shown again\n",
                     made.secret, made.name
                 )
             })
@@ -120,7 +120,7 @@ pub async fn webhook(command: WebhookCommand, client: &Client, console: &mut Con
                 .body;
             console.show(&done, |_, _| {
                 format!(
-                    "tried once more; `holdfast webhook show {}` tells what is left\n",
+                    "retry requested; see `holdfast webhook show {}` for remaining failures\n",
                     which.name
                 )
             })
@@ -142,7 +142,7 @@ async fn add(args: AddArgs, client: &Client, console: &mut Console<'_>) -> Resul
     let made: WebhookMade = client.command(Method::POST, &path, &made).await?.body;
     console.show(&made, |_, made| {
         format!(
-            "{}\n# webhook {}: its events are signed with this secret, which is not shown again\n# `holdfast webhook test {1}` posts one\n",
+            "{}\n# webhook {}: signing secret; it is not shown again\n# `holdfast webhook test {1}` sends a test event\n",
             made.secret, made.name
         )
     })
@@ -159,7 +159,7 @@ fn name_of(url: &str) -> Result<Name, CliError> {
         }
     };
     let name: String = host.unwrap_or_default().chars().map(plain).take(63).collect();
-    let unnamed = |_| CliError::Usage("the URL has no host that a name can be made of: say --name".to_owned());
+    let unnamed = |_| CliError::Usage("cannot derive a name from the URL's host; pass --name".to_owned());
     name.trim_matches('-').parse().map_err(unnamed)
 }
 
@@ -175,7 +175,7 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
         loop {
             let view: WebhookView = client.get(&which.path("")).await?.body;
             if view.acknowledged.index >= index {
-                return console.show(&view, |_, _| format!("the receiver of webhook {name} has taken it\n"));
+                return console.show(&view, |_, _| format!("webhook {name}: test event delivered\n"));
             }
             match (view.status.as_str(), &view.waiting) {
                 ("delivering", _) => {}
@@ -183,7 +183,7 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
                 ("retrying", Some(waiting)) if waiting.next_ms.is_none() => {}
                 ("retrying", Some(waiting)) => {
                     return Err(CliError::NotTaken(format!(
-                        "event {} was not taken: {}",
+                        "event {} was not delivered: {}",
                         waiting.event, waiting.reason
                     )));
                 }
@@ -192,7 +192,7 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
             sleep(LOOK_EVERY).await;
         }
     };
-    let late = || CliError::NotTaken(format!("no answer yet; `holdfast webhook show {name}` tells more"));
+    let late = || CliError::NotTaken(format!("no response yet; see `holdfast webhook show {name}`"));
     timeout(TEST_WITHIN, looking).await.unwrap_or_else(|_| Err(late()))
 }
 
@@ -200,10 +200,10 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
 fn hindered(status: &str) -> &'static str {
     match status {
         "token-ended" => {
-            "nothing is posted: the token that made the webhook was revoked or has expired; `holdfast webhook rotate` takes yours"
+            "delivery suspended: the webhook's token was revoked or has expired; `holdfast webhook rotate` binds it to yours"
         }
         "secret-lost" => {
-            "nothing is posted: the cluster was restored since, and the secret is gone; `holdfast webhook rotate` makes another"
+            "delivery suspended: the signing secret was lost in a cluster restore; `holdfast webhook rotate` creates a new one"
         }
         _ => "",
     }
@@ -225,9 +225,9 @@ fn table(list: &WebhookList, width: u16) -> String {
         "webhook",
         "owner",
         "url",
-        "about",
+        "filter",
         "status",
-        "entries since",
+        "entries behind",
         "dead letters",
     ];
     render::table(width, &heads, rows)
@@ -235,7 +235,7 @@ fn table(list: &WebhookList, width: u16) -> String {
 
 fn described(view: &WebhookView, console: &Console<'_>) -> String {
     let mut text = format!(
-        "{} posts {} to {}\nstatus {}; taken up to {}, {} entries of the log since\n",
+        "{} posts {} to {}\nstatus {}; delivered through {}, {} log entries behind\n",
         view.name,
         about(&view.filter),
         render::plain(&view.url),
@@ -246,7 +246,7 @@ fn described(view: &WebhookView, console: &Console<'_>) -> String {
     let tried = |one: &UndeliveredView| {
         let when = render::when(one.at_ms, &console.zone);
         format!(
-            "event {} was tried {} times, last {when}: {}",
+            "event {} failed {} times, last {when}: {}",
             one.event,
             one.attempts,
             render::plain(&one.reason)
@@ -259,14 +259,14 @@ fn described(view: &WebhookView, console: &Console<'_>) -> String {
         let next = waiting
             .next_ms
             .map_or("now".to_owned(), |at| render::when(at, &console.zone));
-        text.push_str(&format!("{}; again {next}\n", tried(waiting)));
+        text.push_str(&format!("{}; next attempt {next}\n", tried(waiting)));
     }
     for letter in &view.dead_letters {
         text.push_str(&format!("dead letter: {}\n", tried(letter)));
     }
     if !view.dead_letters.is_empty() {
         text.push_str(&format!(
-            "`holdfast webhook retry {}` tries dead letters once more\n",
+            "`holdfast webhook retry {}` retries dead letters\n",
             view.name
         ));
     }

@@ -27,7 +27,7 @@ pub enum Which {
 pub fn parse(text: &str) -> Result<Which, String> {
     if text.starts_with("reservation-") {
         return Err(
-            "this is a reservation, and a lease is expected; what a reservation came to is told by `holdfast events --type reservation-charged`"
+            "expected a lease, not a reservation; for reservation charges, see `holdfast events --type reservation-charged`"
                 .to_owned(),
         );
     }
@@ -56,7 +56,7 @@ impl Which {
             several => {
                 let ids: Vec<String> = several.iter().map(|lease| lease.id.to_string()).collect();
                 let told = format!(
-                    "several live leases are called {label}: {}; name one by its id",
+                    "several active leases are named {label}: {}; specify one by ID",
                     ids.join(", ")
                 );
                 return Err(CliError::LeaseUnknown(told));
@@ -64,8 +64,7 @@ impl Which {
         }
         let ended = labelled(label, true, client).await?;
         let newest = ended.iter().max_by_key(|lease| lease.since_ms).map(|lease| lease.id);
-        newest
-            .ok_or_else(|| CliError::LeaseUnknown(format!("no lease is called {label}; `holdfast leases` lists them")))
+        newest.ok_or_else(|| CliError::LeaseUnknown(format!("no lease named {label}; see `holdfast leases`")))
     }
 }
 

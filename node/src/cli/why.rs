@@ -13,7 +13,7 @@ use super::{plan, render};
 /// Which lease.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// Its id, such as lease-12, or the label that it was given with `lease --name`.
+    /// Lease ID, such as lease-12, or the name set with `lease --name`.
     #[arg(value_parser = which::parse)]
     pub lease: Which,
 }

@@ -509,7 +509,7 @@ async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_
     let listed = run(&cluster, &["events"]).await;
     let told = text(&listed.stderr);
     assert!(
-        listed.status.success() && told.contains("newer ones may be missing"),
+        listed.status.success() && told.contains("newer events may be missing"),
         "{told}"
     );
     let refused = run(&cluster, &["note", "without", "a leader", "--json"]).await;
@@ -535,7 +535,7 @@ async fn a_node_without_a_leader_still_serves_the_committed_stream_and_says_how_
     })
     .await;
     let shown = text(&run(&cluster, &["cluster", "status", "--stale"]).await.stdout);
-    for said in ["none heard", "a1 does not answer", "b1 does not answer", "c1 answers"] {
+    for said in ["none reachable", "a1 unreachable", "b1 unreachable", "c1 reachable"] {
         assert!(shown.contains(said), "{said}: {shown}");
     }
 }

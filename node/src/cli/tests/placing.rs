@@ -40,21 +40,27 @@ async fn an_operator_lets_priority_take_devices_and_bounds_what_a_tenant_may_ask
     world.jump(Duration::from_secs(660));
     person.run("note tests later").await;
     let plan = "plan 2xh100 --priority 20";
-    assert!(!person.run(plan).await.out.contains("give way"));
+    assert!(!person.run(plan).await.out.contains("would preempt once first"));
     let short = person.run("cluster preemption 1s").await;
     assert_eq!(short.code, code::REFUSED);
     assert!(short.err.contains("it must be 30s to 168h"), "{short:?}");
-    let said = "a higher priority takes devices that a lower one has had for 10m";
+    let said = "by priority, after a minimum run time of 10m";
     for line in ["cluster preemption 10m", "cluster status"] {
         let told = person.run(line).await;
         assert!(told.code == code::DONE && told.out.contains(said), "{line}: {told:?}");
     }
     let told = person.run(plan).await;
     assert!(
-        told.out.contains("give way to it when it is the first that waits: 1 "),
+        told.out.contains("would preempt once first in the queue: 1 "),
         "{told:?}"
     );
-    assert!(!person.run("plan 2xh100 --priority 10").await.out.contains("give way"));
+    assert!(
+        !person
+            .run("plan 2xh100 --priority 10")
+            .await
+            .out
+            .contains("would preempt once first")
+    );
 
     let done = person.run("tenant limit default --priority 100").await;
     assert_eq!(done.code, code::DONE, "{done:?}");
@@ -65,9 +71,9 @@ async fn an_operator_lets_priority_take_devices_and_bounds_what_a_tenant_may_ask
             .contains("priority for tenant default is 101; it must be 0 to 100"),
         "{refused:?}"
     );
-    assert!(person.run("tenant list").await.out.contains("priority 100 at most"));
+    assert!(person.run("tenant list").await.out.contains("max priority 100"));
     assert_eq!(person.run("cluster preemption off").await.code, code::DONE);
-    assert!(person.run("cluster status").await.out.contains("spot leases alone"));
+    assert!(person.run("cluster status").await.out.contains("spot leases only"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,7 +104,10 @@ async fn nodes_are_found_by_the_labels_that_their_operators_gave_them() {
     );
     let both = person.run("serve --label cooling=air --label cooling=liquid").await;
     assert_eq!(both.code, code::USAGE, "{both:?}");
-    assert!(both.err.contains("cooling=air or cooling=liquid, not both"), "{both:?}");
+    assert!(
+        both.err.contains("conflicting labels cooling=air and cooling=liquid"),
+        "{both:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -158,7 +167,7 @@ async fn prices_change_for_leases_that_come_later() {
     let set = person.run("price set h100 7.25").await;
     assert_eq!(
         (set.code, set.out.trim()),
-        (code::DONE, "h100 costs 7.25 USD an hour from now on")
+        (code::DONE, "h100 now costs 7.25 USD per hour")
     );
     assert!(person.run("price list").await.out.contains("7.25 USD"));
     let after = person.run(order).await.json()["lease"].as_str().unwrap().to_owned();
@@ -234,7 +243,7 @@ async fn a_model_that_is_not_here_is_told_beside_the_price_of_those_that_are() {
     person.types = "y\n".to_owned();
     let ended = person.run("lease 1x(h100|a100) --for 2h --detach -- true").await;
     assert_eq!(ended.code, code::DONE, "{ended:?}");
-    for said in ["1xh100: 2.50 USD an hour", "There is no a100 here."] {
+    for said in ["1xh100: 2.50 USD per hour", "This cluster has no a100."] {
         assert!(ended.err.contains(said), "{said}: {ended:?}");
     }
 }
@@ -274,7 +283,7 @@ async fn an_old_state_is_read_where_it_is_asked_for_and_never_written_to() {
     ] {
         let refused = person.run(line).await;
         assert!(
-            refused.code == code::USAGE && refused.err.contains("are for commands that read"),
+            refused.code == code::USAGE && refused.err.contains("apply only to commands that read"),
             "{line}: {refused:?}"
         );
     }

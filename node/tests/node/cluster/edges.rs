@@ -179,7 +179,7 @@ async fn a_folder_is_one_nodes_and_a_port_is_one_programs() {
     );
     assert!(!other.exists());
     let twice = machine.node_on(["0", "7777", "7777"], &["init"], &other);
-    told(machine.start_as(twice).await, 64, &["port 7777 is named twice"]);
+    told(machine.start_as(twice).await, 64, &["port 7777 is specified twice"]);
     node.stop().await;
 
     told(

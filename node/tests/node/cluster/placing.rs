@@ -90,7 +90,7 @@ async fn a_card_is_shared_up_to_the_whole_and_each_part_pays_its_part_over_a_res
     let error = text(&refused.stderr);
     assert_eq!(refused.status.code(), Some(64), "{error}");
     assert!(
-        error.contains("at character 8: only one device can be shared"),
+        error.contains("at character 8: a fractional GPU requires a count of 1"),
         "{error}"
     );
 }

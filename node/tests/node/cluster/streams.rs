@@ -220,8 +220,9 @@ async fn whoever_goes_away_from_a_lease_is_told_that_it_goes_on() {
         let live = cluster.json(&["leases"]).await.unwrap();
         let lease = live["leases"][0]["id"].as_str().unwrap().to_owned();
         assert_eq!(live["leases"][0]["status"], "active", "{live}");
-        let next =
-            format!("{lease} goes on: `holdfast logs -f {lease}` shows its output, `holdfast release {lease}` ends it");
+        let next = format!(
+            "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
+        );
         assert!(told.contains(&next), "{told}");
         run(&cluster, &["release", &lease]).await;
         status(&cluster, &lease, "ended").await;
@@ -300,7 +301,7 @@ async fn whoever_interrupts_at_the_price_leases_nothing_and_later_is_told_what_i
     let told = sent.told().await;
     send(node, Signal::CONT);
     assert!(
-        told.contains("it is not known whether it was leased") && told.contains("holdfast leases"),
+        told.contains("the lease may or may not have been created") && told.contains("holdfast leases"),
         "{told}"
     );
 }
@@ -457,5 +458,5 @@ async fn a_webhook_goes_on_behind_what_was_taken_when_the_node_that_delivers_is_
     assert_eq!(texts, ["1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12"]);
     let tested = run(&cluster, &["webhook", "test", "notes"]).await;
     assert!(tested.status.success(), "{}", text(&tested.stderr));
-    assert!(text(&tested.stdout).contains("has taken it"));
+    assert!(text(&tested.stdout).contains("test event delivered"));
 }
