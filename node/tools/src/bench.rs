@@ -22,7 +22,7 @@ use crate::demo::{DemoError, interruptible};
 use crate::local::LocalError;
 use crate::output::tell;
 
-/// Flags of `holdfast bench`.
+/// Benchmark writes, leases and failover on this machine.
 #[derive(Debug, Clone, clap::Args)]
 pub struct BenchFlags {
     #[command(subcommand)]
@@ -31,21 +31,21 @@ pub struct BenchFlags {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 enum Bench {
-    /// Committed writes a second on three nodes, from separate client processes through authentication and decide.
+    /// Measure write throughput on three nodes from separate client processes, including authentication and validation.
     Log(log::LogFlags),
-    /// From the request of a lease to its process running, as the client sees it.
+    /// Measure client-observed latency from lease request to running process.
     Lease(lease::LeaseFlags),
-    /// From the loss of a node to the lease's work running elsewhere, and whether it ever ran twice.
+    /// Measure failover time after node loss, and check for duplicate execution.
     Failover(failover::FailoverFlags),
-    /// Leases and gangs granted a second, end to end, by three nodes that carry models of a thousand hosts.
+    /// Measure end-to-end lease and gang placement throughput on three nodes with 1,000 modelled hosts.
     Grants(grants::GrantsFlags),
-    /// Decisions of the scheduler's packer on one thread, on a full pool in which leases come and go.
+    /// Measure single-threaded packer throughput on a full pool with lease churn.
     Scheduler(scheduler::SchedulerFlags),
-    /// Gangs of 2 to 1,000 GPUs over islands and racks, laid by the scheduler, by best fit and by FGD.
+    /// Compare the scheduler, best fit and FGD on gangs of 2 to 1,000 GPUs across islands and racks.
     Gangs(gangs::GangsFlags),
-    /// Delivery of events to many subscribers of one node, and what it costs the node.
+    /// Measure event fan-out latency and CPU cost on one node.
     Events(events::EventsFlags),
-    /// A replica that was away while a million entries were written catches up while writes go on.
+    /// Measure how fast a replica catches up on a million entries under write load.
     Replica(replica::ReplicaFlags),
     #[command(hide = true)]
     LogClient(log::ClientFlags),
@@ -68,7 +68,7 @@ pub enum BenchError {
     #[error("request failed")]
     Client(#[from] ClientError),
     /// No network of its own could be made.
-    #[error("cannot make a network of its own")]
+    #[error("cannot create an isolated network")]
     Lab(#[from] crate::local::lab::LabError),
     /// The cluster with modelled hosts failed.
     #[error(transparent)]
@@ -83,7 +83,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => {
-            eprintln!("holdfast bench: cannot find its own program: {error}");
+            eprintln!("holdfast bench: cannot locate the current executable: {error}");
             return 1;
         }
     };

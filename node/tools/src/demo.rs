@@ -18,16 +18,16 @@ pub(crate) use self::story::ready;
 use crate::local::{LocalCluster, LocalError, LocalSpec};
 use crate::output::tell;
 
-/// Flags of `holdfast demo`.
+/// Run a local three-node demo with a job, failover and bill.
 #[derive(Debug, Clone, clap::Args)]
 pub struct DemoFlags {
-    /// Lease the arrivals of a real trace instead: a pod list in the openb format (CSV with creation and deletion times).
+    /// Replay a trace as leases instead: an openb pod list (CSV with creation and deletion times).
     #[arg(long, value_name = "PODS.csv")]
     pub trace: Option<PathBuf>,
-    /// How many arrivals of the trace to lease.
+    /// Number of trace arrivals to submit.
     #[arg(long, default_value_t = 300, requires = "trace", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub count: u64,
-    /// How much faster than in the trace time passes; by default so that the arrivals take about 30 seconds.
+    /// Time compression factor [default: fit the arrivals into about 30 seconds].
     #[arg(long, requires = "trace", value_parser = clap::value_parser!(u64).range(1..))]
     pub speed_up: Option<u64>,
 }
@@ -47,7 +47,7 @@ pub enum DemoError {
         why: String,
     },
     /// Something that was waited for did not happen.
-    #[error("{what} did not happen within {within:?}")]
+    #[error("timed out after {within:?} waiting for {what}")]
     Late {
         /// What was waited for.
         what: String,
@@ -64,7 +64,7 @@ pub async fn run(flags: DemoFlags, json: bool) -> u8 {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => {
-            eprintln!("holdfast demo: cannot find its own program: {error}");
+            eprintln!("holdfast demo: cannot locate the current executable: {error}");
             return 1;
         }
     };
@@ -77,7 +77,7 @@ pub async fn run(flags: DemoFlags, json: bool) -> u8 {
     };
     match interruptible(work).await {
         None => {
-            stage.say("interrupted; everything that was started is gone");
+            stage.say("interrupted; cleanup complete");
             130
         }
         Some(Ok(summary)) => {

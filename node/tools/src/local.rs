@@ -49,7 +49,7 @@ pub enum LocalError {
         source: io::Error,
     },
     /// A command ended with an error.
-    #[error("`holdfast {command}` ended with {code}: {text}")]
+    #[error("`holdfast {command}` exited with {code}: {text}")]
     Command {
         /// The arguments.
         command: String,
@@ -67,7 +67,7 @@ pub enum LocalError {
         text: String,
     },
     /// A node did not get ready.
-    #[error("node {label} did not get ready: {text}")]
+    #[error("node {label} did not become ready: {text}")]
     NotReady {
         /// The node.
         label: String,
@@ -165,7 +165,7 @@ impl LocalCluster {
         let scratch = tempfile::Builder::new()
             .prefix("holdfast-local-")
             .tempdir()
-            .map_err(os("make a scratch folder"))?;
+            .map_err(os("create a temporary directory"))?;
         let mut cluster = Self {
             scratch,
             program: program.to_owned(),

@@ -25,9 +25,9 @@ use crate::trace::{Inventory, Trace};
 /// Whether the policy knows the mix beforehand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum MixKnowledge {
-    /// It learns the mix from requests that have come.
+    /// Learn the mix from requests as they arrive.
     Online,
-    /// It knows the mix of the whole list.
+    /// Use the mix of the whole trace.
     Known,
 }
 

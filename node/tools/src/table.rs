@@ -20,7 +20,7 @@ pub enum TableError {
         cause: std::io::Error,
     },
     /// It is larger than any table that is read.
-    #[error("{} has {bytes} bytes, {FILE_BYTES_MAX} at most are read", path.display())]
+    #[error("{} has {bytes} bytes; the limit is {FILE_BYTES_MAX}", path.display())]
     TooLarge {
         /// The file.
         path: PathBuf,
@@ -122,7 +122,7 @@ impl Table {
             // The parser lets an unclosed quote swallow the rows after it.
             let raw = text[offset..reader.position().byte() as usize].trim();
             if raw.contains('\n') && raw.matches('"').count() % 2 == 1 {
-                return Err(table.wrong_field(offset, has - 1, "this quote is not closed"));
+                return Err(table.wrong_field(offset, has - 1, "unclosed quote"));
             } else if record.iter().all(str::is_empty) {
                 continue;
             } else if needs == 0 {
@@ -146,7 +146,7 @@ impl Table {
     /// # Errors
     /// When there is none of that name.
     pub fn column(&self, name: &str) -> Result<usize, TableError> {
-        let missing = || format!("no column {name}; there are {}", self.columns.join(", "));
+        let missing = || format!("no column {name}; found {}", self.columns.join(", "));
         self.find(name).ok_or_else(|| self.wrong(1, 1, missing()))
     }
 
@@ -203,7 +203,7 @@ impl<'a> Row<'a> {
         let what = || {
             let (name, shown) = (&self.table.columns[column], shown(self.text(column)));
             format!(
-                "{name} is {shown}, a whole number from {} to {} is expected",
+                "{name} is {shown}, expected an integer from {} to {}",
                 range.start(),
                 range.end()
             )
@@ -266,22 +266,19 @@ mod tests {
         for (text, told) in [
             ("", "t.csv:1:1: expected a header row"),
             ("a,n\n\n", "t.csv:2:1: no rows follow the header"),
-            ("a,b\n1,2\n", "t.csv:1:1: no column n; there are a, b"),
-            (
-                "a,n\nü,x\n",
-                "t.csv:2:3: n is `x`, a whole number from 1 to 9 is expected",
-            ),
+            ("a,b\n1,2\n", "t.csv:1:1: no column n; found a, b"),
+            ("a,n\nü,x\n", "t.csv:2:3: n is `x`, expected an integer from 1 to 9"),
             (
                 "a,n\nü,3\n\nü,10\n",
-                "t.csv:4:3: n is `10`, a whole number from 1 to 9 is expected",
+                "t.csv:4:3: n is `10`, expected an integer from 1 to 9",
             ),
             ("a,n\n1\n", "t.csv:2:2: 1 fields, the header has 2"),
             ("a,n\n1,2,3\n", "t.csv:2:5: 3 fields, the header has 2"),
             ("a,n\r\n\"x,y\",2,3\r\n", "t.csv:2:9: 3 fields, the header has 2"),
-            ("n,a\n1,\"x\n2,y\n", "t.csv:2:3: this quote is not closed"),
+            ("n,a\n1,\"x\n2,y\n", "t.csv:2:3: unclosed quote"),
             (
                 "a,n\n1,18446744073709551616\n",
-                "t.csv:2:3: n is `18446744073709551616`, a whole number from 1 to 9 is expected",
+                "t.csv:2:3: n is `18446744073709551616`, expected an integer from 1 to 9",
             ),
         ] {
             assert_eq!(wrong(text), told);

@@ -74,7 +74,7 @@ impl Inventory {
         inventory.nodes.sort_by(|a, b| a.name.cmp(&b.name));
         let twice = inventory.nodes.windows(2).find(|pair| pair[0].name == pair[1].name);
         if let (Some(pair), Some(last)) = (twice, last) {
-            let what = format!("node {} is there twice", shown(&pair[0].name));
+            let what = format!("duplicate node {}", shown(&pair[0].name));
             return Err(last.wrong(table.column("sn")?, what));
         }
         Ok(inventory)
@@ -167,7 +167,7 @@ fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Re
     {
         for name in row.text(column).split('|') {
             if name.is_empty() {
-                return Err(row.wrong(column, "a model without a name"));
+                return Err(row.wrong(column, "empty model name"));
             }
             models.0 |= 1 << inventory.model(row, column, name)?;
         }

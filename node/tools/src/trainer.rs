@@ -19,26 +19,26 @@ use clap::Parser;
 /// Exit code of work that was told to stop and saved itself first: 128 + SIGTERM.
 const EXIT_TERMINATED: u8 = 143;
 
-/// Trains a small network on generated data; saves and resumes.
+/// Train a small network on synthetic data, with checkpoint and resume.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast-trainer", version)]
 struct Flags {
-    /// Steps to train in all, those of earlier runs included.
+    /// Total training steps, including those of earlier runs.
     #[arg(long, default_value_t = 1000)]
     steps: u64,
-    /// Save a checkpoint every so many steps.
+    /// Steps between checkpoints.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     interval: u64,
-    /// Seed of the weights and of the data.
+    /// Random seed for the weights and data.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Pause after each step, in milliseconds, so that a run lasts as long as wanted.
+    /// Delay after each step, in milliseconds, to lengthen the run.
     #[arg(long, default_value_t = 0)]
     step_ms: u64,
-    /// Units in each hidden layer; a checkpoint holds about 8 × the square of this in bytes.
+    /// Units per hidden layer; a checkpoint is about 8 × hidden² bytes.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=4096))]
     hidden: u64,
-    /// Where checkpoints go; without it nothing is saved.
+    /// Checkpoint directory; if unset, no checkpoints are written.
     #[arg(long, env = "HOLDFAST_CHECKPOINT_DIR")]
     checkpoint_dir: Option<PathBuf>,
 }

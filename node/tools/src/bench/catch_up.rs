@@ -34,10 +34,10 @@ const ROUNDS: usize = 5;
 /// Flags of the process that reads.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ReaderFlags {
-    /// The last event.
+    /// Last event to read.
     #[arg(long)]
     through: Cursor,
-    /// As JSON over HTTPS.
+    /// Use JSON over HTTPS.
     #[arg(long)]
     https: bool,
 }
@@ -153,7 +153,7 @@ async fn read_once(cluster: &LocalCluster, through: Cursor, https: bool) -> Resu
     })?;
     let reading: Reading = serde_json::from_slice(&output.stdout).map_err(|_| {
         let told = String::from_utf8_lossy(&output.stderr);
-        BenchError::Void(format!("the reader told no result: {told}"))
+        BenchError::Void(format!("the reader reported no result: {told}"))
     })?;
     Ok(Reading {
         node_us: cpu_us(pid).saturating_sub(before_us),
@@ -188,7 +188,7 @@ async fn read_frames(through: Cursor) -> Result<(u64, u64), BenchError> {
     }
     match stream.on_lane() {
         true => Ok((events, wrong)),
-        false => Err(BenchError::Void("the lane was not reached".to_owned())),
+        false => Err(BenchError::Void("the QUIC endpoint is unreachable".to_owned())),
     }
 }
 
@@ -197,7 +197,7 @@ fn on_lane() -> Result<Client, String> {
     let env = |name: &str| std::env::var(name).ok();
     let path = Credentials::path(&env).map_err(|error| error.to_string())?;
     let found = Credentials::find(&path, &Overrides::default()).map_err(|error| error.to_string())?;
-    let bearer = found.bearer.as_ref().ok_or("the credentials hold no token")?;
+    let bearer = found.bearer.as_ref().ok_or("the credentials contain no token")?;
     let lane = EventLane::new(&found, bearer).map_err(|error| error.to_string())?;
     Ok(addressed()?.with_lane(lane))
 }
@@ -213,7 +213,7 @@ async fn read_lines(through: Cursor) -> Result<(u64, u64), BenchError> {
     let mut lines = client
         .open(&format!("/v1/events?from=start&version={LATEST}"), true)
         .await?;
-    let broken = || BenchError::Void("the stream broke".to_owned());
+    let broken = || BenchError::Void("event stream failed".to_owned());
     let (mut events, mut wrong, mut last) = (0, 0, Cursor::default());
     while last < through {
         let line = lines.next().await.map_err(|_| broken())?.ok_or_else(broken)?;

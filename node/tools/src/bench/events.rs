@@ -34,16 +34,16 @@ const WITHIN: Duration = Duration::from_secs(120);
 /// Flags of `holdfast bench events`.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct EventsFlags {
-    /// Subscribers of one node, each on its own TLS connection.
+    /// Number of subscribers on one node, each with its own TLS connection.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=4_000))]
     subscribers: u64,
-    /// Events committed a second.
+    /// Events committed per second.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..=50_000))]
     rate: u64,
-    /// Seconds of writing, each time.
+    /// Duration of each write phase, in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Measure instead how fast one reader reads this many events from the disk of one node: rkyv over QUIC, and JSON over HTTPS.
+    /// Instead, measure one reader's throughput for this many events from disk, with rkyv over QUIC and JSON over HTTPS.
     #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..=100_000_000), conflicts_with_all = ["subscribers", "rate", "seconds"])]
     catch_up: Option<u64>,
 }
@@ -95,7 +95,7 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
             what: "run the subscribers".to_owned(),
             source,
         })?;
-    let silent = || BenchError::Void("the subscribers told no result".to_owned());
+    let silent = || BenchError::Void("the subscribers reported no result".to_owned());
     let mut told = BufReader::new(child.stdout.take().ok_or_else(silent)?).lines();
     let mut line = async || told.next_line().await.ok().flatten().ok_or_else(silent);
     line().await?;
@@ -109,7 +109,7 @@ pub(super) async fn measure(program: &Path, flags: &EventsFlags, json: bool) -> 
         .map_err(|error| BenchError::Void(error.to_string()))?;
     let result = tokio::time::timeout(WITHIN, line())
         .await
-        .map_err(|_| BenchError::Void(format!("not every subscriber had everything within {WITHIN:?}")))??;
+        .map_err(|_| BenchError::Void(format!("subscribers did not receive all events within {WITHIN:?}")))??;
     let result: Value = serde_json::from_str(&result).map_err(|_| silent())?;
     let own_us = crowd.cpu_us.saturating_sub(alone.cpu_us);
     let delivered = result["delivered"].as_u64().unwrap_or_default();
@@ -213,7 +213,7 @@ struct Subject {
 
 async fn read(client: &Client, begun: impl Fn()) -> Result<Given, BenchError> {
     let mut lines = client.open("/v1/events?from=now&type=annotated", true).await?;
-    let broken = || BenchError::Void("a stream broke".to_owned());
+    let broken = || BenchError::Void("event stream failed".to_owned());
     let (mut given, mut last) = (Given::default(), Cursor::default());
     // The first line is a bookmark: from here on nothing is missed.
     lines.next().await.map_err(|_| broken())?;

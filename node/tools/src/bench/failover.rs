@@ -25,7 +25,7 @@ use crate::output::tell;
 /// Flags of `holdfast bench failover`.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct FailoverFlags {
-    /// Nodes to lose, one after the other.
+    /// Number of sequential node failures.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     runs: u64,
 }
@@ -199,7 +199,7 @@ impl Attempt {
         let id = node
             .id
             .parse()
-            .map_err(|_| BenchError::Void(format!("`{}` is no node id", node.id)))?;
+            .map_err(|_| BenchError::Void(format!("invalid node ID `{}`", node.id)))?;
         let run = format!("0-{}-e{epoch}-a1", lease.trim_start_matches("lease-"));
         let folder = node.data.join("executor").join(format!("lease-{run}"));
         Ok(Self {
@@ -222,7 +222,7 @@ impl Attempt {
         };
         let late = || LocalError::NotReady {
             label: self.folder.display().to_string(),
-            text: "no first step".to_owned(),
+            text: "the workload reported no first step".to_owned(),
         };
         tokio::time::timeout(within, waiting).await.map_err(|_| late())?;
         Ok(())

@@ -12,19 +12,19 @@ use crate::replay::gangs::{Racks, run};
 /// Flags of `holdfast bench gangs`.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct GangsFlags {
-    /// Nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     nodes: u32,
-    /// GPUs of each node, all of one island.
+    /// GPUs per node, all in one island.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=64))]
     gpus_per_node: u32,
-    /// Nodes of one rack.
+    /// Nodes per rack.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     nodes_per_rack: u32,
-    /// How much is asked for, in per cent of all GPUs.
+    /// Demand as a percentage of GPU capacity.
     #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(1..=100))]
     load: u8,
-    /// Seed of the gangs.
+    /// Random seed for gang generation.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -41,7 +41,7 @@ pub(super) fn measure(flags: &GangsFlags, json: bool) -> Result<Value, BenchErro
         let ganged = run(racks, &mut *policy.make(racks), flags.load, flags.seed);
         if !json {
             tell(format_args!(
-                "{:8}  {:.2} % in use, waits p50 {} s, p99 {} s, {:.3} times the fewest nodes, {:.3} times the fewest racks",
+                "{:8}  {:.2} % in use, wait p50 {} s, p99 {} s, {:.3}x minimum nodes, {:.3}x minimum racks",
                 policy.word(),
                 ganged.allocated,
                 ganged.wait_p50_s,

@@ -46,13 +46,13 @@ pub(super) struct GrantsFlags {
     /// Modelled hosts with 8 devices each.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     hosts: u32,
-    /// Clients that each wait for one placement before they ask for the next.
+    /// Concurrent clients, each with one placement in flight.
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=8_000))]
     clients: u32,
-    /// Seconds to measure for, after one second of warming up; once for single devices, once for gangs of 8.
+    /// Seconds to measure after a one-second warmup; runs once for single devices and once for gangs of 8.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Devices of the one large gang that is placed on 200 hosts at the end; 0 for none.
+    /// Size in devices of the final large gang, placed on 200 hosts; 0 skips it.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(0..=1_024))]
     gang: u32,
 }
@@ -70,7 +70,7 @@ pub(super) async fn measure(program: &Path, flags: &GrantsFlags, json: bool) -> 
         tell(format_args!("{} hosts, {} clients", flags.hosts, flags.clients));
         for (what, granted) in [("leases of 1 device", &ones), ("gangs of 8 devices", &eights)] {
             tell(format_args!(
-                "{what}: {} a second, request to committed placement p50 {} ms, p99 {} ms, {} us of the nodes' CPU each",
+                "{what}: {} per second, request to committed placement p50 {} ms, p99 {} ms, {} us of node CPU each",
                 granted.per_s,
                 ms(granted.p50_us),
                 ms(granted.p99_us),

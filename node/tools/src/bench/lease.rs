@@ -26,7 +26,7 @@ pub(super) struct LeaseFlags {
     /// Leases to request.
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     count: u64,
-    /// Seconds to watch the idle cluster for, before the leases.
+    /// Seconds to measure the idle cluster first.
     #[arg(long, default_value_t = 10)]
     idle_s: u64,
 }

@@ -28,16 +28,16 @@ const NOTE_BYTES: usize = 256;
 /// Flags of `holdfast bench log`.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct LogFlags {
-    /// Clients that each wait for one write before they send the next.
+    /// Concurrent clients, each with one write in flight.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     clients: u64,
-    /// Processes that the clients are spread over.
+    /// Number of client processes.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=64))]
     processes: u64,
-    /// Seconds to measure for, after one second of warming up.
+    /// Seconds to measure after a one-second warmup.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Write with JSON over HTTPS instead of the client lane (rkyv over QUIC).
+    /// Use JSON over HTTPS instead of rkyv over QUIC.
     #[arg(long)]
     http: bool,
 }
@@ -77,7 +77,7 @@ pub(super) async fn measure(program: &Path, flags: &LogFlags, json: bool) -> Res
             source,
         })?;
         let told: Value = serde_json::from_slice(&output.stdout)
-            .map_err(|_| BenchError::Void("a client process told no result".to_owned()))?;
+            .map_err(|_| BenchError::Void("a client process reported no result".to_owned()))?;
         writes += told["writes"].as_u64().unwrap_or_default();
         failures += told["failures"].as_u64().unwrap_or_default();
         clients_us += told["cpu_us"].as_u64().unwrap_or_default();

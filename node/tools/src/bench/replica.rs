@@ -22,7 +22,7 @@ use crate::local::{LocalCluster, LocalSpec, lane_at};
 use crate::output::tell;
 
 /// What a replica says in its log when it has taken a snapshot in.
-const TAKEN_IN: &str = "took in a snapshot";
+const TAKEN_IN: &str = "received a snapshot";
 /// Writes are sent in groups this far apart.
 const BEAT: Duration = Duration::from_millis(5);
 /// How often the replica is asked how far it is.
@@ -37,10 +37,10 @@ const STAYS: Duration = Duration::from_secs(3);
 /// Flags of `holdfast bench replica`.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ReplicaFlags {
-    /// Entries that are written while the replica is away.
+    /// Entries to write while the replica is down.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     entries: u64,
-    /// Writes a second that go on while it catches up.
+    /// Writes per second during catch-up.
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     rate: u64,
 }
@@ -77,7 +77,8 @@ pub(super) async fn measure(program: &Path, flags: &ReplicaFlags, json: bool) ->
     let elections = after.term.saturating_sub(before.term) + u64::from(after.leader != before.leader);
     if !json {
         tell(format_args!(
-            "{} entries behind, {} writes/s beside: caught up in {} ms with {snapshots} snapshot(s), {elections} election(s)",
+            "{} entries behind, {} concurrent writes/s: caught up in {} ms with {snapshots} snapshot(s), \
+             {elections} election(s)",
             flags.entries,
             flags.rate,
             ms(took_us)
@@ -95,7 +96,7 @@ async fn without_vote(cluster: &LocalCluster) -> Result<usize, BenchError> {
     let id = until(
         cluster,
         &["nodes"],
-        "three voters and one beside them",
+        "three voters and one non-voter",
         READY_WITHIN,
         |list| {
             let list = list["nodes"].as_array()?;
@@ -109,7 +110,7 @@ async fn without_vote(cluster: &LocalCluster) -> Result<usize, BenchError> {
     )
     .await?;
     let place = cluster.index_of(&id);
-    place.ok_or_else(|| BenchError::Void(format!("node {id} is not one of this cluster")))
+    place.ok_or_else(|| BenchError::Void(format!("node {id} is not in this cluster")))
 }
 
 /// Who leads, and since which term.

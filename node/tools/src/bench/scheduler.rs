@@ -15,22 +15,22 @@ use crate::replay::arrival::Draws;
 /// Flags of `holdfast bench scheduler`.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct SchedulerFlags {
-    /// Nodes.
+    /// Number of nodes.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     nodes: u32,
-    /// GPUs of each node.
+    /// GPUs per node.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=128))]
     gpus_per_node: u16,
-    /// Classes of equal requests.
+    /// Number of distinct request classes.
     #[arg(long, default_value_t = 450, value_parser = clap::value_parser!(u32).range(1..=4_000))]
     classes: u32,
     /// Decisions to measure.
     #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u32).range(1..=50_000_000))]
     decisions: u32,
-    /// How full the pool is kept, in per cent of all milli.
+    /// Target allocation as a percentage of GPU capacity.
     #[arg(long, default_value_t = 95, value_parser = clap::value_parser!(u8).range(1..=100))]
     load: u8,
-    /// Seed of the classes, the arrivals and the ends.
+    /// Random seed for request classes, arrivals and departures.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -165,7 +165,7 @@ pub(super) fn measure(flags: &SchedulerFlags, json: bool) -> Result<Value, Bench
     let decisions = u64::from(flags.decisions);
     if !json {
         tell(format_args!(
-            "{decisions} decisions, {placed} placed, {} states of nodes",
+            "{decisions} decisions, {placed} placed, {} node states",
             churn.packer.states()
         ));
     }

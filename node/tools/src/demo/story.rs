@@ -35,7 +35,7 @@ struct Proof {
 pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoError> {
     let clock = OsClock;
     let began = clock.boot_ms();
-    stage.say("Three nodes in three zones, on this machine, with simulated GPUs.");
+    stage.say("Starting three local nodes in three zones, with simulated GPUs.");
     let mut cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
     stage.say(&format!("  ready after {}", seconds(clock.boot_ms() - began)));
@@ -47,10 +47,10 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
         .index_of(&home)
         .ok_or_else(|| DemoError::Claim(format!("no node {home}")))?;
     let label = cluster.nodes()[place].spec.label.clone();
-    stage.say(&format!("  checkpoint of step {saved} is held in another zone"));
+    stage.say(&format!("  checkpoint at step {saved} replicated to another zone"));
 
     stage.say(&format!(
-        "\nkill -9 everything of node {label}: daemon, supervisor, work; and its disk is gone."
+        "\nFailing node {label}: kill -9 its daemon, supervisor and workload, and remove its disk."
     ));
     cluster.kill_all(place).await;
     let killed_ms = clock.wall_ms();
@@ -62,7 +62,7 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
     let log = log.moved_to(&cluster, &lease, stage);
 
     let failover_s = running_again(&cluster, &lease, killed_ms).await?;
-    stage.say(&format!("  runs again in another zone after {failover_s:.2} s"));
+    stage.say(&format!("  resumed in another zone after {failover_s:.2} s"));
     finished(&cluster, &lease).await?;
     let lines = log.end(&cluster, &lease).await;
     let proof = prove(&cluster, program, &lease, &lines, failover_s).await?;
@@ -113,7 +113,7 @@ async fn request(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoEr
     stage.say("\nholdfast lease '1x(h100|a100|rtx4090)' --for 10m --cap 5 -- holdfast trainer --steps 600");
     let answer = cluster.json(&arguments).await?;
     let lease = answer["lease"].as_str().unwrap_or_default().to_owned();
-    stage.say(&format!("  {lease}; its log:"));
+    stage.say(&format!("  {lease} logs:"));
     Ok(lease)
 }
 
@@ -164,7 +164,7 @@ async fn prove(
     let page = cluster.json(&["events", "--after", "0", "--lease", lease]).await?;
     let events = events_of(&page);
     let resumed =
-        number(lines, "resumed step=").ok_or_else(|| claim("the work did not resume from a checkpoint".into()))?;
+        number(lines, "resumed step=").ok_or_else(|| claim("the workload did not resume from a checkpoint".into()))?;
     let before_move: Vec<_> = events
         .iter()
         .take_while(|event| !is_second_placement(event))
@@ -189,14 +189,14 @@ async fn prove(
     let in_all = reached + (STEPS - resumed);
     if in_all > STEPS + INTERVAL {
         return Err(claim(format!(
-            "{in_all} steps were made for {STEPS}: more than one interval was lost"
+            "ran {in_all} steps to complete {STEPS}: more than one checkpoint interval was lost"
         )));
     }
-    let hash = text(lines, "final hash=").ok_or_else(|| claim("the work printed no final hash".into()))?;
+    let hash = text(lines, "final hash=").ok_or_else(|| claim("the workload printed no final hash".into()))?;
     let undisturbed = undisturbed_hash(program).await?;
     if hash != undisturbed {
         return Err(claim(format!(
-            "the final weights hash to {hash}, undisturbed to {undisturbed}"
+            "final weights hash is {hash}, expected {undisturbed} from the uninterrupted run"
         )));
     }
     let bill = cluster.json(&["bill", lease]).await?;
@@ -206,7 +206,7 @@ async fn prove(
     let double_runs = double_runs(&events);
     if double_runs > 0 {
         return Err(claim(format!(
-            "{double_runs} starts overlap an earlier one that was not ended or lost"
+            "{double_runs} attempts overlap an earlier one that had not ended or been lost"
         )));
     }
     Ok(Proof {
@@ -249,7 +249,7 @@ async fn undisturbed_hash(program: &Path) -> Result<String, DemoError> {
         .map(str::to_owned)
         .collect::<Vec<_>>();
     text(&printed, "final hash=")
-        .ok_or_else(|| DemoError::Claim("the undisturbed run printed no final hash".to_owned()))
+        .ok_or_else(|| DemoError::Claim("the uninterrupted run printed no final hash".to_owned()))
 }
 
 async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str, proof: &Proof) -> Result<(), DemoError> {
@@ -265,7 +265,8 @@ async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str, proof: &Proof)
         }
     }
     stage.say(&format!(
-        "\nFailover took {:.2} s. The work resumed from step {}, ran nowhere twice, and its final weights are those of an undisturbed run.",
+        "\nFailover took {:.2} s. The job resumed from step {} with no duplicate execution, and its final \
+         weights match an uninterrupted run.",
         proof.failover_s, proof.resumed_step
     ));
     Ok(())

@@ -56,10 +56,7 @@ pub(super) async fn replay(
     let speed_up = speed_up.unwrap_or_else(|| ((last - first) / ARRIVALS_S).max(1));
     let cluster = Arc::new(LocalCluster::start(program, &three_zones()).await?);
     ready(&cluster).await?;
-    stage.say(&format!(
-        "{} arrivals, {speed_up} times faster than they were",
-        arrivals.len()
-    ));
+    stage.say(&format!("{} arrivals at {speed_up}x speed", arrivals.len()));
 
     let clock = OsClock;
     let (began, room) = (clock.boot_ms(), Arc::new(Semaphore::new(REQUESTS_MAX)));
@@ -101,7 +98,7 @@ pub(super) async fn replay(
         )));
     }
     stage.say(&format!(
-        "{all} leases completed, {} micro-units billed, no device held twice",
+        "{all} leases completed, {} micro-units billed, no device double-allocated",
         outcome.billed_micros
     ));
     Ok(
@@ -176,7 +173,9 @@ fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
             Some("lease-ended") => {
                 let off_ms = of_lease.uncharged_ms(at_ms);
                 if off_ms > 0 {
-                    return claim(format!("{lease} was charged for {off_ms} ms more or less than it ran"));
+                    return claim(format!(
+                        "billed time of {lease} differs from its run time by {off_ms} ms"
+                    ));
                 }
                 match body["reason"].as_str() {
                     Some("completed") => outcome.completed += 1,
@@ -206,7 +205,7 @@ fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
     let header = records.next().ok_or("the file is empty")?;
     let column = |name: &str| {
         let found = header.iter().position(|title| title.eq_ignore_ascii_case(name));
-        found.ok_or_else(|| format!("its first line has no column {name}"))
+        found.ok_or_else(|| format!("the header has no column {name}"))
     };
     let (cards, created, deleted) = (column("num_gpu")?, column("creation_time")?, column("deletion_time")?);
     let mut arrivals = Vec::new();
@@ -231,7 +230,7 @@ fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
     arrivals.sort_by_key(|arrival| arrival.at_s);
     arrivals.truncate(count);
     if arrivals.is_empty() {
-        Err("it holds no arrival that asks for a card".to_owned())
+        Err("it contains no GPU requests".to_owned())
     } else {
         Ok(arrivals)
     }

@@ -98,7 +98,7 @@ impl Fleet {
                     .await
                 {
                     if let Outcome::Refused { rejection, .. } = outcome {
-                        tracing::debug!(%rejection, "a modelled host was refused");
+                        tracing::debug!(%rejection, "a modelled host was rejected");
                     }
                 }
             }
@@ -176,7 +176,7 @@ impl Fleet {
         if !returns.is_empty() {
             tracing::warn!(
                 hosts = returns.len(),
-                "modelled hosts were not heard in time: this machine is too busy"
+                "modelled hosts missed their renewal deadline: this machine is overloaded"
             );
             let bytes = returns.len() * REPORT_BYTES;
             drop(self.replica.propose_many(returns, bytes, false).await);

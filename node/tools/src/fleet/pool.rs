@@ -33,13 +33,13 @@ pub enum PoolError {
     #[error("start three nodes")]
     Ready(#[from] DemoError),
     /// A request failed.
-    #[error("ask the cluster")]
+    #[error("query the cluster")]
     Client(#[from] ClientError),
     /// A command failed.
-    #[error("command the cluster")]
+    #[error("send a command to the cluster")]
     Lane(#[from] LaneError),
     /// The hosts did not come.
-    #[error("{hosts} modelled hosts were not there within {WITHIN:?}")]
+    #[error("{hosts} modelled hosts were not ready within {WITHIN:?}")]
     Late {
         /// How many were listed.
         hosts: usize,

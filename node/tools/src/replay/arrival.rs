@@ -34,8 +34,8 @@ pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Ord
                 Err(_) if word.is_empty() => {}
                 _ => {
                     let what = match numbers.is_empty() {
-                        true => "a seed is expected, and then row numbers, with spaces between them".to_owned(),
-                        false => format!("a row from 0 to {} is expected", requests.saturating_sub(1)),
+                        true => "expected a seed followed by space-separated row numbers".to_owned(),
+                        false => format!("expected a row from 0 to {}", requests.saturating_sub(1)),
                     };
                     return Err(wrong(path, line, column, what));
                 }
@@ -49,7 +49,7 @@ pub fn orders(path: &Path, seed: Option<u64>, requests: usize) -> Result<Vec<Ord
         }
     }
     match (orders.is_empty(), seed) {
-        (true, Some(seed)) => Err(wrong(path, 1, 1, format!("no order of seed {seed}"))),
+        (true, Some(seed)) => Err(wrong(path, 1, 1, format!("no order for seed {seed}"))),
         (true, None) => Err(wrong(path, 1, 1, "no order".to_owned())),
         _ => Ok(orders),
     }
@@ -142,13 +142,13 @@ mod tests {
         assert_eq!(told("42 0 2\n43 1\n", Some(43)), Ok(vec![order(43, &[1])]));
         assert_eq!(
             told("42 0 3\n", None),
-            Err("o:1:6: a row from 0 to 2 is expected".to_owned())
+            Err("o:1:6: expected a row from 0 to 2".to_owned())
         );
         assert_eq!(
             told("x 0\n", None),
-            Err("o:1:1: a seed is expected, and then row numbers, with spaces between them".to_owned())
+            Err("o:1:1: expected a seed followed by space-separated row numbers".to_owned())
         );
-        assert_eq!(told("42 0\n", Some(7)), Err("o:1:1: no order of seed 7".to_owned()));
+        assert_eq!(told("42 0\n", Some(7)), Err("o:1:1: no order for seed 7".to_owned()));
         assert_eq!(told("", None), Err("o:1:1: no order".to_owned()));
     }
 

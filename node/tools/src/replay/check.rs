@@ -21,7 +21,7 @@ pub fn check(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Opti
     let mut nodes = lefts(inventory);
     let mut found = Vec::new();
     if order.len() != grants.len() {
-        found.push(format!("{} requests, {} answers", order.len(), grants.len()));
+        found.push(format!("{} requests, {} results", order.len(), grants.len()));
     }
     for (number, (row, grant)) in (1..).zip(order.iter().zip(grants)) {
         let request = &trace.requests[*row as usize];
@@ -30,7 +30,7 @@ pub fn check(inventory: &Inventory, trace: &Trace, order: &[u32], grants: &[Opti
             None => nodes
                 .iter()
                 .position(|node| fits(node, request))
-                .map(|node| format!("refused, but node {} has room", inventory.nodes[node].name)),
+                .map(|node| format!("rejected, but node {} has capacity", inventory.nodes[node].name)),
         };
         found.extend(wrong.map(|what| format!("arrival {number} (row {row}): {what}")));
     }
@@ -63,22 +63,19 @@ pub(super) fn fits(node: &Left, request: &Request) -> bool {
 
 /// Takes a grant from its node; the error says what is wrong with it.
 pub(super) fn take(nodes: &mut [Left], request: &Request, grant: &Grant) -> Result<(), String> {
-    let node = nodes.get_mut(grant.node as usize).ok_or("granted on no node")?;
+    let node = nodes.get_mut(grant.node as usize).ok_or("granted on an unknown node")?;
     if !able(node, request) {
-        return Err("granted on another model".to_owned());
+        return Err("granted on the wrong model".to_owned());
     }
     let asked = (request.cpu_milli, request.memory_mib, request.milli);
     if (grant.cpu_milli, grant.memory_mib, grant.milli) != asked || grant.devices.len() != usize::from(request.devices)
     {
-        return Err("granted something else than was asked".to_owned());
+        return Err("grant does not match the request".to_owned());
     }
     if !grant.devices.windows(2).all(|pair| pair[0] < pair[1]) {
         return Err("one device granted twice to one request".to_owned());
     }
-    let left = |has: u64, takes: u32, what: &str| {
-        has.checked_sub(takes.into())
-            .ok_or(format!("more {what} than there is"))
-    };
+    let left = |has: u64, takes: u32, what: &str| has.checked_sub(takes.into()).ok_or(format!("{what} overcommitted"));
     node.cpu_milli = left(node.cpu_milli, grant.cpu_milli, "CPU")?;
     node.memory_mib = left(node.memory_mib, grant.memory_mib, "memory")?;
     for device in &grant.devices {
@@ -151,15 +148,23 @@ mod tests {
             ..half.clone()
         };
         for (requests, grants, what) in [
-            (vec![half.clone()], vec![None], "refused, but node a has room"),
+            (vec![half.clone()], vec![None], "rejected, but node a has capacity"),
             (
                 vec![half.clone()],
                 vec![grant(0, &[0], 500, 1)],
-                "granted something else than was asked",
+                "grant does not match the request",
             ),
             (vec![half.clone()], vec![grant(0, &[2], 600, 1)], "no such device"),
-            (vec![half.clone()], vec![grant(9, &[0], 600, 1)], "granted on no node"),
-            (vec![only(2)], vec![grant(0, &[0], 600, 1)], "granted on another model"),
+            (
+                vec![half.clone()],
+                vec![grant(9, &[0], 600, 1)],
+                "granted on an unknown node",
+            ),
+            (
+                vec![only(2)],
+                vec![grant(0, &[0], 600, 1)],
+                "granted on the wrong model",
+            ),
             (
                 vec![half.clone(), half.clone()],
                 vec![grant(0, &[0], 600, 1), grant(0, &[0], 600, 1)],
@@ -173,7 +178,7 @@ mod tests {
             (
                 vec![Request::of(1, 600, 5, 1)],
                 vec![grant(0, &[0], 600, 1)],
-                "something else",
+                "does not match",
             ),
         ] {
             let found = found(&requests, &grants);

@@ -37,15 +37,15 @@ pub trait Place {
 /// A policy by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum PolicyName {
-    /// The scheduler's own: where the pool is expected to lose least.
+    /// Minimize expected waste (the scheduler's policy).
     Waste,
-    /// Where least is left.
+    /// Minimize leftover capacity.
     BestFit,
-    /// Where fragmentation grows least, by the mix of the whole list (FGD).
+    /// Minimize fragmentation growth, given the mix of the whole trace (FGD).
     Fgd,
-    /// Where what is asked and what is free agree least.
+    /// Minimize the dot product of requested and free resources.
     Dot,
-    /// Anywhere.
+    /// Place at random.
     Random,
 }
 

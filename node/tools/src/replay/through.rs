@@ -43,10 +43,10 @@ pub enum ThroughError {
     #[error(transparent)]
     Pool(#[from] PoolError),
     /// A model of the file has no name that a cluster takes.
-    #[error("a model of the nodes or requests is no name")]
+    #[error("invalid model name in the nodes or requests")]
     Model(#[from] ParseIdError),
     /// A request is none that a lease could make.
-    #[error("row {row} of the requests cannot be a lease: {why}")]
+    #[error("request row {row} is not a valid lease: {why}")]
     Request {
         /// Its row, from 0.
         row: u32,
