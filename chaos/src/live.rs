@@ -28,13 +28,13 @@ use crate::report::Verdict;
 
 /// What an operator wants to know before, for `--help`.
 const HELP: &str = "\
-Every voter must allow it: start it with --drills, or set `drills = true` under [node] in its configuration;
-`holdfast cluster status --address NODE` shows it. The daemon ends as with `kill -9`, and systemd, or whatever runs it, must start it
-again; the work of leases goes on meanwhile. Two clients write a note ten times a second each while it lasts, and each
-kill is announced by a note; they stay in the event log.
+Every voter must allow drills: start it with --drills, or set `drills = true` under [node] in its configuration. Check with
+`holdfast cluster status --address NODE`. The daemon dies as with `kill -9`, and systemd or another service manager must
+restart it; workloads keep running. During the drill, two clients each write ten notes per second, and a note announces
+each kill. These notes stay in the event log.
 
-Uses the operator's credentials, as `holdfast` does. Exit codes: 0 pass, 1 violation, 3 nothing was done because the
-cluster would not survive it, 64 usage.";
+Uses the same operator credentials as `holdfast`. Exit codes: 0 pass, 1 violation, 3 skipped because the cluster would
+not survive the fault, 64 usage error.";
 
 /// Longest wait for writes to be back.
 const BACK_WITHIN: Duration = Duration::from_secs(60);
@@ -55,19 +55,19 @@ const LOAD: Load = Load {
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub struct LiveArgs {
-    /// What befalls the cluster.
+    /// Fault to inject.
     #[arg(long, value_enum)]
     profile: LiveProfile,
-    /// Most voters that may be away at the same time, the killed one and those that are away already counted.
+    /// Maximum voters down at once, including the target and any already down.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
     blast_radius: u8,
-    /// How often.
+    /// Number of faults to inject.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     runs: u64,
-    /// Only say what would be done.
+    /// Print the planned actions without running them.
     #[arg(long)]
     dry_run: bool,
-    /// Print nothing but the last line, which is JSON.
+    /// Print only the final JSON line.
     #[arg(long)]
     json: bool,
 }
@@ -75,7 +75,7 @@ pub struct LiveArgs {
 /// What can befall a live cluster.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum LiveProfile {
-    /// The leader's daemon is killed.
+    /// Kill the leader's daemon.
     LeaderKill,
 }
 

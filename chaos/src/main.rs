@@ -41,11 +41,11 @@ const NOBODY_READS: i32 = 74;
 /// Blind spots that a sweep tells of: a short one has many, and JSON has all.
 const MISSING_TOLD_MAX: usize = 10;
 
-/// Simulates whole clusters, with faults, from a seed.
+/// Run deterministic cluster simulations with fault injection.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast-chaos", version)]
 struct Arguments {
-    /// Show what the simulated parts log, as `RUST_LOG` has it: `openraft=debug,holdfast=info`.
+    /// Log filter for simulated components, in `RUST_LOG` syntax: `openraft=debug,holdfast=info`.
     #[arg(long, global = true, value_name = "FILTER")]
     log: Option<String>,
     #[command(subcommand)]
@@ -56,143 +56,143 @@ struct Arguments {
 enum Verb {
     /// Run one seed.
     Run {
-        /// The seed.
+        /// Random seed.
         #[arg(long)]
         seed: u64,
-        /// A plan of faults to carry out instead of the seed's own, in JSON, as `replay` prints it behind `plan:`.
+        /// JSON fault plan to use instead of the seed's, as printed by `replay` after `plan:`.
         #[arg(long, value_name = "FILE")]
         plan: Option<PathBuf>,
-        /// Write every event of the trace and of the log into this file.
+        /// Write all trace and log events to this file.
         #[arg(long, value_name = "FILE")]
         dump: Option<PathBuf>,
-        /// Write the run into this file, as a case for `replay` and `shrink`.
+        /// Save the run to this file as a case for `replay` and `shrink`.
         #[arg(long, value_name = "FILE")]
         keep: Option<PathBuf>,
         #[command(flatten)]
         world: World,
     },
-    /// Run a case again.
+    /// Replay a saved case.
     Replay {
-        /// The case, as `run --keep`, `sweep --keep` or `shrink` wrote it.
+        /// Case file from `run --keep`, `sweep --keep` or `shrink`.
         file: PathBuf,
-        /// Show the 200 events up to this one, counted from 1.
+        /// Print the 200 events up to this one (numbered from 1).
         #[arg(long, value_name = "EVENT", value_parser = clap::value_parser!(u64).range(1..))]
         until: Option<u64>,
-        /// Write every event of the trace and of the log into this file.
+        /// Write all trace and log events to this file.
         #[arg(long, value_name = "FILE")]
         dump: Option<PathBuf>,
     },
-    /// Make a case that fails as small as it can be: fewer faults, clients, seconds, replicas.
+    /// Minimize a failing case: fewer faults, clients, seconds and replicas.
     Shrink {
-        /// The case, as `run --keep` or `sweep --keep` wrote it.
+        /// Case file from `run --keep` or `sweep --keep`.
         file: PathBuf,
-        /// Where the small case goes; FILE with `.min` before its ending when not said.
+        /// Output file [default: FILE with `.min` before its extension].
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
-        /// Most runs that it may take.
+        /// Maximum number of runs.
         #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
         runs: u64,
     },
-    /// Run a case again and write what happened when: a page with timelines, text for a ticket, or JSON.
+    /// Replay a case and write a timeline report in HTML, Markdown or JSON.
     Report {
-        /// The case, as `run --keep`, `sweep --keep` or `shrink` wrote it.
+        /// Case file from `run --keep`, `sweep --keep` or `shrink`.
         file: PathBuf,
-        /// Where it goes; its ending says what it becomes: html, md or json.
+        /// Output file; the extension selects the format: html, md or json.
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
     },
     /// Run many seeds.
     Sweep {
-        /// The first seed.
+        /// First seed.
         #[arg(long)]
         from: u64,
-        /// How many.
+        /// Number of seeds.
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
         count: u64,
-        /// Seeds that run at the same time.
+        /// Seeds to run in parallel.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1_024))]
         jobs: u16,
-        /// Begin no seed after this time, such as 8h.
+        /// Stop starting new seeds after this duration, such as 8h.
         #[arg(long, value_parser = duration::parse)]
         budget: Option<Span>,
-        /// Write each run that does not pass into this folder, as a case for `replay` and `shrink`.
-        #[arg(long, value_name = "FOLDER")]
+        /// Save runs that do not pass to this directory as cases for `replay` and `shrink`.
+        #[arg(long, value_name = "DIRECTORY")]
         keep: Option<PathBuf>,
-        /// Write each seed and its trace into this file, one a line: two processes must write the same lines.
+        /// Write each seed and its trace to this file, one per line, to check determinism across processes.
         #[arg(long, value_name = "FILE")]
         traces: Option<PathBuf>,
-        /// End with one line of JSON.
+        /// Print a final JSON summary line.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         world: World,
     },
-    /// Plant bugs, one after the other, and see which seeds catch them.
+    /// Inject bugs one at a time and report which seeds detect them.
     Mutants {
-        /// Seeds that each bug may take.
+        /// Maximum seeds per bug.
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
-        /// Only these, with commas.
+        /// Inject only these bugs (comma-separated).
         #[arg(long, value_enum, value_delimiter = ',')]
         only: Vec<Mutant>,
-        /// End with one line of JSON.
+        /// Print a final JSON summary line.
         #[arg(long)]
         json: bool,
     },
-    /// Let many subscribers read many events while leaders die and logs are compacted: nothing may be missed or told twice.
+    /// Check that subscribers see no gaps or duplicates across leader failures and log compactions.
     Streams {
-        /// Subscribers.
+        /// Number of subscribers.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
         subscribers: u64,
-        /// Events.
+        /// Number of events.
         #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
         events: u64,
-        /// How often the leader is killed.
+        /// Number of leader kills.
         #[arg(long, default_value_t = 100)]
         changes: u64,
-        /// How often the logs are compacted.
+        /// Number of log compactions.
         #[arg(long, default_value_t = 20)]
         compactions: u64,
         /// Print one line of JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Let many healthy nodes renew their leases through changes of the leader; none may notice.
+    /// Check that leader changes do not disrupt healthy nodes' lease renewals.
     Renewals {
-        /// The seed.
+        /// Random seed.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Healthy nodes.
+        /// Number of healthy nodes.
         #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
         nodes: u64,
-        /// How often the leader is killed.
+        /// Number of leader kills.
         #[arg(long, default_value_t = 5)]
         changes: u64,
         /// Print one line of JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Strike real node processes on this machine while clients use them. Needs root, `ip`, `nft` and `nsenter`.
+    /// Inject faults into real local nodes under client load. Requires root, `ip`, `nft` and `nsenter`.
     Real(RealArgs),
-    /// Kill the leader of a running cluster whose operator allows it, and watch what its clients notice.
+    /// Kill the leader of a running cluster that allows drills, and measure the client impact.
     Live(LiveArgs),
-    /// What leases run under `real`.
+    /// Heartbeat workload used by `real`.
     #[command(hide = true)]
     Beat {
-        /// Where it writes down when it runs.
+        /// Directory for heartbeat records.
         folder: PathBuf,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct World {
-    /// Replicas, all of which vote: 3, 5, 7 or 9.
+    /// Number of voting replicas: 3, 5, 7 or 9.
     #[arg(long, default_value_t = 3, value_parser = replicas)]
     nodes: u8,
-    /// Seconds of faults, before everything heals.
+    /// Seconds of fault injection before healing.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     secs: u64,
-    /// Plant a bug, to see it caught.
+    /// Inject a bug to check that it is detected.
     #[arg(long, value_enum)]
     mutant: Option<Mutant>,
 }
@@ -202,7 +202,7 @@ fn replicas(text: &str) -> Result<u8, String> {
     let number = text.parse().ok();
     number
         .filter(|number| are_voters(*number))
-        .ok_or_else(|| "a cluster has 3, 5, 7 or 9 voters".to_owned())
+        .ok_or_else(|| "expected 3, 5, 7 or 9 voters".to_owned())
 }
 
 impl World {
@@ -338,9 +338,9 @@ fn carry_out(verb: Verb) -> Result<Verdict, Box<dyn Error>> {
 /// Checks that there are so many seeds, and makes the folder for those that are kept.
 fn prepare(from: u64, count: u64, keep: Option<&Path>) -> Result<(), String> {
     from.checked_add(count)
-        .ok_or("there are not so many seeds after the first one")?;
+        .ok_or("--from plus --count overflows the seed range")?;
     let Some(folder) = keep else { return Ok(()) };
-    std::fs::create_dir_all(folder).map_err(|error| format!("make {}: {error}", folder.display()))
+    std::fs::create_dir_all(folder).map_err(|error| format!("create {}: {error}", folder.display()))
 }
 
 /// Runs one world, with a plan of its seed's own or from a file.
@@ -364,9 +364,9 @@ fn run_once(
 fn read_plan(file: &Path, replicas: u8) -> Result<Plan, String> {
     let name = file.display();
     let text = std::fs::read_to_string(file).map_err(|error| format!("read the plan {name}: {error}"))?;
-    let plan: Plan = serde_json::from_str(&text).map_err(|error| format!("the plan {name} is not one: {error}"))?;
+    let plan: Plan = serde_json::from_str(&text).map_err(|error| format!("cannot parse the plan {name}: {error}"))?;
     plan.check()
-        .map_err(|error| format!("the plan {name} fits no cluster: {error}"))?;
+        .map_err(|error| format!("the plan {name} is invalid for any cluster: {error}"))?;
     if plan.replicas > replicas {
         return Err(format!(
             "the plan {name} is for {} replicas; run it with --nodes {0}",

@@ -15,91 +15,91 @@ use crate::net::Weather;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mutant {
-    /// Syncs claim to be done and do nothing: entries and votes are acknowledged before they are durable.
+    /// Fsync is a no-op, so entries and votes are acknowledged before they are durable.
     LyingSync,
-    /// Syncs claim to be done one group too early: what was acknowledged last is lost with the power.
+    /// Fsync completes one group early, so power loss drops the last acknowledged writes.
     LateSync,
     /// Entries are acknowledged to consensus before they are written.
     AcknowledgeBeforeFsync,
-    /// A vote is answered and never written: after a restart the replica votes again in the same term.
+    /// Votes are not persisted, so a restarted replica votes twice in a term.
     VoteForgotten,
-    /// A vote is kept in a file of its own, and so is durable before the entries that came ahead of it.
+    /// Votes are stored in a separate file and become durable before earlier entries.
     VoteInOwnFile,
-    /// Entries that another leader's log overrules stay.
+    /// Conflicting log entries are not truncated.
     TruncateIgnored,
-    /// The last of several entries that come together is left out.
+    /// The last entry of an append batch is dropped.
     AppendLosesTail,
-    /// The log forgets entries that no snapshot covers.
+    /// Log entries not covered by a snapshot are purged.
     PurgeTooFar,
-    /// The local wall clock goes into the time of an entry when it is applied.
+    /// Apply uses the local wall clock for an entry's timestamp.
     WallClockInApply,
-    /// A follower leaves out what an entry says, now and then.
+    /// A follower occasionally skips applying an entry.
     ApplySkips,
-    /// A follower applies the first two of a batch in the wrong order.
+    /// A follower swaps the first two entries of a batch.
     ApplySwaps,
-    /// A follower takes in a snapshot and keeps its old state.
+    /// A follower receives a snapshot but keeps its old state.
     SnapshotNotInstalled,
-    /// A request that takes long, so that its fate is unknown, is told as done.
+    /// A timed-out request with an unknown outcome is reported as successful.
     UnknownToldAsDone,
-    /// A request that took effect is told as refused, now and then.
+    /// A successful request is occasionally reported as rejected.
     DoneToldAsRefused,
-    /// A retry comes under another request id, so that it is served twice.
+    /// A retry uses a new request ID and executes twice.
     RetryServedTwice,
-    /// A read that is to be fresh is answered from what the replica has, without asking who leads.
+    /// A linearizable read is served locally without contacting the leader.
     StaleRead,
-    /// A leader answers reads from what it has, without asking a quorum whether it still leads.
+    /// A leader serves reads without confirming leadership with a quorum.
     UnconfirmedRead,
-    /// Requests are not remembered: one that is sent again is served again.
+    /// Requests are not deduplicated.
     DedupForgotten,
-    /// A leader that restarts leads on in its old term, as openraft does by default.
+    /// A restarted leader resumes its old term, as openraft does by default.
     LeaderRestored,
-    /// Whoever is reached answers for replicas that are cut off, so that entries are committed without a quorum.
+    /// Reachable replicas acknowledge for partitioned ones, so entries commit without a quorum.
     FollowerCountedTwice,
-    /// A machine whose disk was wiped comes back as the node that it was.
+    /// A node rejoins with its old identity after a disk wipe.
     WipedDiskComesBack,
-    /// A leader answers renewals without asking a quorum whether it still leads.
+    /// A leader grants renewals without confirming leadership with a quorum.
     RenewalWithoutRound,
-    /// A leader answers renewals before it has applied an entry of its own term.
+    /// A leader grants renewals before applying an entry of its own term.
     RenewalBeforeOwnTerm,
-    /// A leader goes on to renew a node that it has given up.
+    /// A leader keeps renewing a node that it has declared unreachable.
     RenewalAfterGivingUp,
-    /// A leader declares a node lost without waiting until its work has stopped.
+    /// A leader declares a node lost without waiting for its workloads to stop.
     LossWithoutWait,
-    /// The clocks of two nodes are slower than any is allowed to be.
+    /// Two nodes' clocks run slower than the drift bound allows.
     ClockBeyondRho,
-    /// A node counts its deadline from the answer to its question, not from the question.
+    /// A node measures its deadline from the renewal response instead of the request.
     DeadlineFromReceipt,
-    /// A node takes steps by any renewal in force, though its replica has not caught up with it.
+    /// A node acts on a renewal before its replica has caught up with it.
     StepWithoutBarrier,
-    /// An executor starts what it has prepared before the log has accepted the start.
+    /// An executor starts a workload before the start is committed.
     StartWithoutAcceptance,
-    /// An executor keeps to itself how its work ended.
+    /// An executor does not report a workload's exit.
     ExitNotReported,
-    /// A fence is not shown to the gates before its attempt starts.
+    /// A fencing token is not presented to the gates before its attempt starts.
     FenceNotShown,
-    /// A store tells that it holds a saved state before that is durable.
+    /// A store acknowledges a checkpoint before it is durable.
     HeldUnsynced,
-    /// A saved state is damaged on its way, and the store that it goes to says that it holds it.
+    /// A store acknowledges a checkpoint that was corrupted in transit.
     DamagedHeld,
-    /// A saved state is committed as held by a store that was never sent it.
+    /// A checkpoint is committed as replicated to a store that never received it.
     HeldUnsent,
-    /// Work begins from nothing though it has saved its state.
+    /// A workload restarts from scratch despite having a checkpoint.
     RestoreForgotten,
-    /// Neither leader nor node ends a lease whose time is up.
+    /// Neither leader nor node ends an expired lease.
     TermIgnored,
-    /// A line of a bill is left out, now and then.
+    /// A charge is occasionally dropped.
     ChargeLost,
-    /// A line of a bill is rounded up.
+    /// A charge is rounded up.
     ChargeRoundedUp,
     /// A gang is placed without its last member.
     GangTorn,
     /// A tenant gets more than its quota.
     QuotaIgnored,
-    /// A reader of events misses one, now and then.
+    /// A subscriber occasionally misses an event.
     EventMissed,
-    /// A reader of events gets one twice, now and then.
+    /// A subscriber occasionally receives a duplicate event.
     EventRepeated,
-    /// A reader of events gets two in the wrong order, now and then.
+    /// A subscriber occasionally receives two events out of order.
     EventsSwapped,
 }
 

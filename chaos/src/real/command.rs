@@ -17,13 +17,12 @@ use crate::report::Verdict;
 
 /// What `real` does and what it cannot, for `--help`.
 const HELP: &str = "\
-Three nodes run in network namespaces of their own, with power-loss and disk-error also on disks of their own (loop
-images; needs mkfs.ext4). Clients write, read and subscribe meanwhile, and leased work notes when it runs. In the end
-their histories are judged against the event logs of all nodes. Nothing is left behind, also after Ctrl-C, which still
-judges what was seen so far.
+Runs three nodes in separate network namespaces; power-loss and disk-error also give each a loop-mounted disk (requires
+mkfs.ext4). Clients write, read and subscribe while workloads record when they run. Their histories are then checked
+against every node's event log. Everything is cleaned up, even after Ctrl-C, which still checks the partial history.
 
-Not here, because one kernel has one clock and no queue that reorders: steps of one node's clock, delayed, repeated and
-reordered packets. `run` has them all.
+The nodes share one kernel, so per-node clock jumps and delayed, duplicated or reordered packets are not covered.
+Use `run` to simulate those.
 
 The last line is JSON: {\"double_runs\":0,\"failover_s\":{\"p50\":…,\"p99\":…,\"max\":…},\"violations\":0,…}.";
 
@@ -31,19 +30,19 @@ The last line is JSON: {\"double_runs\":0,\"failover_s\":{\"p50\":…,\"p99\":�
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub struct RealArgs {
-    /// What befalls the nodes.
+    /// Fault to inject.
     #[arg(long, value_enum)]
     profile: Profile,
-    /// How often.
+    /// Number of faults to inject.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     runs: u64,
-    /// The seed that draws whom it befalls, and for how long.
+    /// Random seed for fault targets and durations.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Keep the nodes' logs in this folder when something breaks.
-    #[arg(long, value_name = "FOLDER")]
+    /// Save node logs to this directory on failure.
+    #[arg(long, value_name = "DIRECTORY")]
     keep: Option<PathBuf>,
-    /// Print nothing but the last line, which is JSON.
+    /// Print only the final JSON line.
     #[arg(long)]
     json: bool,
 }
@@ -58,7 +57,7 @@ pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
     if !program.exists() {
         let built = "build it first (`cargo build --release`)";
         return Err(format!(
-            "there is no `holdfast` beside this program, at {}: {built}",
+            "`holdfast` not found next to this binary, at {}: {built}",
             program.display()
         )
         .into());

@@ -20,21 +20,21 @@ const PAUSE_MS_MAX: u64 = 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Profile {
-    /// The leader's daemon is killed, and starts again once writes are back.
+    /// Kill the leader's daemon, and restart it once writes recover.
     LeaderKill,
-    /// Everything of a node is killed: daemon, supervisors and work.
+    /// Kill a node's daemon, supervisors and workloads.
     NodeKill,
-    /// A daemon stands still for 0.1 to 60 s, half of the time the leader's.
+    /// Pause a daemon for 0.1 to 60 s; targets the leader half of the time.
     Pause,
-    /// A node neither hears the others nor is heard by them, for 0.1 to 13 s; clients still reach it.
+    /// Partition a node from its peers for 0.1 to 13 s; clients can still reach it.
     Partition,
-    /// The same, in one direction.
+    /// Like partition, but in one direction only.
     OneWay,
-    /// A node loses 5 to 40 % of its packets for 1 to 16 s.
+    /// Drop 5 to 40 % of a node's packets for 1 to 16 s.
     Loss,
-    /// A node loses its power: whatever was not synced is gone.
+    /// Cut a node's power, discarding unsynced writes.
     PowerLoss,
-    /// A node's disk refuses every write and sync from now on: it must stop by itself.
+    /// Fail all writes and syncs on a node's disk; the node must stop itself.
     DiskError,
 }
 
