@@ -200,7 +200,7 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
     let accepted: LeaseAccepted = tokio::select! {
         accepted = client.command(Method::POST, "/v1/leases", &order) => accepted?.body,
         exit_code = interrupts.next() => {
-            let told = "the lease may or may not have been created; check `holdfast leases`, and end it with `holdfast release LEASE`";
+            let told = "the lease may have been created; `holdfast leases` shows it, `holdfast release LEASE` ends it";
             return Err(interrupted(exit_code, told));
         }
     };

@@ -76,7 +76,7 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
     let outcome = loop {
         tokio::select! {
             biased;
-            exit_code = interrupts.next() => break Err(interrupted(exit_code, format!("stopped reading logs; {lease} is unaffected"))),
+            exit_code = interrupts.next() => break Err(interrupted(exit_code, format!("detached; {lease} is unaffected"))),
             line = log.next() => match line {
                 Ok(Some(line)) => printer.print(&line, client, console).await?,
                 Ok(None) => break Ok(()),

@@ -301,7 +301,7 @@ async fn whoever_interrupts_at_the_price_leases_nothing_and_later_is_told_what_i
     let told = sent.told().await;
     send(node, Signal::CONT);
     assert!(
-        told.contains("the lease may or may not have been created") && told.contains("holdfast leases"),
+        told.contains("the lease may have been created") && told.contains("holdfast leases"),
         "{told}"
     );
 }
