@@ -117,9 +117,9 @@ pub async fn require(
         let caller = identify(&api, &bearer).await?;
         if !caller.satisfies(needs) {
             return Err(Failure::not_allowed(match needs {
-                Needs::Operator => "only an operator's token may do this",
-                Needs::Everything => "only a token that is bound to no tenant may do this",
-                _ => "the role of this token does not allow this",
+                Needs::Operator => "permission denied: requires an operator token",
+                Needs::Everything => "permission denied: requires a token that is not bound to a tenant",
+                _ => "permission denied for this token's role",
             }));
         }
         if let Some(stranger) = request.extensions().get::<Stranger>() {
@@ -138,14 +138,14 @@ pub fn shown(headers: &HeaderMap) -> Result<Bearer, Failure> {
         scheme.eq_ignore_ascii_case("bearer").then_some(token)
     });
     let malformed = |detail: String| Failure::new(StatusCode::UNAUTHORIZED, code::TOKEN_MALFORMED, detail);
-    let token = text.ok_or_else(|| malformed("the Authorization header is not `Bearer` and a token".to_owned()))?;
+    let token = text.ok_or_else(|| malformed("malformed Authorization header; expected `Bearer TOKEN`".to_owned()))?;
     token
         .parse()
         .map_err(|error: holdfast_base::bearer::BearerError| malformed(error.to_string()))
 }
 
 fn missing() -> Failure {
-    let detail = "show an access token: set HOLDFAST_TOKEN, or send `Authorization: Bearer` and the token";
+    let detail = "access token required: set HOLDFAST_TOKEN, or send `Authorization: Bearer TOKEN`";
     Failure::new(StatusCode::UNAUTHORIZED, code::TOKEN_MISSING, detail)
 }
 
@@ -173,7 +173,7 @@ pub fn judge(state: &Machine, bearer: &Bearer, now: Timestamp) -> Result<Caller,
     let proven = bearer.proves(&digest);
     let Some(access) = access.filter(|_| proven) else {
         let detail = format!(
-            "token {} is not valid here: copy the whole token again, or ask an operator for one",
+            "token {} is not valid for this cluster; copy the whole token again, or ask an operator for one",
             bearer.id
         );
         return refuse("token-unknown", detail);

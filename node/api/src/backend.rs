@@ -183,13 +183,13 @@ pub struct LogChunk {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The lease has not written on this node.
-    #[error("this node has no output of {lease}")]
+    #[error("no logs for {lease} on this node")]
     Absent {
         /// The lease.
         lease: LeaseId,
     },
     /// The file could not be read.
-    #[error("cannot read the output of {lease}")]
+    #[error("cannot read the logs of {lease}")]
     Read {
         /// The lease.
         lease: LeaseId,
@@ -229,7 +229,7 @@ pub enum AdmitError {
         index: u64,
     },
     /// This node does not hold the authority's key.
-    #[error("this node cannot sign certificates; join at one of the voters")]
+    #[error("this node cannot sign certificates; join through a voter")]
     NotHere,
     /// It may or may not have been admitted.
     #[error("{reason}")]

@@ -23,14 +23,14 @@ const QUEUE: usize = 16;
 enum SendError {
     #[error(transparent)]
     Backup(#[from] BackupError),
-    #[error("the client has gone")]
+    #[error("client disconnected")]
     Gone,
 }
 
-/// Sends a backup of the whole cluster.
+/// Downloads a backup of the cluster.
 #[utoipa::path(get, path = "/v1/cluster/backup", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "A backup; verify it before it is relied on", content_type = "application/octet-stream", body = Vec<u8>)))]
+    responses((status = 200, description = "Backup archive; verify it before relying on it", content_type = "application/octet-stream", body = Vec<u8>)))]
 pub async fn backup(reading: Reading) -> Result<Response, Failure> {
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(QUEUE);
     let state = reading.state;

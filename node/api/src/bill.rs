@@ -30,10 +30,10 @@ pub struct BillQuery {
     explain: bool,
 }
 
-/// Shows the bill. Each line is a pure function of the log; `explain` gives the positions of the events behind it.
+/// Returns a lease's bill. Each line is derived from the log; `explain` adds the positions of its events.
 #[utoipa::path(get, path = "/v1/leases/{lease}/bill", tag = "leases",
-    params(("lease" = String, Path, description = "Its id"),
-        ("explain" = Option<bool>, Query, description = "Name the event that charged each line"),
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("explain" = Option<bool>, Query, description = "Include the event that charged each line"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The bill", body = Bill)))]
 pub async fn bill(

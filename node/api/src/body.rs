@@ -28,20 +28,17 @@ impl<T: DeserializeOwned> FromRequest<Api> for Posted<T> {
         let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
         serde_json::from_slice(text).map(Self).map_err(|error| {
             let place = format!("line {}, column {}", error.line(), error.column());
-            Failure::bad_request(format!(
-                "the body is not what this endpoint takes ({place}): {}",
-                plain(&error)
-            ))
+            Failure::bad_request(format!("invalid request body ({place}): {}", plain(&error)))
         })
     }
 }
 
 fn unreadable(api: &Api, rejection: &BytesRejection) -> Failure {
     if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
-        let detail = format!("the body is larger than {} bytes", api.limits().body_bytes_max);
+        let detail = format!("request body exceeds {} bytes", api.limits().body_bytes_max);
         return Failure::new(StatusCode::PAYLOAD_TOO_LARGE, code::TOO_LARGE, detail);
     }
-    Failure::bad_request("the body ended early")
+    Failure::bad_request("request body is truncated")
 }
 
 /// What serde says, without the values that it met: those may be secrets.
@@ -53,7 +50,7 @@ fn plain(error: &serde_json::Error) -> String {
         .any(|begin| text.starts_with(begin));
     match text.split_once(", expected ") {
         Some((_, expected)) if shows_value => format!("expected {expected}"),
-        _ if shows_value => "a value of another kind is expected".to_owned(),
+        _ if shows_value => "unexpected value type".to_owned(),
         _ => text.to_owned(),
     }
 }
@@ -70,7 +67,7 @@ impl FromRequestParts<Api> for Named {
                 let text = value.to_str().unwrap_or_default();
                 text.parse().map(Self).map_err(|_| {
                     Failure::bad_request(
-                        "Holdfast-Request-Id is not milliseconds since 1970, a hyphen and 16 hexadecimal digits",
+                        "invalid Holdfast-Request-Id; expected Unix time in milliseconds, a hyphen and 16 hexadecimal digits",
                     )
                 })
             }

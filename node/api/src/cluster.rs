@@ -18,10 +18,10 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Says how the cluster is.
+/// Returns the cluster status.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "The cluster", body = ClusterView)))]
+    responses((status = 200, description = "Cluster status", body = ClusterView)))]
 pub async fn status(State(api): State<Api>, reading: Reading) -> Result<Response, Failure> {
     Ok(reading.answer(&view(&api, &reading.state).await))
 }
@@ -77,10 +77,10 @@ pub async fn view(api: &Api, state: &Machine) -> ClusterView {
     }
 }
 
-/// Writes a note into the log, for people and programs.
+/// Records a note in the event log.
 #[utoipa::path(post, path = "/v1/notes", tag = "cluster", request_body = NoteOrder,
-    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Names the request; a retry with it writes no second note")),
-    responses((status = 200, description = "It is written", body = Applied)))]
+    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not write a second note")),
+    responses((status = 200, description = "Note recorded", body = Applied)))]
 pub async fn note(
     State(api): State<Api>,
     caller: Caller,
@@ -94,9 +94,9 @@ pub async fn note(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Lets leases of a higher priority take the devices of those of a lower one, or no longer.
+/// Enables or disables priority preemption.
 #[utoipa::path(put, path = "/v1/preemption", tag = "cluster", request_body = PreemptionOrder,
-    responses((status = 200, description = "It is in force", body = Applied)))]
+    responses((status = 200, description = "Preemption policy updated", body = Applied)))]
 pub async fn set_preemption(
     State(api): State<Api>,
     caller: Caller,
@@ -108,7 +108,7 @@ pub async fn set_preemption(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Shows the prices in force.
+/// Returns the current prices.
 #[utoipa::path(get, path = "/v1/tariff", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Prices", body = TariffView)))]
@@ -122,9 +122,9 @@ pub async fn tariff(reading: Reading) -> Result<Response, Failure> {
     Ok(reading.answer(&TariffView { tariff }))
 }
 
-/// Changes the prices for leases requested from now on.
+/// Sets the prices for new leases.
 #[utoipa::path(put, path = "/v1/tariff", tag = "cluster", request_body = TariffView,
-    responses((status = 200, description = "They are in force", body = Applied)))]
+    responses((status = 200, description = "Prices updated", body = Applied)))]
 pub async fn set_tariff(
     State(api): State<Api>,
     caller: Caller,

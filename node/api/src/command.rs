@@ -38,7 +38,7 @@ pub struct Done {
 pub async fn issue(api: &Api, caller: &Caller, request: RequestId, command: Command) -> Result<Done, Failure> {
     let envelope = envelope(api, caller, Some(request), command)?;
     if envelope.encode().len() > COMMAND_BYTES_MAX {
-        let detail = format!("the command is larger than {COMMAND_BYTES_MAX} bytes");
+        let detail = format!("command exceeds {COMMAND_BYTES_MAX} bytes");
         return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, code::TOO_LARGE, detail));
     }
     propose(api, request, envelope).await
@@ -100,7 +100,7 @@ pub async fn issue_many(
 }
 
 /// Why an outcome is unknown when the propose timeout has passed.
-const LATE: &str = "it was not applied in time";
+const LATE: &str = "timed out waiting for it to be applied";
 
 /// What is proposed, when the caller may issue it.
 fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Command) -> Result<Envelope, Failure> {
@@ -118,9 +118,8 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
     // A replica of a build that does not know the command would have to stop at it.
     let (needed, present) = (envelope.command.level(), api.parts().committed.state().cluster.level);
     if needed > present {
-        let detail = format!(
-            "this needs rules of level {needed}, the cluster has {present}: every node must run this version first"
-        );
+        let detail =
+            format!("requires cluster version {needed}, but the cluster is at {present}; upgrade every node first");
         return Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail));
     }
     Ok(envelope)

@@ -177,7 +177,7 @@ impl Round<'_> {
             // This node fetches them from others.
             Err(HistoryError::Reset { .. }) => return sleep(PAUSE).await,
             Err(error) => {
-                tracing::warn!(%error, "a webhook waits; trying again");
+                tracing::warn!(%error, "webhook delivery stalled; retrying");
                 return sleep(PAUSE).await;
             }
         };

@@ -22,11 +22,11 @@ use crate::node::find;
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Empties a node: it takes no new work, leases with a saved state move when there is a place for them, and all others at
-/// the deadline. Asked again, it sets the deadline anew; `uncordon` calls it off.
+/// Drains a node: cordons it, moves checkpointed leases as soon as they fit elsewhere, and moves the rest at the
+/// deadline. Repeating the request resets the deadline; `uncordon` cancels the drain.
 #[utoipa::path(post, path = "/v1/nodes/{node}/drain", tag = "nodes", request_body = DrainOrder,
-    params(("node" = String, Path, description = "Its id or label")),
-    responses((status = 200, description = "It is being emptied", body = Applied)))]
+    params(("node" = String, Path, description = "Node ID or label")),
+    responses((status = 200, description = "Drain started", body = Applied)))]
 pub async fn drain(
     State(api): State<Api>,
     caller: Caller,
@@ -43,18 +43,18 @@ pub async fn drain(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Shows how far the emptying of a node is.
+/// Returns the progress of a node's drain.
 #[utoipa::path(get, path = "/v1/nodes/{node}/drain", tag = "nodes",
-    params(("node" = String, Path, description = "Its id or label"),
+    params(("node" = String, Path, description = "Node ID or label"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "How far it is", body = DrainView)))]
+    responses((status = 200, description = "Drain progress", body = DrainView)))]
 pub async fn drained(reading: Reading, Path(name): Path<String>) -> Result<Response, Failure> {
     let state = &reading.state;
     let node = find(state, &name)?;
     let label = state.nodes.get(&node).map(|node| node.spec.label.to_string());
     let label = label.unwrap_or_default();
     let Some(drain) = state.drains.get(&node) else {
-        let detail = format!("node {label} is not being drained; `holdfast node drain {label}` begins it");
+        let detail = format!("node {label} is not draining; start a drain with `holdfast node drain {label}`");
         return Err(Failure::new(StatusCode::NOT_FOUND, code::NOT_DRAINED, detail));
     };
     let leases = state.leases_on(node);

@@ -20,27 +20,28 @@ use crate::problem::Failure;
 /// Time for the answer to leave, in milliseconds.
 const ANSWER_MS: u64 = 100;
 
-/// Kills the daemon that answers, if it leads in the term that is named. Whatever runs it must start it again.
+/// Kills this daemon if it is the leader in the given term. Its service manager must restart it.
 #[utoipa::path(post, path = "/v1/drills/leader-kill", tag = "cluster", request_body = DrillOrder,
-    responses((status = 202, description = "It is killed in a moment", body = Drill)))]
+    responses((status = 202, description = "The daemon is about to be killed", body = Drill)))]
 pub async fn kill_leader(
     State(api): State<Api>,
     caller: Caller,
     Posted(order): Posted<DrillOrder>,
 ) -> Result<Response, Failure> {
     let Some(kill) = api.parts().kill.clone() else {
-        let detail = "this node allows no drills: start it with --drills, or set `drills = true` under [node] in its configuration";
+        let detail = "drills are disabled on this node; start it with --drills, or set `drills = true` under [node] in \
+            its configuration";
         return Err(Failure::new(StatusCode::FORBIDDEN, code::DRILLS_OFF, detail));
     };
     let now = api.parts().standing.leadership();
     if now.leader != Some(api.parts().node) || now.term != order.term {
         let detail = format!(
-            "this node does not lead in term {}; the newest that it knows is {}",
+            "this node is not the leader in term {}; its latest known term is {}",
             order.term, now.term
         );
         return Err(Failure::new(StatusCode::CONFLICT, code::NOT_LEADING, detail));
     }
-    tracing::warn!(token = %caller.token, term = order.term, "an operator has this daemon killed: it is a drill");
+    tracing::warn!(token = %caller.token, term = order.term, "killing the daemon for a drill requested by an operator");
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(ANSWER_MS)).await;
         kill();

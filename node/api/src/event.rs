@@ -51,25 +51,27 @@ pub struct EventQuery {
 
 /// Reads events strictly after a position: as a stream, or with `limit` as a page.
 ///
-/// A stream ends with one of these notes and the position to go on from: `compacted` (events were dropped by retention), `reset` (a
-/// snapshot took this node over events, which it fetches from the others; these have them), `too-slow` (the subscriber left its queue full), `token-ended`
-/// (the token was revoked or has expired). A `bookmark` note says that everything up to its position was looked at.
+/// A stream ends with a resume position and one of these notes: `compacted` (retention deleted events), `reset` (a snapshot
+/// skipped events, which this node is backfilling; other nodes have them), `too-slow` (the subscriber's queue stayed full),
+/// `token-ended` (the token was revoked or expired). A `bookmark` note means that all events up to its position were scanned.
 #[utoipa::path(get, path = "/v1/events", tag = "events",
-    params(("after" = Option<String>, Query, description = "Strictly after this position, such as `12.0`; `0` begins at the first. A stream without it begins now"),
-        ("from" = Option<String>, Query, description = "`now`, `start` (the first that is kept), or a position, which is the same as `after`"),
-        ("cluster" = Option<String>, Query, description = "The cluster that the position is of; another cluster refuses it"),
-        ("subscription" = Option<String>, Query, description = "The filter of this durable subscription, and strictly after what it has acknowledged when no other position is said"),
-        ("owner" = Option<String>, Query, description = "The tenant that the subscription belongs to; for operators"),
-        ("limit" = Option<u32>, Query, description = "Answer with one page of at most this many"),
-        ("consistency" = Option<String>, Query, description = "Of a page: `linearizable` or `stale`; without it a page is fresh when a leader confirms it in time, and else has a `holdfast-age-ms` header"),
-        ("topic" = Option<String>, Query, description = "Only these topics, with commas"),
-        ("type" = Option<String>, Query, description = "Only these types, with commas, such as `lease-ended`"),
-        ("lease" = Option<String>, Query, description = "Only about this lease"),
-        ("tenant" = Option<String>, Query, description = "Only about this tenant"),
-        ("node" = Option<String>, Query, description = "Only about this node"),
+    params(("after" = Option<String>, Query, description = "Start after this position, such as `12.0`; `0` starts at the first event. Streams default to now"),
+        ("from" = Option<String>, Query, description = "`now`, `start` (oldest retained event), or a position (same as `after`)"),
+        ("cluster" = Option<String>, Query, description = "Cluster that the position belongs to; other clusters reject the request"),
+        ("subscription" = Option<String>, Query, description = "Use this durable subscription's filter and, unless a \
+            position is given, resume after its acknowledged position"),
+        ("owner" = Option<String>, Query, description = "Tenant that owns the subscription (for operators)"),
+        ("limit" = Option<u32>, Query, description = "Return one page of at most this many events"),
+        ("consistency" = Option<String>, Query, description = "For pages: `linearizable` or `stale`. By default a page \
+            is linearizable if a leader confirms it in time, and otherwise has a `holdfast-age-ms` header"),
+        ("topic" = Option<String>, Query, description = "Filter by topics (comma-separated)"),
+        ("type" = Option<String>, Query, description = "Filter by types (comma-separated), such as `lease-ended`"),
+        ("lease" = Option<String>, Query, description = "Filter by lease"),
+        ("tenant" = Option<String>, Query, description = "Filter by tenant"),
+        ("node" = Option<String>, Query, description = "Filter by node"),
         ("version" = Option<u32>, Query, description = "Cluster version whose events the reader understands; 8 when absent. Newer types are omitted unless named in `type`"),
-        ("Last-Event-ID" = Option<String>, Header, description = "Where a broken stream ended")),
-    responses((status = 200, description = "Events; a stream by default, NDJSON when it is accepted, a page with `limit`", content(
+        ("Last-Event-ID" = Option<String>, Header, description = "Position from which to resume an interrupted stream")),
+    responses((status = 200, description = "Events: a stream by default, NDJSON if accepted, or a page with `limit`", content(
         (EventPage = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson")))))]
 pub async fn events(
     State(api): State<Api>,
@@ -134,7 +136,7 @@ async fn subscribed(
     wishes: &Wishes,
 ) -> Result<Subscribed, Failure> {
     if *wishes != Wishes::default() {
-        let detail = format!("subscription {name} says itself which events it is about; leave the filters out");
+        let detail = format!("subscription {name} has its own filter; omit the filter parameters");
         return Err(Failure::bad_request(detail));
     }
     let owner = Owner {
@@ -160,7 +162,7 @@ impl Beginning {
     /// What a broken stream says goes before what its address says.
     fn new(resumed: Option<&str>, query: &EventQuery) -> Result<Self, Failure> {
         if query.after.is_some() && query.from.is_some() {
-            return Err(Failure::bad_request("say `after` or `from`, not both"));
+            return Err(Failure::bad_request("specify `after` or `from`, not both"));
         }
         let said = resumed.or(query.after.as_deref());
         match (said, query.from.as_deref()) {
@@ -196,7 +198,7 @@ fn check_cluster(api: &Api, cluster: Option<&str>) -> Result<(), Failure> {
     let here = api.parts().committed.state().cluster.id.map(|id| id.to_string());
     match (cluster, here) {
         (Some(said), Some(here)) if said != here => {
-            let detail = format!("the position is of cluster {said}, and this is {here}; begin with ?from=start");
+            let detail = format!("position belongs to cluster {said}, but this is {here}; restart with ?from=start");
             Err(Failure::new(StatusCode::CONFLICT, code::OTHER_CLUSTER, detail))
         }
         _ => Ok(()),
@@ -213,7 +215,7 @@ async fn check_past(api: &Api, after: Cursor) -> Result<(), Failure> {
     match fresh(api).await {
         Ok(reading) if ahead(&reading.state) => {
             let newest = reading.state.cluster.cursor;
-            let detail = format!("position {after} was not given out yet; the newest is {newest}");
+            let detail = format!("position {after} does not exist yet; the latest is {newest}");
             Err(Failure::new(StatusCode::BAD_REQUEST, code::CURSOR_FROM_FUTURE, detail))
         }
         _ => Ok(()),

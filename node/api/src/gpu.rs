@@ -17,7 +17,7 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Lists devices. Of other tenants' leases it says only that they are there.
+/// Lists GPUs. Details of other tenants' leases are hidden.
 #[utoipa::path(get, path = "/v1/gpus", tag = "nodes",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Devices", body = GpuList)))]
@@ -28,10 +28,10 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
     Ok(reading.answer(&GpuList { gpus }))
 }
 
-/// Says how far a device is to be trusted: clears one that was taken out, or takes one out.
+/// Sets a GPU's health grade, taking it out of service or returning it to service.
 #[utoipa::path(post, path = "/v1/gpus/{gpu}/grade", tag = "nodes", request_body = GradeOrder,
-    params(("gpu" = String, Path, description = "Its UUID")),
-    responses((status = 200, description = "It is graded", body = Applied)))]
+    params(("gpu" = String, Path, description = "GPU UUID")),
+    responses((status = 200, description = "Health grade updated", body = Applied)))]
 pub async fn grade(
     State(api): State<Api>,
     caller: Caller,
@@ -45,7 +45,7 @@ pub async fn grade(
         Failure::new(
             StatusCode::NOT_FOUND,
             "device-unknown",
-            format!("there is no device {device}; `holdfast gpus` lists them"),
+            format!("device {device} not found; list devices with `holdfast gpus`"),
         )
     })?;
     let edge = HealthEdge {

@@ -9,15 +9,15 @@ use holdfast_client::wire::cluster::Readiness;
 use crate::Api;
 use crate::read::fresh;
 
-/// The process answers.
-#[utoipa::path(get, path = "/healthz", tag = "about", responses((status = 200, description = "It lives", body = String, content_type = "text/plain")))]
+/// Liveness probe.
+#[utoipa::path(get, path = "/healthz", tag = "about", responses((status = 200, description = "Alive", body = String, content_type = "text/plain")))]
 pub async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// The node serves fresh reads, and so writes too.
+/// Readiness probe: the node can serve linearizable reads and writes.
 #[utoipa::path(get, path = "/readyz", tag = "about",
-    responses((status = 200, description = "It serves", body = Readiness), (status = 503, description = "It does not", body = Readiness)))]
+    responses((status = 200, description = "Ready", body = Readiness), (status = 503, description = "Not ready", body = Readiness)))]
 pub async fn readyz(State(api): State<Api>) -> Response {
     match fresh(&api).await {
         Ok(_) => Json(Readiness {

@@ -18,9 +18,9 @@ use crate::body::{Named, Posted};
 use crate::problem::Failure;
 use crate::{Api, forward};
 
-/// Admits a machine that shows a join token, once.
+/// Joins a node with a single-use join token.
 #[utoipa::path(post, path = "/v1/join", tag = "nodes", request_body = Object,
-    responses((status = 200, description = "Its certificate, and the nodes to begin with", body = Object)))]
+    responses((status = 200, description = "Node certificate and initial peers", body = Object)))]
 pub async fn join(
     State(api): State<Api>,
     Named(request): Named,
@@ -68,7 +68,7 @@ async fn passed_on(api: &Api, order: &JoinRequest) -> Result<Response, Failure> 
         return Ok(passed);
     }
     let detail = format!(
-        "this node cannot sign certificates, and no voter answers it; join at one of the voters: {}",
+        "this node cannot sign certificates or reach a voter; join through a voter: {}",
         addresses.join(", ")
     );
     Err(Failure::new(StatusCode::MISDIRECTED_REQUEST, code::NOT_HERE, detail))

@@ -139,7 +139,7 @@ impl LaneService {
             let asked: Asked = match frame::decode(kind::ASKED, &bytes) {
                 Ok(asked) => asked,
                 Err(error) => {
-                    tracing::debug!(%error, "a client sent what is no frame of the lane");
+                    tracing::debug!(%error, "client sent an invalid frame");
                     return;
                 }
             };

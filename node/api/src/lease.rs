@@ -39,10 +39,10 @@ const LIST_MAX: usize = 1_000;
 /// Most events of one history.
 const HISTORY_MAX: usize = 10_000;
 
-/// Orders a lease. It waits for its devices; `GET` shows how it goes on.
+/// Creates a lease, which is queued until GPUs are available. `GET` returns its status.
 #[utoipa::path(post, path = "/v1/leases", tag = "leases", request_body = LeaseOrder,
-    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Names the request; a retry with it makes no second lease")),
-    responses((status = 201, description = "The lease exists", body = LeaseAccepted)))]
+    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not create a second lease")),
+    responses((status = 201, description = "Lease created", body = LeaseAccepted)))]
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
@@ -84,8 +84,8 @@ pub struct ListQuery {
 /// Lists leases, newest first.
 #[utoipa::path(get, path = "/v1/leases", tag = "leases",
     params(("ended" = Option<bool>, Query, description = "List ended leases instead of live ones"),
-        ("tenant" = Option<String>, Query, description = "Only this tenant's"),
-        ("limit" = Option<u32>, Query, description = "At most this many; 100 when absent, 1000 at most"),
+        ("tenant" = Option<String>, Query, description = "Filter by tenant"),
+        ("limit" = Option<u32>, Query, description = "Maximum number of results (default 100, at most 1000)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Leases", body = LeaseList)))]
 pub async fn list(
@@ -119,7 +119,7 @@ pub async fn list(
 
 /// Shows a lease.
 #[utoipa::path(get, path = "/v1/leases/{lease}", tag = "leases",
-    params(("lease" = String, Path, description = "Its id"),
+    params(("lease" = String, Path, description = "Lease ID"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The lease", body = LeaseView)))]
 pub async fn show(
@@ -140,10 +140,10 @@ pub async fn show(
     Ok(reading.answer(&view))
 }
 
-/// Gives a lease back: its work is stopped, and nothing more is charged once that is proven.
+/// Releases a lease. Billing ends once its workload is confirmed stopped.
 #[utoipa::path(delete, path = "/v1/leases/{lease}", tag = "leases",
-    params(("lease" = String, Path, description = "Its id")),
-    responses((status = 200, description = "The lease ends", body = Applied)))]
+    params(("lease" = String, Path, description = "Lease ID")),
+    responses((status = 200, description = "Lease released", body = Applied)))]
 pub async fn release(
     State(api): State<Api>,
     caller: Caller,
@@ -156,10 +156,10 @@ pub async fn release(
         .applied())
 }
 
-/// Asks for more time.
+/// Extends a lease.
 #[utoipa::path(post, path = "/v1/leases/{lease}/renew", tag = "leases", request_body = LeaseRenewal,
-    params(("lease" = String, Path, description = "Its id")),
-    responses((status = 200, description = "The lease is longer", body = Applied)))]
+    params(("lease" = String, Path, description = "Lease ID")),
+    responses((status = 200, description = "Lease renewed", body = Applied)))]
 pub async fn renew(
     State(api): State<Api>,
     caller: Caller,
@@ -174,10 +174,10 @@ pub async fn renew(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Asks for another size of an elastic lease. Its work is stopped with its grace and goes on from its saved state.
+/// Resizes an elastic lease. Its workload is stopped with its grace period and resumes from its checkpoint.
 #[utoipa::path(post, path = "/v1/leases/{lease}/resize", tag = "leases", request_body = LeaseSize,
-    params(("lease" = String, Path, description = "Its id")),
-    responses((status = 200, description = "It is to have that many devices", body = Applied)))]
+    params(("lease" = String, Path, description = "Lease ID")),
+    responses((status = 200, description = "Resize accepted", body = Applied)))]
 pub async fn resize(
     State(api): State<Api>,
     caller: Caller,
@@ -198,12 +198,12 @@ pub struct HistoryQuery {
     after: Option<String>,
 }
 
-/// Tells what happened to a lease, in words.
+/// Returns a lease's human-readable history.
 #[utoipa::path(get, path = "/v1/leases/{lease}/events", tag = "leases",
-    params(("lease" = String, Path, description = "Its id"),
-        ("after" = Option<String>, Query, description = "Only what is strictly after this position"),
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("after" = Option<String>, Query, description = "Only events after this position"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "Its history", body = LeaseHistory)))]
+    responses((status = 200, description = "Lease history", body = LeaseHistory)))]
 pub async fn history(
     State(api): State<Api>,
     caller: Caller,

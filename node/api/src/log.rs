@@ -75,18 +75,18 @@ impl LogQuery {
     }
 }
 
-/// Reads what the work wrote; with `follow`, until the lease has ended.
+/// Returns a lease's logs; with `follow`, streams them until the lease ends.
 #[utoipa::path(get, path = "/v1/leases/{lease}/logs", tag = "leases",
-    params(("lease" = String, Path, description = "Its id"),
-        ("follow" = Option<bool>, Query, description = "Go on until the lease has ended"),
-        ("rank" = Option<u32>, Query, description = "Only this member's"),
-        ("tail" = Option<u64>, Query, description = "Only the last so many lines of each rank"),
-        ("since" = Option<String>, Query, description = "Only lines written since then: a duration such as `10m`, or an RFC 3339 time"),
-        ("since_ms" = Option<u64>, Query, description = "The same in milliseconds since 1970"),
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("follow" = Option<bool>, Query, description = "Stream until the lease ends"),
+        ("rank" = Option<u32>, Query, description = "Filter by rank"),
+        ("tail" = Option<u64>, Query, description = "Number of most recent lines per rank"),
+        ("since" = Option<String>, Query, description = "Only lines newer than a duration such as `10m`, or an RFC 3339 time"),
+        ("since_ms" = Option<u64>, Query, description = "Like `since`, as Unix time in milliseconds"),
         ("raw" = Option<bool>, Query, description = "Exact bytes as soon as they are written, instead of whole lines of text"),
-        ("after" = Option<String>, Query, description = "Only behind these positions: `rank:epoch:position`, with commas"),
+        ("after" = Option<String>, Query, description = "Resume after these positions: comma-separated `rank:epoch:position`"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "The text; lines with their positions when NDJSON is accepted", content(
+    responses((status = 200, description = "Plain text, or lines with their positions if NDJSON is accepted", content(
         (String = "text/plain"), (LogLine = "application/x-ndjson")))))]
 pub async fn logs(
     State(api): State<Api>,
@@ -97,7 +97,7 @@ pub async fn logs(
 ) -> Result<Response, Failure> {
     let places = query.after.as_deref().map(places).transpose()?.unwrap_or_default();
     let permit = api.streams.clone().try_acquire_owned().map_err(|_| {
-        let detail = "this node has as many streams open as it may; try another node";
+        let detail = "too many open streams on this node; try another node";
         Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
     })?;
     let forwarded = headers.contains_key(FORWARDED);
@@ -155,11 +155,7 @@ pub async fn logs(
 /// Rejects a request for output that cannot exist.
 fn check_placed(lease: &Lease, query: &LogQuery) -> Result<(), Failure> {
     if lease.placement.is_none() && !query.follow {
-        let detail = format!(
-            "{} was not started yet; `holdfast why {}` says why",
-            lease.id(),
-            lease.id()
-        );
+        let detail = format!("{} has not started yet; see `holdfast why {}`", lease.id(), lease.id());
         return Err(Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, detail));
     }
     if let (Some(rank), Some(placement)) = (query.rank, &lease.placement)
@@ -167,7 +163,7 @@ fn check_placed(lease: &Lease, query: &LogQuery) -> Result<(), Failure> {
     {
         let (id, members) = (lease.id(), placement.members.len());
         let detail = match members {
-            1 => format!("{id} has one member, of rank 0"),
+            1 => format!("{id} has only rank 0"),
             members => format!("{id} has ranks 0 to {}", members - 1),
         };
         return Err(Failure::bad_request(detail));
@@ -217,7 +213,7 @@ fn answer(
 
 /// Reads `rank:epoch:position,…`.
 fn places(text: &str) -> Result<BTreeMap<u32, Place>, Failure> {
-    let wrong = || Failure::bad_request("after is `rank:epoch:position`, with commas");
+    let wrong = || Failure::bad_request("invalid `after`; expected comma-separated `rank:epoch:position`");
     text.split(',')
         .map(|place| {
             let mut parts = place.split(':');

@@ -47,7 +47,7 @@ impl Requests {
         out.family(
             "holdfast_http_requests_total",
             Kind::Counter,
-            "Answers given, by endpoint and status.",
+            "HTTP responses by endpoint and status.",
         );
         let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for ((method, path, status), count) in counts.iter() {
@@ -61,7 +61,7 @@ impl Requests {
     }
 }
 
-/// Everything that this node measures.
+/// Returns this node's Prometheus metrics.
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, description = "Series", body = String, content_type = "text/plain")))]
 pub async fn metrics(State(api): State<Api>) -> Response {
     let parts = api.parts();
@@ -72,22 +72,22 @@ pub async fn metrics(State(api): State<Api>) -> Response {
         .limits
         .in_flight_max
         .saturating_sub(api.in_flight.available_permits());
-    out.gauge("holdfast_http_in_flight", "Requests being served.", busy);
+    out.gauge("holdfast_http_in_flight", "HTTP requests in flight.", busy);
     let open = parts.limits.streams_max.saturating_sub(api.streams.available_permits());
-    out.gauge("holdfast_http_streams", "Event and log streams open.", open);
+    out.gauge("holdfast_http_streams", "Open event and log streams.", open);
 
     let strangers = "holdfast_connections_without_token";
-    out.gauge(
-        strangers,
-        "Connections that have shown no valid token.",
-        api.strangers.taken(),
-    );
+    out.gauge(strangers, "Open unauthenticated connections.", api.strangers.taken());
 
     let leadership = parts.standing.leadership();
-    out.gauge("holdfast_raft_term", "Term that this replica is in.", leadership.term);
+    out.gauge(
+        "holdfast_raft_term",
+        "Current Raft term of this replica.",
+        leadership.term,
+    );
     out.gauge(
         "holdfast_raft_is_leader",
-        "1 on the node that leads.",
+        "1 if this node is the leader, otherwise 0.",
         u64::from(leadership.leader == Some(parts.node)),
     );
     write_state(&mut out, &parts.committed.state());
@@ -101,7 +101,7 @@ pub async fn metrics(State(api): State<Api>) -> Response {
 fn write_state(out: &mut Exposition, state: &Machine) {
     out.gauge(
         "holdfast_applied_index",
-        "Log index of the last entry applied here.",
+        "Index of the last log entry applied on this node.",
         state.applied.index,
     );
 
@@ -125,7 +125,11 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     write_subscriptions(out, state);
     write_webhooks(out, state);
 
-    out.family("holdfast_nodes", Kind::Gauge, "Nodes by status, removed ones apart.");
+    out.family(
+        "holdfast_nodes",
+        Kind::Gauge,
+        "Nodes by status, excluding removed nodes.",
+    );
     let statuses = [
         ("joined", NodeStatus::Joined),
         ("ready", NodeStatus::Ready),
@@ -140,7 +144,7 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     out.family(
         "holdfast_devices",
         Kind::Gauge,
-        "Devices of present nodes by model, and whether a lease may have them now.",
+        "GPUs of current nodes by model and availability.",
     );
     let mut devices: BTreeMap<(&str, bool), u64> = BTreeMap::new();
     for node in state.present_nodes() {
@@ -162,14 +166,14 @@ fn sample_of(out: &mut Exposition, key: &SubscriptionKey, value: u64) {
 
 fn write_webhooks(out: &mut Exposition, state: &Machine) {
     let tries = "holdfast_webhook_failed_attempts";
-    let help = "How often a webhook's next event was tried in vain; 0 when its receiver takes events.";
+    let help = "Failed attempts to deliver a webhook's next event; 0 while deliveries succeed.";
     out.family(tries, Kind::Gauge, help);
     for (key, hook) in &state.webhooks {
         let attempts = hook.failing.as_ref().map_or(0, |failing| failing.attempts);
         sample_of(out, key, attempts.into());
     }
     let letters = "holdfast_webhook_dead_letters";
-    out.family(letters, Kind::Gauge, "Events that a webhook has given up.");
+    out.family(letters, Kind::Gauge, "Dead-lettered events of a webhook.");
     for (key, hook) in &state.webhooks {
         sample_of(out, key, hook.letters.len() as u64);
     }
@@ -177,13 +181,14 @@ fn write_webhooks(out: &mut Exposition, state: &Machine) {
 
 fn write_subscriptions(out: &mut Exposition, state: &Machine) {
     let lag = "holdfast_subscription_lag_entries";
-    let help = "Entries of the log since a durable subscription's acknowledged position, with events for it or not.";
+    let help =
+        "Log entries after a durable subscription's acknowledged position, whether or not they match its filter.";
     out.family(lag, Kind::Gauge, help);
     for (key, one) in &state.subscriptions {
         sample_of(out, key, behind(state, one));
     }
     let last = "holdfast_subscription_acknowledged_timestamp_seconds";
-    let help = "When the reader of a durable subscription last acknowledged anything, in seconds since 1970.";
+    let help = "Unix time of a durable subscription's last acknowledgement, in seconds.";
     out.family(last, Kind::Gauge, help);
     for (key, one) in &state.subscriptions {
         sample_of(out, key, one.acknowledged_at.0 / 1_000);

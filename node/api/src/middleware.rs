@@ -51,8 +51,8 @@ async fn serve(api: &Api, request: Request, next: Next) -> Response {
         Ok(response) => response,
         Err(_) => {
             let detail = match writes {
-                true => "the request took too long and may still take effect; send it again with the same request id",
-                false => "the request took too long",
+                true => "request timed out and may still take effect; retry with the same request id",
+                false => "request timed out",
             };
             let code = if writes { code::OUTCOME_UNKNOWN } else { code::TIMED_OUT };
             Failure::new(StatusCode::GATEWAY_TIMEOUT, code, detail).into_response()
@@ -73,7 +73,7 @@ pub async fn harden(request: Request, next: Next) -> Response {
 
 /// The answer of a node that serves as much as it may.
 pub(crate) fn busy() -> Failure {
-    let detail = "this node serves as many requests as it may; try again, or at another node";
+    let detail = "too many concurrent requests on this node; retry, or use another node";
     Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
 }
 

@@ -17,7 +17,7 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Lists nodes, removed ones apart.
+/// Lists nodes, excluding removed ones.
 #[utoipa::path(get, path = "/v1/nodes", tag = "nodes",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Nodes", body = NodeList)))]
@@ -33,10 +33,10 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
     Ok(reading.answer(&NodeList { nodes }))
 }
 
-/// Keeps new work away from a node.
+/// Cordons a node: no new workloads are scheduled on it.
 #[utoipa::path(post, path = "/v1/nodes/{node}/cordon", tag = "nodes", request_body = CordonOrder,
-    params(("node" = String, Path, description = "Its id or label")),
-    responses((status = 200, description = "It takes no new work", body = Applied)))]
+    params(("node" = String, Path, description = "Node ID or label")),
+    responses((status = 200, description = "Node cordoned", body = Applied)))]
 pub async fn cordon(
     State(api): State<Api>,
     caller: Caller,
@@ -53,10 +53,10 @@ pub async fn cordon(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Lets new work in again.
+/// Uncordons a node.
 #[utoipa::path(post, path = "/v1/nodes/{node}/uncordon", tag = "nodes",
-    params(("node" = String, Path, description = "Its id or label")),
-    responses((status = 200, description = "It takes work", body = Applied)))]
+    params(("node" = String, Path, description = "Node ID or label")),
+    responses((status = 200, description = "Node uncordoned", body = Applied)))]
 pub async fn uncordon(
     State(api): State<Api>,
     caller: Caller,
@@ -72,10 +72,10 @@ pub async fn uncordon(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Takes a node out for good.
+/// Removes a node permanently.
 #[utoipa::path(delete, path = "/v1/nodes/{node}", tag = "nodes",
-    params(("node" = String, Path, description = "Its id or label")),
-    responses((status = 200, description = "It is removed", body = Applied)))]
+    params(("node" = String, Path, description = "Node ID or label")),
+    responses((status = 200, description = "Node removed", body = Applied)))]
 pub async fn remove(
     State(api): State<Api>,
     caller: Caller,
@@ -91,7 +91,8 @@ pub async fn remove(
 fn guided(failure: Failure) -> Failure {
     match &failure.problem().rejection {
         Some(Rejection::NodeInUse { holds, .. }) if holds == "votes" => failure.saying(
-            ": stop its daemon and wait until `holdfast nodes` shows it as lost and another node as voter (where none could vote instead, join one first); then remove it",
+            ": stop its daemon and wait until `holdfast nodes` shows it as lost and another node as voter (join a node \
+             first if none can take over); then remove it",
         ),
         _ => failure,
     }
@@ -118,7 +119,7 @@ pub fn find(state: &Machine, name: &str) -> Result<NodeId, Failure> {
                 .take(64)
                 .map(|c| if c.is_control() { '\u{fffd}' } else { c })
                 .collect();
-            let detail = format!("there is no node `{shown}`; `holdfast nodes` lists them");
+            let detail = format!("node `{shown}` not found; list nodes with `holdfast nodes`");
             Failure::new(axum::http::StatusCode::NOT_FOUND, "node-unknown", detail)
         })
 }

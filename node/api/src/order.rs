@@ -132,7 +132,7 @@ pub fn resources(order: LeaseOrder) -> ResourceRequest {
 pub fn tenant_of(caller: &Caller, named: Option<TenantId>) -> Result<TenantId, Failure> {
     match (&caller.tenant, named) {
         (Some(own), Some(named)) if *own != named && caller.role != Role::Operator => Err(Failure::not_allowed(
-            format!("this token is of tenant {own}; it cannot order for {named}"),
+            format!("this token belongs to tenant {own} and cannot make requests for {named}"),
         )),
         (_, Some(named)) => Ok(named),
         (Some(own), None) => Ok(own.clone()),

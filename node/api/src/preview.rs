@@ -24,10 +24,10 @@ use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::Reading;
 
-/// Plans an order. Nothing is granted by it.
+/// Previews the placement of a request without creating a lease.
 #[utoipa::path(post, path = "/v1/previews", tag = "leases", request_body = LeaseOrder,
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "What would come of it", body = Preview)))]
+    responses((status = 200, description = "Placement preview", body = Preview)))]
 pub async fn preview(
     State(api): State<Api>,
     caller: Caller,
@@ -49,11 +49,11 @@ pub async fn preview(
     Ok(response)
 }
 
-/// Plans a lease that waits, and says what keeps it.
+/// Previews the placement of a queued lease and explains why it is waiting.
 #[utoipa::path(get, path = "/v1/leases/{lease}/preview", tag = "leases",
-    params(("lease" = String, Path, description = "Its id"),
+    params(("lease" = String, Path, description = "Lease ID"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "What would come of it now", body = Preview)))]
+    responses((status = 200, description = "Current placement preview", body = Preview)))]
 pub async fn of_lease(caller: Caller, reading: Reading, Path(id): Path<String>) -> Result<Response, Failure> {
     let state = &reading.state;
     let lease = caller.lease(state, &id)?;

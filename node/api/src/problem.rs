@@ -56,8 +56,7 @@ impl Failure {
 
     /// The command may or may not take effect.
     pub fn unknown(request: RequestId, reason: &str) -> Self {
-        let detail =
-            format!("the request may or may not take effect ({reason}); send it again with the same request id");
+        let detail = format!("the request may or may not take effect ({reason}); retry with the same request id");
         let mut failure = Self::new(StatusCode::SERVICE_UNAVAILABLE, code::OUTCOME_UNKNOWN, detail);
         failure.0.request = Some(request.to_string());
         failure
@@ -98,7 +97,8 @@ impl IntoResponse for Failure {
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
         let detail = format!(
-            "the answer may be out of date, because no leader confirms it ({error}); try again, or take what this node knows with `--stale` (over HTTP, ?consistency=stale)"
+            "no leader confirmed the read ({error}); retry, or read this node's possibly outdated state with `--stale` \
+             (over HTTP, ?consistency=stale)"
         );
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code::NOT_FRESH, detail)
     }

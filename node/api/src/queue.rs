@@ -18,10 +18,10 @@ use crate::tenant::devices_of;
 /// Leases of the queue that are listed at most.
 const LISTED_MAX: usize = 1_000;
 
-/// Lists the leases that wait, first ones first.
+/// Lists waiting leases in queue order.
 #[utoipa::path(get, path = "/v1/queue", tag = "leases",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "Who waits", body = QueueView)))]
+    responses((status = 200, description = "Queued leases", body = QueueView)))]
 pub async fn queue(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
     let queue = state.queue(state.applied.stamp, usize::MAX);

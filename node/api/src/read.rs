@@ -46,7 +46,7 @@ impl FromRequestParts<Api> for Reading {
                 .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
         };
         if let Some(index) = said("at") {
-            let wrong = |_| Failure::bad_request("at is the index of an entry of the log, a whole number");
+            let wrong = |_| Failure::bad_request("`at` must be a log index (an integer)");
             let state = past::at(api, index.parse().map_err(wrong)?).await?;
             let now = state.applied.stamp;
             return Ok(Self {
@@ -65,7 +65,7 @@ pub async fn read(api: &Api, consistency: Option<&str>) -> Result<Reading, Failu
     match consistency {
         Some("stale") => Ok(stale(api)),
         None | Some("linearizable") => fresh(api).await,
-        Some(_) => Err(Failure::bad_request("consistency is `linearizable` or `stale`")),
+        Some(_) => Err(Failure::bad_request("consistency must be `linearizable` or `stale`")),
     }
 }
 
@@ -92,7 +92,7 @@ pub fn stale(api: &Api) -> Reading {
 pub async fn fresh(api: &Api) -> Result<Reading, Failure> {
     let parts = api.parts();
     let late = || ReadError {
-        reason: "no leader answered in time".to_owned(),
+        reason: "timed out waiting for a leader".to_owned(),
     };
     let limit = parts.limits.read_timeout;
     tokio::time::timeout(limit, parts.linearize.linearize())

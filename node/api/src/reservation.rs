@@ -32,10 +32,10 @@ use crate::preview::member;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
-/// Reserves devices for a window of time. Leases claim them with `reservation`.
+/// Reserves GPUs for a time window. Leases claim them with `reservation`.
 #[utoipa::path(post, path = "/v1/reservations", tag = "reservations", request_body = ReservationOrder,
-    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Names the request; a retry with it reserves nothing more")),
-    responses((status = 201, description = "The devices are reserved", body = ReservationAccepted)))]
+    params(("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not create a second reservation")),
+    responses((status = 201, description = "Reservation created", body = ReservationAccepted)))]
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
@@ -71,9 +71,9 @@ pub async fn create(
     Ok(done.answer(StatusCode::CREATED, &accepted))
 }
 
-/// Says which devices a reservation would have, and what it would cost. Nothing is reserved by it.
+/// Previews a reservation's GPUs and cost without creating it.
 #[utoipa::path(post, path = "/v1/reservations/quote", tag = "reservations", request_body = ReservationOrder,
-    responses((status = 200, description = "What it would be", body = ReservationQuote)))]
+    responses((status = 200, description = "Reservation preview", body = ReservationQuote)))]
 pub async fn quote(
     State(api): State<Api>,
     caller: Caller,
@@ -168,7 +168,7 @@ fn not_free(order: &ReservationOrder, window: Window, instead: Instead) -> Rejec
     }
 }
 
-/// Lists reservations that are not over.
+/// Lists active and upcoming reservations.
 #[utoipa::path(get, path = "/v1/reservations", tag = "reservations",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Reservations", body = ReservationList)))]
@@ -199,10 +199,10 @@ fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
     }
 }
 
-/// Gives a reservation back. What it had is charged, and a tenth of the whole at least. Leases that claim it are released first.
+/// Cancels a reservation, charging the time held and at least 10 % of the total. Leases that claim it are released first.
 #[utoipa::path(delete, path = "/v1/reservations/{reservation}", tag = "reservations",
-    params(("reservation" = String, Path, description = "Its id")),
-    responses((status = 200, description = "It is over", body = ReservationCancelled)))]
+    params(("reservation" = String, Path, description = "Reservation ID")),
+    responses((status = 200, description = "Reservation cancelled", body = ReservationCancelled)))]
 pub async fn cancel(
     State(api): State<Api>,
     caller: Caller,

@@ -116,11 +116,11 @@ pub fn router(api: &Api) -> Router {
     }
     router
         .fallback(|| async {
-            let detail = "there is no such endpoint; /openapi.json lists all of them";
+            let detail = "endpoint not found; see /openapi.json";
             Failure::new(StatusCode::NOT_FOUND, code::NO_SUCH_PATH, detail)
         })
         .method_not_allowed_fallback(|method: Method| async move {
-            let detail = format!("this endpoint does not take {method}; /openapi.json says what it takes");
+            let detail = format!("method {method} is not allowed on this endpoint; see /openapi.json");
             Failure::new(StatusCode::METHOD_NOT_ALLOWED, code::METHOD_NOT_ALLOWED, detail)
         })
         .layer(DefaultBodyLimit::max(api.limits().body_bytes_max))

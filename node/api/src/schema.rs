@@ -32,22 +32,22 @@ static DOCUMENTS: LazyLock<BTreeMap<&'static str, Bytes>> = LazyLock::new(|| {
         .collect()
 });
 
-/// Lists the types of events, and where the schema of each one's `data` is.
+/// Lists event types and the schema path of each type's `data`.
 #[utoipa::path(get, path = "/v1/schemas", tag = "events",
-    responses((status = 200, description = "Types of events, with their schemas' paths", body = SchemaList)))]
+    responses((status = 200, description = "Event types and their schema paths", body = SchemaList)))]
 pub async fn list() -> Response {
     let schemas = DOCUMENTS.keys().map(|name| ((*name).to_owned(), path(name))).collect();
     axum::Json(SchemaList { schemas }).into_response()
 }
 
-/// The JSON Schema (2020-12) of the `data` of one type of event.
+/// Returns the JSON Schema (2020-12) of an event type's `data`.
 #[utoipa::path(get, path = "/v1/schemas/{type}", tag = "events",
-    params(("type" = String, Path, description = "The type, such as `lease-ended`")),
+    params(("type" = String, Path, description = "Event type, such as `lease-ended`")),
     responses((status = 200, description = "The schema", content_type = "application/schema+json", body = Object)))]
 pub async fn show(Path(name): Path<String>) -> Result<Response, Failure> {
     let name = name.strip_prefix("holdfast.").unwrap_or(&name);
     let document = DOCUMENTS.get(name).cloned().ok_or_else(|| {
-        let detail = "there is no such type of event; /v1/schemas lists them";
+        let detail = "unknown event type; see /v1/schemas";
         Failure::new(StatusCode::NOT_FOUND, code::NO_SUCH_PATH, detail)
     })?;
     Ok(([(CONTENT_TYPE, "application/schema+json")], document).into_response())

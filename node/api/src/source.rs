@@ -51,7 +51,7 @@ async fn keep_up(source: Arc<dyn CommittedSource>, index: Arc<Index>) {
             Ok(Ok(caught_up)) if caught_up.full => continue,
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
-                tracing::warn!(error = %error, "the index of ended leases cannot be kept up to date; trying again");
+                tracing::warn!(error = %error, "cannot update the index of ended leases; retrying");
                 tokio::time::sleep(MEND_PAUSE).await;
                 continue;
             }

@@ -10,11 +10,11 @@ use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, cluster, gpu, lease, node, tenant};
 
-/// Shows everything at one position. A subscriber that was told `compacted` begins anew with this, and reads on after its `cursor`.
+/// Returns the full state at one position. After `compacted`, a subscriber reloads it and resumes after its `cursor`.
 #[utoipa::path(get, path = "/v1/state", tag = "cluster",
-    params(("at" = Option<u64>, Query, description = "As it was after this entry of the log; now when absent"),
+    params(("at" = Option<u64>, Query, description = "Return the state as of this log index (default: latest)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "Everything that the token may see", body = StateView)))]
+    responses((status = 200, description = "All state visible to the token", body = StateView)))]
 pub async fn state(State(api): State<Api>, caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
     let leader = api.parts().standing.leadership().leader;

@@ -76,10 +76,10 @@ impl Order {
     }
 }
 
-/// Makes a subscription. Its reader opens `/v1/events?subscription=NAME` and acknowledges what it is done with.
+/// Creates a durable subscription. Its consumer reads `/v1/events?subscription=NAME` and acknowledges processed events.
 #[utoipa::path(post, path = "/v1/subscriptions", tag = "events", request_body = SubscriptionOrder,
-    params(("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 201, description = "It is kept from now on", body = Applied)))]
+    params(("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 201, description = "Subscription created", body = Applied)))]
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
@@ -109,7 +109,7 @@ pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrd
     Ok(Subscription { key, filter, after })
 }
 
-/// Lists subscriptions: a tenant's its own, to whoever sees all tenants all.
+/// Lists subscriptions. A tenant token sees only its own.
 #[utoipa::path(get, path = "/v1/subscriptions", tag = "events",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Subscriptions", body = SubscriptionList)))]
@@ -125,8 +125,8 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
 
 /// Shows a subscription.
 #[utoipa::path(get, path = "/v1/subscriptions/{name}", tag = "events",
-    params(("name" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators"),
+    params(("name" = String, Path, description = "Subscription name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The subscription", body = SubscriptionView)))]
 pub async fn show(Meant(key): Meant, reading: Reading) -> Result<Response, Failure> {
@@ -134,11 +134,11 @@ pub async fn show(Meant(key): Meant, reading: Reading) -> Result<Response, Failu
     Ok(reading.answer(&view(&reading.state, &key, one)))
 }
 
-/// Acknowledges all events up to a position. A position that was acknowledged before is taken again; an earlier one is refused.
+/// Acknowledges all events up to a position. Repeating the last position is accepted; an earlier one is rejected.
 #[utoipa::path(put, path = "/v1/subscriptions/{name}/cursor", tag = "events", request_body = Acknowledgement,
-    params(("name" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 200, description = "They are not told again", body = Applied)))]
+    params(("name" = String, Path, description = "Subscription name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 200, description = "Events acknowledged; they are not redelivered", body = Applied)))]
 pub async fn acknowledge(
     order: Order,
     Posted(Acknowledgement { through }): Posted<Acknowledgement>,
@@ -151,11 +151,11 @@ pub async fn acknowledge(
     Ok(done.applied())
 }
 
-/// Forgets a subscription.
+/// Deletes a subscription.
 #[utoipa::path(delete, path = "/v1/subscriptions/{name}", tag = "events",
-    params(("name" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 200, description = "It is forgotten", body = Applied)))]
+    params(("name" = String, Path, description = "Subscription name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 200, description = "Subscription deleted", body = Applied)))]
 pub async fn remove(order: Order) -> Result<Response, Failure> {
     let done = order.issue(|key| Command::RemoveSubscription { key }).await?;
     Ok(done.applied())

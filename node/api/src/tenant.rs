@@ -19,10 +19,10 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
-/// Creates a tenant, or changes what it may hold.
+/// Creates a tenant or updates its quota.
 #[utoipa::path(put, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = TenantOrder,
-    params(("tenant" = String, Path, description = "Its name")),
-    responses((status = 200, description = "It may hold that much", body = Applied)))]
+    params(("tenant" = String, Path, description = "Tenant name")),
+    responses((status = 200, description = "Quota set", body = Applied)))]
 pub async fn set(
     State(api): State<Api>,
     caller: Caller,
@@ -44,10 +44,10 @@ pub async fn set(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Bounds what a tenant may have of single models, spend in an hour, and ask for in the queue. What is not named stays as it is.
+/// Sets a tenant's per-model, hourly spending and priority limits. Omitted limits are unchanged.
 #[utoipa::path(put, path = "/v1/tenants/{tenant}/limits", tag = "tenants", request_body = LimitsOrder,
-    params(("tenant" = String, Path, description = "Its name")),
-    responses((status = 200, description = "The limits are in force", body = Applied)))]
+    params(("tenant" = String, Path, description = "Tenant name")),
+    responses((status = 200, description = "Limits updated", body = Applied)))]
 pub async fn limit(
     State(api): State<Api>,
     caller: Caller,
@@ -74,7 +74,7 @@ pub async fn limit(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
-/// Lists tenants; a tenant sees itself.
+/// Lists tenants. A tenant token sees only its own.
 #[utoipa::path(get, path = "/v1/tenants", tag = "tenants",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Tenants", body = TenantList)))]

@@ -26,7 +26,7 @@ use crate::command::{Done, issue};
 use crate::problem::Failure;
 use crate::read::Reading;
 
-/// Makes a token. Its text is in this answer only.
+/// Creates a token. Its secret appears only in this response.
 #[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = TokenOrder,
     responses((status = 201, description = "The token, with its secret", body = TokenMade)))]
 pub async fn create(
@@ -97,7 +97,8 @@ fn made(done: &Done, token: TokenId) -> Result<Option<u64>, Failure> {
     });
     expires.ok_or_else(|| {
         let detail = format!(
-            "an earlier copy of this request made its token at log index {}, and its secret was lost with that answer; revoke it and make a new one",
+            "an earlier attempt of this request created the token at log index {}, and its secret was lost with that \
+             response; revoke it and create a new one",
             done.index
         );
         Failure::new(StatusCode::CONFLICT, code::SECRET_LOST, detail)
@@ -129,8 +130,8 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
 
 /// Revokes a token.
 #[utoipa::path(delete, path = "/v1/tokens/{token}", tag = "tokens",
-    params(("token" = String, Path, description = "Its public part")),
-    responses((status = 200, description = "It works no more", body = Applied)))]
+    params(("token" = String, Path, description = "Token ID (its public part)")),
+    responses((status = 200, description = "Token revoked", body = Applied)))]
 pub async fn revoke(
     State(api): State<Api>,
     caller: Caller,

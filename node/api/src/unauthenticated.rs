@@ -37,7 +37,7 @@ impl<S> Accept<TcpStream, S> for Porter {
     fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
         let place = stream.peer_addr().map(|from| self.0.take(from.ip()));
         ready(place.and_then(|place| {
-            let place = place.ok_or_else(|| io::Error::other("too many connections without a token"))?;
+            let place = place.ok_or_else(|| io::Error::other("too many unauthenticated connections"))?;
             let stranger = Stranger(Arc::new(Mutex::new(Some(place))));
             Ok((stream, Extension(stranger).layer(service)))
         }))

@@ -29,13 +29,13 @@ use crate::problem::Failure;
 use crate::read::Reading;
 use crate::subscription::{Meant, Order, behind, ordered};
 
-/// Makes a webhook: the cluster posts events to a URL, in order, each at least once under a `webhook-id` that never changes.
+/// Creates a webhook. Events are posted to its URL in order, at least once, each with a stable `webhook-id`.
 ///
-/// A post is one CloudEvent, signed as the Standard Webhooks specification has it. Any status of 200 to 299 within 15 seconds takes the event;
-/// otherwise it is tried again for a day, and becomes a dead letter then. What follows it waits meanwhile.
+/// Each request is one CloudEvent, signed per the Standard Webhooks specification. A 2xx response within 15 seconds
+/// acknowledges it; otherwise it is retried for a day, blocking later events, and then dead-lettered.
 #[utoipa::path(post, path = "/v1/webhooks", tag = "events", request_body = WebhookOrder,
-    params(("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 201, description = "It is delivered from now on", body = WebhookMade)))]
+    params(("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 201, description = "Webhook created", body = WebhookMade)))]
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
@@ -77,13 +77,13 @@ fn made(done: &Done, name: Name, secret: &SigningSecret) -> WebhookMade {
 fn elsewhere(api: &Api) -> Failure {
     let state = api.parts().committed.state();
     let detail = format!(
-        "this node does not hold the key that signing secrets are derived from; ask one of the voters: {}",
+        "this node lacks the key from which signing secrets are derived; send the request to a voter: {}",
         voters(&state).collect::<Vec<_>>().join(", ")
     );
     Failure::new(StatusCode::MISDIRECTED_REQUEST, code::NOT_HERE, detail)
 }
 
-/// Lists webhooks: a tenant's its own, to whoever sees all tenants all.
+/// Lists webhooks. A tenant token sees only its own.
 #[utoipa::path(get, path = "/v1/webhooks", tag = "events",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Webhooks", body = WebhookList)))]
@@ -97,10 +97,10 @@ pub async fn list(State(api): State<Api>, caller: Caller, reading: Reading) -> R
     Ok(reading.answer(&WebhookList { webhooks }))
 }
 
-/// Shows a webhook: how far its receiver is, what waits, and its dead letters.
+/// Returns a webhook's delivery position, backlog and dead letters.
 #[utoipa::path(get, path = "/v1/webhooks/{webhook}", tag = "events",
-    params(("webhook" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators"),
+    params(("webhook" = String, Path, description = "Webhook name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The webhook", body = WebhookView)))]
 pub async fn show(State(api): State<Api>, Meant(key): Meant, reading: Reading) -> Result<Response, Failure> {
@@ -109,25 +109,25 @@ pub async fn show(State(api): State<Api>, Meant(key): Meant, reading: Reading) -
     Ok(reading.answer(&view))
 }
 
-/// Takes a webhook away, with its position.
+/// Deletes a webhook and its delivery position.
 #[utoipa::path(delete, path = "/v1/webhooks/{webhook}", tag = "events",
-    params(("webhook" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 200, description = "Nothing is posted any more", body = Applied)))]
+    params(("webhook" = String, Path, description = "Webhook name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 200, description = "Webhook deleted", body = Applied)))]
 pub async fn remove(order: Order) -> Result<Response, Failure> {
     found(&order.api.parts().committed.state(), &order.key)?;
     let done = order.issue(|key| Command::RemoveSubscription { key }).await?;
     Ok(done.applied())
 }
 
-/// Gives a webhook another signing secret. Its position, its filter and what waits stay.
+/// Rotates a webhook's signing secret, keeping its position, filter and backlog.
 ///
-/// Events are signed with it at once. What a receiver refuses until it knows the new secret is tried again for a day, so none is lost. Events
-/// are posted for as long as the token of this request works: it mends `token-ended` and `secret-lost` too.
+/// The new secret applies immediately. Rejected deliveries are retried for a day, so none is lost while the receiver is updated.
+/// Delivery continues while this request's token is valid, so rotation also clears `token-ended` and `secret-lost`.
 #[utoipa::path(post, path = "/v1/webhooks/{webhook}/rotate", tag = "events",
-    params(("webhook" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 200, description = "The old secret signs nothing any more", body = WebhookMade)))]
+    params(("webhook" = String, Path, description = "Webhook name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 200, description = "Secret rotated; the old one is no longer used", body = WebhookMade)))]
 pub async fn rotate(order: Order) -> Result<Response, Failure> {
     let (salt, secret) = drawn(&order.api, &order.caller, order.request)?;
     let name = order.key.subscription.clone();
@@ -143,21 +143,21 @@ pub async fn rotate(order: Order) -> Result<Response, Failure> {
     Ok(done.answer(StatusCode::OK, &made(&done, name, &secret)))
 }
 
-/// Has an event posted that says nothing (`webhook-tested`), behind what waits; what waits to be tried again is tried at once. The webhook's
-/// `acknowledged` reaches this answer's index when the receiver has taken it.
+/// Queues a `webhook-tested` event after the backlog and runs any pending retry immediately. The webhook's
+/// `acknowledged` reaches this response's index once the event is delivered.
 #[utoipa::path(post, path = "/v1/webhooks/{webhook}/test", tag = "events",
-    params(("webhook" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 200, description = "It is on its way", body = Applied)))]
+    params(("webhook" = String, Path, description = "Webhook name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 200, description = "Test event queued", body = Applied)))]
 pub async fn test(order: Order) -> Result<Response, Failure> {
     Ok(order.issue(|key| Command::TestWebhook { key }).await?.applied())
 }
 
-/// Has every dead letter tried once more, and what waits to be tried again at once.
+/// Retries every dead letter once, and runs any pending retry immediately.
 #[utoipa::path(post, path = "/v1/webhooks/{webhook}/retry", tag = "events",
-    params(("webhook" = String, Path, description = "Its name"),
-        ("owner" = Option<String>, Query, description = "The tenant that it belongs to; for operators")),
-    responses((status = 200, description = "They are on their way", body = Applied)))]
+    params(("webhook" = String, Path, description = "Webhook name"),
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
+    responses((status = 200, description = "Dead letters queued for redelivery", body = Applied)))]
 pub async fn retry(order: Order) -> Result<Response, Failure> {
     Ok(order.issue(|key| Command::RetryDeliveries { key }).await?.applied())
 }

@@ -25,11 +25,13 @@ use serde::{Deserialize, Serialize};
 pub enum CredentialsError {
     /// Nothing says where a cluster is.
     #[error(
-        "no cluster is known here: run `holdfast init` or `holdfast join`, or set HOLDFAST_ADDRESS (host:port), HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (a copy of `identity/ca.crt` from the data folder of any node: its path, or its text)"
+        "no cluster configured: run `holdfast init` or `holdfast join`, or set HOLDFAST_ADDRESS (host:port), \
+         HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (path or contents of `identity/ca.crt` from any \
+         node's data directory)"
     )]
     Absent,
     /// There is no home folder to look in.
-    #[error("neither HOLDFAST_CONFIG, XDG_CONFIG_HOME nor HOME says where the credentials are")]
+    #[error("cannot locate credentials: none of HOLDFAST_CONFIG, XDG_CONFIG_HOME and HOME is set")]
     NoFolder,
     /// The file cannot be read.
     #[error("cannot read {path:?}")]
@@ -50,7 +52,7 @@ pub enum CredentialsError {
         source: io::Error,
     },
     /// The file is readable by others.
-    #[error("{path:?} can be read by others (mode {mode:o}): run `chmod 600` on it")]
+    #[error("{path:?} is readable by other users (mode {mode:o}); run `chmod 600` on it")]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -68,7 +70,8 @@ pub enum CredentialsError {
     Token(#[from] holdfast_base::bearer::BearerError),
     /// The authority's certificate is not one.
     #[error(
-        "{from} is not the certificate of a cluster's authority: copy `identity/ca.crt` from the data folder of a node again, and give its path or its text"
+        "{from} is not a cluster CA certificate; copy `identity/ca.crt` from a node's data directory again, and pass \
+         its path or contents"
     )]
     Authority {
         /// Where it came from.

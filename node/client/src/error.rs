@@ -8,7 +8,7 @@ use crate::wire::problem::Problem;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No node answers.
-    #[error("no node answers at {}; is one running there (`holdfast serve`)?", addresses.join(", "))]
+    #[error("cannot reach a node at {}; is `holdfast serve` running there?", addresses.join(", "))]
     Unreachable {
         /// The nodes that were tried.
         addresses: Vec<String>,
@@ -18,7 +18,7 @@ pub enum ClientError {
     },
     /// Whoever answers is not of the cluster whose authority is known here.
     #[error(
-        "what answers at {} is of another cluster than the certificate here: look at the address, or give that cluster's authority in HOLDFAST_CA",
+        "the server at {} does not match the configured cluster CA; check the address, or set HOLDFAST_CA to that cluster's CA",
         addresses.join(", ")
     )]
     Stranger {
@@ -32,7 +32,7 @@ pub enum ClientError {
         problem: Box<Problem>,
     },
     /// It may or may not have taken effect.
-    #[error("it is not known whether request {request} took effect ({reason}); check before you try again")]
+    #[error("outcome of request {request} is unknown ({reason}); check whether it took effect before retrying")]
     Unknown {
         /// The request.
         request: RequestId,
@@ -40,7 +40,7 @@ pub enum ClientError {
         reason: String,
     },
     /// A node answered with something else than was asked for.
-    #[error("the node at {address} answers with something that this program does not understand: {reason}")]
+    #[error("invalid response from {address}: {reason}")]
     Garbled {
         /// The node.
         address: String,

@@ -41,7 +41,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
                 models => models.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or "),
             };
             format!(
-                "tenant {} asked for {} of {models} for {}, {}",
+                "tenant {} requested {} of {models} for {}, {}",
                 requested.tenant,
                 match request.devices_max > request.devices_min {
                     true => format!("{} to {} devices", request.devices_min, request.devices_max),
@@ -52,36 +52,36 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
             )
         }
         Event::LeaseConditioned { conditions, .. } => conditions.iter().map(conditioned).collect::<Vec<_>>().join("; "),
-        Event::PlacementDeferred { reason, .. } => format!("it waits: {reason}"),
-        Event::LeaseActivated { attempt, .. } if attempt.0 > 1 => "it runs again, and is charged for it".to_owned(),
-        Event::LeaseActivated { .. } => "it runs, and is charged for it".to_owned(),
+        Event::PlacementDeferred { reason, .. } => format!("waiting: {reason}"),
+        Event::LeaseActivated { attempt, .. } if attempt.0 > 1 => "running again; billing resumed".to_owned(),
+        Event::LeaseActivated { .. } => "running; billing started".to_owned(),
         Event::LeaseFrozen { node, .. } => {
             format!(
-                "{} cannot be heard; the work counts as frozen, and nothing is charged",
+                "{} is unreachable; workload presumed frozen, billing paused",
                 named(*node)
             )
         }
         Event::LeaseThawed { node, .. } => {
-            format!("{} is heard again; the work goes on, and is charged", named(*node))
+            format!("{} is reachable again; workload and billing resumed", named(*node))
         }
-        Event::LeaseMigrating { reason, .. } => format!("it waits for another place: {reason}"),
+        Event::LeaseMigrating { reason, .. } => format!("waiting to be rescheduled: {reason}"),
         Event::LeaseEnding { reason, .. } => ending(*reason).to_owned(),
         Event::LeaseEnded { reason, exit_code, .. } => match exit_code {
-            Some(code) => format!("it has ended: {}, exit code {code}", end_sentence(*reason)),
-            None => format!("it has ended: {}", end_sentence(*reason)),
+            Some(code) => format!("ended: {}, exit code {code}", end_sentence(*reason)),
+            None => format!("ended: {}", end_sentence(*reason)),
         },
-        Event::LeaseResized { devices: most, .. } => format!("it is to have {} at most", devices(*most as usize)),
+        Event::LeaseResized { devices: most, .. } => format!("maximum size set to {}", devices(*most as usize)),
         Event::LeaseRenewed { duration, .. } => {
-            format!("more time was granted: it is {duration} long from its first start")
+            format!("renewed: duration is now {duration} from the first start")
         }
         Event::LeaseCharged(line) => {
             let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
             let free = match line.unpaid {
                 Span(0) => String::new(),
-                unpaid => format!("; {unpaid} were free, in which it stood still"),
+                unpaid => format!("; {unpaid} of downtime not billed"),
             };
             format!(
-                "{} charged for {charged} at {} an hour{free}",
+                "{} charged for {charged} at {} per hour{free}",
                 price(line.amount_micros),
                 price(line.micros_per_hour)
             )
@@ -89,12 +89,12 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
         Event::CheckpointCommitted { checkpoint, .. } => {
             let holders: Vec<String> = checkpoint.holders.iter().map(|node| named(*node)).collect();
             format!(
-                "its state at step {} is saved, held by {}",
+                "checkpoint at step {} committed, stored on {}",
                 checkpoint.step,
                 list(&holders)
             )
         }
-        Event::CheckpointPassedOver { step, reason, .. } => format!("its state at step {step} is NOT saved: {reason}"),
+        Event::CheckpointPassedOver { step, reason, .. } => format!("checkpoint at step {step} NOT saved: {reason}"),
         _ => return None,
     })
 }
@@ -103,7 +103,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
 pub fn conditioned(condition: &Condition) -> String {
     match condition {
         Condition::Share(share) => format!(
-            "{}.{} % of the device is enough; others may have the rest",
+            "fractional GPU: {}.{} %; the rest is available to other leases",
             share.milli / 10,
             share.milli % 10
         ),
@@ -112,16 +112,16 @@ pub fn conditioned(condition: &Condition) -> String {
             let weights = weights.map(|weight| format!("{} ({})", weight.name, weight.weight));
             format!("preferred: {}", weights.collect::<Vec<_>>().join(", "))
         }
-        Condition::Claim(claim) => format!("it runs on the devices of {}", claim.reservation),
+        Condition::Claim(claim) => format!("uses the devices of {}", claim.reservation),
         Condition::Only(only) => demanded(only),
-        Condition::StartBy(start) => format!("it ends by itself if it has not started by {}", start.at),
+        Condition::StartBy(start) => format!("cancelled unless started by {}", start.at),
         Condition::Labelled(labelled) => format!("only on nodes with {}", labels(&labelled.labels)),
     }
 }
 
 fn labels(labels: &[Label]) -> String {
     match labels {
-        [] => "with nothing".to_owned(),
+        [] => "with no labels".to_owned(),
         labels => labels.iter().map(Label::to_string).collect::<Vec<_>>().join(", "),
     }
 }
@@ -133,7 +133,7 @@ fn demanded(only: &Only) -> String {
         only.kind.map(|kind| format!("of kind {kind:?}").to_lowercase()),
         (only.memory_mib_min > 0).then(|| format!("with {} MiB", only.memory_mib_min)),
         (capability > 0).then(|| format!("with compute capability {}.{}", capability / 10, capability % 10)),
-        only.same_island.then(|| "of one island on each node".to_owned()),
+        only.same_island.then(|| "in one island per node".to_owned()),
         (!only.devices.is_empty()).then(|| {
             let named: Vec<String> = only.devices.iter().map(ToString::to_string).collect();
             format!("among {}", named.join(", "))
@@ -152,7 +152,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
     };
     Some(match event {
         Event::ReservationMade(made) => format!(
-            "{}: tenant {} has reserved {} from {} until {} at {} an hour",
+            "{}: tenant {} reserved {} from {} until {} at {} per hour",
             made.reservation,
             made.tenant,
             places(&made.allocations),
@@ -165,7 +165,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
             conditions,
             ..
         } => format!(
-            "{reservation} asks for more: {}",
+            "{reservation} has constraints: {}",
             conditions.iter().map(conditioned).collect::<Vec<_>>().join("; ")
         ),
         Event::ReservationMoved {
@@ -175,10 +175,10 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
             ..
         } => match allocations.as_slice() {
             [] => format!("{reservation} has no devices: {reason}"),
-            members => format!("{reservation} has {} from now on: {reason}", places(members)),
+            members => format!("{reservation} reassigned to {}: {reason}", places(members)),
         },
         Event::ReservationCharged(charge) => format!(
-            "{} came to {}: it had its devices for {}",
+            "{} charged {} for holding its devices for {}",
             charge.reservation,
             price(charge.amount_micros),
             charge.had
@@ -186,23 +186,23 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
         Event::ReservationEnded {
             reservation, cancelled, ..
         } => match cancelled {
-            true => format!("{reservation} was given back"),
-            false => format!("{reservation} is over"),
+            true => format!("{reservation} cancelled"),
+            false => format!("{reservation} ended"),
         },
         Event::LeaseDisplaced { cause, .. } => match cause {
-            Cause::Reserved(cause) => format!("it has to leave its devices to {}", cause.reservation),
+            Cause::Reserved(cause) => format!("preempted for {}", cause.reservation),
             Cause::Room(room) => format!(
-                "it makes room for {}: {} of device time lost, {} gained",
+                "moved to make room for {}: {} of GPU time lost, {} gained",
                 room.by,
                 Span(room.cost_device_ms),
                 Span(room.gain_device_ms)
             ),
             Cause::Outranked(cause) => format!(
-                "it gives its devices up to {}, which has a higher priority: {} of device time lost",
+                "preempted by {}, which has a higher priority: {} of GPU time lost",
                 cause.by,
                 Span(cause.cost_device_ms)
             ),
-            Cause::Resized(size) => format!("it is stopped, to go on with {}", devices(size.devices as usize)),
+            Cause::Resized(size) => format!("stopping to resize to {}", devices(size.devices as usize)),
         },
         _ => return None,
     })
@@ -220,9 +220,9 @@ fn placement_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Opt
         } => {
             let resumed = restore
                 .as_ref()
-                .map_or(String::new(), |saved| format!(", to resume from step {}", saved.step));
+                .map_or(String::new(), |saved| format!(", resuming from step {}", saved.step));
             format!(
-                "it was given {} at {} an hour (epoch {epoch}, token {token}){resumed}",
+                "assigned {} at {} per hour (epoch {epoch}, token {token}){resumed}",
                 list(
                     &allocations
                         .iter()
@@ -232,18 +232,15 @@ fn placement_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Opt
                 price(*micros_per_hour)
             )
         }
-        Event::AllocationPrepared { node, .. } => format!("{} is ready to start it", named(*node)),
-        Event::StartAccepted { attempt, .. } => format!("every node of it is ready: attempt {attempt} starts"),
-        Event::AllocationStarted { node, attempt, .. } => format!("it runs on {} (attempt {attempt})", named(*node)),
-        Event::AllocationExited { node, exit, .. } => format!("on {} it {}", named(*node), ended_how(exit)),
-        Event::AttemptEnded { attempt, .. } => format!("attempt {attempt} is over"),
-        Event::LeasePreempted { by, .. } => format!("it is spot and gives its devices up to {by}"),
-        Event::LeaseEvicted { node, .. } => format!("it has to leave {}, which is drained", named(*node)),
+        Event::AllocationPrepared { node, .. } => format!("{} is ready to start the workload", named(*node)),
+        Event::StartAccepted { attempt, .. } => format!("all nodes ready; starting attempt {attempt}"),
+        Event::AllocationStarted { node, attempt, .. } => format!("started on {} (attempt {attempt})", named(*node)),
+        Event::AllocationExited { node, exit, .. } => format!("workload on {} {}", named(*node), ended_how(exit)),
+        Event::AttemptEnded { attempt, .. } => format!("attempt {attempt} ended"),
+        Event::LeasePreempted { by, .. } => format!("spot lease preempted by {by}"),
+        Event::LeaseEvicted { node, .. } => format!("evicted from {} by a drain", named(*node)),
         Event::AllocationEnded { node, epoch, .. } => {
-            format!(
-                "nothing of it (epoch {epoch}) is left on {}; its devices are free",
-                named(*node)
-            )
+            format!("epoch {epoch} cleaned up on {}; its devices are free", named(*node))
         }
         _ => return None,
     })
@@ -254,31 +251,31 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
         Event::NodeJoined { spec, .. } => {
             format!("node {} joined zone {} from {}", spec.label, spec.zone, spec.address)
         }
-        Event::NodeRegistered { node, .. } => format!("the daemon of {} has started", named(*node)),
+        Event::NodeRegistered { node, .. } => format!("daemon started on {}", named(*node)),
         Event::InventoryReported { node, inventory } => {
             format!("{} reported {}", named(*node), devices(inventory.devices.len()))
         }
-        Event::NodeUnreachable { node, .. } => format!("{} cannot be heard", named(*node)),
+        Event::NodeUnreachable { node, .. } => format!("{} is unreachable", named(*node)),
         Event::NodeLost { node, .. } => format!(
-            "the lease of {} has run out: its work is stopped or frozen",
+            "node lease of {} expired; its workloads are stopped or frozen",
             named(*node)
         ),
         Event::NodeReturned { node, work, .. } => {
-            format!("{} is heard again, with {} of its leases", named(*node), work.len())
+            format!("{} is reachable again, with {} of its leases", named(*node), work.len())
         }
         Event::NodeCordoned {
             node,
             cordoned: true,
             reason,
         } => match reason.is_empty() {
-            true => format!("{} takes no new work", named(*node)),
-            false => format!("{} takes no new work: {reason}", named(*node)),
+            true => format!("{} cordoned", named(*node)),
+            false => format!("{} cordoned: {reason}", named(*node)),
         },
-        Event::NodeCordoned { node, .. } => format!("{} takes work again", named(*node)),
+        Event::NodeCordoned { node, .. } => format!("{} uncordoned", named(*node)),
         Event::NodeDraining { node, until } => {
-            format!("{} is drained: leases may go on there until {until}", named(*node))
+            format!("{} is draining; leases may run there until {until}", named(*node))
         }
-        Event::NodeDrained { node } => format!("{} is drained: nothing is left on it", named(*node)),
+        Event::NodeDrained { node } => format!("{} is drained; no workloads remain", named(*node)),
         Event::FieldsSet(set) => {
             let names: Vec<&str> = set.fields.present().map(|(name, _)| name).collect();
             format!(
@@ -289,16 +286,20 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
         }
         Event::NodeLabelled { node, labels: has } => format!("{} is labelled {}", named(*node), labels(has)),
         Event::NodeRemoved { node } => format!("{} was removed", named(*node)),
-        Event::NodeQuieted { node, .. } => format!("{} announced that it will be silent for a while", named(*node)),
+        Event::NodeQuieted { node, .. } => format!("{} announced planned downtime", named(*node)),
         Event::DeviceGraded { node, edge } => {
             let grade = format!("{:?}", edge.grade).to_lowercase();
             format!("device {} of {} is {grade}: {}", edge.device, named(*node), edge.reason)
         }
         Event::RollupReported { node, rollups } => {
-            format!("{} reported a minute of {}", named(*node), devices(rollups.len()))
+            format!(
+                "{} reported one minute of telemetry for {}",
+                named(*node),
+                devices(rollups.len())
+            )
         }
         Event::ClockSuspected { node, offset_ms } => {
-            format!("the clock of {} is {offset_ms} ms off the others'", named(*node))
+            format!("clock skew on {} is {offset_ms} ms", named(*node))
         }
         _ => return None,
     })
@@ -306,57 +307,59 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
 
 fn cluster_sentence(event: &Event, named: Named<'_>) -> String {
     match event {
-        Event::ClusterInitialized { cluster, era } => format!("cluster {cluster} began, era {era}"),
+        Event::ClusterInitialized { cluster, era } => format!("cluster {cluster} initialized, era {era}"),
         Event::VotersChanged { voters } => {
             format!(
                 "voters are {}",
                 list(&voters.iter().map(|node| named(*node)).collect::<Vec<_>>())
             )
         }
-        Event::JoinTokenCreated(token) => format!("join token {} was made", token.token),
-        Event::AccessTokenCreated(token) => format!("access token {} was made", token.token),
+        Event::JoinTokenCreated(token) => format!("join token {} created", token.token),
+        Event::AccessTokenCreated(token) => format!("access token {} created", token.token),
         Event::TokenRevoked { token } => format!("token {token} was revoked"),
         Event::TenantSet { tenant, quota } => {
-            format!("tenant {tenant} may hold {}", allowance(Some(quota.devices_max)))
+            format!("quota of tenant {tenant} set to {}", allowance(Some(quota.devices_max)))
         }
         Event::LimitsSet { tenant, limits } => format!("limits of tenant {tenant}: {}", limited(limits)),
-        Event::TariffSet(tariff) => format!("prices of version {} are in force", tariff.version),
-        Event::StateHashRecorded { at, .. } => format!("the state up to {at} was hashed"),
-        Event::MachineLevelRaised { level } => format!("rules of level {level} are in force"),
+        Event::TariffSet(tariff) => format!("prices updated to version {}", tariff.version),
+        Event::StateHashRecorded { at, .. } => format!("state hash recorded at {at}"),
+        Event::MachineLevelRaised { level } => format!("cluster version set to {level}"),
         Event::PreemptionSet { preemption } => match preemption {
             Some(terms) => format!(
-                "leases that have had their devices for {} give them up to those of a higher priority",
+                "priority preemption enabled for leases that have held their devices for {}",
                 terms.run
             ),
-            None => "priority takes no devices from anybody".to_owned(),
+            None => "priority preemption disabled".to_owned(),
         },
         Event::SilenceEnded { since } => {
-            format!("no leader was there since {since}: what was running is not charged for that time")
+            format!("quorum outage since {since}; running leases are not billed for it")
         }
-        Event::TimeSet { time } => format!("the cluster's time was set to {time}"),
+        Event::TimeSet { time } => format!("cluster time set to {time}"),
         Event::Annotated { subject, text } => format!("note on {subject}: {text}"),
         Event::SubscriptionCreated(made) => {
-            format!("subscription {} reads on after {}", made.key.subscription, made.after)
+            format!(
+                "subscription {} created, starting after {}",
+                made.key.subscription, made.after
+            )
         }
         Event::EventsAcknowledged { key, through } => {
-            format!("subscription {} is done up to {through}", key.subscription)
+            format!("subscription {} acknowledged through {through}", key.subscription)
         }
         Event::SubscriptionRemoved { key } => format!("subscription {} was removed", key.subscription),
-        Event::WebhookCreated(made) => format!("webhook {} posts its events to {}", made.key.subscription, made.url),
-        Event::WebhookRotated(made) => format!("webhook {} has another signing secret", made.key.subscription),
+        Event::WebhookCreated(made) => format!("webhook {} created for {}", made.key.subscription, made.url),
+        Event::WebhookRotated(made) => format!("signing secret of webhook {} rotated", made.key.subscription),
         Event::DeliveryFailed { key, event, reason, .. } => {
             format!("webhook {} could not deliver {event}: {reason}", key.subscription)
         }
-        Event::DeliveryGivenUp { key, event, reason, .. } => format!(
-            "webhook {} has given {event} up, a dead letter now: {reason}",
-            key.subscription
-        ),
-        Event::DeliveryRecovered { key, event } => {
-            format!("webhook {} has delivered {event} after all", key.subscription)
+        Event::DeliveryGivenUp { key, event, reason, .. } => {
+            format!("webhook {} dead-lettered {event}: {reason}", key.subscription)
         }
-        Event::WebhookTested { key } => format!("webhook {} is tested", key.subscription),
-        Event::DeliveriesRetried { key } => format!("webhook {} tries its dead letters once more", key.subscription),
-        Event::RequestRefused { rejection } => format!("a request was refused: {rejection}"),
+        Event::DeliveryRecovered { key, event } => {
+            format!("webhook {} redelivered {event}", key.subscription)
+        }
+        Event::WebhookTested { key } => format!("test event for webhook {}", key.subscription),
+        Event::DeliveriesRetried { key } => format!("webhook {} is retrying its dead letters", key.subscription),
+        Event::RequestRefused { rejection } => format!("request rejected: {rejection}"),
         other => other.name().replace('-', " "),
     }
 }
@@ -402,15 +405,13 @@ pub fn memory_advice(event: &Event, members: &[MemberView]) -> String {
 /// What comes of the reason for which a lease has to end.
 fn ending(reason: EndReason) -> &'static str {
     match reason {
-        EndReason::Completed => "the work is done",
-        EndReason::Failed => "the work has failed",
-        EndReason::Released => "it was given back: what still runs is stopped",
-        EndReason::Expired => {
-            "its time is up: what still runs is stopped (`holdfast renew` gives more time while it runs)"
-        }
-        EndReason::Preempted => "a lease with a better right takes its devices: what still runs is stopped",
-        EndReason::Capped => "its cost has reached the cap: what still runs is stopped",
-        EndReason::NotStarted => "it has not started by the time that was named: it ends at no cost",
+        EndReason::Completed => "workload completed",
+        EndReason::Failed => "workload failed",
+        EndReason::Released => "released; stopping the workload",
+        EndReason::Expired => "expired; stopping the workload (`holdfast renew` extends a lease while it runs)",
+        EndReason::Preempted => "preempted by another lease; stopping the workload",
+        EndReason::Capped => "cost cap reached; stopping the workload",
+        EndReason::NotStarted => "start deadline missed; ending at no cost",
     }
 }
 
@@ -420,10 +421,10 @@ pub fn end_sentence(reason: EndReason) -> &'static str {
         EndReason::Completed => "completed",
         EndReason::Failed => "failed",
         EndReason::Released => "released",
-        EndReason::Expired => "its time was up",
-        EndReason::Preempted => "a lease with a better right took its devices",
-        EndReason::Capped => "its cost reached the cap",
-        EndReason::NotStarted => "it had not started in time",
+        EndReason::Expired => "expired",
+        EndReason::Preempted => "preempted by another lease",
+        EndReason::Capped => "cost cap reached",
+        EndReason::NotStarted => "start deadline missed",
     }
 }
 
@@ -468,11 +469,11 @@ fn limited(limits: &[Limit]) -> String {
     let words = limits.iter().map(|limit| match limit {
         Limit::Model(limit) => format!("{} of {}", allowance(Some(limit.devices_max)), limit.model),
         Limit::Spend(limit) => match limit.micros_per_hour_max {
-            Some(most) => format!("{} an hour", micros(most)),
-            None => "any amount an hour".to_owned(),
+            Some(most) => format!("{} per hour", micros(most)),
+            None => "no hourly spending limit".to_owned(),
         },
         Limit::Priority(limit) => match limit.priority_max {
-            Some(most) => format!("priority {most} at most"),
+            Some(most) => format!("priority up to {most}"),
             None => "any priority".to_owned(),
         },
     });
@@ -509,8 +510,8 @@ mod tests {
             attempt: Attempt(1),
             node,
         };
-        assert_eq!(told(started(NodeId(1))), "it runs on n1 (attempt 1)");
-        assert_eq!(told(started(NodeId(2))), "it runs on n-0000000000000002 (attempt 1)");
+        assert_eq!(told(started(NodeId(1))), "started on n1 (attempt 1)");
+        assert_eq!(told(started(NodeId(2))), "started on n-0000000000000002 (attempt 1)");
     }
 
     #[test]
@@ -520,8 +521,8 @@ mod tests {
             reason: EndReason::Failed,
             exit_code,
         };
-        assert_eq!(told(ended(Some(3))), "it has ended: failed, exit code 3");
-        assert_eq!(told(ended(None)), "it has ended: failed");
+        assert_eq!(told(ended(Some(3))), "ended: failed, exit code 3");
+        assert_eq!(told(ended(None)), "ended: failed");
     }
 
     #[test]

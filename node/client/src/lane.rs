@@ -51,7 +51,7 @@ pub enum LaneError {
         refused: Box<Refused>,
     },
     /// It may or may not have taken effect.
-    #[error("it is not known whether request {request} took effect ({reason}); check before you try again")]
+    #[error("outcome of request {request} is unknown ({reason}); check whether it took effect before retrying")]
     Unknown {
         /// The request.
         request: RequestId,
@@ -59,7 +59,7 @@ pub enum LaneError {
         reason: String,
     },
     /// It was never sent: no node answers.
-    #[error("no node answers at {}: {reason}", addresses.join(", "))]
+    #[error("cannot reach a node at {}: {reason}", addresses.join(", "))]
     Unreachable {
         /// The nodes that were tried.
         addresses: Vec<String>,
@@ -75,7 +75,7 @@ type Ended = Result<Landed, LaneError>;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// There is no token to show.
-    #[error("the client lane needs an access token: set HOLDFAST_TOKEN, or run `holdfast init`")]
+    #[error("the QUIC client requires an access token; set HOLDFAST_TOKEN, or run `holdfast init`")]
     NoToken,
     /// TLS cannot be set up.
     #[error(transparent)]
@@ -174,7 +174,7 @@ impl Lane {
         let request = waiting.request();
         let closed = || LaneError::Unknown {
             request,
-            reason: "this program is shutting down".to_owned(),
+            reason: "client is shutting down".to_owned(),
         };
         self.queue.send(waiting).await.map_err(|_| closed())?;
         told.await.map_err(|_| closed())?

@@ -46,7 +46,7 @@ const TRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PATIENCE: Duration = Duration::from_secs(30);
 /// After so long a person is told that a change is still tried.
 const NOTICE_MS: u64 = 3_000;
-const WAITS: &str = "no majority of the cluster has answered yet; trying on for up to a minute";
+const WAITS: &str = "waiting for a quorum; retrying for up to a minute";
 /// Time over all tries of a read, once a node has said that nobody confirms its answer: an election is over by then.
 const READ_PATIENCE: Duration = Duration::from_secs(6);
 /// Time for a node to show that it is there.
@@ -507,7 +507,7 @@ async fn judge(response: reqwest::Response) -> Try {
     };
     match problem.code.as_str() {
         // The node's own words tell whoever speaks HTTP to send it again, which the caller here has done.
-        code::OUTCOME_UNKNOWN => Try::Maybe("no leader confirmed it in time".to_owned()),
+        code::OUTCOME_UNKNOWN => Try::Maybe("timed out waiting for leader confirmation".to_owned()),
         code::TIMED_OUT => Try::Maybe(problem.detail),
         code::BUSY | code::NOT_FRESH | code::NOT_HERE => Try::Later(Box::new(problem)),
         _ => Try::Refused(Box::new(problem)),
@@ -520,7 +520,7 @@ fn bare(status: StatusCode) -> Problem {
         kind: "about:blank".to_owned(),
         title: status.canonical_reason().unwrap_or("refused").to_owned(),
         status: status.as_u16(),
-        detail: format!("the node answers with status {status} and no reason"),
+        detail: format!("node returned status {status} without details"),
         code: code::BAD_REQUEST.to_owned(),
         request: None,
         index: None,

@@ -242,22 +242,20 @@ fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
     let times = |each: u32| each.saturating_mul(together);
     type Rule<'a> = (&'static str, &'a dyn Fn(&NodePicture) -> bool);
     let whole: [Rule<'_>; 6] = [
-        ("cannot be heard", &|node| node.takes != Takes::Unheard),
+        ("are unreachable", &|node| node.takes != Takes::Unheard),
         ("are cordoned", &|node| node.takes != Takes::Cordoned),
         ("are starting", &|node| node.takes != Takes::Untold),
         ("are in another zone", &|node| in_zone(node, request)),
-        ("lack a label that is asked for", &|node| {
-            has_all(&node.labels, ask.labels)
-        }),
-        ("have no accepted model", &accepted),
+        ("lack a required label", &|node| has_all(&node.labels, ask.labels)),
+        ("have no matching GPU model", &accepted),
     ];
     let fitting: [Rule<'_>; 4] = [
-        ("have no such device free", &|node| free(node) > 0),
-        ("have too few of them free together", &|node| free(node) >= together),
-        ("have too little CPU left beside them", &|node| {
+        ("have no matching GPU free", &|node| free(node) > 0),
+        ("have too few matching GPUs free", &|node| free(node) >= together),
+        ("have insufficient CPU", &|node| {
             machine(node).cpu_milli >= times(request.cpu_milli_per_device)
         }),
-        ("have too little memory left beside them", &|node| {
+        ("have insufficient memory", &|node| {
             machine(node).memory_mib >= times(request.memory_mib_per_device)
         }),
     ];
@@ -277,7 +275,7 @@ fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
     let narrowed = narrowed(picture, ask);
     let left = nodes.iter().filter_map(|(id, _)| Some(&**narrowed.nodes.get(*id)?));
     let mut left: Vec<&NodePicture> = left.collect();
-    told("have no device of what else is asked", nodes.len(), left.len());
+    told("have no GPU that meets the other constraints", nodes.len(), left.len());
     for (what, keeps) in fitting {
         let before = left.len();
         left.retain(|node| keeps(node));

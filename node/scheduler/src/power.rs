@@ -23,7 +23,7 @@ use crate::request;
 /// What it has to be.
 pub fn check(key: &Name, value: &Name) -> Result<(), String> {
     match key.as_str() == WATTS && value.as_str().parse::<u64>().is_err() {
-        true => Err(format!("{key} is a number of watts, such as 40000, and not {value}")),
+        true => Err(format!("{key} must be a number of watts, such as 40000; got {value}")),
         false => Ok(()),
     }
 }

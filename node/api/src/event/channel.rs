@@ -34,7 +34,7 @@ pub async fn open(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Pie
 async fn begin(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Piece>, Failure> {
     let (place, wishes): (EventQuery, Wishes) = (parsed(query)?, parsed(query)?);
     if place.limit.is_some() {
-        return Err(Failure::bad_request("a subscription has no pages; leave `limit` out"));
+        return Err(Failure::bad_request("subscriptions are not paginated; omit `limit`"));
     }
     let (filter, after) = asked(api, caller, None, &place, &wishes).await?;
     feed(api, filter, Form::Frames, after)
@@ -42,7 +42,7 @@ async fn begin(api: &Api, caller: Caller, query: &str) -> Result<Receiver<Piece>
 
 /// Reads a query as the HTTP interface does.
 fn parsed<T: DeserializeOwned>(query: &str) -> Result<T, Failure> {
-    let malformed = |error: String| Failure::bad_request(format!("the query cannot be read: {error}"));
+    let malformed = |error: String| Failure::bad_request(format!("invalid query: {error}"));
     let uri = Uri::builder().path_and_query(format!("/v1/events?{query}")).build();
     let uri = uri.map_err(|error| malformed(error.to_string()))?;
     let read = Query::try_from_uri(&uri).map_err(|error| malformed(error.body_text()))?;

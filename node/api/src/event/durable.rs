@@ -27,7 +27,9 @@ impl Owner {
             Some(named) => Some(named.parse()?),
         };
         if caller.role != Role::Operator && tenant != caller.tenant {
-            return Err(Failure::not_allowed("this token sees no subscriptions of that owner"));
+            return Err(Failure::not_allowed(
+                "this token cannot access that owner's subscriptions",
+            ));
         }
         Ok(SubscriptionKey {
             tenant,

@@ -214,7 +214,9 @@ pub fn filter(caller: &Caller, wishes: &Wishes) -> Result<EventFilter, Failure> 
         .collect::<Result<_, _>>()?;
     let tenant: Option<TenantId> = wishes.tenant.as_deref().map(str::parse).transpose()?;
     if let Some(tenant) = tenant.as_ref().filter(|tenant| !caller.sees(tenant)) {
-        return Err(Failure::not_allowed(format!("this token does not see tenant {tenant}")));
+        return Err(Failure::not_allowed(format!(
+            "this token cannot access tenant {tenant}"
+        )));
     }
     Ok(EventFilter {
         topics: topics.into_iter().collect(),
@@ -232,7 +234,7 @@ fn kind(text: &str) -> Result<(u16, &'static str), Failure> {
     found.map(|(tag, name, _)| (*tag, *name)).ok_or_else(|| {
         let names: Vec<&str> = Event::TABLE.iter().map(|(_, name, _)| *name).collect();
         Failure::bad_request(format!(
-            "there is no event type `{text}`; types are {}",
+            "unknown event type `{text}`; valid types: {}",
             names.join(", ")
         ))
     })
@@ -244,7 +246,7 @@ fn topic(text: &str) -> Result<Topic, Failure> {
         .find(|topic| topic.name() == text)
         .ok_or_else(|| {
             let names: Vec<&str> = Topic::ALL.iter().map(|topic| topic.name()).collect();
-            Failure::bad_request(format!("there is no such topic; topics are {}", names.join(", ")))
+            Failure::bad_request(format!("unknown topic; valid topics: {}", names.join(", ")))
         })
 }
 

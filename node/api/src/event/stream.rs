@@ -85,7 +85,7 @@ pub fn open(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Resp
 /// Begins to read strictly after a position, for one subscriber; the pieces come in the order in which they are to be written.
 pub fn feed(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Receiver<Piece>, Failure> {
     let permit = api.streams.clone().try_acquire_owned().map_err(|_| {
-        let detail = "this node has as many streams open as it may; try another node";
+        let detail = "too many open streams on this node; try another node";
         Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
     })?;
     // One place more than the queue is kept free for the last word.

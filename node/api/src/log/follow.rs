@@ -224,7 +224,7 @@ impl Follow {
                 self.note(
                     rank,
                     epoch,
-                    format!("{lost} bytes are missing: older output is not kept"),
+                    format!("{lost} bytes are missing: older output was discarded"),
                 )
                 .await;
                 lines.skip_to(from);
@@ -393,14 +393,14 @@ impl Follow {
         let state = self.api.parts().committed.state();
         let label = label(&state, node);
         let Some(known) = state.nodes.get(&node) else {
-            return Err(format!("{label}, which is no node of the cluster any more"));
+            return Err(format!("{label}, which is no longer in the cluster"));
         };
         let why = || match known.status {
             NodeStatus::Unreachable | NodeStatus::Lost => {
-                format!("{label}, which cannot be heard since {}", known.since)
+                format!("{label}, which has been unreachable since {}", known.since)
             }
             NodeStatus::Removed => format!("{label}, which was removed"),
-            NodeStatus::Joined | NodeStatus::Ready => format!("{label}, which does not answer"),
+            NodeStatus::Joined | NodeStatus::Ready => format!("{label}, which is not responding"),
         };
         let response = self
             .ask(rank, node, epoch, follow, &format!("&raw={raw}"))

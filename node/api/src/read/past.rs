@@ -30,7 +30,7 @@ pub async fn at(api: &Api, index: u64) -> Result<Arc<State>, Failure> {
     }
     if index > present.applied.index {
         let detail = format!(
-            "entry {index} is not there yet; the newest is {}",
+            "entry {index} does not exist yet; the latest is {}",
             present.applied.index
         );
         return Err(Failure::new(StatusCode::BAD_REQUEST, code::CURSOR_FROM_FUTURE, detail));
@@ -72,7 +72,8 @@ fn gone(error: HistoryError) -> Failure {
     match error {
         HistoryError::Compacted { through } | HistoryError::Reset { through } => {
             let detail = format!(
-                "the past is told from the first event on, and here those up to {through} are gone; another node may have them, unless the cluster was restored"
+                "historical reads need the full event log, but this node lacks events up to {through}; another node may \
+                 have them, unless the cluster was restored"
             );
             Failure::new(StatusCode::GONE, code::COMPACTED, detail)
         }

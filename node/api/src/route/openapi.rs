@@ -14,7 +14,7 @@ use utoipa::{PartialSchema, ToSchema};
 use crate::auth::Needs;
 use crate::route::{Route, table};
 
-/// The document of every endpoint.
+/// Returns the OpenAPI document.
 #[utoipa::path(get, path = "/openapi.json", tag = "about", responses((status = 200, description = "This document", content_type = "application/json", body = Object)))]
 pub async fn document() -> Response {
     let json = openapi().to_json().unwrap_or_default();
@@ -48,7 +48,7 @@ pub fn openapi() -> OpenApi {
                 .title("Holdfast")
                 .version(env!("CARGO_PKG_VERSION"))
                 .description(Some(
-                    "Leases GPUs. Times are milliseconds of UTC, money is micro-units of the tariff's currency.",
+                    "GPU leasing API. Times are Unix milliseconds; amounts are micro-units of the tariff's currency.",
                 ))
                 .build(),
         )
@@ -65,7 +65,7 @@ fn documented(route: Route) -> (String, HttpMethod, Operation) {
         .schema(Some(Ref::from_schema_name("Problem")))
         .build();
     let response = ResponseBuilder::new()
-        .description("Refused or failed; the code says how")
+        .description("Request rejected or failed; see the error code")
         .content("application/problem+json", problem)
         .build();
     operation

@@ -303,12 +303,12 @@ async fn what_is_asked_wrongly_is_refused_as_over_https() {
     let newest = world.state_cursor();
     let future = format!("after={}", at(newest.index + 100, 0));
     for (query, code, said) in [
-        ("topic=weather", "bad-request", "topics are lease, placement"),
-        ("type=rain", "bad-request", "there is no event type"),
+        ("topic=weather", "bad-request", "valid topics: lease, placement"),
+        ("type=rain", "bad-request", "unknown event type"),
         ("after=one", "bad-request", ""),
-        ("limit=7", "bad-request", "no pages"),
-        ("a b", "bad-request", "cannot be read"),
-        (future.as_str(), "cursor-from-future", "was not given out yet"),
+        ("limit=7", "bad-request", "not paginated"),
+        ("a b", "bad-request", "invalid query"),
+        (future.as_str(), "cursor-from-future", "does not exist yet"),
         (
             "cluster=00000000000000000000000000000000",
             "other-cluster",
@@ -318,7 +318,7 @@ async fn what_is_asked_wrongly_is_refused_as_over_https() {
         (
             "subscription=absent&topic=lease",
             "bad-request",
-            "leave the filters out",
+            "omit the filter parameters",
         ),
     ] {
         let client = client(&world, &world.operator, vec![honest(&world)]);

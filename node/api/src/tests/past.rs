@@ -105,7 +105,7 @@ async fn a_state_that_is_not_there_is_refused_with_the_reason() {
         asked.send().await.unwrap().text().await.unwrap()
     };
     assert!(refused("at=9000").await.contains("cursor-from-future"));
-    assert!(refused("at=yesterday").await.contains("a whole number"));
+    assert!(refused("at=yesterday").await.contains("an integer"));
     world.compact(Cursor { index: 2, sub: 0 });
     let text = refused("at=4").await;
     assert!(

@@ -419,7 +419,7 @@ async fn a_position_that_cannot_be_meant_is_refused_and_the_refusal_says_what_to
     note(&world, "one");
     let client = world.client(Some(&world.operator));
     let cases = [
-        ("after=4000.0", "cursor-from-future", "the newest is"),
+        ("after=4000.0", "cursor-from-future", "the latest is"),
         (
             "after=1.0&cluster=00000000-0000-0000-0000-000000000001",
             "other-cluster",

@@ -311,7 +311,7 @@ async fn orders_that_cannot_be_met_are_refused_with_what_would_do() {
             "https://hooks.example/",
             json!({ "name": "a", "topic": "leases" }),
             "bad-request",
-            "topics are",
+            "valid topics:",
         ),
         (
             "https://hooks.example/",

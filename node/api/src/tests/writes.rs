@@ -84,7 +84,7 @@ async fn a_lease_is_ordered_shown_extended_and_given_back() {
 
     let history: LeaseHistory = client.get(&format!("/v1/leases/{lease}/events")).await.unwrap().body;
     assert!(
-        history.lines[0].text.starts_with("tenant default asked for 2 devices"),
+        history.lines[0].text.starts_with("tenant default requested 2 devices"),
         "{:?}",
         history.lines[0]
     );
@@ -143,7 +143,7 @@ async fn parts_of_one_device_are_leased_shown_and_priced_once_every_node_knows_t
     assert_eq!(quoted, whole * 4 / 10);
     let history: LeaseHistory = client.get(&format!("/v1/leases/{first}/events")).await.unwrap().body;
     assert!(
-        history.lines[1].text.starts_with("40.0 % of the device"),
+        history.lines[1].text.starts_with("fractional GPU: 40.0 %"),
         "{:?}",
         history.lines[1]
     );
@@ -317,9 +317,9 @@ async fn what_can_never_fit_is_told_with_the_limit_that_keeps_it() {
     let mut cpu = order(8);
     cpu.cpu_milli_per_device = 64_000;
     for (order, told) in [
-        (zone, "without \"zone elsewhere\" 8"),
-        (memory, "without \"512001 MiB of memory for each device\" 8"),
-        (cpu, "without \"64000m CPU for each device\" 8"),
+        (zone, "8 without \"zone elsewhere\""),
+        (memory, "8 without \"512001 MiB of memory per device\""),
+        (cpu, "8 without \"64000m CPU per device\""),
     ] {
         for path in ["/v1/leases", "/v1/quotes", "/v1/previews"] {
             let refused = match path {

@@ -143,7 +143,7 @@ impl<D: Dial> Driver<D> {
 
     /// Runs until the queue is closed and everything in it is told.
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Box<Waiting>>) {
-        let mut reason = String::from("it was not tried yet");
+        let mut reason = String::from("not attempted yet");
         loop {
             for address in self.addresses.clone() {
                 match self.connect(&address).await {
@@ -154,7 +154,7 @@ impl<D: Dial> Driver<D> {
                             reason = why;
                         }
                         Left::Moved(leader) => {
-                            self.doubt("another node leads now");
+                            self.doubt("leader changed");
                             self.prefer(leader);
                             break;
                         }
@@ -188,11 +188,11 @@ impl<D: Dial> Driver<D> {
             let sent = channel.sink.send(frame::encode(kind::HELLO, &hello)).await;
             sent.map_err(|error| error.to_string())?;
             let answer = channel.source.next().await.map_err(|error| error.to_string())?;
-            let answer = answer.ok_or("it ended the channel")?;
+            let answer = answer.ok_or("channel closed by the node")?;
             frame::decode::<Answered>(kind::ANSWERED, &answer).map_err(|error| error.to_string())
         };
         match tokio::time::timeout(HELLO_WAIT, greeting).await {
-            Err(_) => Err(format!("{address} did not answer in time")),
+            Err(_) => Err(format!("timed out waiting for {address}")),
             Ok(Err(why)) => Err(format!("at {address}: {why}")),
             Ok(Ok(Answered::Refused(refused))) if refused.code == code::BUSY => Err(refused.detail),
             Ok(Ok(Answered::Refused(refused))) => {
@@ -238,7 +238,7 @@ impl<D: Dial> Driver<D> {
                 }
                 _ = pause.tick() => self.send_again(&mut *sink).await,
                 why = &mut reading => {
-                    break Left::Lost(why.unwrap_or_else(|_| "its reader has died".to_owned()));
+                    break Left::Lost(why.unwrap_or_else(|_| "reader task failed".to_owned()));
                 }
             };
             if let Err(why) = sent {
@@ -272,7 +272,7 @@ impl<D: Dial> Driver<D> {
     }
 
     async fn send_again(&mut self, sink: &mut dyn FrameSink) -> Result<(), String> {
-        self.expire("it was not answered in time");
+        self.expire("request timed out");
         let numbers = std::mem::take(&mut held(&self.in_flight).again);
         self.send(sink, numbers).await
     }
@@ -332,7 +332,7 @@ impl<D: Dial> Driver<D> {
             let Some(waiting) = in_flight.waiting.remove(&number) else {
                 continue;
             };
-            let unanswered = waiting.sent.then(|| "it was not answered in time".to_owned());
+            let unanswered = waiting.sent.then(|| "request timed out".to_owned());
             let _ = waiting.tell.send(Err(match waiting.doubt.or(unanswered) {
                 Some(reason) => LaneError::Unknown {
                     request: waiting.ask.request,
@@ -365,7 +365,7 @@ async fn read(mut source: Box<dyn FrameSource>, in_flight: Arc<Mutex<InFlight>>)
     loop {
         let bytes = match source.next().await {
             Ok(Some(bytes)) => bytes,
-            Ok(None) => return "the node ended the channel".to_owned(),
+            Ok(None) => return "channel closed by the node".to_owned(),
             Err(error) => return error.to_string(),
         };
         match frame::decode::<Told>(kind::TOLD, &bytes) {

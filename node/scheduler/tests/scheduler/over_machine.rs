@@ -753,7 +753,7 @@ fn what_keeps_a_lease_is_told_node_by_node_and_what_would_fit_is_placed() {
     assert_eq!(told.nodes, 3);
     assert_eq!(
         told.removed,
-        [("are cordoned", 1), ("have no such device free", 1)],
+        [("are cordoned", 1), ("have no matching GPU free", 1)],
         "the lease that runs has all of one node"
     );
     assert_eq!((told.largest, told.allocations.len()), (8, 0));

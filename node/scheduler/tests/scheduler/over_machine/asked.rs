@@ -45,7 +45,7 @@ fn a_label_takes_out_the_nodes_that_lack_it_until_they_have_it() {
     );
     assert_eq!(cluster.reason(second).unwrap(), "busy: 0 of 4 devices free, 4 asked");
     let explained = explain::lease(cluster.state(), cluster.state().leases.get(&second).unwrap());
-    let removed = [("lack a label that is asked for", 2), ("have no such device free", 1)];
+    let removed = [("lack a required label", 2), ("have no matching GPU free", 1)];
     assert_eq!(explained.removed, removed);
     cluster.label(3, &["cooling=liquid"]);
     cluster.second(&mut scheduler);
