@@ -75,7 +75,7 @@ pub enum OpenError {
     #[error("load the newest snapshot")]
     Load(#[from] LoadError),
     /// The event log could not be brought in line with the snapshot.
-    #[error("bring the event log to the snapshot's position")]
+    #[error("advance the event log to the snapshot's position")]
     Align(#[source] event_log::OpenError),
 }
 
@@ -86,7 +86,7 @@ pub enum LoadError {
     #[error("read the snapshot")]
     Read(#[from] SnapshotError),
     /// The events before it could not be made durable.
-    #[error("make events durable before a snapshot takes their entries' place")]
+    #[error("sync events before a snapshot replaces their entries")]
     Events(#[from] WriteError),
     /// Its bytes are no state.
     #[error("decode the snapshot's state")]
@@ -96,7 +96,7 @@ pub enum LoadError {
     Members(#[from] MembersError),
     /// The state is not the one that was written.
     #[error(
-        "the snapshot's state has another hash than its header names; this build folds events differently, do not run it with this data"
+        "snapshot state hash does not match its header; this build applies events differently, do not run it with this data"
     )]
     Hash,
     /// It is not the one that was announced.
@@ -118,9 +118,7 @@ pub enum LoadError {
 /// Why an entry could not be applied. Each stops the replica; none is about the command being allowed.
 #[derive(Debug, thiserror::Error)]
 enum ApplyError {
-    #[error(
-        "entry {index} is committed but this build cannot decode it; it stops here and skips nothing: upgrade this node and start it again"
-    )]
+    #[error("cannot decode committed entry {index}; stopping without skipping it: upgrade and restart this node")]
     Undecodable {
         index: u64,
         #[source]
@@ -128,7 +126,7 @@ enum ApplyError {
     },
     #[error("entry {index}: {}", too_new(*level))]
     Level { index: u64, level: u32 },
-    #[error("keep the events of entry {index}")]
+    #[error("store the events of entry {index}")]
     Events {
         index: u64,
         #[source]
@@ -137,9 +135,7 @@ enum ApplyError {
 }
 
 fn too_new(level: u32) -> String {
-    format!(
-        "the cluster's rules are at level {level} and this build knows {LEVEL_MAX}: upgrade this node and start it again"
-    )
+    format!("cluster version is {level}, but this build supports up to {LEVEL_MAX}: upgrade and restart this node")
 }
 
 fn fatal(error: &dyn std::error::Error) -> io::Error {

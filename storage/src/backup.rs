@@ -60,7 +60,7 @@ pub enum BackupError {
     #[error("there is no cluster to back up yet")]
     NoCluster,
     /// It ends too early, or something follows it.
-    #[error("the backup is incomplete: {what}; make another one, and keep the ones before until it is verified")]
+    #[error("the backup is incomplete: {what}; create another, and keep older backups until it is verified")]
     Incomplete {
         /// What is missing.
         what: &'static str,
@@ -72,17 +72,17 @@ pub enum BackupError {
         what: String,
     },
     /// Its header is none.
-    #[error("this file is no backup of a holdfast cluster, or its beginning is damaged")]
+    #[error("not a holdfast backup, or its header is corrupt")]
     Header(#[source] FrameError),
     /// Its bytes are not those that were written.
-    #[error("the backup is damaged: its content does not have the digest that its seal names")]
+    #[error("the backup is corrupt: checksum mismatch")]
     Digest,
     /// The state in it cannot be read.
     #[error("decode the state in the backup")]
     State(#[from] DecodeError),
     /// The state in it is another one.
     #[error(
-        "the state in the backup does not have the hash that its header names; this build folds events differently, do not restore with it"
+        "backup state hash does not match its header; this build applies events differently, do not restore with it"
     )]
     Hash,
 }
@@ -137,13 +137,13 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
     );
     let Some(end) = bytes.len().checked_sub(seal_frame.len()) else {
         return Err(BackupError::Incomplete {
-            what: "it is too short",
+            what: "file is too short",
         });
     };
     let head = first_frame(bytes).ok_or_else(|| match frame::open(bytes) {
         Err(error @ FrameError::Magic { .. }) => BackupError::Header(error),
         _ => BackupError::Incomplete {
-            what: "it is too short",
+            what: "file is too short",
         },
     })?;
     let header: BackupHeader = frame::decode(kind::BACKUP, head).map_err(|error| match error {
@@ -153,11 +153,11 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
         error => BackupError::Header(error),
     })?;
     let seal: Seal = frame::decode(kind::BACKUP_SEAL, &bytes[end..]).map_err(|_| BackupError::Incomplete {
-        what: "its seal is missing",
+        what: "trailer is missing",
     })?;
     if seal.bytes != end as u64 {
         return Err(BackupError::Incomplete {
-            what: "it has another length than its seal names",
+            what: "length does not match the trailer",
         });
     }
     let digest = *blake3::hash(&bytes[..end]).as_bytes();
@@ -165,7 +165,10 @@ pub fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
         return Err(BackupError::Digest);
     }
     if header.level > LEVEL_MAX {
-        let what = format!("its rules are at level {}, this build knows {LEVEL_MAX}", header.level);
+        let what = format!(
+            "cluster version {}, but this build supports up to {LEVEL_MAX}",
+            header.level
+        );
         return Err(BackupError::Newer { what });
     }
     let state = State::decode(&bytes[head.len()..end])?;

@@ -109,7 +109,7 @@ pub enum OpenError {
     #[error("open the event log")]
     Journal(#[from] journal::OpenError),
     /// Its first record could not be written.
-    #[error("begin the event log in {}", dir.display())]
+    #[error("create the event log in {}", dir.display())]
     Begin {
         /// The log's folder.
         dir: PathBuf,

@@ -47,7 +47,7 @@ pub enum IndexError {
         source: io::Error,
     },
     /// The store is damaged; it is made again at the next catch-up.
-    #[error("the index is damaged and will be made again from the event log: {reason}")]
+    #[error("the index is corrupt and will be rebuilt from the event log: {reason}")]
     Damaged {
         /// What sled said.
         reason: String,
@@ -161,7 +161,7 @@ impl Index {
         let mut slot = self.held();
         let Slot::Open(store) = &mut *slot else {
             return Err(IndexError::Damaged {
-                reason: "it is not open now".into(),
+                reason: "index is not open".into(),
             });
         };
         let result = guarded(|| {
@@ -212,7 +212,7 @@ impl Index {
             Ok(store) if !self.is_bloated(&store) => return Ok(store),
             Ok(store) => drop(store),
             Err(IndexError::Damaged { reason }) => {
-                tracing::warn!(reason, "the index does not open, it is made again from the event log");
+                tracing::warn!(reason, "cannot open the index; rebuilding it from the event log");
             }
             Err(error) => return Err(error),
         }

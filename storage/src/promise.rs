@@ -24,7 +24,7 @@ pub type Promised = BTreeMap<u64, u64>;
 #[derive(Debug, thiserror::Error)]
 pub enum PromiseError {
     /// The file system refused.
-    #[error("keep what replicas have promised in {}", file.display())]
+    #[error("write acknowledged indexes in {}", file.display())]
     Files {
         /// The file.
         file: PathBuf,
@@ -33,7 +33,7 @@ pub enum PromiseError {
         source: io::Error,
     },
     /// A newer build wrote it, or it is damaged.
-    #[error("read what replicas have promised in {}", file.display())]
+    #[error("read acknowledged indexes in {}", file.display())]
     Content {
         /// The file.
         file: PathBuf,

@@ -69,7 +69,8 @@ pub enum OpenError {
     Journal(#[from] journal::OpenError),
     /// Entries are missing at its beginning.
     #[error(
-        "the raft log in {} begins with entry {first}, but {wanted} should be the first; this replica's copy cannot be trusted: move its data folder away and join the machine again as a new node", dir.display()
+        "the raft log in {} starts at entry {first}, expected {wanted}; this replica's copy cannot be trusted: move its \
+         data directory away and rejoin the machine as a new node", dir.display()
     )]
     Gap {
         /// The log's folder.
@@ -223,7 +224,7 @@ impl<RT: AsyncRuntime> RaftLog<RT> {
         if self.queue.push(Job { number, work }) {
             Ok(number)
         } else {
-            Err(stopped("its writer is gone"))
+            Err(stopped("writer exited"))
         }
     }
 
@@ -234,7 +235,7 @@ impl<RT: AsyncRuntime> RaftLog<RT> {
     ) -> io::Result<u64> {
         let (done, answer) = Types::<RT>::oneshot();
         let number = self.queue(|index, _| change(index), work(done))?;
-        answer.await.map_err(|_| stopped("its writer has died"))??;
+        answer.await.map_err(|_| stopped("writer failed"))??;
         Ok(number)
     }
 

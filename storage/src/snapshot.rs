@@ -37,7 +37,7 @@ const INDEX_DIGITS: usize = 20;
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The folder could not be made, listed or synced.
-    #[error("open snapshot folder {}", dir.display())]
+    #[error("open snapshot directory {}", dir.display())]
     Folder {
         /// The folder.
         dir: PathBuf,
@@ -64,7 +64,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// A newer build wrote it.
-    #[error("snapshot {} was written by a newer version of holdfast: {what}; upgrade this node and start it again", file.display())]
+    #[error("snapshot {} was written by a newer version of holdfast: {what}; upgrade and restart this node", file.display())]
     Newer {
         /// The file.
         file: PathBuf,
@@ -72,7 +72,7 @@ pub enum SnapshotError {
         what: String,
     },
     /// The bytes are not the snapshot that was written.
-    #[error("snapshot {} is damaged: {what}", file.display())]
+    #[error("snapshot {} is corrupt: {what}", file.display())]
     Damaged {
         /// The file.
         file: PathBuf,

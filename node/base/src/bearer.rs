@@ -25,7 +25,7 @@ pub struct Bearer {
 /// A text that is not an access token. It does not say what the text was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is not an access token (those begin with `hfa.`): copy the whole token again, or make one with `holdfast token create`"
+    "not an access token (expected prefix `hfa.`); copy the whole token again, or create one with `holdfast token create`"
 )]
 pub struct BearerError;
 

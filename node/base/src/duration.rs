@@ -17,7 +17,7 @@ const UNITS: [(&str, u64); 5] = [
 pub fn parse(text: &str) -> Result<Span, String> {
     let wrong = |why: &str| {
         Err(format!(
-            "{why}; write whole numbers with units (d, h, m, s, ms), such as 2h or 1h30m"
+            "{why}; use integers with units (d, h, m, s, ms), such as 2h or 1h30m"
         ))
     };
     let mut rest = text;
@@ -31,24 +31,24 @@ pub fn parse(text: &str) -> Result<Span, String> {
             .map_or(tail.len(), |(at, _)| at);
         let (unit, next) = tail.split_at(letters);
         if number.is_empty() {
-            return wrong("a duration begins with a number");
+            return wrong("duration must start with a number");
         }
         let Some((_, ms)) = UNITS.iter().find(|(name, _)| *name == unit) else {
             return wrong(if unit.is_empty() {
-                "the duration has no unit"
+                "duration has no unit"
             } else {
-                "the duration has a unit that is not known"
+                "unknown duration unit"
             });
         };
         let part = number.parse::<u64>().ok().and_then(|number| number.checked_mul(*ms));
         match part.and_then(|part| total.checked_add(part)) {
             Some(sum) => total = sum,
-            None => return wrong("the duration is longer than can be counted"),
+            None => return wrong("duration is too long"),
         }
         rest = next;
     }
     if text.is_empty() {
-        wrong("the duration is empty")
+        wrong("duration is empty")
     } else {
         Ok(Span(total))
     }

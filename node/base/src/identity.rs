@@ -60,13 +60,13 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// A file is not PEM.
-    #[error("{path:?} is not a certificate in PEM form")]
+    #[error("{path:?} is not a PEM certificate")]
     Pem {
         /// The file.
         path: PathBuf,
     },
     /// What the node is to begin with could not be put into its folder.
-    #[error("cannot put the cluster's state into {path:?}")]
+    #[error("cannot write the cluster state to {path:?}")]
     Prepare {
         /// The folder.
         path: PathBuf,
@@ -75,7 +75,7 @@ pub enum IdentityError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The parts of the identity do not belong together.
-    #[error("the identity in {path:?} is damaged: {what}")]
+    #[error("node identity in {path:?} is corrupt: {what}")]
     Mismatch {
         /// The folder.
         path: PathBuf,
@@ -107,7 +107,7 @@ impl Identity {
         if subject.node != key.node_id() {
             return Err(IdentityError::Mismatch {
                 path: PathBuf::from("node.crt"),
-                what: "certificate and key differ",
+                what: "certificate does not match the key",
             });
         }
         let key = key.to_pkcs8();
@@ -184,7 +184,7 @@ impl Identity {
         if (identity.node, identity.cluster) != (node.node, node.cluster) {
             return Err(IdentityError::Mismatch {
                 path: folder.root().to_owned(),
-                what: "node.toml and node.crt differ",
+                what: "node.toml does not match node.crt",
             });
         }
         Ok(identity)
@@ -218,7 +218,7 @@ impl Identity {
         let subject = Subject::read(&certificate)?;
         let path = folder.join(CERTIFICATE_FILE);
         if (subject.node, subject.cluster) != (self.node, self.cluster) {
-            let what = "the new certificate is another node's";
+            let what = "the new certificate belongs to another node";
             return Err(IdentityError::Mismatch { path, what });
         }
         write_durably(&path, pem(&certificate).as_bytes(), 0o644)

@@ -35,14 +35,15 @@ const TOKEN_BYTES_MAX: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Characters are missing, added or changed.
-    #[error("the join token is mistyped or cut off: copy the whole line that `holdfast token create` printed")]
+    #[error("join token is mistyped or truncated; copy the whole line that `holdfast token create` printed")]
     Mistyped,
     /// It begins otherwise.
-    #[error("this is not a join token (those begin with `hf1.`): make one with `holdfast token create`")]
+    #[error("not a join token (expected prefix `hf1.`); create one with `holdfast token create`")]
     NotAToken,
     /// The other side is not of the token's cluster.
     #[error(
-        "the join token is of another cluster than the node at {address}: run `holdfast token create` there, or join at a node of the token's cluster"
+        "join token does not match the cluster at {address}; run `holdfast token create` there, or join through a node \
+         of the token's cluster"
     )]
     Foreign {
         /// Where the join was sent.
@@ -266,20 +267,20 @@ pub struct Peer {
 #[derive(Debug, thiserror::Error)]
 pub enum JoinAnswerError {
     /// Not hexadecimal.
-    #[error("the answer to the join request cannot be read")]
+    #[error("cannot parse the join response")]
     Unreadable,
     /// The authority is not the one that the token names.
-    #[error("the answer to the join request names another authority than the token")]
+    #[error("cluster CA does not match the join token; check the address")]
     AnotherAuthority,
     /// The certificate is not ours.
-    #[error("the certificate in the answer to the join request is not for this machine")]
+    #[error("certificate in the join response is not for this machine")]
     Identity(#[source] Box<IdentityError>),
     /// The certificate cannot be read.
-    #[error("the certificate in the answer to the join request is not one of a node")]
+    #[error("certificate in the join response is not a node certificate")]
     Certificate(#[from] CertificateError),
     /// The certificate is not valid by this machine's clock.
     #[error(
-        "the new certificate is valid from {} to {}, but the clock of this machine shows {}: set the clock, then join again",
+        "the new certificate is valid from {} to {}, but the local clock shows {}; set the clock, then join again",
         date(*not_before_s), date(*not_after_s), date(*now_s)
     )]
     ClockSkew {

@@ -33,7 +33,7 @@ pub fn parse(text: &str) -> Result<Moment, String> {
     let civil = || text.parse().map(Moment::On).ok().filter(|_| text.contains('-'));
     let next = || text.parse().map(Moment::Next).ok().filter(|_| text.contains(':'));
     after.or_else(exact).or_else(civil).or_else(next).ok_or_else(|| {
-        "write now, a length such as 2h, a time such as 18:00 or '2027-01-15 18:00', or one with its offset such as \
+        "expected now, a duration such as 2h, a time such as 18:00 or '2027-01-15 18:00', or an RFC 3339 time such as \
          2027-01-15T18:00:00Z"
             .to_owned()
     })

@@ -146,8 +146,8 @@ async fn keep<RT: AsyncRuntime>(promises: std::sync::Weak<Promises>, file: Promi
         let (file, saving) = (file.clone(), now.clone());
         match RT::spawn_blocking(move || file.save(&saving)).await {
             Ok(Ok(())) => kept = now,
-            Ok(Err(error)) => tracing::warn!(%error, "what was promised is not kept yet"),
-            Err(error) => tracing::warn!(%error, "what was promised is not kept yet"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot persist acknowledged indexes yet"),
+            Err(error) => tracing::warn!(%error, "cannot persist acknowledged indexes yet"),
         }
     }
 }

@@ -147,18 +147,19 @@ where
         match judge(self.replica.me, ours, &self.ask_voters(at).await) {
             Judgement::Sound => {
                 if !doubted {
-                    tracing::error!(%at, "a state hash in the log is not that of most voters; the replica that proposed it is wrong and will stop");
+                    tracing::error!(%at, "state hash in the log differs from the quorum's; the replica that proposed it \
+                        has diverged and will stop");
                 }
                 *self.compared.doubted() = None;
                 self.settled = Some(at);
                 None
             }
             Judgement::Diverged(theirs) => Some(format!(
-                "this replica's state at position {at} hashes to {ours}, and that of most voters to {theirs}: its copy cannot be trusted, and it was stopped before it could do harm; \
-                 keep a copy of the data folder for an inquiry, move it away and join this machine again as a new node"
+                "replica diverged and was stopped: its state hash at position {at} is {ours}, the quorum's is {theirs}; \
+                 keep a copy of the data directory for diagnosis, move it away and rejoin this machine as a new node"
             )),
             Judgement::Open => {
-                tracing::warn!(%at, "state hashes differ between replicas, and no majority has told its own yet");
+                tracing::warn!(%at, "state hashes differ between replicas; waiting for a quorum to report theirs");
                 None
             }
         }

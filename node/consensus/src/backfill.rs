@@ -95,7 +95,7 @@ impl Past {
         let request = frame::encode(kind::EVENTS_WANTED, &EventsWanted { after });
         let call = self.transport.call(node, Class::Events, request);
         let answer = RT::timeout(ANSWER_WAIT, call).await;
-        let answer = answer.map_err(|_| lost("it did not answer in time".into()))??;
+        let answer = answer.map_err(|_| lost("request timed out".into()))??;
         frame::decode(kind::EVENTS_GIVEN, &answer).map_err(|error| lost(error.to_string()))
     }
 
@@ -114,7 +114,7 @@ impl Past {
                 match asked {
                     Ok(Ok(EventsGiven::Events(events))) if !events.is_empty() => {
                         if let Err(error) = self.append::<RT>(events, upto).await {
-                            tracing::warn!(%node, %error, "events were not taken in");
+                            tracing::warn!(%node, %error, "cannot import events");
                             break;
                         }
                     }
@@ -127,7 +127,8 @@ impl Past {
         tracing::error!(
             upto,
             after = %self.events.last(),
-            "nobody who answers has the events of entries that this node acknowledged; it goes on without them, and fetches them when a node that has them is back"
+            "no reachable node has the events of entries that this node acknowledged; continuing, and backfilling them \
+             when such a node returns"
         );
     }
 
@@ -223,7 +224,7 @@ where
                             self.pause(bytes).await;
                             return true;
                         }
-                        Err(error) => tracing::warn!(%node, %error, "events that were missing were not taken in"),
+                        Err(error) => tracing::warn!(%node, %error, "cannot backfill missing events"),
                     }
                     all_lack_them = false;
                 }
@@ -257,12 +258,12 @@ where
     }
 
     async fn give_up(&self, gap: Gap, through: Cursor) -> bool {
-        tracing::info!(after = %gap.after, %through, "no member has these events any more");
+        tracing::info!(after = %gap.after, %through, "no member retains these events");
         let events = self.past.events.clone();
         match RT::spawn_blocking(move || events.give_up(gap, through)).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "a gap in the event log cannot be closed");
+                tracing::warn!(%error, "cannot fill a gap in the event log");
                 false
             }
             Err(_) => false,

@@ -168,7 +168,7 @@ where
         let covered = match RT::spawn_blocking(move || kept.covered()).await {
             Ok(Ok(covered)) => covered,
             Ok(Err(error)) | Err(error) => {
-                tracing::warn!(%error, "the snapshots cannot be looked at, so the log keeps all entries");
+                tracing::warn!(%error, "cannot inspect snapshots; skipping log compaction");
                 return Ok(());
             }
         };

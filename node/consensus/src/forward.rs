@@ -108,7 +108,7 @@ where
         self.only_voters(from)?;
         match (self.authority_key)() {
             Some(key) => Ok(Answer::AuthorityKey(key.expose().clone())),
-            None => Err(Refusal("this node does not hold the authority's key".into())),
+            None => Err(Refusal("this node does not have the CA key".into())),
         }
     }
 
@@ -122,8 +122,8 @@ where
         if votes && (self.may_vote)(from) {
             return Ok(());
         }
-        tracing::warn!(%from, "refused a question that only voters may ask");
-        Err(Refusal("only voters may ask this".into()))
+        tracing::warn!(%from, "rejected a voter-only request");
+        Err(Refusal("request is restricted to voters".into()))
     }
 
     fn not_leader(&self) -> Answer {
@@ -144,19 +144,21 @@ fn told(outcome: Outcome) -> Answer {
 /// Refuses a command that its sender may not bring.
 fn speaks_for_itself(from: NodeId, envelope: &Envelope, may_vote: &MayVote) -> Result<(), Refusal> {
     let refuse = |text: String| {
-        tracing::warn!(%from, "refused a command: {text}");
+        tracing::warn!(%from, "rejected a command: {text}");
         Err(Refusal(text))
     };
     if envelope.origin != from {
         return refuse(format!(
-            "node {from} brings a command in the name of node {}",
+            "node {from} forwarded a command that originates from node {}",
             envelope.origin
         ));
     }
     match &envelope.principal {
-        Principal::Node(node) if *node != from => refuse(format!("node {from} brings a command of node {node}")),
+        Principal::Node(node) if *node != from => {
+            refuse(format!("node {from} forwarded a command issued by node {node}"))
+        }
         Principal::Bearer { .. } if !may_vote(from) => refuse(format!(
-            "node {from} is a worker and brings a bearer's command; ask a voter instead"
+            "node {from} is a worker and cannot forward client commands; use a voter"
         )),
         _ => Ok(()),
     }

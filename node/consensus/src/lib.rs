@@ -80,7 +80,7 @@ pub trait Propose: Send + Sync + 'static {
 
 /// Why a read could not be made sure to be fresh.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("cannot confirm that this read is fresh: {reason}")]
+#[error("cannot confirm a linearizable read: {reason}")]
 pub struct ReadError {
     /// What stood in the way, for a person.
     pub reason: String,

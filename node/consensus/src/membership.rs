@@ -221,8 +221,8 @@ where
         };
         match RT::timeout(CHANGE_WAIT, self.replica.raft.change_membership(members, retain)).await {
             Ok(Ok(_)) => {}
-            Ok(Err(error)) => tracing::warn!(?change, %error, "the membership was not changed; it is looked at again"),
-            Err(_) => tracing::warn!(?change, "a change of the membership takes long; it is looked at again"),
+            Ok(Err(error)) => tracing::warn!(?change, %error, "membership change failed; will retry"),
+            Err(_) => tracing::warn!(?change, "membership change is slow; will re-evaluate"),
         }
     }
 
@@ -305,8 +305,8 @@ where
         };
         match self.replica.propose(envelope).await {
             Outcome::Applied { .. } => {}
-            Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, "a duty of the leader was refused"),
-            Outcome::Unknown { reason } => tracing::debug!(%reason, "a duty of the leader is repeated"),
+            Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, "leader command rejected"),
+            Outcome::Unknown { reason } => tracing::debug!(%reason, "retrying leader command"),
         }
     }
 }

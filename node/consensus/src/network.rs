@@ -263,7 +263,8 @@ fn checked<RT: AsyncRuntime>(
 }
 
 fn forgetful<RT: AsyncRuntime>(node: NodeId) -> RPCError<Types<RT>> {
-    tracing::error!(%node, "{FORGOT}: it is not counted any more; remove the node, and join the machine again with an empty folder");
+    tracing::error!(%node, "{FORGOT}: excluded from the quorum; remove the node, and rejoin the machine with an empty \
+        data directory");
     Unreachable::from_string(FORGOT).into()
 }
 
@@ -281,7 +282,7 @@ fn unreadable<RT: AsyncRuntime>(error: &WireError) -> RPCError<Types<RT>> {
 }
 
 fn late<RT: AsyncRuntime>(node: NodeId, wait: Duration) -> RPCError<Types<RT>> {
-    NetworkError::from_string(format!("node {node} did not answer within {} ms", wait.as_millis())).into()
+    NetworkError::from_string(format!("node {node} did not respond within {} ms", wait.as_millis())).into()
 }
 
 /// The last log id that a request leads to.

@@ -40,7 +40,7 @@ const TRY_WAIT: Duration = Duration::from_secs(5);
 /// knows itself, and names the one before it, which may be dead: no change of leader would end that try.
 const NAMED_WAIT: Duration = Duration::from_millis(500);
 /// Why a leader's own proposal is not answered in time.
-const NO_QUORUM: &str = "this leader reaches no quorum";
+const NO_QUORUM: &str = "leader cannot reach a quorum";
 /// How often a missing leader is looked for.
 const LOOK_AGAIN: Duration = Duration::from_millis(25);
 
@@ -237,7 +237,9 @@ where
             match tried {
                 Tried::Done(Outcome::Refused { rejection, .. }) if doubted && !settles(&envelope, &rejection) => {
                     return Outcome::Unknown {
-                        reason: format!("an earlier try may have taken effect; the last one was refused: {rejection}"),
+                        reason: format!(
+                            "an earlier attempt may have taken effect; the last one was rejected: {rejection}"
+                        ),
                     };
                 }
                 Tried::Done(outcome) => return outcome,
@@ -273,7 +275,7 @@ where
             Ok(Answer::Refused { rejection, index }) => (Tried::Done(Outcome::Refused { rejection, index }), None),
             Ok(Answer::NotLeader { leader }) => (Tried::Elsewhere(leader.map(NodeId)), None),
             Ok(Answer::Unknown { reason }) => (Tried::Unsure, Some(reason)),
-            Ok(_) => (Tried::Unsure, Some("the leader answered something else".into())),
+            Ok(_) => (Tried::Unsure, Some("unexpected response from the leader".into())),
             Err(NetError::Refused { why, .. }) => (Tried::Done(refused(why)), None),
             Err(error) => (Tried::Unsure, Some(error.to_string())),
         }
@@ -301,8 +303,8 @@ where
         };
         let answer = match RT::select3(call, moved, RT::sleep(wait)).await {
             openraft_rt::Select3::First(answer) => answer?,
-            openraft_rt::Select3::Second(()) => return Err(lost("another node leads now")),
-            openraft_rt::Select3::Third(()) => return Err(lost("it did not answer in time")),
+            openraft_rt::Select3::Second(()) => return Err(lost("leader changed")),
+            openraft_rt::Select3::Third(()) => return Err(lost("request timed out")),
         };
         frame::decode(kind::ANSWER, &answer).map_err(|error| lost(&error.to_string()))
     }
@@ -318,7 +320,7 @@ where
                 },
                 Some(leader) => match self.ask(leader, &Question::ReadIndex).await {
                     Ok(Answer::ReadIndex(index)) => return Ok(index),
-                    Ok(_) => "the leader could not confirm that it leads".clone_into(&mut reason),
+                    Ok(_) => "the leader could not confirm its leadership".clone_into(&mut reason),
                     Err(error) => reason = error.to_string(),
                 },
                 None => {}
@@ -360,7 +362,7 @@ where
     };
     let Some(leader) = led else {
         return Err(failed(
-            &"this replica does not lead, or has applied nothing of its leadership yet",
+            &"this replica is not the leader, or has not applied an entry of its term yet",
         ));
     };
     let round = async {
@@ -371,15 +373,15 @@ where
         let voters = voters.membership().get_joint_config();
         match answered.confirm(leader, begun, voters).await {
             true => Ok(index),
-            false => Err(failed(&"another node leads now")),
+            false => Err(failed(&"leader changed")),
         }
     };
     let index = RT::timeout(TRY_WAIT, round).await;
-    let index = index.map_err(|_| failed(&"no quorum answered in time"))??;
+    let index = index.map_err(|_| failed(&"timed out waiting for a quorum"))??;
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     if leading(&metrics) != led {
-        return Err(failed(&"another node leads now"));
+        return Err(failed(&"leader changed"));
     }
     let leadership = Leadership::of(&metrics);
     Ok(Confirmed { index, leadership })

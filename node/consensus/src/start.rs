@@ -103,14 +103,15 @@ pub enum StartError {
     #[error("cannot read the end of the raft log")]
     Log(#[source] std::io::Error),
     /// The state cannot be told.
-    #[error("cannot read how far the state is")]
+    #[error("cannot read the last applied index")]
     State(#[source] std::io::Error),
     /// The promises cannot be read.
-    #[error("cannot read what this node has promised")]
+    #[error("cannot read this node's acknowledged index")]
     Promises(#[source] PromiseError),
     /// The log ends before what this node has acknowledged.
     #[error(
-        "{FORGOT}: its raft log ends with entry {end}, but this node has acknowledged entry {promised}; move the data folder away and join this machine again as a new node, or put the folder back that was here"
+        "{FORGOT}: the raft log ends at entry {end}, but this node has acknowledged entry {promised}; move the data \
+         directory away and rejoin this machine as a new node, or restore the original directory"
     )]
     Forgot {
         /// The last entry of the log.
@@ -120,7 +121,9 @@ pub enum StartError {
     },
     /// No snapshot reaches the beginning of the log.
     #[error(
-        "the raft log begins after entry {purged}, but the newest whole snapshot ends with entry {state}: {GONE_FROM_DISK}; move the data folder away and join this machine again as a new node, the other voters hold them"
+        "the raft log starts after entry {purged}, but the latest intact snapshot ends at entry {state}: \
+         {GONE_FROM_DISK}; move the data directory away and rejoin this machine as a new node; the other voters have \
+         the entries"
     )]
     Unreached {
         /// The last entry that is gone from the log.

@@ -782,7 +782,7 @@ async fn a_replica_whose_state_differs_from_most_is_told_to_stop_also_when_it_le
         assert!(
             cluster.diverged.lock().unwrap()[0]
                 .1
-                .contains("join this machine again as a new node")
+                .contains("rejoin this machine as a new node")
         );
     }
 }

@@ -61,13 +61,13 @@ pub mod kind {
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
     /// Not a frame of the kind expected.
-    #[error("a message between replicas cannot be decoded")]
+    #[error("cannot decode a Raft message")]
     Frame(#[from] FrameError),
     /// A membership that is none.
-    #[error("a message between replicas carries an invalid membership")]
+    #[error("Raft message has an invalid membership")]
     Members(#[from] MembersError),
     /// Entries that leave others out: appended, they would stand where others belong.
-    #[error("an append brings entry {found} where entry {wanted} should follow")]
+    #[error("append request has entry {found}, expected entry {wanted}")]
     Gap {
         /// The entry that came.
         found: u64,

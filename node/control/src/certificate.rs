@@ -83,7 +83,7 @@ impl Signer {
                         tokio::time::sleep(LOOK_EVERY).await;
                         continue;
                     }
-                    Err(error) => return tracing::error!(%error, "this node's certificate cannot be read"),
+                    Err(error) => return tracing::error!(%error, "cannot read the node certificate"),
                 }
                 let mut signed = self.sign_own();
                 for voter in state().cluster.voters.iter().filter(|voter| **voter != me) {
@@ -94,15 +94,15 @@ impl Signer {
                     signed = match tokio::time::timeout(ANSWER_WAIT, asking).await {
                         Ok(Ok(answer)) => read(&answer),
                         Ok(Err(error)) => Err(Refusal(error.to_string())),
-                        Err(_) => Err(Refusal(format!("node {voter} did not answer"))),
+                        Err(_) => Err(Refusal(format!("node {voter} did not respond"))),
                     };
                 }
                 let renewed = signed.and_then(|new| self.identity.renew(&self.folder, new).map_err(refusal));
                 match renewed {
-                    Ok(()) => tracing::info!("this node's certificate is renewed"),
+                    Ok(()) => tracing::info!("node certificate renewed"),
                     Err(why) => {
                         let left = self.identity.certificate_left(self.clock.wall_ms()).unwrap_or(0);
-                        tracing::warn!(%why, "this node's certificate has {left} % of its time left and was not renewed: trying again");
+                        tracing::warn!(%why, "cannot renew the node certificate ({left} % of its lifetime left); retrying");
                         tokio::time::sleep(AGAIN).await;
                     }
                 }
@@ -116,7 +116,7 @@ impl Signer {
 
     fn sign(&self, public_key: &[u8], host: &str) -> Result<CertificateDer<'static>, Refusal> {
         let authority = self.identity.load_authority(&self.folder).map_err(refusal)?;
-        let authority = authority.ok_or_else(|| Refusal("this node does not hold the authority's key".into()))?;
+        let authority = authority.ok_or_else(|| Refusal("this node does not have the CA key".into()))?;
         let hosts = [host.to_owned()];
         let signed = authority.issue(public_key, self.identity.cluster, &hosts, self.clock.wall_ms());
         signed.map_err(refusal)
@@ -133,8 +133,8 @@ impl Signer {
     fn answer(&self, from: NodeId, question: &Bytes) -> Result<Bytes, Refusal> {
         let asked: Asked = frame::decode(kind::ASKED, question).map_err(refusal)?;
         if node_id_of(&asked.public_key) != from {
-            tracing::warn!(%from, "refused to sign another node's key");
-            return Err(Refusal("a node is given a certificate for its own key only".into()));
+            tracing::warn!(%from, "rejected a request to sign another node's key");
+            return Err(Refusal("a node may request a certificate only for its own key".into()));
         }
         let certificate = self.sign(&asked.public_key, &asked.host)?.to_vec();
         Ok(frame::encode(kind::SIGNED, &Signed { certificate }))
@@ -175,7 +175,7 @@ pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
                 None => Ok(()),
             };
             if let Err(error) = written {
-                tracing::warn!(%error, "cannot keep the authority's key");
+                tracing::warn!(%error, "cannot store the CA key");
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }

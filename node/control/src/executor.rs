@@ -19,9 +19,7 @@ pub fn watch_executor(parts: &Shared, worker: &Arc<Worker>) {
             }
             let Some(worker) = worker.upgrade() else { return };
             if worker.has_failed() {
-                stopper.stop(
-                    "the executor's journal cannot be written; free space or mend the disk, then start the node again",
-                );
+                stopper.stop("cannot write the executor journal; free space or repair the disk, then restart the node");
             }
             if matches!(advanced, Ok(None)) {
                 return;

@@ -26,15 +26,14 @@ pub fn follow(shared: &Shared, book: Arc<AddressBook>, admission: Arc<Admission>
                 let removed = nodes.values().filter(|node| node.status == NodeStatus::Removed);
                 let removed: BTreeSet<NodeId> = removed.map(|node| node.spec.node).collect();
                 if removed.contains(&me) {
-                    stopper.stop("this node was removed from the cluster; move its data folder away before the machine joins again");
+                    stopper
+                        .stop("this node was removed from the cluster; move its data directory away before rejoining");
                 }
                 admission.set_removed(removed);
                 seen = nodes;
             }
             if arranged.changed().await.is_none() {
-                stopper.stop(
-                    "the replica has stopped: its log or its state could not be written or read; see the errors above",
-                );
+                stopper.stop("replica stopped: cannot read or write its log or state; see the errors above");
                 return;
             }
         }

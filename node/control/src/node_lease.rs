@@ -231,8 +231,8 @@ impl OneAtATime {
         };
         if refused.is_multiple_of(TOLD_EVERY) {
             tracing::error!(
-                "another daemon runs as this node, and this one learns nothing of the cluster: if its data folder is a copy, stop it, remove \
-                 the copy, and join this machine as a new node"
+                "another daemon runs as this node, so this one receives no cluster updates; if its data directory is a \
+                 copy, stop it, remove the copy, and join this machine as a new node"
             );
         }
     }
@@ -241,7 +241,7 @@ impl OneAtATime {
 fn log(outcome: Outcome) {
     match outcome {
         Outcome::Applied { .. } => {}
-        Outcome::Refused { rejection, .. } => tracing::info!(%rejection, "a node lease duty was refused"),
-        Outcome::Unknown { reason } => tracing::debug!(reason, "whether a node lease duty was applied is not known"),
+        Outcome::Refused { rejection, .. } => tracing::info!(%rejection, "node lease command rejected"),
+        Outcome::Unknown { reason } => tracing::debug!(reason, "outcome of node lease command is unknown"),
     }
 }

@@ -167,7 +167,7 @@ async fn settle(me: NodeId, propose: &dyn Propose, commands: Vec<Command>, settl
         .zip(leases)
     {
         if !matches!(outcome, Outcome::Applied { .. }) {
-            tracing::info!(?outcome, "a proposal of the scheduler did not take effect");
+            tracing::info!(?outcome, "scheduler proposal did not take effect");
             if let Some(lease) = lease {
                 // Nobody listens any more when the node is stopping.
                 let _ = settled.send(lease);

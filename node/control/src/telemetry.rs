@@ -36,9 +36,9 @@ pub async fn report<RT: AsyncRuntime>(
             let what = if rollup.is_some() { "rollup" } else { "health" };
             match propose.propose(by_node(node, command)).await {
                 Outcome::Applied { .. } => {}
-                Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, what, "a device report was refused"),
+                Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, what, "device report rejected"),
                 Outcome::Unknown { reason } => {
-                    tracing::debug!(reason, what, "a device report is proposed again");
+                    tracing::debug!(reason, what, "retrying device report");
                     untold = rollup.or(untold);
                 }
             }

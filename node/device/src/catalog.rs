@@ -181,7 +181,7 @@ pub static MODELS: &[GpuModel] = &[
 
 /// A name that is no model's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no GPU model is called {asked:?}; there are {}", known_names())]
+#[error("unknown GPU model {asked:?}; known models: {}", known_names())]
 pub struct UnknownModel {
     /// What was asked for, at most 64 characters of it, control characters replaced.
     pub asked: String,
@@ -243,7 +243,7 @@ impl WorkClass {
 
 /// No accepted model computes so fast with double precision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("none of these models does {asked} TFLOPS with double precision; the fastest, {fastest}, does {most}")]
+#[error("none of these models reaches {asked} TFLOPS at double precision; the fastest, {fastest}, reaches {most}")]
 pub struct TooSlow {
     asked: String,
     fastest: &'static str,
@@ -398,7 +398,7 @@ mod tests {
         );
         let slow = fast(&["l4", "rtx4090"], 9_700).unwrap_err().to_string();
         assert!(
-            slow.contains("does 9.7 TFLOPS with double precision; the fastest, rtx4090, does 1.2"),
+            slow.contains("reaches 9.7 TFLOPS at double precision; the fastest, rtx4090, reaches 1.2"),
             "{slow}"
         );
     }

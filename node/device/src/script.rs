@@ -67,7 +67,7 @@ pub struct Script {
 
 /// A line that is not a cue.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {problem}; write for example `10s gpu3 xid 79`")]
+#[error("line {line}: {problem}; example: `10s gpu3 xid 79`")]
 pub struct ScriptError {
     /// Counted from 1.
     pub line: usize,
@@ -96,7 +96,7 @@ impl Script {
 
     fn parse(text: &str, gpus: Option<u32>) -> Result<Self, ScriptError> {
         let exists = |cue: Cue| match gpus.filter(|count| cue.slot >= *count) {
-            Some(count) => Err(format!("there is no gpu{}: the last is gpu{}", cue.slot, count - 1)),
+            Some(count) => Err(format!("gpu{} does not exist; the last is gpu{}", cue.slot, count - 1)),
             None => Ok(cue),
         };
         let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
@@ -122,11 +122,11 @@ fn parse_cue(line: &str) -> Result<Cue, String> {
     let (time, card, action, value) = match words[..] {
         [time, card, action] => (time, card, action, None),
         [time, card, action, value] => (time, card, action, Some(value)),
-        _ => return Err("expected a time, a card, an action and at most one value".to_owned()),
+        _ => return Err("expected a time, a GPU, an action and at most one value".to_owned()),
     };
     let at_ms = parse_time(time).ok_or_else(|| format!("{time:?} is not a time such as 250ms, 10s or 2m"))?;
     let slot = card.strip_prefix("gpu").and_then(|digits| digits.parse().ok());
-    let slot = slot.ok_or_else(|| format!("{card:?} is not a card such as gpu0"))?;
+    let slot = slot.ok_or_else(|| format!("{card:?} is not a GPU such as gpu0"))?;
     Ok(Cue {
         at_ms,
         slot,
@@ -172,7 +172,7 @@ fn parse_valued(action: &str, value: Option<&str>) -> Result<Action, String> {
         "nvlink-errors" => number(action, value).map(Action::NvlinkErrors),
         "throttle" => number(action, value).map(Action::Throttle),
         "leak" => number(action, value).map(Action::Leak),
-        _ => Err(format!("there is no action {action:?}")),
+        _ => Err(format!("unknown action {action:?}")),
     }
 }
 
@@ -240,9 +240,9 @@ mod tests {
             ("10 gpu0 lose", "is not a time"),
             ("99999999999999999999s gpu0 lose", "is not a time"),
             ("18446744073709551615h gpu0 lose", "is not a time"),
-            ("10s card0 lose", "is not a card"),
-            ("10s gpu-1 lose", "is not a card"),
-            ("10s gpu0 explode", "there is no action"),
+            ("10s card0 lose", "is not a GPU"),
+            ("10s gpu-1 lose", "is not a GPU"),
+            ("10s gpu0 explode", "unknown action"),
             ("10s gpu0 xid", "needs a number"),
             ("10s gpu0 xid -1", "needs a number"),
             ("10s gpu0 lose 1", "takes no value"),

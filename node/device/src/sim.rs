@@ -35,7 +35,7 @@ pub enum SimSpecError {
     #[error("{0:?} is not a count and a model such as 8xa100")]
     Count(String),
     /// More cards than a node may report.
-    #[error("{0} cards are too many; a node has at most {NODE_DEVICES_MAX}")]
+    #[error("too many GPUs ({0}); a node has at most {NODE_DEVICES_MAX}")]
     TooMany(u64),
 }
 

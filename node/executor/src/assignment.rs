@@ -38,7 +38,7 @@ impl fmt::Display for RunKey {
 
 /// A name that is not a run's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} does not name a run")]
+#[error("invalid run name {0:?}")]
 pub struct NotARun(pub String);
 
 impl FromStr for RunKey {

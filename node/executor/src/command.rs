@@ -18,7 +18,7 @@ pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
         [probe, root] if probe == "--probe" => isolation::print_probe(&root.to_string_lossy()),
         [folder] => supervise(Path::new(folder)),
         _ => {
-            eprintln!("usage: holdfast supervise FOLDER (started by the node itself)");
+            eprintln!("usage: holdfast supervise DIRECTORY (internal; started by the node)");
             ExitCode::FAILURE
         }
     }

@@ -50,16 +50,16 @@ pub enum Remembered {
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// The file could not be read.
-    #[error("read the executor's journal {0}")]
+    #[error("cannot read executor journal {0}")]
     Read(PathBuf, #[source] io::Error),
     /// A record in the middle is damaged.
-    #[error("the executor's journal {0} is damaged at byte {1}")]
+    #[error("executor journal {0} is corrupt at byte {1}")]
     Damaged(PathBuf, usize),
     /// A record could not be made durable. Final: a failed sync is never tried again.
-    #[error("write the executor's journal {0}")]
+    #[error("cannot write executor journal {0}")]
     Write(PathBuf, #[source] io::Error),
     /// An earlier write failed.
-    #[error("the executor's journal has failed before")]
+    #[error("executor journal is unusable after an earlier failure")]
     Failed,
 }
 

@@ -76,7 +76,7 @@ impl Supervised {
             Ok(found) => self.take(run, found),
             // Unreadable records, or work that does not die: unknown is not ended.
             Err(error) => {
-                tracing::error!(%run, error = %chain(&error), "cannot tell what became of a run");
+                tracing::error!(%run, error = %chain(&error), "cannot determine the status of a run");
                 Observed::Silent
             }
         }
@@ -111,7 +111,7 @@ impl Supervised {
             if stray.run == run.to_string()
                 && let Err(error) = stray.end()
             {
-                tracing::error!(%run, error = %chain(&error), "cannot end a run");
+                tracing::error!(%run, error = %chain(&error), "cannot terminate a run");
                 return Observed::Silent;
             }
         }
@@ -164,11 +164,11 @@ impl Processes for Supervised {
         match sent {
             Ok(status) => observed(&status),
             Err(ControlError::Refused(reason)) => {
-                tracing::debug!(%run, %reason, "a supervisor refused an order");
+                tracing::debug!(%run, %reason, "supervisor rejected a request");
                 self.look(run, SILENT_TIMEOUT)
             }
             Err(error) => {
-                tracing::warn!(%run, error = %chain(&error), "a supervisor does not answer");
+                tracing::warn!(%run, error = %chain(&error), "supervisor is not responding");
                 self.look(run, SILENT_TIMEOUT)
             }
         }
@@ -212,7 +212,7 @@ impl Processes for Supervised {
             .all(|one| match one.end() {
                 Ok(()) => true,
                 Err(error) => {
-                    tracing::error!(run = name, error = %chain(&error), "cannot end work without a record");
+                    tracing::error!(run = name, error = %chain(&error), "cannot terminate an orphaned workload");
                     false
                 }
             })
@@ -222,7 +222,7 @@ impl Processes for Supervised {
         self.held.remove(&run);
         let folder = self.launcher.folder_of(&run.to_string());
         if let Err(error) = remove(&folder) {
-            tracing::warn!(%run, %error, "cannot remove the folder of an ended run");
+            tracing::warn!(%run, %error, "cannot remove the directory of an ended run");
         }
     }
 }

@@ -253,7 +253,7 @@ impl Drop for Worker {
         if !thread::panicking()
             && let Err(error) = self.end()
         {
-            tracing::error!(%error, "the executor had stopped");
+            tracing::error!(%error, "executor had already stopped");
         }
     }
 }
@@ -275,7 +275,7 @@ impl<S: Surroundings> Body<S> {
                 Ok(true) => TURN_EVERY_MS,
                 Ok(false) => IDLE_TURN_EVERY_MS,
                 Err(error) => {
-                    tracing::error!(%error, "the executor stops: its journal cannot be written");
+                    tracing::error!(%error, "executor stopping: cannot write its journal");
                     return Err(error);
                 }
             };

@@ -123,7 +123,7 @@ pub enum NetError {
         node: NodeId,
     },
     /// The connection ended in the middle: the call may or may not have been executed.
-    #[error("the connection to node {node} ended: {why}")]
+    #[error("lost connection to node {node}: {why}")]
     Lost {
         /// The node.
         node: NodeId,
@@ -131,7 +131,7 @@ pub enum NetError {
         why: String,
     },
     /// The other side answered that it will not do it.
-    #[error("node {node} refused: {why}")]
+    #[error("node {node} rejected the request: {why}")]
     Refused {
         /// The node.
         node: NodeId,

@@ -42,7 +42,7 @@ const CLIENTS_MAX: usize = 4_096;
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The port is taken, or the address is not this machine's.
-    #[error("cannot listen on UDP {at} for {lane:?} traffic: choose another port, or stop what uses it")]
+    #[error("cannot listen on UDP {at} for {lane:?} traffic; choose another port, or stop the process using it")]
     Listen {
         /// The address.
         at: SocketAddr,

@@ -86,7 +86,7 @@ impl Service for KindRouter {
             let (kind, _) = frame::open(&request).map_err(|error| Refusal(error.to_string()))?;
             let service = self.kinds.get(&kind).cloned();
             service
-                .ok_or_else(|| Refusal(format!("nobody answers frames of kind {kind} here")))?
+                .ok_or_else(|| Refusal(format!("no handler for frame kind {kind}")))?
                 .call(from, request)
                 .await
         })

@@ -36,7 +36,7 @@ pub enum TlsError {
     #[error("cannot set up TLS")]
     Setup(#[source] Error),
     /// The authority cannot be used as a root.
-    #[error("cannot use the cluster's authority as a root of trust")]
+    #[error("cannot use the cluster CA as a trust root")]
     Verifier(#[source] rustls::client::VerifierBuilderError),
 }
 
@@ -211,14 +211,14 @@ impl Members {
         let subject = Subject::read(certificate).map_err(|error| Error::General(error.to_string()))?;
         if subject.cluster != self.cluster {
             let text = format!(
-                "node {} is of cluster {}, not of {}",
+                "node {} belongs to cluster {}, expected {}",
                 subject.node, subject.cluster, self.cluster
             );
-            tracing::warn!(peer = %subject.node, theirs = %subject.cluster, ours = %self.cluster, "refused a node of another cluster");
+            tracing::warn!(peer = %subject.node, theirs = %subject.cluster, ours = %self.cluster, "rejected a node of another cluster");
             return Err(Error::General(text));
         }
         if self.admission.is_removed(subject.node) {
-            tracing::warn!(peer = %subject.node, "refused a removed node");
+            tracing::warn!(peer = %subject.node, "rejected a removed node");
             return Err(Error::InvalidCertificate(CertificateError::Revoked));
         }
         Ok(subject)
@@ -243,7 +243,7 @@ struct PeerVerifier {
 
 /// Node-to-node connections speak TLS 1.3 only.
 fn no_tls12() -> Result<HandshakeSignatureValid, Error> {
-    Err(Error::General("TLS 1.2 is not spoken between nodes".into()))
+    Err(Error::General("TLS 1.2 is not supported between nodes".into()))
 }
 
 impl ClientCertVerifier for PeerVerifier {

@@ -50,16 +50,16 @@ pub struct Ask {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
     /// The store was shown a newer token: this start is over.
-    #[error("the store was shown a newer token, {}.{}", shown.token, shown.attempt)]
+    #[error("store has seen a newer fencing token, {}.{}", shown.token, shown.attempt)]
     Stale {
         /// The newer token.
         shown: Fence,
     },
     /// The receiver asked for, or spoke of, bytes that the manifest does not have.
-    #[error("the receiver speaks of bytes that the manifest does not have")]
+    #[error("receiver referred to bytes outside the manifest")]
     Nonsense,
     /// The same bytes were refused or damaged again and again.
-    #[error("the receiver did not come to hold the checkpoint after {OFFERS_MAX} offers")]
+    #[error("checkpoint is still incomplete on the receiver after {OFFERS_MAX} offers")]
     NoProgress,
 }
 

@@ -89,7 +89,7 @@ impl<RT: Threads> Receiver<RT> {
     fn read(&self, request: &Request) -> Result<Bytes, Refusal> {
         let (lease, manifest) = match request {
             Request::Manifest { lease, manifest } | Request::Read { lease, manifest, .. } => (*lease, *manifest),
-            _ => return Err(Refusal("not a request to read".to_owned())),
+            _ => return Err(Refusal("not a read request".to_owned())),
         };
         let found = self.store.find(lease, manifest).map_err(|error| refusal(&error))?;
         let Some(held) = found else {
@@ -121,7 +121,7 @@ impl<RT: Threads> Receiver<RT> {
             Permission::Granted => Ok(None),
             Permission::NotYet => Ok(Some(Reply::NotYet)),
             Permission::Stale(shown) => Ok(Some(Reply::Stale { shown })),
-            Permission::Denied => Err(Refusal(format!("node {from} has no part in this lease"))),
+            Permission::Denied => Err(Refusal(format!("node {from} is not involved in this lease"))),
         }
     }
 }
@@ -150,7 +150,7 @@ impl<RT: Threads> Service for Receiver<RT> {
     fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(async move {
             let answered = RT::blocking(move || self.answer(from, &request)).await;
-            answered.unwrap_or_else(|| Err(Refusal("the node stops".to_owned())))
+            answered.unwrap_or_else(|| Err(Refusal("node is shutting down".to_owned())))
         })
     }
 }

@@ -44,16 +44,16 @@ const LOSS_WAIT: Duration = Duration::from_millis(100);
 #[derive(Debug, thiserror::Error)]
 pub enum CarryError {
     /// The other node could not be reached, or was lost too often.
-    #[error("cannot carry the checkpoint")]
+    #[error("cannot transfer the checkpoint")]
     Net(#[source] NetError),
     /// It did not answer in time.
-    #[error("node {0} did not answer in time")]
+    #[error("timed out waiting for node {0}")]
     Silent(NodeId),
     /// Its replica is behind.
-    #[error("node {0} has not heard of this start yet")]
+    #[error("node {0} has not seen this attempt yet")]
     Behind(NodeId),
     /// Its answer is not one of the protocol.
-    #[error("the answer of node {node} makes no sense")]
+    #[error("invalid response from node {node}")]
     Answer {
         /// The node.
         node: NodeId,
@@ -65,10 +65,10 @@ pub enum CarryError {
     #[error(transparent)]
     Push(#[from] PushError),
     /// The own store failed.
-    #[error("the own store failed")]
+    #[error("local checkpoint store failed")]
     Store(#[from] StoreError),
     /// The other store does not have it.
-    #[error("node {0} does not hold the checkpoint")]
+    #[error("checkpoint not found on node {0}")]
     NotHeld(NodeId),
 }
 
@@ -76,7 +76,7 @@ pub enum CarryError {
 #[derive(Debug, thiserror::Error)]
 pub enum CourierError {
     /// A newer start of the lease exists: this one must not run or save any more.
-    #[error("a newer start of the lease was shown to a store")]
+    #[error("fenced by a newer attempt of the lease")]
     Stale {
         /// The newer token.
         shown: Fence,
@@ -85,7 +85,7 @@ pub enum CourierError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Not one other store took it, or had it; the last reason.
-    #[error("no store of another node took or had the checkpoint")]
+    #[error("no other node accepted or had the checkpoint")]
     Nobody(#[source] Option<Box<CarryError>>),
 }
 
@@ -252,7 +252,7 @@ impl<RT: Threads> Courier<RT> {
         match self.bring(lease, manifest, into).await {
             // The own copy has rotted. Others may have it whole, and it must not stand in their way.
             Err(StoreError::Manifest(flaw)) => {
-                tracing::warn!(%lease, step = name.step, %flaw, "the own copy of a checkpoint is damaged and is fetched again");
+                tracing::warn!(%lease, step = name.step, %flaw, "local checkpoint copy is corrupt; fetching it again");
                 let store = self.store.clone();
                 blocking::<RT, _>(move || store.discard(lease, manifest)).await?;
                 self.fetch_from_any(name, checkpoint).await?;

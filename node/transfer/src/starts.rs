@@ -100,7 +100,7 @@ impl<RT: Threads> Starts<RT> {
             if let Some(Err(error)) = kept {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "old checkpoints could not be removed"
+                    "cannot remove old checkpoints"
                 );
             }
             RT::sleep(HOUSE_EVERY).await;
@@ -180,7 +180,7 @@ impl<RT: Threads> Preparing<RT> {
     pub async fn prepare(&self, lease: LeaseId, fence: Fence, folder: &Path) -> Result<(), CourierError> {
         let shown = self.courier.fence(lease, fence, &self.replica.gates(lease)).await?;
         if !shown.silent.is_empty() {
-            tracing::info!(%lease, silent = ?shown.silent, "some stores did not acknowledge the coming token");
+            tracing::info!(%lease, silent = ?shown.silent, "some stores did not acknowledge the next fencing token");
         }
         match self.replica.restore_point(lease, fence) {
             Some(checkpoint) => self.courier.restore(lease, fence, &checkpoint, folder).await,

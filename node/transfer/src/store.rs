@@ -28,7 +28,7 @@ const INCOMING_NAME: &str = "incoming";
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// A newer token was shown; nothing of this one is taken any more.
-    #[error("the store was shown a newer token, {}.{}", shown.token, shown.attempt)]
+    #[error("store has seen a newer fencing token, {}.{}", shown.token, shown.attempt)]
     Stale {
         /// The newest token shown.
         shown: Fence,
@@ -57,13 +57,13 @@ pub enum StoreError {
     #[error("the manifest has no file {0}")]
     NoSuchFile(u32),
     /// More bytes than the manifest gives the file.
-    #[error("file {file} would get longer than the manifest says")]
+    #[error("file {file} would exceed its size in the manifest")]
     TooLong {
         /// Place in the manifest.
         file: u32,
     },
     /// The checkpoint is not in this store.
-    #[error("this store does not hold the checkpoint")]
+    #[error("checkpoint not found in this store")]
     NotHeld,
     /// The file system failed.
     #[error("cannot {action} {path}")]

@@ -250,7 +250,7 @@ impl<RT: Threads> Watcher<RT> {
         let checkpoint = match self.courier.save(name, path, &targets).await {
             Ok(checkpoint) => checkpoint,
             Err(CourierError::Stale { shown }) => {
-                tracing::warn!(%lease, step, token = %shown.token, "a newer start of the lease exists; nothing more is saved");
+                tracing::warn!(%lease, step, token = %shown.token, "fenced by a newer attempt of the lease; no more checkpoints are saved");
                 return (course, Try::Stale);
             }
             Err(CourierError::Store(
@@ -260,7 +260,7 @@ impl<RT: Threads> Watcher<RT> {
                 return (course, tried);
             }
             Err(error) => {
-                tracing::warn!(%lease, step, error = &error as &dyn std::error::Error, "a checkpoint could not be saved yet");
+                tracing::warn!(%lease, step, error = &error as &dyn std::error::Error, "cannot save a checkpoint yet");
                 return (course, Try::Later);
             }
         };
@@ -273,7 +273,7 @@ impl<RT: Threads> Watcher<RT> {
         let Watched { lease, fence, .. } = self.watched;
         let reason = flaw.replace(char::is_control, " ");
         let reason: String = reason.chars().take(REASON_CHARS).collect();
-        tracing::warn!(%lease, step, reason, "a folder is not a sound checkpoint and is passed over");
+        tracing::warn!(%lease, step, reason, "skipping an invalid checkpoint directory");
         match self.commits.pass_over(lease, fence, step, reason).await {
             Outcome::Unknown { .. } => Try::Later,
             Outcome::Applied { .. } | Outcome::Refused { .. } => {
@@ -294,12 +294,12 @@ impl<RT: Threads> Watcher<RT> {
             // Refused for good: it is older than a committed one, or this start is over, which the executor learns
             // from the log itself.
             Outcome::Refused { rejection, .. } => {
-                tracing::info!(%lease, step, %rejection, "checkpoint refused");
+                tracing::info!(%lease, step, %rejection, "checkpoint rejected");
                 course.finish(step);
                 Try::Done
             }
             Outcome::Unknown { reason } => {
-                tracing::warn!(%lease, step, reason, "whether the checkpoint is committed is not known; asking again");
+                tracing::warn!(%lease, step, reason, "outcome of checkpoint commit is unknown; retrying");
                 Try::Later
             }
         }

@@ -162,10 +162,10 @@ pub enum Reply {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// Shorter than its head says.
-    #[error("a transfer message was cut short")]
+    #[error("truncated transfer message")]
     Short,
     /// The head is not sound.
-    #[error("the head of a transfer message is not sound")]
+    #[error("invalid transfer message header")]
     Head(#[from] FrameError),
 }
 

@@ -19,7 +19,7 @@ use crate::types::{LogId, StoredMembership, Types};
 /// Why a snapshot could not be built.
 #[derive(Debug, thiserror::Error)]
 enum BuildError {
-    #[error("make events durable before the snapshot that covers them")]
+    #[error("sync events before the snapshot that covers them")]
     Events(#[from] WriteError),
     #[error("save the snapshot")]
     Save(#[from] SnapshotError),

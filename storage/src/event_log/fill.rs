@@ -34,7 +34,7 @@ pub enum FillError {
         upto: Cursor,
     },
     /// They could not be written.
-    #[error("keep events that were missing")]
+    #[error("store backfilled events")]
     Write(#[from] WriteError),
 }
 

@@ -69,7 +69,7 @@ pub(super) struct Position {
 }
 
 fn corrupt(error: &frame::FrameError) -> sled::Error {
-    sled::Error::Unsupported(format!("a value of the index does not decode: {error}"))
+    sled::Error::Unsupported(format!("cannot decode an index value: {error}"))
 }
 
 pub(super) fn position(db: &sled::Db) -> sled::Result<Position> {

@@ -11,7 +11,7 @@ const NEXT_STEP: &str = "this replica's copy cannot be trusted: move its data fo
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The folder could not be made, listed or synced.
-    #[error("open journal folder {}", dir.display())]
+    #[error("open journal directory {}", dir.display())]
     Folder {
         /// The folder.
         dir: PathBuf,
@@ -20,7 +20,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// There is no room for a segment.
-    #[error("no space left for a journal segment of {bytes} bytes in {}: free space on this disk and start the node again", dir.display())]
+    #[error("no space left for a journal segment of {bytes} bytes in {}: free space on this disk and restart the node", dir.display())]
     NoSpace {
         /// The folder.
         dir: PathBuf,
@@ -49,7 +49,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// A newer build wrote it. Nothing is wrong with the data.
-    #[error("journal segment {} was written by a newer version of holdfast: {what}; upgrade this node and start it again", file.display())]
+    #[error("journal segment {} was written by a newer version of holdfast: {what}; upgrade and restart this node", file.display())]
     Newer {
         /// The segment.
         file: PathBuf,
@@ -73,7 +73,8 @@ pub enum OpenError {
 pub enum WriteError {
     /// There is no room for the next segment.
     #[error(
-        "no space left for the next journal segment of {bytes} bytes in {}: free space on this disk, then start the node again; nothing acknowledged is lost", dir.display()
+        "no space left for the next journal segment of {bytes} bytes in {}: free space on this disk and restart the \
+         node; no acknowledged data is lost", dir.display()
     )]
     NoSpace {
         /// The journal's folder.
@@ -105,7 +106,7 @@ pub enum WriteError {
         source: io::Error,
     },
     /// Bytes could not be made durable; they are not tried again.
-    #[error("sync journal segment {}; a failed sync is not retried, start the node again once the disk is sound", file.display())]
+    #[error("sync journal segment {}; a failed sync is not retried, restart the node once the disk is healthy", file.display())]
     Sync {
         /// The segment.
         file: PathBuf,
@@ -123,7 +124,7 @@ pub enum WriteError {
         source: io::Error,
     },
     /// The record is larger than a segment.
-    #[error("a record of {size} bytes does not fit into a journal segment, which holds {room}")]
+    #[error("record of {size} bytes exceeds the journal segment capacity of {room}")]
     TooLarge {
         /// The record's bytes.
         size: u64,

@@ -214,7 +214,7 @@ fn open_segments(disk: &dyn Disk, dir: &Path, options: Options) -> Result<Vec<Op
         let wanted = numbers[0] + at as u32;
         if *number != wanted {
             let file = segment::path(dir, wanted);
-            let what = format!("the file is missing, although segment {number} is there");
+            let what = format!("the file is missing, although segment {number} exists");
             return Err(OpenError::Corrupt { file, offset: 0, what });
         }
         let is_last = at > 0 && at + 1 == numbers.len();
@@ -293,7 +293,7 @@ fn open_segment(disk: &dyn Disk, dir: &Path, number: u32, options: Options) -> R
         HeaderError::Newer(version) => OpenError::Newer {
             file: path.clone(),
             what: format!(
-                "version {version} of the format, this build reads up to {}",
+                "format version {version}, but this build supports up to {}",
                 segment::VERSION
             ),
         },
@@ -317,7 +317,7 @@ fn find_tail(opened: &[Opened]) -> Result<usize, OpenError> {
         let last = opened.last().expect("there is at least one segment");
         return Err(last.corrupt(
             last.records_end(),
-            "the segment is closed, but the one after it is missing",
+            "the segment is closed, but its successor is missing",
         ));
     };
     for later in &opened[at + 1..] {
@@ -464,7 +464,7 @@ fn settle_tail(
     let end = summary.end;
     let mut repair = None;
     if let Some(last) = last_written(tail, end)? {
-        let what = broken.unwrap_or("there are zeros where a record was");
+        let what = broken.unwrap_or("record is zeroed");
         let bytes = last + 1 - end;
         if let Some(witness) = durable_witness(tail, end, bytes)? {
             let what = format!("{what}, and the record at byte {witness} shows that it had been durable");

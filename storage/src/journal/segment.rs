@@ -116,17 +116,17 @@ pub(super) enum HeaderError {
 pub(super) fn decode_header(header: &[u8], segment: u32, purpose: &str) -> Result<u32, HeaderError> {
     let wrong = |what| Err(HeaderError::Wrong(what));
     if header.len() < HEADER_BYTES as usize || u32_at(header, 60) != crc32c::crc32c(&header[..60]) {
-        return wrong("the segment header is damaged");
+        return wrong("the segment header is corrupt");
     }
     if &header[..7] != MAGIC || header[7] == 0 {
-        return wrong("this is no segment of a journal");
+        return wrong("not a journal segment");
     }
     // Everything after the version may mean something else there.
     if header[7] > VERSION {
         return Err(HeaderError::Newer(header[7]));
     }
     if u32_at(header, 8) != segment {
-        return wrong("the segment header names another segment");
+        return wrong("segment number does not match the header");
     }
     let named = &header[16..32];
     if &named[..purpose.len()] != purpose.as_bytes() || named[purpose.len()..].iter().any(|byte| *byte != 0) {

@@ -78,7 +78,7 @@ pub(super) fn from_entry(entry: &Entry) -> Record {
 /// Why a record of the log is no entry.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EntryError {
-    #[error("record kind {kind} is no entry of the raft log")]
+    #[error("record kind {kind} is not a raft log entry")]
     Kind { kind: u8 },
     #[error("entry {index} of the raft log")]
     Members {

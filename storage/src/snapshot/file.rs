@@ -73,7 +73,7 @@ impl SnapshotFile {
         payload.copy_from_slice(length);
         let body_at = frame::HEADER_BYTES + u32::from_le_bytes(payload) as usize;
         if body_at > HEADER_BYTES_MAX || body_at as u64 > size {
-            return Err(damaged("the header names an impossible length".into()));
+            return Err(damaged("invalid length in header".into()));
         }
         head.resize(body_at, 0);
         file.read_at(&mut head, 0).map_err(failed)?;
@@ -102,7 +102,7 @@ impl SnapshotFile {
             Ok(())
         })?;
         if hasher.finalize() != proven.header.body_hash {
-            let what = "its content does not have the digest that its header names".into();
+            let what = "content digest does not match the header".into();
             return Err(SnapshotError::Damaged {
                 file: proven.path,
                 what,

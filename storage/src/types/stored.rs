@@ -77,7 +77,7 @@ pub enum MembersError {
     #[error("decode a membership")]
     Frame(#[from] FrameError),
     /// They do not make a membership.
-    #[error("the stored membership is not a valid one: {reason}")]
+    #[error("invalid stored membership: {reason}")]
     Invalid {
         /// What openraft says.
         reason: String,

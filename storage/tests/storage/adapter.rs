@@ -136,11 +136,8 @@ async fn a_committed_entry_that_cannot_be_decoded_stops_the_replica_with_a_clear
     let entries = [entry(1, Payload::Blank), damaged, noted(3)];
     let stream = futures_util::stream::iter(entries.map(|entry| Ok((entry, None))));
     let error = adapter.apply(stream).await.unwrap_err().to_string();
-    assert!(
-        error.contains("entry 2 is committed but this build cannot decode it"),
-        "{error}"
-    );
-    assert!(error.contains("upgrade this node"), "{error}");
+    assert!(error.contains("cannot decode committed entry 2"), "{error}");
+    assert!(error.contains("upgrade and restart this node"), "{error}");
     assert_eq!(source.state().applied.index, 1, "the entry was skipped");
 }
 

@@ -77,6 +77,6 @@ fn a_restored_cluster_begins_in_a_higher_era_with_its_people_and_without_its_mac
 fn a_file_of_another_kind_is_called_that_and_not_an_incomplete_backup() {
     for bytes in [vec![0xff; 4_096], "# A text\n".repeat(99).into_bytes()] {
         let told = backup::read(&bytes).unwrap_err().to_string();
-        assert!(told.starts_with("this file is no backup"), "{told}");
+        assert!(told.starts_with("not a holdfast backup"), "{told}");
     }
 }

@@ -35,13 +35,13 @@ pub enum AuthorityError {
     #[error("cannot read the private key")]
     ReadKey(#[source] rcgen::Error),
     /// The authority's certificate is damaged.
-    #[error("cannot read the certificate of the cluster's authority")]
+    #[error("cannot read the cluster CA certificate")]
     ReadAuthority(#[source] rcgen::Error),
     /// The bytes that ask for a certificate are no public key of a kind that we sign.
     #[error("cannot read the public key to be signed")]
     ReadPublicKey(#[source] rcgen::Error),
     /// A host name that no certificate can carry.
-    #[error("host name {host:?} cannot stand in a certificate")]
+    #[error("host name {host:?} is not valid in a certificate")]
     HostName {
         /// The name.
         host: String,

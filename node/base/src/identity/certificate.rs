@@ -17,13 +17,13 @@ const SUFFIX: &str = "holdfast";
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CertificateError {
     /// Not a certificate at all.
-    #[error("the certificate cannot be read")]
+    #[error("cannot parse the certificate")]
     Unreadable,
     /// No name of the form `<node>.<cluster>.holdfast`.
-    #[error("the certificate names no node")]
+    #[error("certificate contains no node ID")]
     NamesNoNode,
     /// The key belongs to another node id.
-    #[error("the certificate names node {named} but its key is that of node {key}")]
+    #[error("certificate is for node {named}, but its key belongs to node {key}")]
     KeyMismatch {
         /// The node id in the name.
         named: String,

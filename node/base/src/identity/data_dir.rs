@@ -31,7 +31,7 @@ pub struct NodeFile {
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// The path cannot be reached or made.
-    #[error("cannot use {path:?} as data folder")]
+    #[error("cannot use {path:?} as the data directory")]
     Unusable {
         /// The path.
         path: PathBuf,
@@ -40,14 +40,15 @@ pub enum FolderError {
         source: io::Error,
     },
     /// The path is a file.
-    #[error("data folder {path:?} is not a folder: choose another with --data")]
+    #[error("data directory {path:?} is not a directory; choose another with --data")]
     NotAFolder {
         /// The path.
         path: PathBuf,
     },
     /// The folder is another user's.
     #[error(
-        "data folder {path:?} belongs to user {owner}, but holdfast runs as user {user}: run it as user {owner}, or choose another folder with --data"
+        "data directory {path:?} belongs to user {owner}, but holdfast runs as user {user}; run it as user {owner}, or \
+         choose another directory with --data"
     )]
     AnotherUser {
         /// The path.
@@ -59,7 +60,7 @@ pub enum FolderError {
     },
     /// A running process holds the lock.
     #[error(
-        "data folder {path:?} is in use by process {process}: stop that one first, or choose another folder with --data"
+        "data directory {path:?} is in use by process {process}; stop it first, or choose another directory with --data"
     )]
     InUse {
         /// The path.
@@ -69,7 +70,8 @@ pub enum FolderError {
     },
     /// `init` or `join` in a folder that holds a node of the same cluster, or when no cluster was named.
     #[error(
-        "data folder {path:?} already holds node {node} of cluster {cluster}: run `holdfast serve`, or choose another folder with --data"
+        "data directory {path:?} already holds node {node} of cluster {cluster}; run `holdfast serve`, or choose \
+         another directory with --data"
     )]
     Occupied {
         /// The path.
@@ -81,7 +83,8 @@ pub enum FolderError {
     },
     /// The folder holds a node of another cluster than the one meant.
     #[error(
-        "data folder {path:?} holds node {node} of another cluster ({theirs}), not of {ours}: choose another folder with --data"
+        "data directory {path:?} holds node {node} of another cluster ({theirs}, expected {ours}); choose another \
+         directory with --data"
     )]
     AnotherCluster {
         /// The path.
@@ -94,16 +97,15 @@ pub enum FolderError {
         ours: ClusterId,
     },
     /// The folder has Raft data but no identity.
-    #[error(
-        "data folder {path:?} holds the remains of a node without its identity: move it away, and join again with an empty folder"
-    )]
+    #[error("data directory {path:?} has node data but no identity; move it away and rejoin with an empty directory")]
     Remains {
         /// The path.
         path: PathBuf,
     },
     /// `serve` in an empty folder.
     #[error(
-        "data folder {path:?} holds no node yet: run `holdfast init` for a new cluster, or `holdfast join HOST:PORT --token TOKEN`"
+        "data directory {path:?} is not initialized; run `holdfast init` for a new cluster, or `holdfast join HOST:PORT \
+         --token TOKEN`"
     )]
     NoNode {
         /// The path.
@@ -111,7 +113,8 @@ pub enum FolderError {
     },
     /// The identity is there but what the node had promised to remember is gone.
     #[error(
-        "node {node} has its identity but no data in {path:?}: an old identity without data must not vote again. Run `holdfast node remove {node}` on a healthy node, then `holdfast join` here with an empty folder"
+        "node {node} has an identity but no data in {path:?} and must not vote again; run `holdfast node remove {node}` \
+         on a healthy node, then `holdfast join` here with an empty directory"
     )]
     Wiped {
         /// The path.
@@ -120,7 +123,7 @@ pub enum FolderError {
         node: NodeId,
     },
     /// `node.toml` cannot be understood.
-    #[error("cannot understand {path:?}")]
+    #[error("cannot parse {path:?}")]
     Damaged {
         /// The file.
         path: PathBuf,

@@ -49,7 +49,7 @@ impl SnapshotFiles<SnapshotFile> for StoredSnapshots {
             if piece.is_empty() {
                 return Err(io::Error::new(
                     io::ErrorKind::UnexpectedEof,
-                    "the snapshot file is shorter than it was",
+                    "snapshot file was truncated",
                 ));
             }
             hasher.update(&piece);

@@ -236,7 +236,7 @@ impl<RT: AsyncRuntime> Session<RT> {
         let (Some(leader), true) = (leader, before > 0) else {
             let unasked = NetError::Lost {
                 node: self.peer,
-                why: "it answered what nobody asked".into(),
+                why: "unsolicited response".into(),
             };
             return self.fail(rpc_error(&unasked));
         };
@@ -260,7 +260,7 @@ impl<RT: AsyncRuntime> Session<RT> {
         }
         let early = NetError::Lost {
             node: self.peer,
-            why: "it ended the append stream".into(),
+            why: "append stream closed by peer".into(),
         };
         self.fail(rpc_error(&early))
     }

@@ -53,12 +53,12 @@ where
 {
     fn own(&self, from: NodeId, vote: &Vote) -> Result<(), Refusal> {
         if vote.leader_id.node_id != from.0 {
-            tracing::warn!(%from, claimed = %NodeId(vote.leader_id.node_id), "refused a message in another node's name");
-            return Err(Refusal("this message is in another node's name".into()));
+            tracing::warn!(%from, claimed = %NodeId(vote.leader_id.node_id), "rejected a message with a mismatched sender");
+            return Err(Refusal("message sender does not match the connection".into()));
         }
         if !(self.may_vote)(from) {
-            tracing::warn!(%from, "refused a node that never votes");
-            return Err(Refusal("this node's role never votes".into()));
+            tracing::warn!(%from, "rejected a node with a non-voting role");
+            return Err(Refusal("this node has a non-voting role".into()));
         }
         Ok(())
     }
@@ -69,8 +69,8 @@ where
         if self.promises.suffices(from.0, end) {
             return Ok(());
         }
-        tracing::warn!(%from, ?end, "refused a vote: the candidate has promised more than its request shows");
-        Err(Refusal("this request shows less than its sender has promised".into()))
+        tracing::warn!(%from, ?end, "rejected a vote request: the candidate's log is behind its acknowledged index");
+        Err(Refusal("sender's log is behind its acknowledged index".into()))
     }
 
     async fn answer(&self, from: NodeId, request: &Bytes) -> Result<Bytes, Refusal> {
@@ -107,7 +107,7 @@ where
                 ))
             }
             other => Err(Refusal(format!(
-                "frames of kind {other:#06x} are not spoken on the raft class"
+                "unsupported frame kind {other:#06x} on the raft class"
             ))),
         }
     }
@@ -152,7 +152,7 @@ where
             }
             Ok(_) => None,
             Err(error) => {
-                tracing::warn!(%from, %error, "an append cannot be read");
+                tracing::warn!(%from, %error, "cannot decode an append request");
                 None
             }
         }
@@ -231,7 +231,7 @@ where
             };
             let installed = self.raft.install_full_snapshot(offer.vote.into(), snapshot).await;
             let vote = installed.map_err(|_| ReceiveError::Stopped)?.vote;
-            tracing::info!(bytes = offer.bytes, "took in a snapshot");
+            tracing::info!(bytes = offer.bytes, "received a snapshot");
             Ok(vote)
         })
     }
@@ -245,18 +245,18 @@ where
 {
     fn call(self: Arc<Self>, _: NodeId, _: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         Box::pin(std::future::ready(Err(Refusal(
-            "snapshots are sent over a channel".into(),
+            "snapshots must be sent over a channel".into(),
         ))))
     }
 
     fn channel(self: Arc<Self>, from: NodeId, channel: Channel) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             if !(self.may_vote)(from) {
-                tracing::warn!(%from, "refused a snapshot from a node that never leads");
+                tracing::warn!(%from, "rejected a snapshot from a node that cannot be leader");
                 return;
             }
             if let Err(error) = receive::<RT, SM::SnapshotData>(from, channel, self.files.clone(), &*self).await {
-                tracing::warn!(%from, %error, "a snapshot was not taken in");
+                tracing::warn!(%from, %error, "cannot receive a snapshot");
             }
         })
     }

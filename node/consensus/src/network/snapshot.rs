@@ -105,7 +105,7 @@ where
         if piece.is_empty() {
             return Err(local(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the snapshot file is shorter than it was",
+                "snapshot file was truncated",
             )));
         }
         let chunk = SnapshotChunk {
@@ -115,7 +115,7 @@ where
         let sending = channel.sink.send(frame::encode(kind::SNAPSHOT_CHUNK, &chunk));
         match RT::timeout(PIECE_WAIT, sending).await {
             Ok(sent) => sent.map_err(|error| unsent(&error))?,
-            Err(_) => return Err(NetworkError::from_string(format!("node {to} takes no more of the snapshot")).into()),
+            Err(_) => return Err(NetworkError::from_string(format!("snapshot transfer to node {to} stalled")).into()),
         }
         offset += piece.len() as u64;
     }
@@ -126,9 +126,7 @@ where
         .map_err(|error| unsent(&error))?;
     match read::<RT, SnapshotTaken>(kind::SNAPSHOT_TAKEN, &taken)? {
         SnapshotTaken::Installed(vote) => Ok(SnapshotResponse::new(vote.into())),
-        SnapshotTaken::Damaged => {
-            Err(NetworkError::from_string(format!("the snapshot arrived damaged at node {to}")).into())
-        }
+        SnapshotTaken::Damaged => Err(NetworkError::from_string(format!("corrupt snapshot at node {to}")).into()),
     }
 }
 
@@ -145,7 +143,7 @@ pub(super) enum ReceiveError {
     #[error("cannot store the snapshot")]
     Io(#[from] io::Error),
     /// A piece is not the next one.
-    #[error("a piece of the snapshot begins at {got}, and {expected} was expected")]
+    #[error("snapshot chunk starts at offset {got}, expected {expected}")]
     OutOfOrder {
         /// Where it begins.
         got: u64,
@@ -153,7 +151,7 @@ pub(super) enum ReceiveError {
         expected: u64,
     },
     /// The sender is not the leader that it speaks for.
-    #[error("the snapshot is offered for another leader than its sender")]
+    #[error("snapshot sender does not match the leader in its offer")]
     Forged,
     /// Consensus has stopped.
     #[error("this replica has stopped")]
@@ -232,9 +230,9 @@ async fn next<RT: AsyncRuntime>(channel: &mut Channel, peer: NodeId, wait: Durat
     };
     match RT::timeout(wait, channel.source.next()).await {
         Ok(Ok(Some(frame))) => Ok(frame),
-        Ok(Ok(None)) => Err(lost("it ended the snapshot stream")),
+        Ok(Ok(None)) => Err(lost("snapshot stream closed by peer")),
         Ok(Err(error)) => Err(error),
-        Err(_) => Err(lost("the snapshot makes no progress")),
+        Err(_) => Err(lost("snapshot transfer stalled")),
     }
 }
 

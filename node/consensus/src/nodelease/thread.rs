@@ -290,7 +290,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
                 nonce,
                 ..
             } if !self.admits_return(*node, *generation, *nonce) => Err(format!(
-                "node {node} shows no nonce of this leader's for generation {generation}: ask again"
+                "node {node} sent no nonce from this leader for generation {generation}; retry"
             )),
             _ => Ok(()),
         }
@@ -456,20 +456,18 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         let refuse = |why: String| Refusal(why);
         Box::pin(async move {
             let Message::Question(renew) = decode(&request).map_err(|error| refuse(error.to_string()))? else {
-                return Err(refuse("a reply is no question".to_owned()));
+                return Err(refuse("expected a request, got a response".to_owned()));
             };
             if renew.node != from {
-                return Err(refuse(format!("node {from} asks with the name of node {}", renew.node)));
+                return Err(refuse(format!("node {from} sent a request as node {}", renew.node)));
             }
             let (answer, answered) = oneshot::channel();
             let question = Input::Question { from, renew, answer };
             self.inbox
                 .try_send(question)
-                .map_err(|_| refuse("too many questions wait".to_owned()))?;
+                .map_err(|_| refuse("too many pending requests".to_owned()))?;
             drop(self);
-            answered
-                .await
-                .map_err(|_| refuse("the question was dropped: ask again".to_owned()))
+            answered.await.map_err(|_| refuse("request dropped; retry".to_owned()))
         })
     }
 }

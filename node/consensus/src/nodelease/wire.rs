@@ -116,10 +116,10 @@ pub enum Message {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// More bytes than a question or a reply can have.
-    #[error("a lease frame of {0} bytes")]
+    #[error("invalid lease frame length: {0} bytes")]
     Length(usize),
     /// Not a whole, unchanged frame.
-    #[error("reading a lease frame")]
+    #[error("cannot read a lease frame")]
     Frame(#[source] frame::FrameError),
 }
 

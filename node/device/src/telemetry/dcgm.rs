@@ -80,7 +80,7 @@ const SERIES: &[Series] = &[
     Series(
         "DCGM_FI_DEV_CLOCK_THROTTLE_REASONS",
         Kind::Gauge,
-        "Why clocks are held down (bit mask).",
+        "Current clock throttle reasons (bit mask).",
         |s| wide(&s.throttle_reasons),
     ),
     Series(
@@ -134,7 +134,7 @@ const SERIES: &[Series] = &[
     Series(
         "DCGM_FI_DEV_ROW_REMAP_PENDING",
         Kind::Gauge,
-        "Whether a remapping waits for a reset.",
+        "Whether a row remapping is pending a reset.",
         |s| flag(&s.remap_pending),
     ),
     Series(
@@ -189,11 +189,7 @@ fn write_faults(cards: &[(Labels, &Track)], hostname: &str, out: &mut Exposition
     for (labels, track) in cards {
         out.sample(&labels.with(hostname), track.last_xid);
     }
-    out.family(
-        "holdfast_device_xids_total",
-        Kind::Counter,
-        "Faults that a device announced, by Xid code.",
-    );
+    out.family("holdfast_device_xids_total", Kind::Counter, "GPU errors by Xid code.");
     for (labels, track) in cards {
         for (xid, count) in &track.xids {
             let code = xid.map_or_else(|| "other".to_owned(), |xid| xid.to_string());
@@ -206,7 +202,7 @@ fn write_grades(cards: &[(Labels, &Track)], hostname: &str, out: &mut Exposition
     out.family(
         "holdfast_device_grade",
         Kind::Gauge,
-        "1 for the grade that this node gives a device, 0 for the others.",
+        "1 for the GPU's current health grade on this node, 0 for other grades.",
     );
     let grades = [
         (Grade::Healthy, "healthy"),

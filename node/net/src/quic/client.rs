@@ -46,7 +46,7 @@ impl ClientSocket {
     /// When nobody answers there, or it is no node of the cluster.
     pub async fn dial(&self, address: &str) -> Result<Channel, String> {
         let dialled = tokio::time::timeout(DIAL_WAIT, self.connect(address)).await;
-        dialled.unwrap_or_else(|_| Err(format!("no answer from {address}; is UDP blocked on the way?")))
+        dialled.unwrap_or_else(|_| Err(format!("no response from {address}; check that UDP is not blocked")))
     }
 
     async fn connect(&self, address: &str) -> Result<Channel, String> {

@@ -155,7 +155,7 @@ impl Dialler {
         };
         let result = match tokio::time::timeout(DIAL_WAIT, attempt).await {
             Ok(result) => result,
-            Err(_) => Err("no answer; is UDP blocked on the way?".to_owned()),
+            Err(_) => Err("no response; check that UDP is not blocked".to_owned()),
         };
         result.map_err(|why| {
             self.book.failed(to, self.lane);
@@ -167,7 +167,11 @@ impl Dialler {
     }
 
     async fn connect(&self, at: SocketAddr, class: Class, name: &str) -> Result<Connection, String> {
-        let config = self.clients.get(&class).ok_or("not a class of this socket")?.clone();
+        let config = self
+            .clients
+            .get(&class)
+            .ok_or("traffic class is not served on this socket")?
+            .clone();
         let connecting = self
             .endpoint
             .connect_with(config, at, name)
@@ -180,14 +184,14 @@ impl Dialler {
         let attempt = async {
             let at = resolve(place).await?;
             let connection = self.connect(at, class, &cluster_name(self.cluster)).await?;
-            let (node, _) = identify(&connection).ok_or("it names no node")?;
+            let (node, _) = identify(&connection).ok_or("peer certificate contains no node ID")?;
             connection.close(VarInt::from_u32(0), b"");
             self.book.hear(node, self.lane, at);
             Ok(node)
         };
         tokio::time::timeout(DIAL_WAIT, attempt)
             .await
-            .unwrap_or_else(|_| Err("no answer; is UDP blocked on the way?".into()))
+            .unwrap_or_else(|_| Err("no response; check that UDP is not blocked".into()))
     }
 }
 
@@ -215,6 +219,6 @@ async fn resolve(place: &Place) -> Result<SocketAddr, String> {
 fn ended(node: NodeId) -> NetError {
     NetError::Unreachable {
         node,
-        why: "the network of this node is shutting down".into(),
+        why: "local transport is shutting down".into(),
     }
 }

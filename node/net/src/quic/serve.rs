@@ -66,7 +66,7 @@ impl Serving {
                         serving.serve(connection).await;
                     }
                     // Strangers are expected on an open port; the verifier has logged why a node was refused.
-                    Err(error) => tracing::debug!(%error, "a connection was not accepted"),
+                    Err(error) => tracing::debug!(%error, "cannot accept a connection"),
                 }
             });
         }
@@ -74,7 +74,7 @@ impl Serving {
 
     async fn serve(self: Arc<Self>, connection: Connection) {
         let Some((peer, class)) = identify(&connection) else {
-            connection.close(STRANGER, b"only nodes speak this, and they show a certificate");
+            connection.close(STRANGER, b"node certificate required");
             return;
         };
         if class.lane() != self.lane || self.admission.is_removed(peer) {
@@ -96,7 +96,7 @@ impl Serving {
     /// A client that opens no channel, or none any more, is let go: it costs memory, and has shown nothing.
     async fn serve_client(self: Arc<Self>, connection: Connection, send_away: SendAway) {
         let Some(_place) = self.strangers.take(connection.remote_address().ip()) else {
-            return connection.close(CROWDED, b"this node has as many clients as it may; try another node");
+            return connection.close(CROWDED, b"too many clients on this node; try another node");
         };
         connection.set_send_window(CLIENT_SEND_BYTES);
         let mut channels = JoinSet::new();
@@ -160,7 +160,7 @@ impl Serving {
                     Err(refusal) => Err(refusal),
                 };
                 if let Err(error) = write_answer(&mut send, peer, class, answer).await {
-                    tracing::trace!(%peer, %error, "an answer was not taken");
+                    tracing::trace!(%peer, %error, "cannot send a response");
                 }
             }
             CHANNEL => {
@@ -174,7 +174,7 @@ impl Serving {
                 let source = Box::new(StreamSource { recv, peer, class });
                 service.channel(peer, Channel { sink, source }).await;
             }
-            other => tracing::debug!(%peer, kind = other, "a stream of an unknown kind"),
+            other => tracing::debug!(%peer, kind = other, "unknown stream kind"),
         }
     }
 }

@@ -592,7 +592,7 @@ async fn a_way_that_lets_no_udp_through_is_named_as_such_and_taken_again_once_it
     a.book.commit(b.id, &address);
     let refused = a.ask(b.id, Class::Raft).await.unwrap_err();
     assert!(
-        refused.is_unsent() && refused.to_string().contains("is UDP blocked on the way?"),
+        refused.is_unsent() && refused.to_string().contains("check that UDP is not blocked"),
         "{refused}"
     );
     lost_permille.store(0, Ordering::SeqCst);

@@ -320,7 +320,7 @@ fn a_resume_at_another_offset_is_answered_with_the_right_one() {
         Reply::At { file: 0, offset: 400 }
     );
     let too_long = pair.carry(&piece(400, 600), &mut |_, body| body.push(0)).unwrap_err();
-    assert!(too_long.0.contains("longer than the manifest says"), "{too_long}");
+    assert!(too_long.0.contains("exceed its size in the manifest"), "{too_long}");
 }
 
 /// Seen in other systems: after a partition two copies of one work wrote to one volume.
@@ -464,7 +464,7 @@ fn a_node_without_a_part_in_the_lease_is_refused() {
     };
     for request in [&read, &push] {
         let refused = answer(Permission::Denied, request).unwrap_err();
-        assert!(refused.0.contains("has no part in this lease"), "{refused}");
+        assert!(refused.0.contains("is not involved in this lease"), "{refused}");
         assert_eq!(answer(Permission::NotYet, request), Ok(Reply::NotYet));
         let newer = fence(50, 1);
         assert_eq!(

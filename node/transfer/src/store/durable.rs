@@ -16,7 +16,7 @@ use crate::manifest::{Manifest, read_through};
 /// Makes a folder and its missing parents.
 pub(super) fn create_folder(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     disk.create_dir(path)
-        .map_err(|error| failed("make the folder", path, error))
+        .map_err(|error| failed("create directory", path, error))
 }
 
 /// The paths in a folder; none when it does not exist.
