@@ -72,8 +72,7 @@ impl FromStr for Devices {
         for word in inner.split(['|', ',']) {
             // Nodes are given several kinds of cards so (`--simulate 4xa100,4xt4`); a lease is of one shape.
             if word.parse::<Self>().is_ok() {
-                let either =
-                    "a lease takes one device request: use 2x(h100|t4) for either model, or two leases for both";
+                let either = "one request per lease: 2x(h100|t4) takes either model, two leases take both";
                 return Err(wrong(text, word, either));
             }
             let name: Name = format!(
@@ -226,7 +225,7 @@ mod tests {
     fn several_shapes_are_no_models() {
         for text in ["2xh100,2xt4", "4x(a100|2xh100)"] {
             let told = read(text).unwrap_err();
-            assert!(told.contains("a lease takes one device request"), "{told}");
+            assert!(told.contains("one request per lease"), "{told}");
         }
     }
 
