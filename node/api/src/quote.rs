@@ -38,9 +38,9 @@ const NOBODY: LeaseId = LeaseId {
 /// Labels that a refusal tells of at most.
 const LABELS_TOLD_MAX: usize = 16;
 
-/// Returns a price quote without reserving anything.
+/// Prices an order. Nothing is reserved by it.
 #[utoipa::path(post, path = "/v1/quotes", tag = "leases", request_body = LeaseOrder,
-    responses((status = 200, description = "Price quote", body = Quote)))]
+    responses((status = 200, description = "What it would cost", body = Quote)))]
 pub async fn quote(
     State(api): State<Api>,
     caller: Caller,
@@ -61,7 +61,7 @@ pub fn powered(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
     match power::most_ever(state, request, conditions) {
         Some(most) if most < asked && state.most_that_fits(request, conditions) >= asked => {
             let refused = Failure::refused(Rejection::CannotFit { asked, most }, None);
-            Err(refused.saying("; limited by rack power budgets"))
+            Err(refused.saying("; their racks have no power for more"))
         }
         _ => Ok(()),
     }
@@ -118,12 +118,14 @@ fn limits(request: &ResourceRequest, conditions: &[Condition]) -> Vec<Limit> {
         limit(request.same_model, "all of one model".to_owned(), |(free, _)| {
             free.same_model = false
         }),
-        limit(cpu > 0, format!("{cpu}m CPU per device"), |(free, _)| {
+        limit(cpu > 0, format!("{cpu}m CPU for each device"), |(free, _)| {
             free.cpu_milli_per_device = 0
         }),
-        limit(memory > 0, format!("{memory} MiB of memory per device"), |(free, _)| {
-            free.memory_mib_per_device = 0
-        }),
+        limit(
+            memory > 0,
+            format!("{memory} MiB of memory for each device"),
+            |(free, _)| free.memory_mib_per_device = 0,
+        ),
     ];
     let conditions = conditions.iter().filter_map(|condition| {
         let name = conditioned(condition);
@@ -165,11 +167,11 @@ fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
     let loosened = limits.iter().filter_map(|limit| {
         let (fits, _) = without(&asked, limit);
         let here = (limit.here)(state).map_or(String::new(), |here| format!(" ({here})"));
-        (fits > most).then(|| format!("{fits} without \"{}\"{here}", limit.name))
+        (fits > most).then(|| format!("without \"{}\" {fits}{here}", limit.name))
     });
     let loosened: Vec<String> = loosened.collect();
     if !loosened.is_empty() {
-        return format!("; the cluster could fit {}", loosened.join(", "));
+        return format!("; there would fit {}", loosened.join(", "));
     }
     if most > 0 {
         return String::new();
@@ -184,7 +186,7 @@ fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
     }
     match together.is_empty() {
         true => String::new(),
-        false => format!("; no node satisfies {}", together.join(" and ")),
+        false => format!("; nothing here meets {}", together.join(" and ")),
     }
 }
 
@@ -192,11 +194,11 @@ fn what_limits(state: &Machine, request: &ResourceRequest, conditions: &[Conditi
 fn absent(state: &Machine, conditions: &[Condition]) -> Option<String> {
     let only = only(conditions)?;
     if let Some(device) = only.devices.iter().find(|device| state.devices.get(device).is_none()) {
-        return Some(format!("device {device} not found"));
+        return Some(format!("there is no device {device} here"));
     }
     let kind = only.kind?;
     let is_there = state.devices.values().any(|slot| slot.device.traits().kind == kind);
-    (!is_there).then(|| format!("the cluster has no {}", format!("{kind:?}").to_lowercase()))
+    (!is_there).then(|| format!("there is no {} here", format!("{kind:?}").to_lowercase()))
 }
 
 /// The labels that nodes here have, each with their number, in words.
@@ -221,7 +223,7 @@ fn best(state: &Machine) -> String {
     let memory = traits().map(|traits| traits.memory_mib).max().unwrap_or(0);
     let capability = traits().map(|traits| traits.compute_capability).max().unwrap_or(0);
     let (major, minor) = (capability / 10, capability % 10);
-    format!("the best available have {memory} MiB and compute capability {major}.{minor}")
+    format!("the best here have {memory} MiB and compute capability {major}.{minor}")
 }
 
 /// Prices an order under the prices in force, for every accepted model that the cluster has.

@@ -375,7 +375,7 @@ mod tests {
         };
         let request = JoinRequest::new(&token, &key, "a".parse().unwrap(), "z".parse().unwrap(), place);
         let refused = ask(&address, &token, &request).await.unwrap_err();
-        assert!(refused.reason.contains("of another cluster"), "{refused}");
+        assert!(refused.reason.contains("does not match the cluster at"), "{refused}");
         serving.join().unwrap();
     }
 }

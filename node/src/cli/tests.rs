@@ -339,10 +339,14 @@ async fn commands_print_what_a_person_reads_and_what_a_program_parses() {
         ("gpus".to_owned(), lease.as_str(), "/gpus/0/model"),
         ("leases".to_owned(), "active", "/leases/0/status"),
         (format!("show {lease}"), "GPU-01010101", "/status"),
-        (format!("why {lease}"), "it runs on n1", "/lines/0/text"),
+        (format!("why {lease}"), "started on n1", "/lines/0/text"),
         (format!("bill {lease} --explain"), "opened at", "/open/opened_at"),
         (format!("logs {lease}"), "", ""),
-        ("events --after 0 --topic cluster".to_owned(), "began", "/type"),
+        (
+            "events --after 0 --topic cluster".to_owned(),
+            "initialized, era",
+            "/type",
+        ),
         ("cluster status".to_owned(), "1 of 1 ready", "/applied"),
         ("token list".to_owned(), "operator", "/tokens/0/kind"),
         (
@@ -446,7 +450,7 @@ async fn a_lease_is_named_by_its_id_or_by_its_label() {
         assert_eq!(person.run(line).await.code, code::DONE, "{line}");
     }
     let why = person.run("why training").await;
-    assert!(why.out.contains("2.50 USD an hour"), "{why:?}");
+    assert!(why.out.contains("2.50 USD per hour"), "{why:?}");
     let unknown = person.run("show nothing").await;
     assert_eq!(unknown.code, code::REFUSED, "{unknown:?}");
     // What two live leases are called names neither.
@@ -465,7 +469,7 @@ async fn a_lease_is_named_by_its_id_or_by_its_label() {
 async fn devices_are_reserved_at_a_price_claimed_and_given_back() {
     let (world, mut person) = operator().await;
     let early = person.run("reserve 2xh100 --for 4h --yes").await;
-    assert!(early.err.contains("this needs rules of level 4"), "{early:?}");
+    assert!(early.err.contains("requires cluster version 4"), "{early:?}");
     for level in 2..=4 {
         world.say(Command::RaiseMachineLevel { level });
     }
@@ -735,9 +739,12 @@ async fn a_subscription_prints_each_event_once_while_its_reader_writes_what_it_i
         "{listed:?}"
     );
     let shown = person.run("events").await;
-    assert!(!shown.out.contains("is done up to"), "{shown:?}");
+    assert!(!shown.out.contains("acknowledged through"), "{shown:?}");
     let asked = person.run("events --type events-acknowledged").await;
-    assert!(asked.out.contains("subscription notes is done up to"), "{asked:?}");
+    assert!(
+        asked.out.contains("subscription notes acknowledged through"),
+        "{asked:?}"
+    );
     assert_eq!(person.run("unsubscribe notes").await.code, code::DONE);
     assert_eq!(person.run("unsubscribe notes").await.code, code::REFUSED);
 }

@@ -192,7 +192,7 @@ async fn work_that_its_time_or_money_stops_is_not_started_again() {
         assert_eq!(status(&cluster, lease, "ended").await["end_reason"], reason);
         let told = text(&run(&cluster, &["why", lease]).await.stdout);
         assert!(
-            told.contains("attempt 1 starts") && !told.contains("attempt 1 is over"),
+            told.contains("starting attempt 1") && !told.contains("attempt 1 ended"),
             "{told}"
         );
     }
@@ -405,7 +405,7 @@ async fn four_wrong_join_tokens_get_four_different_answers() {
         assert_eq!(output.status.code(), Some(code), "{name}");
         let answer = text(&output.stderr);
         assert!(
-            answer.contains("holdfast token create") || answer.contains("join line"),
+            answer.contains("holdfast token create") || answer.contains("join command"),
             "{name}: {answer}"
         );
         if name == "expired" {

@@ -317,9 +317,9 @@ async fn what_can_never_fit_is_told_with_the_limit_that_keeps_it() {
     let mut cpu = order(8);
     cpu.cpu_milli_per_device = 64_000;
     for (order, told) in [
-        (zone, "8 without \"zone elsewhere\""),
-        (memory, "8 without \"512001 MiB of memory per device\""),
-        (cpu, "8 without \"64000m CPU per device\""),
+        (zone, "without \"zone elsewhere\" 8"),
+        (memory, "without \"512001 MiB of memory for each device\" 8"),
+        (cpu, "without \"64000m CPU for each device\" 8"),
     ] {
         for path in ["/v1/leases", "/v1/quotes", "/v1/previews"] {
             let refused = match path {

@@ -133,10 +133,7 @@ async fn a_lease_that_may_start_too_late_says_so_and_ends_at_no_cost() {
         renewal,
     });
     let told = person.run(&format!("why {lease}")).await;
-    for said in [
-        "it ends by itself if it has not started by",
-        "it had not started in time",
-    ] {
+    for said in ["cancelled unless started by", "ended: start deadline missed"] {
         assert!(told.out.contains(said), "{told:?}");
     }
     let shown = person.run(&format!("--json show {lease}")).await.json();
@@ -232,7 +229,7 @@ async fn before_every_node_knows_a_rule_a_plan_is_refused_in_the_words_of_the_le
     let (_world, person) = operator().await;
     let planned = person.run("plan 1xh100:40%").await;
     let leased = person.run("lease 1xh100:40% --for 1h --yes --detach -- true").await;
-    assert!(planned.err.contains("level"), "{planned:?}");
+    assert!(planned.err.contains("requires cluster version"), "{planned:?}");
     assert_eq!((planned.code, planned.err), (leased.code, leased.err));
 }
 
@@ -296,7 +293,7 @@ async fn a_node_of_another_cluster_is_called_that() {
     let (other, _) = operator().await;
     let ended = person.run(&format!("leases --address {}", other.address)).await;
     assert!(
-        ended.code == code::CONFIG && ended.err.contains("is of another cluster"),
+        ended.code == code::CONFIG && ended.err.contains("does not match the configured cluster CA"),
         "{ended:?}"
     );
 }

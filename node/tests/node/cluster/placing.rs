@@ -159,7 +159,7 @@ async fn a_drained_node_is_empty_when_it_says_so_even_when_its_leader_is_killed_
     assert_eq!(status(&cluster, &stays, "active").await["epoch"], 1);
     assert!(run(&cluster, &["uncordon", &from]).await.status.success());
     let after = run(&cluster, &["node", "drain", &from, "--watch"]).await;
-    assert!(!after.status.success() && text(&after.stderr).contains("not being drained"));
+    assert!(!after.status.success() && text(&after.stderr).contains("is not draining"));
 }
 
 #[tokio::test]
@@ -214,10 +214,7 @@ async fn limits_are_told_when_they_are_met_and_spot_gives_way_to_who_pays_the_wh
     let rate = |shown: &Value| shown["micros_per_hour"].as_u64().unwrap();
     assert!(rate(&cheap) < rate(&paid) * 2, "{cheap} {paid}");
     let told = text(&run(&cluster, &["why", &spot]).await.stdout);
-    assert!(
-        told.contains(&format!("it is spot and gives its devices up to {asked}")),
-        "{told}"
-    );
+    assert!(told.contains(&format!("spot lease preempted by {asked}")), "{told}");
     status(&cluster, &asked, "ended").await;
     let again = status(&cluster, &spot, "active").await;
     assert_eq!(again["epoch"], 2, "{again}");

@@ -342,7 +342,7 @@ async fn what_a_lost_node_wrote_is_said_to_be_missing_and_each_place_has_its_hea
     assert_eq!(out.lines().count(), 1, "{out}");
     for said in [
         format!("— epoch 1 on {first} —"),
-        format!("the output of epoch 1 is on {first}, which cannot be heard since 20"),
+        format!("the output of epoch 1 is on {first}, which has been unreachable since 20"),
         "that part is missing".to_owned(),
         format!("— epoch 2 on {second} —"),
     ] {

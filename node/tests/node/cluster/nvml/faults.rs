@@ -190,7 +190,7 @@ async fn a_script_injects_faults_into_simulated_gpus() {
             .await
             .stderr,
     );
-    assert!(error.contains("line 2: there is no gpu2"), "{error}");
+    assert!(error.contains("line 2: gpu2 does not exist"), "{error}");
     fs::write(&script, "0s gpu0 xid 48\n1s gpu1 leak 4096").unwrap();
     cluster.restart_with(0, &flags).await.unwrap();
     for reason in ["xid 48", "4096 MiB"] {
