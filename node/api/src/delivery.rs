@@ -1,6 +1,6 @@
 //! Webhooks: the cluster posts events to receivers that keep no position of their own.
 //!
-//! A webhook is a durable subscription with a URL. The node that leads delivers ([`deliver`]), one event after the other in the order of
+//! A webhook is a durable subscription with a URL. The node that leads delivers ([`crate::dispatcher`]), one event after the other in the order of
 //! the log; [`lifecycle`] decides what is next, without IO; [`outlet`] posts, within what [`egress`] allows; [`sign`] proves to the receiver who
 //! posts. Another leader goes on where the log says that delivery is, so a receiver is told every event at least once, under an id that never
 //! changes. The one rule: what a receiver does, or leaves undone, costs one connection and holds up nobody else's events.

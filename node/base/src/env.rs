@@ -14,7 +14,7 @@ const BOOT_CLOCK: ClockId = ClockId::Monotonic;
 /// What the time is, in whole milliseconds.
 ///
 /// Durations are measured on the boot clock, which goes on through a suspend and never steps. The wall clock is only ever shown, put
-/// into certificates, or slewed towards (see `consensus/stamp.rs`).
+/// into certificates, or slewed towards (see `holdfast_consensus::stamp`).
 pub trait Clock: Send + Sync + 'static {
     /// Milliseconds since this machine started; never goes back.
     fn boot_ms(&self) -> u64;

@@ -1,7 +1,7 @@
 //! Who this node is: its data folder, its key, its certificate, and the cluster's authority.
 //!
 //! Owns the files under `<data>/identity/` and the values read from them. Called by `init`, `join` and `serve` before anything else
-//! runs; the TLS configurations of [`holdfast_net`] and of the HTTP interface are made from it. The one rule: identity is born with the
+//! runs; the TLS configurations of `holdfast_net` and of the HTTP interface are made from it. The one rule: identity is born with the
 //! data folder (the node id is the hash of the key), so a wiped disk is a new node, and a name is only a label.
 
 pub mod ca;

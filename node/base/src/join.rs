@@ -1,7 +1,7 @@
 //! How a machine becomes a node: the join token and what is said with it.
 //!
 //! Owns the token's text form, what a joining machine asks and what it is answered. No IO: the HTTP interface carries the request,
-//! [`holdfast_net::tls`] checks the authority, and the log decides whether the token is good (unknown, expired, used, revoked, wrong
+//! `holdfast_net::tls` checks the authority, and the log decides whether the token is good (unknown, expired, used, revoked, wrong
 //! secret: rejections of `AdmitNode`). The one rule: the secret leaves the joining machine only after the other side has shown the
 //! authority whose fingerprint is in the token.
 //!

@@ -1,6 +1,6 @@
 //! What clients send, and what they are answered: the JSON of the HTTP interface, and the frames of the client lane.
 //!
-//! Owns the types that [`holdfast_api`] serves and [`crate`] reads, so that the two cannot disagree; the served OpenAPI document
+//! Owns the types that `holdfast_api` serves and [`crate`] reads, so that the two cannot disagree; the served OpenAPI document
 //! is made from them. Times are milliseconds of UTC since 1970, money is micro-units of the tariff's currency. The one rule: fields are
 //! added, never changed or removed, and a field that is not known is refused in requests and ignored in answers.
 

@@ -1,6 +1,6 @@
 //! The node lease: by asking twice a second a node earns the right to let its work run on, and by the silence of a node the leader learns that it may be gone.
 //!
-//! Two protocol machines without IO share one exchange: `asker` runs on every node, `answerer` on every voter (it speaks only while that voter leads).
+//! Two protocol machines without IO share one exchange: `client` runs on every node, `server` on every voter (it speaks only while that voter leads).
 //! `wire` is the exchange as bytes; `thread` moves both in production, on a thread and a socket of its own. The simulator and the
 //! tests drive the very same machines with their own clocks and networks.
 //!

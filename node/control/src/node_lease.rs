@@ -1,6 +1,6 @@
 //! Connects the node lease with consensus, the applied state and the log.
 //!
-//! `work` starts it in production, and the simulator for each of its nodes. The rule: what must be proposed is proposed
+//! The daemon starts it in production, and the simulator for each of its nodes. The rule: what must be proposed is proposed
 //! again for as long as the node lease asks for it, so nothing here waits for an outcome.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

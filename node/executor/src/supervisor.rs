@@ -3,7 +3,7 @@
 //! `holdfast supervise FOLDER` is started by `launch`; it detaches, makes the cgroup and the PID namespace, forks the
 //! guard that starts the work, copies the output to disk, follows the daemon's orders and, when those stop coming,
 //! enforces the deadline on its own. It ends by proving that the group is empty and writing `exit.json`. The rule:
-//! synchronous, one thread, and no decision here that is not in `course`.
+//! synchronous, one thread, and no decision here that is not in `lifecycle`.
 //!
 //! Not here: what ought to run (`diff`), talking to the log, GPUs.
 

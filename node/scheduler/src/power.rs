@@ -3,7 +3,7 @@
 //! Operators say it by labels: all nodes of a rack have the same `rack=r7`, and `rack-watts=40000` is what it may draw. In
 //! pictures, free cards beyond that are dark: nobody is granted them. The one rule: the cards that can be granted, with those
 //! that somebody has or has reserved, never draw more than their rack may, by the power limits that their drivers enforce,
-//! or else those of their models in the [`catalog`]. A GPU with neither counts nothing.
+//! or else those of their models in the catalog. A GPU with neither counts nothing.
 
 use std::collections::BTreeMap;
 

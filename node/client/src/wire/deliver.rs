@@ -1,6 +1,6 @@
 //! What is said on a channel of the client lane that is a subscription: rkyv frames, one way.
 //!
-//! Owns the frames that [`holdfast_api::event::channel`] serves and [`crate::stream`] reads. A channel that begins with a
+//! Owns the frames that `holdfast_api::event::channel` serves and [`crate::stream`] reads. A channel that begins with a
 //! [`Subscribe`] in place of a hello is answered like one, with [`super::lane::Answered`]; from then on only the node speaks:
 //! [`kind::DELIVERED`] frames with events, and [`Noted`] frames. The one rule: an event travels as the frame that `holdfast_proto` gives
 //! it, byte for byte as it lies in the log, so that what is written once serves every subscriber.

@@ -1,6 +1,6 @@
 //! What is said on the client lane: rkyv frames over one ordered channel, ALPN `holdfast/client/1`.
 //!
-//! Owns the frames that [`holdfast_api::lane`] serves and [`crate::lane`] speaks. A channel begins with one [`Hello`] and one
+//! Owns the frames that `holdfast_api::lane` serves and [`crate::lane`] speaks. A channel begins with one [`Hello`] and one
 //! [`Answered`]; then [`Asked`] frames go one way and [`Told`] frames the other, each with as many commands or outcomes as were ready
 //! together. Outcomes come in any order and name their command by the client's number. The one rule: kinds are written down here and
 //! never reused; a new form of a frame gets a new kind or a new protocol name.

@@ -1,6 +1,6 @@
 //! A client's socket: connects to any node of a known cluster, without being one.
 //!
-//! Owns one endpoint and the configuration of the client lane. [`holdfast_client::lane`] dials with it. The one rule: the server is
+//! Owns one endpoint and the configuration of the client lane. `holdfast_client::lane` dials with it. The one rule: the server is
 //! verified by the cluster's authority, whatever host it was dialled at; the client's token goes to nobody else.
 
 use std::io;
