@@ -10,3 +10,6 @@ mod scenarios;
 mod simulation;
 mod streams;
 mod tidy;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
