@@ -195,11 +195,7 @@ impl<'a> Row<'a> {
     /// # Errors
     /// When it is none, or out of range.
     pub fn number(&self, column: usize, range: std::ops::RangeInclusive<u64>) -> Result<u64, TableError> {
-        let number = self
-            .text(column)
-            .parse::<u64>()
-            .ok()
-            .filter(|number| range.contains(number));
+        let number = integer(self.text(column)).filter(|number| range.contains(number));
         let what = || {
             let (name, shown) = (&self.table.columns[column], shown(self.text(column)));
             format!(
@@ -216,6 +212,14 @@ impl<'a> Row<'a> {
     pub fn wrong(&self, column: usize, what: impl Into<String>) -> TableError {
         self.table.wrong_field(self.table.offsets[self.index], column, what)
     }
+}
+
+/// Also accepts `2.0` and `6.4e4`, as pandas and spreadsheets write integers, but not `64.000`, which may mean 64,000.
+pub(crate) fn integer(text: &str) -> Option<u64> {
+    let exact = |value: &f64| value.fract() == 0.0 && (0.0..1e15).contains(value) && !text.ends_with(".000");
+    text.parse()
+        .ok()
+        .or_else(|| Some(text.parse().ok().filter(exact)? as u64))
 }
 
 /// A field, short and without what could act on a screen.
@@ -243,6 +247,12 @@ mod tests {
             Ok(())
         };
         table.and_then(numbers).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn integers_may_be_spelled_as_floats() {
+        assert_eq!(["2", "2.0", "6.400E+04"].map(integer), [2, 2, 64_000].map(Some));
+        assert_eq!(["64.000", "2.5", "-1", "NaN", "inf"].map(integer), [None; 5]);
     }
 
     #[test]

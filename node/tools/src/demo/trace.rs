@@ -213,8 +213,8 @@ fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
         let line = fields.position().map_or(0, csv::Position::line);
         let field = |column: usize| fields.get(column).unwrap_or_default();
         let number = |column: usize| {
-            let parsed = field(column).parse::<u64>();
-            parsed.map_err(|_| format!("line {line}: `{}` is not a number", field(column)))
+            let parsed = table::integer(field(column));
+            parsed.ok_or_else(|| format!("line {line}: `{}` is not a number", field(column)))
         };
         if number(cards)? == 0 || field(deleted).is_empty() {
             continue;
