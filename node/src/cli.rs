@@ -62,7 +62,7 @@ Exit codes:
     1  `holdfast doctor` found an error
    64  usage error
    65  request rejected; nothing changed
-   66  the lease ended before its workload finished (released, expired, preempted, capped, or failed to start)
+   66  lease ended before its workload (released, expired, preempted, capped, or failed to start)
    69  no node is reachable
    70  internal node error
    74  local I/O error

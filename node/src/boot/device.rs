@@ -152,7 +152,7 @@ fn measure(config: &Config, shared: &Shared, simulated: bool, rules: u32) -> Inv
     let all_mib = nix::sys::sysinfo::sysinfo().map_or(0, |machine| machine.ram_total() / (1 << 20));
     let level = super::isolation::probe(shared);
     let memory = u32::try_from(all_mib - all_mib / MEMORY_KEPT).unwrap_or(u32::MAX);
-    tracing::info!(?level, "measured host performance");
+    tracing::info!(?level, "probed host resources and isolation");
     Inventory {
         devices: Vec::new(),
         cpu_milli: config

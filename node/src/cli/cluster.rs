@@ -172,7 +172,7 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
             ("devices", format!("{} of {} free", view.devices_free, view.devices)),
             (
                 "leases",
-                format!("{} active, {} waiting", view.leases, view.leases_pending),
+                format!("{} live, {} waiting", view.leases, view.leases_pending),
             ),
             (
                 "index",
@@ -207,7 +207,7 @@ async fn state(client: &Client, console: &mut Console<'_>) -> Result<(), CliErro
             ),
             (
                 "leases",
-                format!("{} active, {} waiting", cluster.leases, cluster.leases_pending),
+                format!("{} live, {} waiting", cluster.leases, cluster.leases_pending),
             ),
         ]);
         let (nodes, leases) = (node::table(console, &view.nodes), show::table(console, &view.leases));

@@ -26,6 +26,9 @@ fn help_block(command: Command) -> String {
 
 fn sections(parent: &str, command: &Command) -> String {
     let path = format!("{parent} {}", command.get_name());
+    if command.is_hide_set() {
+        return String::new();
+    }
     if command.has_subcommands() {
         return command.get_subcommands().map(|sub| sections(&path, sub)).collect();
     }

@@ -179,7 +179,7 @@ async fn devices_too_slow_for_double_precision_are_no_choice() {
     let (_world, person) = operator_of_today().await;
     let slow = person.run("plan 1x(l4|rtx4090) --fp64 9.7").await;
     assert_eq!(slow.code, code::USAGE, "{slow:?}");
-    assert!(slow.err.contains("the fastest, rtx4090, does 1.2"), "{slow:?}");
+    assert!(slow.err.contains("the fastest, rtx4090, reaches 1.2"), "{slow:?}");
     let fits = person.run("plan 1xany --fp64 30 --work training").await;
     assert!(fits.out.contains("1xh100"), "{fits:?}");
 }

@@ -427,7 +427,7 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
     let (code, log) = node.ended().await;
     assert_eq!(code, Some(70), "{log}");
     assert!(
-        log.contains("cannot write the executor journal") || log.contains("No space left"),
+        log.contains("cannot write executor journal") || log.contains("No space left"),
         "{log}"
     );
     told(machine.start(&["serve"], &data).await);
