@@ -213,6 +213,8 @@ mod tests {
         destination.accept(|| quinn.spawn(Box::pin(task)));
         turn.send(()).unwrap();
         assert_eq!(told.blocking_recv().unwrap(), "here");
+        // A task moves between polls. The only worker runs this once the poll that answered has returned.
+        here.block_on(here.spawn(async {})).unwrap();
         destination.say(there.handle());
         turn.send(()).unwrap();
         assert_eq!(told.blocking_recv().unwrap(), "there");
