@@ -610,6 +610,15 @@ pub enum Event {
     },
     /// Tag 90. Optional fields of a lease or node were set; follows the events of the command that carried them.
     FieldsSet(Box<FieldsSet>),
+    /// Tag 91. A placement is given up, on request or because the checkpoint that it was restoring is lost.
+    PlacementAbandoned {
+        /// The lease.
+        lease: LeaseId,
+        /// The placement.
+        epoch: Epoch,
+        /// Nodes that the next placement avoids if it can.
+        avoid: Vec<NodeId>,
+    },
 }
 
 /// A lease as it was requested.
@@ -736,6 +745,7 @@ event_table! {
     ReservationConditioned 88 "reservation-conditioned" Lease;
     SilenceEnded 89 "silence-ended" Cluster;
     FieldsSet 90 "fields-set" Cluster;
+    PlacementAbandoned 91 "placement-abandoned" Placement;
 }
 
 impl Event {
@@ -786,6 +796,7 @@ impl Event {
             | Self::PlacementDeferred { lease, .. }
             | Self::LeaseConditioned { lease, .. }
             | Self::LeaseEvicted { lease, .. }
+            | Self::PlacementAbandoned { lease, .. }
             | Self::LeasePreempted { lease, .. }
             | Self::LeaseDisplaced { lease, .. }
             | Self::LeaseResized { lease, .. }
@@ -815,6 +826,7 @@ impl Event {
     pub fn reader_version(&self) -> u32 {
         match self {
             Self::RequestRefused { rejection } => of_rejection(rejection.code()),
+            Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,
             event => of_event_tag(event.tag()),
         }
     }

@@ -6,13 +6,15 @@
 //! A command carries fields as `Command::Extended`. Its rule emits the released events and then a [`FieldsSet`], which the
 //! state machine merges into the entity's fields.
 
-mod archive;
+pub(crate) mod archive;
 
 use serde::{Deserialize, Serialize};
 
 use self::archive::archive_as_json;
+use crate::checkpoint::CheckpointSet;
 use crate::host::HostReport;
 use crate::id::{LeaseId, NodeId};
+use crate::time::Span;
 use crate::version;
 
 /// Declares [`Fields`]: each member with the cluster version that introduced it.
@@ -55,6 +57,22 @@ fields! {
     master_port: u16 = version::FIELDS;
     /// Node: its driver, GPUs and unenforced limits.
     host: Box<HostReport> = version::FIELDS;
+    /// Lease: the path at which the workload writes checkpoints.
+    checkpoint_dir: String = version::SHARDS;
+    /// Lease: how long its checkpoints outlive it.
+    keep_checkpoints: Span = version::SHARDS;
+    /// Lease: it starts from the newest checkpoint of this other lease.
+    resume_from: LeaseId = version::SHARDS;
+    /// Lease: restarts allowed after the workload's own failures.
+    retries: u32 = version::SHARDS;
+    /// Lease: how many of those it has used.
+    retries_used: u32 = version::SHARDS;
+    /// Lease: all its nodes are on one RDMA fabric.
+    rdma: bool = version::SHARDS;
+    /// Lease: what is in its checkpoint directory but not protected; empty when nothing is.
+    checkpoint_warning: String = version::SHARDS;
+    /// Checkpoints: all of them. An empty list with an expiry removes the entity.
+    checkpoints: Box<CheckpointSet> = version::SHARDS;
 }
 
 /// What a set of fields belongs to.
@@ -67,6 +85,8 @@ pub enum Entity {
     Lease(LeaseId),
     /// A node.
     Node(NodeId),
+    /// A lease's checkpoints.
+    Checkpoints(LeaseId),
 }
 
 /// Fields of an entity were set. Those not named keep their values.
@@ -80,11 +100,11 @@ pub struct FieldsSet {
 }
 
 impl FieldsSet {
-    /// Returns the lease, if the entity is one.
+    /// Returns the lease, if the entity is one or belongs to one.
     #[must_use]
     pub fn lease(&self) -> Option<LeaseId> {
         match self.entity {
-            Entity::Lease(lease) => Some(lease),
+            Entity::Lease(lease) | Entity::Checkpoints(lease) => Some(lease),
             Entity::Node(_) => None,
         }
     }
@@ -94,7 +114,7 @@ impl FieldsSet {
     pub fn node(&self) -> Option<NodeId> {
         match self.entity {
             Entity::Node(node) => Some(node),
-            Entity::Lease(_) => None,
+            Entity::Lease(_) | Entity::Checkpoints(_) => None,
         }
     }
 }

@@ -26,6 +26,37 @@ pub struct HostReport {
     /// GPUs and MIG instances discovered through NVML.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gpus: Vec<GpuDetails>,
+    /// The RDMA fabric, while a port is active; from cluster version [`crate::version::SHARDS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fabric: Option<Fabric>,
+}
+
+/// A node's connection to an InfiniBand or RoCE fabric.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fabric {
+    /// Nodes that report the same name can reach each other over RDMA.
+    pub name: String,
+    /// Checkpoints may cross it unencrypted.
+    pub trusted: bool,
+    /// Active ports, fastest first.
+    pub ports: Vec<RdmaPort>,
+}
+
+/// An active port of an RDMA adapter.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RdmaPort {
+    /// Such as `mlx5_0`.
+    pub device: String,
+    /// From 1.
+    pub port: u8,
+    /// `InfiniBand` or `Ethernet`.
+    pub link_layer: String,
+    /// Link rate, in Mbit/s.
+    pub rate_mbps: u32,
+    /// GPUs to which no other adapter is closer in the PCI tree.
+    pub gpus: Vec<DeviceId>,
 }
 
 /// What the driver reports about one GPU or MIG instance.

@@ -2,6 +2,7 @@
 //!
 //! An executor speaks for its own node only; what the leader does on its own account must enter through a voter.
 
+use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
 use crate::id::{NodeId, TenantId};
 use crate::tenant::{Principal, Role};
@@ -53,6 +54,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         Command::ReleaseLease { .. }
         | Command::RenewLease { .. }
         | Command::ResizeLease { .. }
+        | Command::MigrateLease { .. }
         | Command::CancelReservation { .. } => Allowed::LeaseOwner,
         Command::CreateSubscription(made) => Allowed::SubscriberOf(made.key.tenant.as_ref()),
         Command::CreateWebhook(made) => Allowed::SubscriberOf(made.subscription.key.tenant.as_ref()),
@@ -71,6 +73,8 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::ReportHealth { node, .. }
         | Command::ReportLabels { node, .. }
         | Command::ReportRollup { node, .. } => Allowed::Node(*node),
+        Command::ChangeCheckpoints { change, .. } if **change == CheckpointChange::Expire => Allowed::Voter,
+        Command::ChangeCheckpoints { .. } => Allowed::LeaseOwner,
         // Decide checks that the speaker is a member of the lease's placement.
         Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. } => Allowed::LeaseOwner,
         Command::AdmitNode { .. }
@@ -95,12 +99,15 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
     }
 }
 
-/// Whether only a member of the lease's placement may say it, and no person.
+/// Whether only a member of the lease's placement or a holder of its checkpoints may say it, and no person.
 fn is_of_member(command: &Command) -> bool {
-    matches!(
-        command.split().0,
-        Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. }
-    )
+    match command.split().0 {
+        Command::ChangeCheckpoints { change, .. } => !matches!(**change, CheckpointChange::Delete { .. }),
+        base => matches!(
+            base,
+            Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. }
+        ),
+    }
 }
 
 /// Reports whether `principal` may issue `command`, entered through `origin`; `is_voter` answers for a node.

@@ -8,6 +8,8 @@
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
 
+mod codes;
+
 use crate::id::{
     Attempt, Cursor, Epoch, Era, Generation, Incarnation, LeaseId, Name, NodeId, ReservationId, TenantId, TokenId,
 };
@@ -454,6 +456,40 @@ pub enum Rejection {
         /// Nodes that could provide them.
         most: u32,
     },
+    /// The lease has no such checkpoint, or belongs to another tenant.
+    #[error("no such checkpoint of {lease}: it was never committed, or is deleted or expired")]
+    CheckpointUnknown {
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// A live lease needs its checkpoints for failover.
+    #[error("{lease} has not ended and needs its checkpoints; release it first")]
+    CheckpointsInUse {
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// A newer commit or the end of the attempt came first.
+    #[error("the checkpoint of {lease} is superseded")]
+    CheckpointSuperseded {
+        /// The lease.
+        lease: LeaseId,
+    },
+    /// No single RDMA fabric has enough devices.
+    #[error("{} requested on one RDMA fabric, but no fabric offers more than {most}; see `holdfast nodes`", devices(*asked))]
+    FabricTooSmall {
+        /// Devices requested.
+        asked: u32,
+        /// The most on one fabric.
+        most: u32,
+    },
+    /// The lease has no placement to leave.
+    #[error("{lease} is {}; only a running lease can migrate", status_name(*status))]
+    LeaseNotRunning {
+        /// The lease.
+        lease: LeaseId,
+        /// Its status.
+        status: LeaseStatus,
+    },
 }
 
 fn device_range(min: u32, max: u32) -> String {
@@ -497,75 +533,4 @@ pub fn status_name(status: LeaseStatus) -> &'static str {
         LeaseStatus::Ending(_) => "ending",
         LeaseStatus::Ended(_) => "ended",
     }
-}
-
-macro_rules! rejection_table {
-    ($($variant:ident $code:literal;)*) => {
-        impl Rejection {
-            /// Every stable code, for documents and coverage checks.
-            pub const CODES: &'static [&'static str] = &[$($code),*];
-
-            /// Returns the stable code.
-            #[must_use]
-            pub fn code(&self) -> &'static str {
-                match self { $(Self::$variant { .. } => $code,)* }
-            }
-        }
-    };
-}
-
-rejection_table! {
-    ClusterState "cluster-state";
-    OriginNotAllowed "origin-not-allowed";
-    RequestTooOld "request-too-old";
-    RequestFromFuture "request-from-future";
-    OutOfRange "out-of-range";
-    NodeUnknown "node-unknown";
-    NodeRemoved "node-removed";
-    NodeExists "node-exists";
-    LabelTaken "label-taken";
-    NodeKeyMismatch "node-key-mismatch";
-    IncarnationStale "incarnation-stale";
-    GenerationStale "generation-stale";
-    NodeState "node-state";
-    NodeInUse "node-in-use";
-    DeviceConflict "device-conflict";
-    TokenUnknown "token-unknown";
-    TokenExpired "token-expired";
-    TokenUsed "token-used";
-    TokenWrongSecret "token-wrong-secret";
-    TokenRevoked "token-revoked";
-    TokenWrongRole "token-wrong-role";
-    TokenExists "token-exists";
-    TenantUnknown "tenant-unknown";
-    QuotaExceeded "quota-exceeded";
-    ModelUnknown "model-unknown";
-    CannotFit "cannot-fit";
-    PriceUnknown "price-unknown";
-    LeaseUnknown "lease-unknown";
-    LeaseState "lease-state";
-    EpochStale "epoch-stale";
-    AttemptStale "attempt-stale";
-    NotAMember "not-a-member";
-    PlacementConflict "placement-conflict";
-    RenewalStale "renewal-stale";
-    NotDue "not-due";
-    CheckpointStale "checkpoint-stale";
-    EraStale "era-stale";
-    StateDiverged "state-diverged";
-    LevelNotNext "level-not-next";
-    TimeBackwards "time-backwards";
-    SubscriptionUnknown "subscription-unknown";
-    SubscriptionExists "subscription-exists";
-    SubscriptionsFull "subscriptions-full";
-    AcknowledgedBeyond "acknowledged-beyond";
-    ModelQuotaExceeded "model-quota-exceeded";
-    SpendQuotaExceeded "spend-quota-exceeded";
-    WebhookUnknown "webhook-unknown";
-    ReservationUnknown "reservation-unknown";
-    ReservationConflict "reservation-conflict";
-    DevicesReserved "devices-reserved";
-    FieldUnexpected "field-unexpected";
-    NodesUneven "nodes-uneven";
-    NodesTooFew "nodes-too-few";
 }

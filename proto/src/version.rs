@@ -23,8 +23,10 @@ pub const UNBILLED_OUTAGES: u32 = 7;
 pub const TRIMMED_FRAMES: u32 = 8;
 /// Optional fields, rendezvous ports, and leases of any model beside unpriced GPUs.
 pub const FIELDS: u32 = 9;
+/// Sharded checkpoints that outlive their lease, retries, migration and RDMA fabrics.
+pub const SHARDS: u32 = 10;
 /// The newest version that this build supports.
-pub const LATEST: u32 = FIELDS;
+pub const LATEST: u32 = SHARDS;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
@@ -35,7 +37,8 @@ pub fn of_event_tag(tag: u16) -> u32 {
     match tag {
         ..=89 => READER_DEFAULT,
         90 => FIELDS,
-        91.. => u32::MAX,
+        91 => SHARDS,
+        92.. => u32::MAX,
     }
 }
 
@@ -43,7 +46,8 @@ pub(crate) fn of_rejection(code: &str) -> u32 {
     match Rejection::CODES.iter().position(|known| *known == code) {
         Some(..50) => READER_DEFAULT,
         Some(50..53) => FIELDS,
-        Some(53..) | None => u32::MAX,
+        Some(53..58) => SHARDS,
+        Some(58..) | None => u32::MAX,
     }
 }
 

@@ -5,6 +5,7 @@
 //! source, a file or a socket, and nothing depends on the order of a hash map.
 
 pub mod calendar;
+mod checkpoints;
 mod decide;
 mod draft;
 mod encode;
@@ -25,18 +26,16 @@ pub mod view;
 
 use std::sync::Arc;
 
+use draft::Draft;
+pub use encode::DecodeError;
 use holdfast_proto::command::Envelope;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
 use holdfast_proto::id::{LeaseId, RequestId};
 use holdfast_proto::limits::{REQUEST_AHEAD_MS_MAX, REQUEST_MEMORY_MS};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
-
-pub use encode::DecodeError;
 pub use right::Right;
 pub use state::State;
-
-use draft::Draft;
 use state::{Answer, RequestName};
 
 /// The highest [`state::ClusterState::level`] that this build knows the rules of. A replica whose state is above it

@@ -35,10 +35,10 @@ macro_rules! archive_as_json {
         };
     };
 }
-pub(super) use archive_as_json;
+pub(crate) use archive_as_json;
 
 /// Parses JSON that this build would write back byte for byte.
-pub(super) fn exact<T: Serialize + DeserializeOwned>(json: &str) -> serde_json::Result<T> {
+pub(crate) fn exact<T: Serialize + DeserializeOwned>(json: &str) -> serde_json::Result<T> {
     let value = serde_json::from_str(json)?;
     match serde_json::to_string(&value)? == json {
         true => Ok(value),

@@ -2,6 +2,7 @@
 
 #![allow(dead_code, unreachable_pub)]
 
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk};
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith, InitCluster};
 use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::displacement::{Cause, ReservedCause};
@@ -51,6 +52,19 @@ fn cluster() -> Vec<Command> {
         },
         Command::RaiseMachineLevel { level: 2 },
         Command::KeepTime,
+        Command::MigrateLease {
+            lease: LEASE,
+            from: Some(NODE),
+        },
+        Command::ChangeCheckpoints {
+            lease: LEASE,
+            change: Box::new(CheckpointChange::DropHolder {
+                root: Chunk {
+                    digest: digest(0x51),
+                    bytes: 40,
+                },
+            }),
+        },
         Command::SetPreemption {
             preemption: Some(Preemption { run: Span(600_000) }),
         },

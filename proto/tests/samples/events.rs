@@ -34,6 +34,11 @@ pub fn all() -> Vec<Event> {
         entity: Entity::Node(NODE),
         fields: super::values::fields(),
     })));
+    all.push(Event::PlacementAbandoned {
+        lease: LEASE,
+        epoch: Epoch(2),
+        avoid: vec![NODE],
+    });
     all.sort_by_key(Event::tag);
     all
 }

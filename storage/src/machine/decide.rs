@@ -5,6 +5,7 @@
 
 mod access;
 mod attempt;
+mod checkpoint;
 mod cluster;
 mod device;
 mod displace;
@@ -81,6 +82,8 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         | Command::MoveReservation(_)
         | Command::EndReservation { .. } => reservation::decide(draft, who, envelope.project.as_ref(), command),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
+        Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
+        Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),
         Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {
             subscription::decide(draft, command)

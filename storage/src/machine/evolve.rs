@@ -83,6 +83,7 @@ impl State {
             | Event::AllocationExited { .. }
             | Event::AttemptEnded { .. }
             | Event::LeaseEvicted { .. }
+            | Event::PlacementAbandoned { .. }
             | Event::LeasePreempted { .. }
             | Event::LeaseDisplaced { .. }
             | Event::AllocationEnded { .. } => placement::fold(self, record),
@@ -110,8 +111,11 @@ impl State {
         }
     }
 
-    fn set_fields(&mut self, set: &FieldsSet) {
-        if self.has_entity(&set.entity) {
+    pub(super) fn set_fields(&mut self, set: &FieldsSet) {
+        let checkpoints = set.fields.checkpoints.as_ref();
+        if checkpoints.is_some_and(|kept| kept.list.is_empty() && kept.expires.is_some()) {
+            self.fields.remove(&set.entity);
+        } else if self.has_entity(&set.entity) {
             let mut fields = self.fields_of(&set.entity).clone();
             fields.merge(&set.fields);
             self.fields.insert(set.entity.clone(), Arc::new(fields));

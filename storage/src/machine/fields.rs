@@ -1,9 +1,11 @@
 //! Queries over the optional fields of leases and nodes.
 
+use std::collections::BTreeMap;
+
 use holdfast_proto::condition::{Condition, share_of};
 use holdfast_proto::device::Device;
 use holdfast_proto::fields::{Entity, Fields};
-use holdfast_proto::host::{GpuDetails, HostReport};
+use holdfast_proto::host::{Fabric, GpuDetails, HostReport};
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::{Allocation, master_port};
@@ -28,6 +30,7 @@ impl State {
         match entity {
             Entity::Lease(lease) => self.leases.contains_key(lease),
             Entity::Node(node) => self.nodes.contains_key(node),
+            Entity::Checkpoints(lease) => self.leases.contains_key(lease) || self.fields.contains_key(entity),
             _ => false,
         }
     }
@@ -36,6 +39,39 @@ impl State {
     #[must_use]
     pub fn host_of(&self, node: NodeId) -> Option<&HostReport> {
         self.fields_of(&Entity::Node(node)).host.as_deref()
+    }
+
+    /// Returns a node's RDMA fabric.
+    #[must_use]
+    pub fn fabric_of(&self, node: NodeId) -> Option<&Fabric> {
+        self.host_of(node)?.fabric.as_ref()
+    }
+
+    /// Returns the nodes of each RDMA fabric, in ID order.
+    #[must_use]
+    pub fn fabrics(&self) -> Vec<Vec<NodeId>> {
+        let mut fabrics: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        for node in self.nodes.keys() {
+            if let Some(fabric) = self.fabric_of(*node) {
+                fabrics.entry(&fabric.name).or_default().push(*node);
+            }
+        }
+        fabrics.into_values().collect()
+    }
+
+    /// Checks that a request would fit on one idle RDMA fabric.
+    ///
+    /// # Errors
+    /// When every fabric is too small, or there is none.
+    pub fn check_fabric(&self, request: &ResourceRequest, conditions: &[Condition]) -> Result<(), Rejection> {
+        let sizes = self
+            .fabrics()
+            .into_iter()
+            .map(|nodes| self.most_on(&nodes, request, conditions));
+        match (request.devices_min, sizes.max().unwrap_or(0)) {
+            (asked, most) if most < asked => Err(Rejection::FabricTooSmall { asked, most }),
+            _ => Ok(()),
+        }
     }
 
     /// Returns what the driver reports about a GPU; `None` for simulated and declared devices.

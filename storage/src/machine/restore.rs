@@ -94,6 +94,9 @@ impl State {
             // It only owed proof of its end, which its machines can no longer give.
             waiting.status = LeaseStatus::Ended(reason);
             waiting.reason = None;
+            if let Some(retention) = self.retention(id, self.applied.stamp) {
+                self.set_fields(&retention);
+            }
             if let Some(tenant) = self.tenants.get_mut(&lease.requested.tenant) {
                 tenant.held = tenant.held.saturating_sub(lease.devices);
             }

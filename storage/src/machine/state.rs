@@ -305,7 +305,7 @@ pub struct Lease {
     pub renewal: u64,
     /// Attempts that ended before all members ran, since it last ran.
     pub failed_attempts: u32,
-    /// Nodes that failed to launch it since it last ran.
+    /// Nodes to avoid: they failed to launch it, or it migrated from them, since it last ran.
     pub failed_on: Vec<NodeId>,
     /// Newest saved states, newest last.
     pub checkpoints: Vec<Checkpoint>,

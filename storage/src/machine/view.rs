@@ -348,6 +348,18 @@ impl State {
         most_of(shapes.iter().map(|shape| (shape, 1)), request)
     }
 
+    /// Like [`Self::most_that_fits`], on these nodes only.
+    pub(super) fn most_on(&self, nodes: &[NodeId], request: &ResourceRequest, conditions: &[Condition]) -> u32 {
+        let only = condition::only(conditions).cloned().unwrap_or_default();
+        let labelled = nodes
+            .iter()
+            .filter(|node| has_all(self.labels_of(**node), condition::labels(conditions)));
+        let shapes: Vec<Shape> = labelled
+            .filter_map(|node| Some(self.shape_of(self.nodes.get(node)?, request, &only)))
+            .collect();
+        most_of(shapes.iter().map(|shape| (shape, 1)), request)
+    }
+
     /// Returns how many nodes of an idle cluster could each give `per_node` devices to a request.
     pub(super) fn nodes_that_fit(&self, request: &ResourceRequest, conditions: &[Condition], per_node: u32) -> u32 {
         let only = condition::only(conditions).cloned().unwrap_or_default();

@@ -1,5 +1,6 @@
 //! The state machine, under golden scripts, random commands and forged commands.
 
+mod checkpoint;
 mod forged;
 mod random;
 mod randomized;

@@ -14,6 +14,7 @@ use holdfast_proto::rejection::Rejection;
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Placement, Run};
+use super::fields::take_retry;
 use super::node::is_present;
 use super::settle::{end, end_attempt, migrate, settle};
 
@@ -292,7 +293,7 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
         .iter()
         .filter(|peer| peer.allocation.node != node)
         .all(|peer| peer.lost.is_none() && hears(draft, peer.allocation.node));
-    if exit.needs_a_start() && peers_heard {
+    if exit.needs_a_start() && peers_heard && !take_retry(draft, id) {
         return end(draft, id, EndReason::Failed);
     }
     if !end_attempt(draft, id) {

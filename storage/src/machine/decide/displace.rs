@@ -7,7 +7,7 @@
 
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::Event;
-use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::id::{Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::DISPLACED_RUN_MS_MIN;
 use holdfast_proto::placement::Allocation;
@@ -15,6 +15,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::LEVEL;
 use holdfast_proto::tenant::Principal;
 use holdfast_proto::time::Span;
+use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
@@ -102,5 +103,30 @@ pub(super) fn resize(draft: &mut Draft, who: &Principal, id: LeaseId, devices: u
     lease::goes_on(&found)?;
     elastic(&found, devices)?;
     draft.emit(Event::LeaseResized { lease: id, devices });
+    Ok(())
+}
+
+/// Stops a lease at its owner's request, and places it again away from one of its nodes or from all.
+pub(super) fn on_request(
+    draft: &mut Draft,
+    who: &Principal,
+    lease: LeaseId,
+    from: Option<NodeId>,
+) -> Result<(), Rejection> {
+    shape::level(draft.state().cluster.level, version::SHARDS, "migration")?;
+    let found = draft.own_lease(lease, who)?;
+    let (status, epoch) = (found.status, found.epoch);
+    if !found.stays() {
+        return Err(Rejection::LeaseNotRunning { lease, status });
+    }
+    let avoid: Vec<_> = found
+        .nodes()
+        .filter(|node| from.is_none_or(|from| from == *node))
+        .collect();
+    if let Some(node) = from.filter(|_| avoid.is_empty()) {
+        return Err(Rejection::NotAMember { lease, node });
+    }
+    draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+    migrate(draft, lease, "migration was requested");
     Ok(())
 }

@@ -2,28 +2,44 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::host::HostReport;
-use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::limits::NODE_DEVICES_MAX;
 use holdfast_proto::placement::master_port;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Span;
 use holdfast_proto::version;
 
 use super::super::draft::Draft;
-use super::shape;
+use super::{checkpoint, shape};
 
 /// More than a cgroup has controllers.
 const UNENFORCED_LIMITS_MAX: usize = 16;
+
+/// More than any host has RDMA adapters.
+const RDMA_PORTS_MAX: usize = 256;
+
+const LEASE_FIELDS: &[&str] = &[
+    "nodes",
+    "cpu_share",
+    "memory_share",
+    "checkpoint_dir",
+    "keep_checkpoints",
+    "resume_from",
+    "retries",
+    "rdma",
+];
 
 /// Returns the entity that stores a command's fields, and the fields that the command accepts.
 fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'static str])> {
     match command {
         Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
             let lease = LeaseId::from_index(draft.index());
-            Some((Entity::Lease(lease), &["nodes", "cpu_share", "memory_share"]))
+            Some((Entity::Lease(lease), LEASE_FIELDS))
         }
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
         _ => None,
@@ -42,12 +58,17 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         let field = field.to_owned();
         return Err(Rejection::FieldUnexpected { field });
     }
-    let (request, conditions) = match base {
-        Command::CreateLease(create) => (&create.request, &[][..]),
-        Command::CreateLeaseWith(create) => (&create.lease.request, &create.conditions[..]),
+    let (create, conditions) = match base {
+        Command::CreateLease(create) => (&**create, &[][..]),
+        Command::CreateLeaseWith(create) => (&create.lease, &create.conditions[..]),
         _ => return fields.host.as_deref().map_or(Ok(()), check_host),
     };
+    let request = &create.request;
     shape::request(request)?;
+    check_failover(draft, &create.tenant, fields)?;
+    if fields.rdma == Some(true) {
+        draft.state().check_fabric(request, conditions)?;
+    }
     match fields.nodes {
         // A request that fits in no shape is left to the base rule, which names the model or the size.
         Some(nodes) if draft.state().most_that_fits(request, conditions) >= request.devices_min => {
@@ -57,7 +78,27 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     }
 }
 
+fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(), Rejection> {
+    shape::text("checkpoint_dir", fields.checkpoint_dir.as_deref().unwrap_or_default())?;
+    shape::within("retries", fields.retries.unwrap_or(0), 0..=RETRIES_MAX)?;
+    shape::within(
+        "keep_checkpoints",
+        fields.keep_checkpoints.unwrap_or(Span(0)),
+        Span(0)..=RETENTION_MAX,
+    )?;
+    fields.resume_from.map_or(Ok(()), |source| {
+        checkpoint::inheritance(draft, tenant, source).map(drop)
+    })
+}
+
 fn check_host(host: &HostReport) -> Result<(), Rejection> {
+    if let Some(fabric) = &host.fabric {
+        shape::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
+        let ports = fabric.ports.iter().flat_map(|port| [&port.device, &port.link_layer]);
+        ports
+            .chain([&fabric.name])
+            .try_for_each(|text| shape::text("fabric", text))?;
+    }
     shape::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
     shape::within(
         "unenforced_limits",
@@ -78,6 +119,21 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
     if let Some((entity, _)) = target(draft, command) {
         set(draft, entity, fields.clone());
     }
+    if let Some(source) = fields.resume_from {
+        checkpoint::inherit(draft, source);
+    }
+}
+
+/// Uses up one of a lease's retries, if it has any left.
+pub(super) fn take_retry(draft: &mut Draft, lease: LeaseId) -> bool {
+    let stored = draft.state().lease_fields(lease);
+    let mut fields = Fields::default();
+    fields.retries_used = Some(stored.retries_used.unwrap_or(0) + 1);
+    let allowed = fields.retries_used <= stored.retries;
+    if allowed {
+        set(draft, Entity::Lease(lease), fields);
+    }
+    allowed
 }
 
 fn set(draft: &mut Draft, entity: Entity, fields: Fields) {

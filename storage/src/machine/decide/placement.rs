@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::condition::share_of;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
@@ -20,6 +21,7 @@ use super::super::draft::Draft;
 use super::super::state::{Lease, Node, Slot};
 use super::super::view::MachineLeft;
 use super::attempt::wrong_state;
+use super::checkpoint::roll_back;
 use super::fields::assign_master_port;
 use super::gang::Gang;
 use super::settle::release;
@@ -63,6 +65,7 @@ pub(super) fn commit(
         micros_per_hour,
         restore,
     });
+    roll_back(draft, id);
     if let Some(first) = allocations.first() {
         assign_master_port(draft, id, first.node);
     }
@@ -99,9 +102,20 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
             nodes,
         });
     }
+    fabric(draft, lease, allocations)?;
     quota(draft, lease, u32::try_from(slots.len()).unwrap_or(u32::MAX))?;
     calendar(draft, lease, allocations)?;
     Ok(slots)
+}
+
+/// Checks that a lease which asks for RDMA has all its nodes on one fabric.
+fn fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<(), Rejection> {
+    let state = draft.state();
+    let together = |nodes: &Vec<NodeId>| allocations.iter().all(|member| nodes.contains(&member.node));
+    match state.lease_fields(lease.id()).rdma != Some(true) || state.fabrics().iter().any(together) {
+        true => Ok(()),
+        false => Err(conflict(lease, "its nodes are not on one RDMA fabric")),
+    }
 }
 
 /// Returns the CPU and memory of a node that the lease can have for as long as it may last.
@@ -246,13 +260,12 @@ fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>]) -> Result<u64, Reject
 /// Returns the newest saved state that a store which can be heard holds. Work that has saved its state does not start
 /// from nothing because a store is away for a while: it waits, unless the store is gone for good.
 fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rejection> {
-    let status = |node: &NodeId| {
-        draft
-            .state()
-            .nodes
-            .get(node)
-            .map_or(NodeStatus::Removed, |node| node.status)
-    };
+    let unreachable = || conflict(lease, "no node that holds a saved state of it can be heard");
+    if let Some(set) = draft.state().checkpoints_of(lease.id()) {
+        let found = draft.state().restorable(set).map_err(|_| unreachable())?;
+        return Ok(found.map(ShardedCheckpoint::summary));
+    }
+    let status = |node: &NodeId| draft.state().status_of(*node);
     let held = |checkpoint: &&Checkpoint| checkpoint.holders.iter().any(|node| status(node) == NodeStatus::Ready);
     if let Some(found) = lease.checkpoints.iter().rev().find(held) {
         return Ok(Some(found.clone()));
@@ -264,7 +277,7 @@ fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rej
             .any(|node| status(node) != NodeStatus::Removed)
     };
     match lease.checkpoints.iter().any(away) {
-        true => Err(conflict(lease, "no node that holds a saved state of it can be heard")),
+        true => Err(unreachable()),
         false => Ok(None),
     }
 }

@@ -59,6 +59,9 @@ fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
         .placements()
         .any(|placement| placement.members.iter().any(|member| !member.released));
     if !owes {
+        if let Some(retention) = draft.state().retention(id, draft.at()) {
+            draft.emit(Event::FieldsSet(Box::new(retention)));
+        }
         draft.emit(Event::LeaseEnded {
             lease: id,
             reason,

@@ -60,6 +60,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::LeaseEvicted { lease, epoch, .. } | Event::LeasePreempted { lease, epoch, .. } => {
             sent_away(state, *lease, *epoch);
         }
+        Event::PlacementAbandoned { lease, epoch, avoid } => {
+            sent_away(state, *lease, *epoch);
+            state.change_lease(*lease, |lease| lease.failed_on.clone_from(avoid));
+        }
         Event::LeaseDisplaced { lease, epoch, cause } => {
             sent_away(state, *lease, *epoch);
             if state.leases.contains_key(lease) {

@@ -132,7 +132,14 @@ impl World {
         }
         let command = self.command(words)?;
         let (principal, origin) = self.speaker(words, &command)?;
-        let fields = serde_json::from_str(&words.opt("fields").unwrap_or("{}").replace('\'', "\""));
+        let first = self.leases.first().map(ToString::to_string).unwrap_or_default();
+        let fields = serde_json::from_str(
+            &words
+                .opt("fields")
+                .unwrap_or("{}")
+                .replace('\'', "\"")
+                .replace("L1", &first),
+        );
         let command = command.with_fields(fields.map_err(|error| error.to_string())?);
         let request = match words.opt("request") {
             Some(text) => {
@@ -250,6 +257,7 @@ impl World {
             | "cancel-reservation"
             | "move-reservation"
             | "end-reservation" => self.reservation_command(words),
+            "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
             "displace-lease" | "resize-lease" => self.displacing_command(words),
             "commit-placement" | "defer-placement" | "report-prepared" | "report-started" | "report-exited" => {
                 self.placement_command(words)

@@ -1,0 +1,190 @@
+//! Sharded checkpoints as the log records them. File lists and data stay in the nodes' chunk stores.
+//!
+//! Stored as optional fields (see [`crate::fields`]): append members only, and skip them while unset.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fields::archive::{self, archive_as_json};
+use crate::id::{Digest, Fence, Incarnation, LeaseId, NodeId, TenantId};
+use crate::time::{Span, Timestamp};
+use crate::workload::Checkpoint;
+
+/// Checkpoints kept for each lease: the newest, and two to fall back on.
+pub const KEPT: usize = 3;
+/// How long checkpoints outlive their lease by default: 7 days.
+pub const RETENTION_DEFAULT: Span = Span(7 * 24 * 3_600_000);
+/// Longest retention, 90 days. Storage is not billed, so it must end.
+pub const RETENTION_MAX: Span = Span(90 * 24 * 3_600_000);
+/// Most restarts after a workload's own failures. Each leaves a run directory on the node.
+pub const RETRIES_MAX: u32 = 100;
+
+/// Content addressed by its BLAKE3 digest.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    rkyv::Archive,
+    rkyv::Serialize,
+    rkyv::Deserialize,
+)]
+pub struct Chunk {
+    /// The digest.
+    pub digest: Digest,
+    /// The length.
+    pub bytes: u32,
+}
+
+/// One rank's files in a checkpoint.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Shard {
+    /// The node rank.
+    pub rank: u32,
+    /// Root of the hash tree over its file list and data.
+    pub root: Chunk,
+    /// Total size of its files.
+    pub bytes: u64,
+    /// Nodes that have all of it, verified and fsynced.
+    pub holders: Vec<NodeId>,
+}
+
+/// A checkpoint whose shards have all been replicated.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardedCheckpoint {
+    /// Log index of its commit.
+    pub id: u64,
+    /// The step in its name, or else one more than that of the checkpoint before.
+    pub step: u64,
+    /// Its newest directory or file, such as `checkpoint-500`.
+    pub name: String,
+    /// When it was found complete.
+    pub taken: Timestamp,
+    /// Digest of the workload's `manifest.json`, or else the first shard's root.
+    pub manifest: Digest,
+    /// Size of the files that a single writer's `manifest.json` lists, or else of all shards.
+    pub bytes: u64,
+    /// One for each rank that has files, in rank order.
+    pub shards: Vec<Shard>,
+}
+
+impl ShardedCheckpoint {
+    /// Whether every shard has a holder that passes the test.
+    pub fn is_held(&self, by: impl Fn(NodeId) -> bool) -> bool {
+        self.shards.iter().all(|shard| shard.holders.iter().copied().any(&by))
+    }
+
+    /// The form in `checkpoint-committed` and `placement-committed`, with the first shard's rank and holders.
+    #[must_use]
+    pub fn summary(&self) -> Checkpoint {
+        let first = self.shards.first();
+        Checkpoint {
+            step: self.step,
+            rank: first.map_or(0, |shard| shard.rank),
+            manifest: self.manifest,
+            bytes: self.bytes,
+            holders: first.map(|shard| shard.holders.clone()).unwrap_or_default(),
+        }
+    }
+}
+
+/// A lease's checkpoints. They outlive the lease's own record.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointSet {
+    /// The owner.
+    pub tenant: TenantId,
+    /// Log index of the last commit, even if that checkpoint has been removed.
+    pub committed: u64,
+    /// When they are deleted; unset while the lease lives.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<Timestamp>,
+    /// Oldest first.
+    pub list: Vec<ShardedCheckpoint>,
+}
+
+/// A change to a lease's checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CheckpointChange {
+    /// A member adds a checkpoint.
+    Commit {
+        /// The attempt that wrote it.
+        fence: Fence,
+        /// The proposing daemon.
+        incarnation: Incarnation,
+        /// The log index at which its capture began. Any commit since then voids this one.
+        since: u64,
+        /// The checkpoint; its `id` is assigned here.
+        checkpoint: ShardedCheckpoint,
+    },
+    /// A member tells the tenant what is not protected.
+    Warn {
+        /// The attempt.
+        fence: Fence,
+        /// The step concerned, or 0.
+        step: u64,
+        /// The warning; empty to clear it.
+        text: String,
+    },
+    /// A holder has copied a shard to another node.
+    AddHolder {
+        /// The shard.
+        root: Chunk,
+        /// The new holder.
+        node: NodeId,
+    },
+    /// The proposing node's copy of a shard is missing or corrupt.
+    DropHolder {
+        /// The shard.
+        root: Chunk,
+    },
+    /// The owner deletes checkpoints of an ended lease.
+    Delete {
+        /// Which one; all when unset.
+        id: Option<u64>,
+    },
+    /// The leader saw the retention period end.
+    Expire,
+}
+
+archive_as_json!(CheckpointChange, archive::exact);
+
+/// A transfer as its receiver reports it. Not stored in the log.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Transfer {
+    /// Whose checkpoint.
+    pub lease: LeaseId,
+    /// Its owner.
+    pub tenant: TenantId,
+    /// `replicate`, `repair`, `restore` or `download`.
+    pub purpose: String,
+    /// Nodes that have sent data.
+    pub from: Vec<NodeId>,
+    /// The receiver.
+    pub to: NodeId,
+    /// `running`, `done` or `failed`.
+    pub status: String,
+    /// Start time, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// Duration so far.
+    pub elapsed_ms: u64,
+    /// Size of the files.
+    pub total_bytes: u64,
+    /// How much of that has arrived or was already there.
+    pub done_bytes: u64,
+    /// Payload received over QUIC, file lists included.
+    pub quic_bytes: u64,
+    /// Payload received over RDMA.
+    pub rdma_bytes: u64,
+    /// Why it failed, or why it fell back to QUIC.
+    pub error: Option<String>,
+}

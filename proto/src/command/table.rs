@@ -1,0 +1,117 @@
+//! Each command's tag, public name and cluster version.
+
+use super::Command;
+use crate::condition::Condition;
+use crate::lease::EndReason;
+use crate::tenant::Limit;
+use crate::version::{INITIAL, LABELS};
+
+macro_rules! command_table {
+    ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
+        impl Command {
+            /// Every command's tag and name, for documents and coverage checks.
+            pub const TABLE: &'static [(u16, &'static str)] = &[$(($tag, $name)),*];
+
+            /// Returns the tag, which goes into the frame's header and is never reused.
+            #[must_use]
+            pub fn tag(&self) -> u16 {
+                match self { $(Self::$variant { .. } => $tag,)* }
+            }
+
+            /// Returns the cluster version that introduced the variant.
+            pub(crate) fn introduced(&self) -> u32 {
+                match self { $(Self::$variant { .. } => crate::version::$version,)* }
+            }
+
+            /// Returns the public name.
+            #[must_use]
+            pub fn name(&self) -> &'static str {
+                match self { $(Self::$variant { .. } => $name,)* }
+            }
+        }
+    };
+}
+
+command_table! {
+    InitCluster 1 "init-cluster" INITIAL;
+    AdmitNode 2 "admit-node" INITIAL;
+    RegisterNode 3 "register-node" INITIAL;
+    ReportInventory 4 "report-inventory" INITIAL;
+    MarkNodeUnreachable 5 "mark-node-unreachable" INITIAL;
+    MarkNodeLost 6 "mark-node-lost" INITIAL;
+    ReturnNode 7 "return-node" INITIAL;
+    CordonNode 8 "cordon-node" INITIAL;
+    RemoveNode 9 "remove-node" INITIAL;
+    QuietNode 10 "quiet-node" INITIAL;
+    RecordVoters 11 "record-voters" INITIAL;
+    CreateJoinToken 12 "create-join-token" INITIAL;
+    CreateAccessToken 13 "create-access-token" INITIAL;
+    RevokeToken 14 "revoke-token" INITIAL;
+    SetTenant 15 "set-tenant" INITIAL;
+    SetTariff 16 "set-tariff" INITIAL;
+    CreateLease 17 "create-lease" INITIAL;
+    CommitPlacement 18 "commit-placement" INITIAL;
+    DeferPlacement 19 "defer-placement" INITIAL;
+    ReportPrepared 20 "report-prepared" INITIAL;
+    ReportStarted 21 "report-started" INITIAL;
+    ReportExited 22 "report-exited" INITIAL;
+    ReleaseLease 23 "release-lease" INITIAL;
+    RenewLease 24 "renew-lease" INITIAL;
+    EndLease 25 "end-lease" INITIAL;
+    CommitCheckpoint 26 "commit-checkpoint" INITIAL;
+    ReportHealth 27 "report-health" INITIAL;
+    ReportRollup 28 "report-rollup" INITIAL;
+    GradeDevice 29 "grade-device" INITIAL;
+    RecordStateHash 30 "record-state-hash" INITIAL;
+    RaiseMachineLevel 31 "raise-machine-level" INITIAL;
+    SetTime 32 "set-time" INITIAL;
+    ReportClockSuspect 33 "report-clock-suspect" INITIAL;
+    Annotate 34 "annotate" INITIAL;
+    CreateLeaseWith 35 "create-lease-with" CONDITIONS;
+    DrainNode 36 "drain-node" CONDITIONS;
+    EvictLease 37 "evict-lease" CONDITIONS;
+    FinishDrain 38 "finish-drain" CONDITIONS;
+    SetLimits 39 "set-limits" CONDITIONS;
+    PreemptLease 40 "preempt-lease" CONDITIONS;
+    CreateSubscription 45 "create-subscription" SUBSCRIPTIONS;
+    AcknowledgeEvents 46 "acknowledge-events" SUBSCRIPTIONS;
+    RemoveSubscription 47 "remove-subscription" SUBSCRIPTIONS;
+    CreateWebhook 48 "create-webhook" RESERVATIONS;
+    ReportDelivery 49 "report-delivery" RESERVATIONS;
+    TestWebhook 50 "test-webhook" RESERVATIONS;
+    RetryDeliveries 51 "retry-deliveries" RESERVATIONS;
+    PassOverCheckpoint 59 "pass-over-checkpoint" RESERVATIONS;
+    RotateWebhook 52 "rotate-webhook" RESERVATIONS;
+    ReserveDevices 60 "reserve-devices" RESERVATIONS;
+    CancelReservation 61 "cancel-reservation" RESERVATIONS;
+    MoveReservation 62 "move-reservation" RESERVATIONS;
+    EndReservation 63 "end-reservation" RESERVATIONS;
+    DisplaceLease 64 "displace-lease" RESERVATIONS;
+    ResizeLease 65 "resize-lease" RESERVATIONS;
+    SetPreemption 66 "set-preemption" LABELS;
+    ReportLabels 67 "report-labels" LABELS;
+    ReserveDevicesWith 68 "reserve-devices-with" RESERVATION_CONDITIONS;
+    KeepTime 69 "keep-time" UNBILLED_OUTAGES;
+    Extended 70 "extended" FIELDS;
+    ChangeCheckpoints 71 "change-checkpoints" SHARDS;
+    MigrateLease 72 "migrate-lease" SHARDS;
+}
+
+impl Command {
+    /// Returns the cluster version required to propose this command: an older replica could not decode it.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        let content = match self {
+            Self::Extended(extended) => {
+                let fields = extended.fields.present().map(|(_, version)| version);
+                fields.chain([extended.base.level()]).max()
+            }
+            Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
+            Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
+            Self::DisplaceLease { cause, .. } => Some(cause.level()),
+            Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
+            _ => None,
+        };
+        self.introduced().max(content.unwrap_or(INITIAL))
+    }
+}

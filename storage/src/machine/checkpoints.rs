@@ -1,0 +1,86 @@
+//! Queries over sharded checkpoints.
+
+use holdfast_proto::checkpoint::{CheckpointSet, RETENTION_DEFAULT, ShardedCheckpoint};
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::id::{Fence, LeaseId, NodeId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::Timestamp;
+
+use super::State;
+use super::state::Lease;
+
+impl State {
+    /// Returns a lease's checkpoints, also after the lease itself is forgotten.
+    #[must_use]
+    pub fn checkpoints_of(&self, lease: LeaseId) -> Option<&CheckpointSet> {
+        self.fields_of(&Entity::Checkpoints(lease)).checkpoints.as_deref()
+    }
+
+    /// Returns the checkpoints of every lease.
+    pub fn checkpoint_sets(&self) -> impl Iterator<Item = (LeaseId, &CheckpointSet)> {
+        const FIRST: Entity = Entity::Checkpoints(LeaseId { cell: 0, index: 0 });
+        self.fields
+            .iter_from(&FIRST)
+            .map_while(|(entity, fields)| match entity {
+                Entity::Checkpoints(lease) => Some((*lease, fields.checkpoints.as_deref()?)),
+                _ => None,
+            })
+    }
+
+    /// Returns a node's status; an unknown node counts as removed.
+    #[must_use]
+    pub fn status_of(&self, node: NodeId) -> NodeStatus {
+        self.nodes.get(&node).map_or(NodeStatus::Removed, |node| node.status)
+    }
+
+    /// Returns the newest checkpoint whose shards are all on reachable nodes.
+    ///
+    /// # Errors
+    /// The nodes to wait for, when there is none now but their return would complete one.
+    pub fn restorable<'a>(&self, set: &'a CheckpointSet) -> Result<Option<&'a ShardedCheckpoint>, Vec<NodeId>> {
+        let ready = |node| self.status_of(node) == NodeStatus::Ready;
+        let present = |node| self.status_of(node) != NodeStatus::Removed;
+        if let Some(found) = set.list.iter().rfind(|checkpoint| checkpoint.is_held(ready)) {
+            return Ok(Some(found));
+        }
+        let Some(away) = set.list.iter().rfind(|checkpoint| checkpoint.is_held(present)) else {
+            return Ok(None);
+        };
+        let holders = away.shards.iter().flat_map(|shard| shard.holders.iter().copied());
+        let mut awaited: Vec<_> = holders.filter(|node| present(*node) && !ready(*node)).collect();
+        awaited.sort_unstable();
+        awaited.dedup();
+        Err(awaited)
+    }
+
+    /// The update that starts the retention period of a lease that ended at `ended`.
+    pub(super) fn retention(&self, lease: LeaseId, ended: Timestamp) -> Option<FieldsSet> {
+        let mut set = self.checkpoints_of(lease)?.clone();
+        set.expires = Some(ended.plus(self.lease_fields(lease).keep_checkpoints.unwrap_or(RETENTION_DEFAULT)));
+        Some(update(lease, set))
+    }
+}
+
+pub(super) fn update(lease: LeaseId, set: CheckpointSet) -> FieldsSet {
+    let mut fields = Fields::default();
+    fields.checkpoints = Some(Box::new(set));
+    let entity = Entity::Checkpoints(lease);
+    FieldsSet { entity, fields }
+}
+
+impl Lease {
+    /// Returns the attempt that may commit checkpoints.
+    ///
+    /// One that is being stopped still may. One that will restart in place may not: some ranks are already restoring, and all
+    /// must get the same checkpoint.
+    #[must_use]
+    pub fn checkpoint_fence(&self) -> Option<Fence> {
+        let placement = self.placement.as_ref().filter(|_| !self.status.is_ended())?;
+        let stopping = placement.given_up || self.end_reason().is_some();
+        (placement.attempt_runs() || stopping).then_some(Fence {
+            token: placement.token,
+            epoch: placement.epoch,
+            attempt: placement.attempt,
+        })
+    }
+}

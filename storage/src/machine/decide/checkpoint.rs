@@ -1,0 +1,260 @@
+//! Decides sharded checkpoints: commits, their holders, inheritance by a new lease, and deletion.
+
+use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, KEPT, ShardedCheckpoint};
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tenant::Principal;
+use holdfast_proto::version;
+
+use super::super::checkpoints::update;
+use super::super::draft::{Draft, owns};
+use super::node::is_present;
+use super::settle::migrate;
+use super::shape;
+
+/// Most holders of a shard: two replicas, and some unreachable ones that may return.
+const HOLDERS_MAX: usize = 8;
+
+pub(super) fn decide(
+    draft: &mut Draft,
+    who: &Principal,
+    lease: LeaseId,
+    change: &CheckpointChange,
+) -> Result<(), Rejection> {
+    shape::level(draft.state().cluster.level, version::SHARDS, "sharded checkpoints")?;
+    match (change, who) {
+        (
+            CheckpointChange::Commit {
+                fence,
+                incarnation,
+                since,
+                checkpoint,
+            },
+            Principal::Node(node),
+        ) => {
+            is_present(&*draft.node(*node)?, *incarnation)?;
+            check_writer(draft, *node, lease, *fence)?;
+            commit(draft, lease, *fence, *since, checkpoint.clone())
+        }
+        (CheckpointChange::Warn { fence, step, text }, Principal::Node(node)) => {
+            check_writer(draft, *node, lease, *fence)?;
+            shape::text("warning", text)?;
+            warn(draft, lease, *fence, *step, text);
+            Ok(())
+        }
+        (CheckpointChange::AddHolder { root, node }, Principal::Node(holder)) => {
+            draft.node(*node)?;
+            change_holders(draft, lease, *root, *holder, Some(*node))
+        }
+        (CheckpointChange::DropHolder { root }, Principal::Node(holder)) => {
+            change_holders(draft, lease, *root, *holder, None)
+        }
+        (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
+        (CheckpointChange::Expire, _) => match set_of(draft, lease)?.expires {
+            Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
+            _ => delete(draft, lease, None),
+        },
+        _ => Err(Rejection::CheckpointUnknown { lease }),
+    }
+}
+
+fn set_of(draft: &Draft, lease: LeaseId) -> Result<CheckpointSet, Rejection> {
+    draft
+        .state()
+        .checkpoints_of(lease)
+        .cloned()
+        .ok_or(Rejection::CheckpointUnknown { lease })
+}
+
+fn store(draft: &mut Draft, lease: LeaseId, set: CheckpointSet) {
+    if draft.state().checkpoints_of(lease) != Some(&set) {
+        draft.emit(Event::FieldsSet(Box::new(update(lease, set))));
+    }
+}
+
+/// A released member passes: rank 0 coordinates until the last rank has stopped.
+fn check_writer(draft: &Draft, node: NodeId, lease: LeaseId, fence: Fence) -> Result<(), Rejection> {
+    let found = draft.lease(lease)?;
+    if found.checkpoint_fence() != Some(fence) || fence.token.era != draft.state().cluster.era {
+        return Err(Rejection::CheckpointSuperseded { lease });
+    }
+    match found.placement.as_ref().and_then(|placement| placement.member(node)) {
+        Some(member) if member.lost.is_none() => Ok(()),
+        _ => Err(Rejection::NotAMember { lease, node }),
+    }
+}
+
+fn commit(
+    draft: &mut Draft,
+    lease: LeaseId,
+    fence: Fence,
+    since: u64,
+    mut checkpoint: ShardedCheckpoint,
+) -> Result<(), Rejection> {
+    let found = draft.lease(lease)?;
+    shape::text("name", &checkpoint.name)?;
+    shape::within("shards", checkpoint.shards.len(), 1..=found.nodes().count())?;
+    for shard in &checkpoint.shards {
+        shape::within("holders", shard.holders.len(), 1..=HOLDERS_MAX)?;
+        shard
+            .holders
+            .iter()
+            .try_for_each(|holder| draft.node(*holder).map(drop))?;
+    }
+    let mut set = set_of(draft, lease).unwrap_or_else(|_| CheckpointSet {
+        tenant: found.requested.tenant.clone(),
+        committed: 0,
+        expires: None,
+        list: Vec::new(),
+    });
+    if set.committed > since {
+        return Err(Rejection::CheckpointSuperseded { lease });
+    }
+    (checkpoint.id, set.committed) = (draft.index(), draft.index());
+    checkpoint.taken = checkpoint.taken.min(draft.at());
+    draft.emit(Event::CheckpointCommitted {
+        lease,
+        fence,
+        checkpoint: checkpoint.summary(),
+    });
+    // A step that is committed again has gained files or shards, so its earlier form is no fallback.
+    set.list
+        .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
+    set.list.push(checkpoint);
+    set.list.drain(..set.list.len().saturating_sub(KEPT));
+    store(draft, lease, set);
+    Ok(())
+}
+
+fn warn(draft: &mut Draft, lease: LeaseId, fence: Fence, step: u64, text: &str) {
+    if draft
+        .state()
+        .lease_fields(lease)
+        .checkpoint_warning
+        .as_deref()
+        .unwrap_or_default()
+        == text
+    {
+        return;
+    }
+    if !text.is_empty() {
+        let reason = text.to_owned();
+        draft.emit(Event::CheckpointPassedOver {
+            lease,
+            fence,
+            step,
+            reason,
+        });
+    }
+    let (entity, mut fields) = (Entity::Lease(lease), Fields::default());
+    fields.checkpoint_warning = Some(text.to_owned());
+    draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
+}
+
+/// Adds a holder beside `holder`, or drops `holder` itself. A checkpoint is lost with the last holder of any shard.
+fn change_holders(
+    draft: &mut Draft,
+    lease: LeaseId,
+    root: Chunk,
+    holder: NodeId,
+    added: Option<NodeId>,
+) -> Result<(), Rejection> {
+    let mut set = set_of(draft, lease)?;
+    let status = |node: &NodeId| draft.state().status_of(*node);
+    let shards = set.list.iter_mut().flat_map(|checkpoint| &mut checkpoint.shards);
+    for shard in shards.filter(|shard| shard.root == root && shard.holders.contains(&holder)) {
+        shard
+            .holders
+            .retain(|node| *node != added.unwrap_or(holder) && status(node) != NodeStatus::Removed);
+        shard.holders.sort_by_key(|node| status(node) != NodeStatus::Ready);
+        shard.holders.truncate(HOLDERS_MAX - 1);
+        shard.holders.extend(added);
+        shard.holders.sort_unstable();
+    }
+    let newest = set.list.last().map(|checkpoint| checkpoint.id);
+    let lost: Vec<_> = set
+        .list
+        .extract_if(.., |checkpoint| !checkpoint.is_held(|_| true))
+        .collect();
+    store(draft, lease, set);
+    for checkpoint in lost {
+        report_loss(draft, lease, checkpoint.step, Some(checkpoint.id) == newest);
+    }
+    Ok(())
+}
+
+fn report_loss(draft: &mut Draft, lease: LeaseId, step: u64, was_newest: bool) {
+    let Ok(found) = draft.lease(lease) else { return };
+    let fence = found.checkpoint_fence();
+    draft.emit(Event::CheckpointPassedOver {
+        lease,
+        fence: fence.unwrap_or_default(),
+        step,
+        reason: "every replica of one shard is corrupt or missing".to_owned(),
+    });
+    // Ranks that have restored it must not start beside ranks that get the one before.
+    let restoring = fence.is_none() && found.placement.is_some() && found.end_reason().is_none();
+    if was_newest && restoring {
+        let (epoch, avoid) = (found.epoch, Vec::new());
+        draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+        migrate(draft, lease, "its newest checkpoint is lost");
+    }
+}
+
+fn delete(draft: &mut Draft, lease: LeaseId, id: Option<u64>) -> Result<(), Rejection> {
+    let mut set = set_of(draft, lease)?;
+    if set.expires.is_none() {
+        return Err(Rejection::CheckpointsInUse { lease });
+    }
+    if set
+        .list
+        .extract_if(.., |checkpoint| id.is_none_or(|id| id == checkpoint.id))
+        .count()
+        == 0
+    {
+        return Err(Rejection::CheckpointUnknown { lease });
+    }
+    store(draft, lease, set);
+    Ok(())
+}
+
+/// Forgets the checkpoints after the one that a new placement restores: their steps will be written again.
+pub(super) fn roll_back(draft: &mut Draft, lease: LeaseId) {
+    let Ok(mut set) = set_of(draft, lease) else { return };
+    let restored = draft
+        .state()
+        .restorable(&set)
+        .ok()
+        .flatten()
+        .map(|checkpoint| checkpoint.id);
+    set.list.retain(|checkpoint| Some(checkpoint.id) <= restored);
+    store(draft, lease, set);
+}
+
+/// Returns what a new lease of `tenant` inherits from `source`. It keeps that checkpoint even if the source's are deleted.
+pub(super) fn inheritance(draft: &Draft, tenant: &TenantId, source: LeaseId) -> Result<CheckpointSet, Rejection> {
+    let set = set_of(draft, source)?;
+    let present = |node| draft.state().status_of(node) != NodeStatus::Removed;
+    match set.list.into_iter().rfind(|checkpoint| checkpoint.is_held(present)) {
+        Some(newest) if set.tenant == *tenant => Ok(CheckpointSet {
+            expires: None,
+            list: vec![newest],
+            ..set
+        }),
+        _ => Err(Rejection::CheckpointUnknown { lease: source }),
+    }
+}
+
+/// Gives the lease of this entry its inheritance, which has been checked.
+pub(super) fn inherit(draft: &mut Draft, source: LeaseId) {
+    let lease = LeaseId::from_index(draft.index());
+    if let Ok(set) = draft
+        .lease(lease)
+        .and_then(|new| inheritance(draft, &new.requested.tenant, source))
+    {
+        store(draft, lease, set);
+    }
+}

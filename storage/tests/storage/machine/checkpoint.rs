@@ -1,0 +1,83 @@
+//! The script lines `change-checkpoints` and `migrate-lease`.
+
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
+use holdfast_proto::command::Command;
+use holdfast_proto::id::{Digest, Fence, Incarnation};
+use holdfast_proto::time::Timestamp;
+
+use super::words::Words;
+use super::world::World;
+
+/// `shards=n1+n2,n2+n3` gives the holders of each rank's shard.
+pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
+    let lease = world.lease(words)?;
+    if words.verb == "migrate-lease" {
+        return Ok(Command::MigrateLease {
+            lease,
+            from: words.opt("from").map(|label| world.node(label)),
+        });
+    }
+    let (step, state) = (words.number_or("step", 0)?, world.machine.state().clone());
+    let root = |rank: u64| Chunk {
+        digest: Digest([step as u8; 32]),
+        bytes: rank as u32,
+    };
+    let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
+    let fence = placement
+        .map(|placed| Fence {
+            token: placed.token,
+            epoch: placed.epoch,
+            attempt: placed.attempt,
+        })
+        .unwrap_or_default();
+    let change = match words.get("do")? {
+        "commit" => {
+            let own = state
+                .nodes
+                .get(&world.node(words.get("node")?))
+                .and_then(|node| node.incarnation);
+            let shard = |(rank, holders): (u32, &str)| Shard {
+                rank,
+                root: root(rank.into()),
+                bytes: 1,
+                holders: holders.split('+').map(|label| world.node(label)).collect(),
+            };
+            let shards = (0..).zip(words.list("shards")).map(shard).collect();
+            CheckpointChange::Commit {
+                fence,
+                incarnation: Incarnation(words.number_or("incarnation", own.map_or(0, |own| own.0))?),
+                since: words.number_or("since", state.applied.index)?,
+                checkpoint: ShardedCheckpoint {
+                    id: 0,
+                    step,
+                    name: format!("step-{step}"),
+                    taken: Timestamp(0),
+                    manifest: root(0).digest,
+                    bytes: 1,
+                    shards,
+                },
+            }
+        }
+        "warn" => CheckpointChange::Warn {
+            fence,
+            step,
+            text: words.opt("text").unwrap_or_default().to_owned(),
+        },
+        "add-holder" => CheckpointChange::AddHolder {
+            root: root(words.number("rank")?),
+            node: world.node(words.get("holder")?),
+        },
+        "drop-holder" => CheckpointChange::DropHolder {
+            root: root(words.number("rank")?),
+        },
+        "delete" => CheckpointChange::Delete {
+            id: words.number("id").ok(),
+        },
+        "expire" => CheckpointChange::Expire,
+        other => return Err(format!("unknown change `{other}`")),
+    };
+    Ok(Command::ChangeCheckpoints {
+        lease,
+        change: Box::new(change),
+    })
+}
