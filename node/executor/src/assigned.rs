@@ -14,6 +14,7 @@ use holdfast_storage::machine::state::{Lease, Run};
 use holdfast_storage::machine::view::Assignment;
 
 use crate::assignment::{Duties, Duty, MemberRun, Part, RunKey, Standing, Work};
+use crate::supervisor::checkpoint_path;
 
 /// What the state asks of a node. `runs` are those that have a folder here.
 pub fn duties(state: &State, node: NodeId, runs: &[RunKey]) -> Duties {
@@ -53,7 +54,7 @@ fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
         prepared: member.prepared,
         lost: member.lost.is_some(),
         work: Arc::new(Work {
-            requested: requested(state, lease),
+            requested: requested(state, lease, member.allocation.node),
             allocation: state.with_limits(lease.id(), &member.allocation),
             members,
             leader_host: leader.map(|node| node.spec.address.host.clone()).unwrap_or_default(),
@@ -64,12 +65,35 @@ fn duty(state: &State, assigned: &Assignment<'_>) -> Duty {
     }
 }
 
-/// The request, with a reassigned rendezvous port ahead of the tenant's own variables.
-fn requested(state: &State, lease: &Lease) -> Arc<LeaseRequested> {
+/// The request, with the variables that follow from its optional fields ahead of the tenant's own.
+fn requested(state: &State, lease: &Lease, node: NodeId) -> Arc<LeaseRequested> {
+    let fields = state.lease_fields(lease.id());
+    let mut defaults = Vec::new();
+    defaults.extend(fields.master_port.map(|port| ("MASTER_PORT", port.to_string())));
+    defaults.extend(
+        fields
+            .checkpoint_dir
+            .clone()
+            .map(|path| (checkpoint_path::VARIABLE, path)),
+    );
+    if let Some(fabric) = state.fabric_of(node).filter(|_| fields.rdma == Some(true)) {
+        let ports: Vec<_> = fabric
+            .ports
+            .iter()
+            .map(|port| format!("{}:{}", port.device, port.port))
+            .collect();
+        // Without `=`, NCCL matches prefixes, and mlx5_1 would include mlx5_10. It pairs GPUs with adapters itself.
+        defaults.extend([
+            ("NCCL_IB_HCA", format!("={}", ports.join(","))),
+            ("NCCL_IB_DISABLE", "0".to_owned()),
+        ]);
+    }
     let mut requested = Arc::clone(&lease.requested);
-    if let Some(port) = state.lease_fields(lease.id()).master_port {
-        let environment = &mut Arc::make_mut(&mut requested).workload.environment;
-        environment.insert(0, ("MASTER_PORT".to_owned(), port.to_string()));
+    for (name, value) in defaults {
+        Arc::make_mut(&mut requested)
+            .workload
+            .environment
+            .insert(0, (name.to_owned(), value));
     }
     requested
 }

@@ -25,6 +25,7 @@ use nix::unistd::{Pid, setsid};
 pub use crate::command::supervise_command;
 
 mod blame;
+pub(crate) mod checkpoint_path;
 pub(crate) mod clock;
 pub mod control;
 mod guard;

@@ -8,15 +8,23 @@ use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::ResourceRequest;
+use holdfast_storage::machine::State;
 
 /// An [`Ask`] and the lease's optional fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Demand<'a> {
     pub(crate) ask: Ask<'a>,
     pub(crate) fields: &'a Fields,
+    /// With RDMA, the nodes of each fabric: all members must be on one.
+    pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
 }
 
-impl Demand<'_> {
+impl<'a> Demand<'a> {
+    pub(crate) fn new(state: &State, ask: Ask<'a>, fields: &'a Fields) -> Self {
+        let fabrics = (fields.rdma == Some(true)).then(|| state.fabrics());
+        Self { ask, fields, fabrics }
+    }
+
     /// Devices that each node must provide, when the node count is fixed.
     pub(crate) fn per_node(&self) -> Option<u32> {
         let per_node = self.request.devices_min.checked_div(self.fields.nodes?)?;
@@ -35,7 +43,11 @@ impl Demand<'_> {
 impl<'a> From<Ask<'a>> for Demand<'a> {
     fn from(ask: Ask<'a>) -> Self {
         let fields = Fields::NONE;
-        Self { ask, fields }
+        Self {
+            ask,
+            fields,
+            fabrics: None,
+        }
     }
 }
 

@@ -80,7 +80,7 @@ pub fn extended_order(
         .get(tenant)
         .map_or(u32::MAX, |tenant| tenant.quota.devices_max.saturating_sub(tenant.held));
     let mut ask = request::of_order(state, (request, conditions), plan);
-    ask.fields = fields;
+    ask = Demand::new(state, ask.ask, fields);
     ask.devices_max = ask.devices_max.min(quota);
     let claim = claimed(conditions);
     let limited = match claim {

@@ -43,6 +43,16 @@ pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Pi
     Cow::Owned(picture.with(nodes))
 }
 
+/// The picture of these nodes alone.
+pub(crate) fn within(picture: &Picture, nodes: &[NodeId]) -> Picture {
+    picture.with(
+        nodes
+            .iter()
+            .filter_map(|id| Some((*id, picture.nodes.get(id)?.clone())))
+            .collect(),
+    )
+}
+
 /// Sets of models to try in order: each alone when all devices must be of one; else the best, the best two, and so on,
 /// so that a lesser model is mixed in only when it must be.
 pub(crate) fn model_sets<'a>(ask: &'a Demand<'_>) -> impl Iterator<Item = &'a [ModelName]> {

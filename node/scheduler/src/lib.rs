@@ -28,6 +28,7 @@ mod preempt;
 pub mod reason;
 pub mod request;
 pub mod reserve;
+mod retention;
 mod room;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,7 @@ use self::plan::find;
 use self::preempt::{Whom, outranked, take, victims};
 use self::reason::{Reason, why};
 use self::reserve::{Reserved, earliest_for};
+use self::retention::Retention;
 
 /// Waiting leases that one step plans, from the head of the queue: bounds the work of a step when thousands wait.
 /// `backlog` looks at the rest.
@@ -127,6 +129,7 @@ pub struct Scheduler {
     drains: Drains,
     bookings: Bookings,
     elastic: Elastic,
+    retention: Retention,
     /// When spot leases were told last to give way.
     preempted_ms: Option<u64>,
     /// The level of the rules that was proposed last, and when.
@@ -152,6 +155,7 @@ impl Scheduler {
         commands.extend(self.drains.step(now_ms, stamp, state));
         commands.extend(self.bookings.step(now_ms, stamp, state));
         commands.extend(self.elastic.step(now_ms, stamp, state));
+        commands.extend(self.retention.step(now_ms, stamp, state));
         if self.planned != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
             self.planned = Some(state.applied.index);

@@ -20,7 +20,7 @@ use holdfast_proto::placement::Allocation;
 use crate::cluster_view::{DevicePicture, NodePicture, Picture, Takes};
 pub use crate::demand::Ask;
 use crate::demand::Demand;
-use crate::fit::{is_accepted, model_sets, narrowed, offer};
+use crate::fit::{is_accepted, model_sets, narrowed, offer, within};
 use crate::gang::{Offer, Want, lay_evenly};
 use crate::pack::WHOLE;
 use crate::pack::mix::Mix;
@@ -39,6 +39,19 @@ pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason>
 
 /// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
 pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    if let Some(fabrics) = &ask.fabrics {
+        let plans = fabrics
+            .iter()
+            .filter_map(|nodes| search(&narrowed(&within(picture, nodes), ask), None, ask));
+        return plans.min_by_key(|plan| {
+            let avoided = plan.iter().any(|member| ask.failed_on.contains(&member.node));
+            (
+                avoided,
+                Reverse(plan.iter().map(|member| member.devices.len()).sum::<usize>()),
+                plan.len(),
+            )
+        });
+    }
     match ask.only {
         None => search(picture, packing, ask),
         // The packer knows models only.

@@ -11,7 +11,7 @@ use holdfast_proto::time::Timestamp;
 
 use crate::cluster_view::{Hold, Machine, NodePicture, Picture, SOMEBODY, SharedNode, Takes};
 use crate::demand::Demand;
-use crate::fit::{count, is_accepted, model_sets, narrowed, offer};
+use crate::fit::{count, is_accepted, model_sets, narrowed, offer, within};
 
 /// Why a lease waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +130,8 @@ pub enum Reason {
         /// Nodes that have room now.
         fit: u32,
     },
+    /// It needs one RDMA fabric: the obstacle on the largest, if there is any fabric.
+    Fabric(Option<Box<Reason>>),
 }
 
 impl fmt::Display for Reason {
@@ -139,6 +141,8 @@ impl fmt::Display for Reason {
                 write!(out, "no node has model {}; there are {}", list(asked), list(present))
             }
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
+            Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
+            Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),
             Self::NeverFits { asked, most } => write!(out, "{asked} devices asked, max {most} possible"),
             Self::Fragmented {
                 asked,
@@ -254,6 +258,17 @@ fn list(models: &[ModelName]) -> String {
 
 /// Finds the reason for which nothing fits.
 pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
+    let Some(fabrics) = &ask.fabrics else {
+        return obstacle(picture, ask);
+    };
+    let largest = fabrics
+        .iter()
+        .map(|nodes| within(picture, nodes))
+        .max_by_key(|fabric| most_ever(fabric, ask));
+    Reason::Fabric(largest.map(|fabric| Box::new(obstacle(&fabric, ask))))
+}
+
+fn obstacle(picture: &Picture, ask: &Demand<'_>) -> Reason {
     let picture = &*narrowed(picture, ask);
     let asked = ask.request.devices_min;
     let accepted = |node: &SharedNode| node.devices.iter().any(|device| ask.models.contains(&device.model));

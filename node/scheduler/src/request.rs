@@ -40,7 +40,7 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
         only: only(conditions),
         labels: labels(conditions),
     };
-    Demand { ask, fields }
+    Demand::new(state, ask, fields)
 }
 
 /// No lease ever has this id, so nothing that is held counts as its own.
@@ -84,7 +84,13 @@ pub(crate) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease)
         false => member.may_run(),
     };
     let members = || lease.placement.iter().flat_map(|placement| &placement.members);
-    if !lease.is_placeable() || (lease.placement.as_ref().is_some_and(gives_way) && members().any(holds)) {
+    // A new placement would kill the ranks that are still writing their last checkpoint.
+    let saving = |placement: &Placement| lease.requested.workload.checkpoints && placement.given_up;
+    let awaits_all = lease
+        .placement
+        .as_ref()
+        .is_some_and(|placement| gives_way(placement) || saving(placement));
+    if !lease.is_placeable() || (awaits_all && members().any(holds)) {
         let running = members().filter(|member| holds(member));
         return Err(Reason::StillRuns {
             nodes: running.map(|member| label(member.allocation.node)).collect(),
@@ -128,7 +134,10 @@ pub(crate) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reaso
 /// The nodes that hold the lease's saved states when none of them can be heard and some may come back. It then waits for
 /// them: starting from nothing would throw its work away.
 fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
-    let status = |node: &NodeId| state.nodes.get(node).map_or(NodeStatus::Removed, |node| node.status);
+    if let Some(set) = state.checkpoints_of(lease.id()) {
+        return state.restorable(set).err();
+    }
+    let status = |node: &NodeId| state.status_of(*node);
     let mut holders: Vec<_> = lease
         .checkpoints
         .iter()

@@ -23,7 +23,7 @@ use rustix::process::{WaitOptions, wait};
 
 use super::process_tree::Reach;
 use super::spec::Spec;
-use super::{clock, process};
+use super::{checkpoint_path, clock, process};
 use crate::cgroup::Group;
 
 /// Never, as a time.
@@ -256,6 +256,7 @@ impl Guard<'_> {
     }
 
     fn spawn(&self) -> io::Result<Pid> {
+        checkpoint_path::attach(self.spec, self.folder, &self.output)?;
         let entrances = self.group.entrances()?;
         let guard = nix::unistd::getpid();
         let mut command = Command::new(&self.spec.argv[0]); // A validated spec has a program.

@@ -106,3 +106,46 @@ fn an_unpriced_gpu_does_not_block_leases_of_any_model() {
     cluster.second(&mut Scheduler::new());
     assert_eq!(cluster.nodes_of(lease), [1]);
 }
+
+#[test]
+fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
+    let mut cluster = Cluster::at_level(&[(8, "a100"), (3, "a100"), (2, "a100"), (2, "a100")], LEVEL_MAX);
+    for (id, fabric) in [(2, "west"), (3, "east"), (4, "east")] {
+        let port =
+            |device| json!({"device": device, "port": 1, "link_layer": "InfiniBand", "rate_mbps": 1, "gpus": []});
+        let host =
+            json!({"host": {"fabric": {"name": fabric, "trusted": false, "ports": [port("mlx5_0"), port("mlx5_1")]}}});
+        let report = Command::ReportLabels {
+            node: NodeId(id),
+            incarnation: Incarnation(id),
+            labels: Vec::new(),
+        };
+        cluster
+            .apply(
+                Principal::Node(NodeId(id)),
+                report.with_fields(serde_json::from_value(host).unwrap()),
+            )
+            .unwrap();
+    }
+    let [first, second] = [(); 2].map(|()| cluster.request_extended(cluster.order(4, None), json!({"rdma": true})));
+    cluster.second(&mut Scheduler::new());
+    assert_eq!(cluster.nodes_of(first), [3, 4]);
+    assert!(
+        cluster
+            .reason(second)
+            .unwrap()
+            .starts_with("on the largest RDMA fabric, ")
+    );
+    let duty = duties(cluster.state(), NodeId(3), &[])
+        .members
+        .into_values()
+        .next()
+        .unwrap();
+    assert!(
+        duty.work
+            .requested
+            .workload
+            .environment
+            .contains(&("NCCL_IB_HCA".into(), "=mlx5_0:1,mlx5_1:1".into()))
+    );
+}

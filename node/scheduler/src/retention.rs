@@ -1,0 +1,33 @@
+//! Expires the checkpoints of ended leases.
+
+use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::command::Command;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+
+use crate::FLIGHT_MS;
+
+/// Leases handled in one step, so that a backlog does not crowd the log.
+const EXPIRED_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(crate) struct Retention {
+    next_ms: u64,
+}
+
+impl Retention {
+    pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        if now_ms < self.next_ms {
+            return Vec::new();
+        }
+        self.next_ms = now_ms + FLIGHT_MS;
+        let due = state
+            .checkpoint_sets()
+            .filter(|(_, set)| set.expires.is_some_and(|at| at <= stamp));
+        let expire = |(lease, _)| Command::ChangeCheckpoints {
+            lease,
+            change: Box::new(CheckpointChange::Expire),
+        };
+        due.take(EXPIRED_MAX).map(expire).collect()
+    }
+}
