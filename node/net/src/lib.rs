@@ -93,7 +93,9 @@ impl Class {
             // Events come in whole entries, and one may fill half a segment.
             Self::Raft | Self::Events => 64 * 1024 * 1024,
             Self::Control => 8 * 1024 * 1024,
-            Self::Snapshot | Self::Transfer => 4 * 1024 * 1024,
+            // The listing of a checkpoint directory is one frame.
+            Self::Transfer => 64 * 1024 * 1024,
+            Self::Snapshot => 4 * 1024 * 1024,
             Self::Lease => 64 * 1024,
         }
     }

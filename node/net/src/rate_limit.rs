@@ -24,6 +24,8 @@ pub struct Budget {
     paid_us: u64,
     best_us: Option<u64>,
     stepped_ms: u64,
+    /// Bytes taken since then.
+    taken: u64,
 }
 
 impl Budget {
@@ -36,12 +38,14 @@ impl Budget {
             paid_us: 0,
             best_us: None,
             stepped_ms: 0,
+            taken: 0,
         }
     }
 
     /// Takes so many bytes from the budget; returns how long to wait before sending them, in milliseconds.
     pub fn take(&mut self, now_ms: u64, bytes: u64) -> u64 {
         let now_us = now_ms.saturating_mul(1000);
+        self.taken = self.taken.saturating_add(bytes);
         let from_us = self.paid_us.max(now_us.saturating_sub(BURST_MS * 1000));
         let cost_us = u128::from(bytes) * 1_000_000 / u128::from(self.bytes_per_s);
         self.paid_us = from_us.saturating_add(u64::try_from(cost_us).unwrap_or(u64::MAX));
@@ -55,10 +59,13 @@ impl Budget {
         if now_ms < self.stepped_ms.saturating_add(STEP_MS) {
             return;
         }
+        let used_per_s = std::mem::take(&mut self.taken).saturating_mul(1000) / (now_ms - self.stepped_ms);
         self.stepped_ms = now_ms;
         let is_slow = round_trip_us > best_us.saturating_mul(SLOW_FACTOR).saturating_add(SLACK_US);
         self.bytes_per_s = if is_slow {
-            (self.bytes_per_s / 2).max(FLOOR_BYTES_PER_S)
+            // Halving a limit far above the actual rate would change nothing.
+            let actual = if used_per_s == 0 { u64::MAX } else { used_per_s };
+            (self.bytes_per_s.min(actual) / 2).max(FLOOR_BYTES_PER_S)
         } else {
             (self.bytes_per_s + self.bytes_per_s / 10).min(self.max_bytes_per_s)
         };

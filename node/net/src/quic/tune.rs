@@ -12,7 +12,7 @@ use std::time::Duration;
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::secret::{Secret, same};
 use nix::sys::socket::{setsockopt, sockopt};
-use quinn::congestion::CubicConfig;
+use quinn::congestion::{BbrConfig, CubicConfig};
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
@@ -150,6 +150,8 @@ fn base(lane: Lane) -> TransportConfig {
             config.mtu_discovery_config(None);
         }
         Lane::Bulk => {
+            // Cubic takes every loss for congestion, and fills 6 % of a 20 ms link that loses 0.1 %.
+            config.congestion_controller_factory(Arc::new(BbrConfig::default()));
             config.stream_receive_window(VarInt::from_u32(16 * 1024 * 1024));
             config.receive_window(VarInt::from_u32(32 * 1024 * 1024));
             config.send_window(32 * 1024 * 1024);

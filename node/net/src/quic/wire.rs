@@ -69,15 +69,22 @@ pub(super) async fn read_frame(recv: &mut RecvStream, peer: NodeId, class: Class
             limit,
         });
     }
-    read_body(recv, peer, length).await.map(Some)
+    let first = if class == Class::Transfer {
+        TRANSFER_BYTES_FIRST
+    } else {
+        BODY_BYTES_FIRST
+    };
+    read_body(recv, peer, length, first).await.map(Some)
 }
 
 /// Memory for a body whose announced length has not arrived yet. More is taken as more arrives, so a liar costs little. Enough for an
 /// append of 256 proposals, which is then never moved.
 const BODY_BYTES_FIRST: usize = 256 << 10;
+/// The same for transfers, which only nodes send: one batch of chunks.
+const TRANSFER_BYTES_FIRST: usize = 2 << 20;
 
 /// Memory grows with what has really arrived, so an announced length alone costs next to nothing.
-async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize) -> Result<Bytes, NetError> {
+async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize, first: usize) -> Result<Bytes, NetError> {
     let mut body = BytesMut::new();
     while body.len() < length {
         let chunk = recv
@@ -89,7 +96,7 @@ async fn read_body(recv: &mut RecvStream, peer: NodeId, length: usize) -> Result
             return Ok(chunk.bytes);
         }
         if body.capacity() < body.len() + chunk.bytes.len() {
-            body.reserve((length - body.len()).min(BODY_BYTES_FIRST.max(3 * body.len())));
+            body.reserve((length - body.len()).min(first.max(3 * body.len())));
         }
         body.extend_from_slice(&chunk.bytes);
     }
