@@ -9,7 +9,6 @@ pub(crate) mod framework;
 pub(crate) mod host;
 pub(crate) mod node;
 pub(crate) mod rdma;
-mod sysfs;
 
 use serde::Serialize;
 

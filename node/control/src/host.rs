@@ -23,12 +23,13 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let known = now.nodes.get(&node);
             let registered = known.is_some_and(|node| node.incarnation == Some(incarnation));
             let supports = |version| registered && now.cluster.level >= version;
-            let report = host.borrow_and_update().clone();
+            let mut report = host.borrow_and_update().clone();
+            report.fabric.take_if(|_| !supports(version::SHARDS));
             let stale = now.host_of(node).cloned().unwrap_or_default() != report;
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::FIELDS);
+            let settled = supports(version::SHARDS);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {

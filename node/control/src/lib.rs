@@ -7,6 +7,7 @@ pub mod certificate;
 pub mod context;
 pub mod discovery;
 pub mod executor;
+pub mod fabric;
 pub mod host;
 pub mod inventory;
 pub mod members;

@@ -11,10 +11,14 @@ pub mod catalog;
 pub mod condition;
 pub mod declared;
 #[doc(hidden)]
+pub mod fabric;
+#[doc(hidden)]
 pub mod monitor;
 pub mod nvml;
 pub mod script;
 pub mod sim;
+#[doc(hidden)]
+pub mod sysfs;
 pub mod telemetry;
 
 use holdfast_proto::device::Device;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use holdfast_device::nvml::NOT_INSTALLED;
 use holdfast_device::nvml::view::View;
+use holdfast_device::sysfs::{attribute, entries};
 
 use super::Check;
-use super::sysfs::{attribute, entries};
 
 const CUDA_MIN: (u32, u32) = (12, 0);
 /// 525 is the first driver branch for CUDA 12.

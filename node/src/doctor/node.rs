@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::{fs, io};
 
+use holdfast_device::sysfs::{attribute, entries};
 use holdfast_proto::node::NodeAddress;
 use serde::Deserialize;
 
 use super::Check;
-use super::sysfs::{attribute, entries};
 use crate::config::{BULK_PORT, Config, LEASE_PORT, MAIN_PORT};
 
 /// Where the node listened at its last start.

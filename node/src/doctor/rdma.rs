@@ -1,37 +1,11 @@
 //! State and rate of InfiniBand and RoCE ports.
 
-use std::path::Path;
+pub(crate) use holdfast_device::fabric::{Port, ports};
 
 use super::Check;
-use super::sysfs::{attribute, entries};
 
 /// Slowest recommended link for multi-node training, in Gb/s.
 const RATE_MIN: f64 = 200.0;
-
-/// A port's sysfs attributes.
-pub(crate) struct Port {
-    /// As `NCCL_IB_HCA` spells it: `mlx5_0:1`.
-    name: String,
-    link_layer: String,
-    /// Such as `4: ACTIVE`.
-    state: String,
-    /// Such as `200 Gb/sec (4X HDR)`.
-    rate: String,
-}
-
-pub(crate) fn ports(sysfs: &Path) -> Vec<Port> {
-    let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
-    let mut ports = Vec::new();
-    for device in entries(&sysfs.join("class/infiniband")) {
-        ports.extend(entries(&device.join("ports")).iter().map(|port| Port {
-            name: format!("{}:{}", name(&device), name(port)),
-            link_layer: attribute(port, "link_layer"),
-            state: attribute(port, "state"),
-            rate: attribute(port, "rate"),
-        }));
-    }
-    ports
-}
 
 pub(crate) fn checks(ports: &[Port]) -> Vec<Check> {
     if ports.is_empty() {
@@ -46,20 +20,14 @@ pub(crate) fn checks(ports: &[Port]) -> Vec<Check> {
 
 // Never an error: unused and slow management ports are common on healthy hosts.
 fn check(port: &Port) -> Check {
+    let name = format!("{}:{}", port.device, port.number);
     let name = match port.link_layer.as_str() {
-        "InfiniBand" => format!("{} (InfiniBand)", port.name),
-        "Ethernet" => format!("{} (RoCE)", port.name),
-        _ => port.name.clone(),
+        "InfiniBand" => name + " (InfiniBand)",
+        "Ethernet" => name + " (RoCE)",
+        _ => name,
     };
-    let state = port
-        .state
-        .split_once(": ")
-        .map_or("in an unknown state", |(_, state)| state);
-    let rate = port
-        .rate
-        .split_once(" Gb/sec")
-        .and_then(|(rate, _)| rate.parse::<f64>().ok());
-    let (problem, fix) = match (state, rate) {
+    let state = port.state.as_deref().unwrap_or("in an unknown state");
+    let (problem, fix) = match (state, port.rate) {
         ("ACTIVE", Some(rate)) if rate >= RATE_MIN => {
             return Check::ok("rdma", format!("{name} is active at {rate} Gb/s"));
         }

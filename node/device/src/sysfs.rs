@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// A directory's entries in name order.
-pub(super) fn entries(directory: &Path) -> Vec<PathBuf> {
+pub fn entries(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
     paths.sort();
@@ -12,7 +12,7 @@ pub(super) fn entries(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// An attribute's value, or an empty string.
-pub(super) fn attribute(directory: &Path, name: &str) -> String {
+pub fn attribute(directory: &Path, name: &str) -> String {
     fs::read_to_string(directory.join(name))
         .unwrap_or_default()
         .trim()
