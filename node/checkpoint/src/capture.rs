@@ -1,0 +1,264 @@
+//! Copies planned files from a workload's directory into the local store, from where they can be sent at leisure.
+//!
+//! The workload keeps running. Each file's stamp is compared with the planned one after the copy, and any change voids the capture.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_base::error::chain;
+use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::id::Digest;
+use holdfast_transfer::manifest::{self, MANIFEST_NAME, ManifestError};
+
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::record::Origin;
+use crate::scan::format::safetensors_start;
+use crate::scan::{Age, Entry, Saved};
+use crate::store::pack::PackWriter;
+use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, batches, chunk_of};
+use crate::tree::{self, CHUNK_BYTES_MAX, File};
+use crate::{lock, names};
+
+/// Small chunks follow changes closely. Files above [`LARGE_BYTES`] use the largest, to keep the index small.
+const CHUNK_BYTES: u32 = 256 << 10;
+const LARGE_BYTES: u64 = 2 << 30;
+/// Bounds the memory for chunk lists, which a sparse file could otherwise make as large as it likes.
+const SHARD_TIB_MAX: u128 = 4;
+
+/// Captured files with their stamps, by path.
+pub(crate) type Files = BTreeMap<String, (u64, File)>;
+
+/// A future chunk.
+struct Piece {
+    entry: usize,
+    offset: u64,
+    bytes: u32,
+}
+
+pub(crate) struct Capture {
+    pub(crate) context: Arc<Context>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) pin: Pin,
+    pub(crate) directory: PathBuf,
+    pub(crate) entries: Vec<Entry>,
+    /// The last capture, whose unchanged files are not read again.
+    pub(crate) previous: Arc<Files>,
+}
+
+pub(crate) struct Stored {
+    pub(crate) root: Chunk,
+    pub(crate) files: Files,
+    /// See [`crate::wire::Captured`].
+    pub(crate) manifest: Option<(Digest, u64)>,
+}
+
+impl Capture {
+    pub(crate) async fn run(self) -> Result<Stored> {
+        if self
+            .entries
+            .iter()
+            .map(|entry| u128::from(entry.stat.bytes))
+            .sum::<u128>()
+            > SHARD_TIB_MAX << 40
+        {
+            return Err(Error::Tree(format!("more than {SHARD_TIB_MAX} TiB on one node")));
+        }
+        let capture = Arc::new(self);
+        let (runtime, this) = (&capture.context.runtime, capture.clone());
+        let (reused, pieces) = runtime.blocking(move || this.cut()).await;
+        let copy = |pieces: Vec<Piece>| {
+            let this = capture.clone();
+            runtime.blocking(move || this.copy(&pieces))
+        };
+        let packs = stream::iter(batches(pieces, PACK_BYTES, |piece| piece.bytes));
+        let copied: Vec<_> = packs.map(copy).buffered(PACKS_AT_ONCE).try_concat().await?;
+        let this = capture.clone();
+        runtime.blocking(move || this.finish(reused, copied)).await
+    }
+
+    /// The last capture's version of a file, pinned, if the store still has it.
+    fn earlier(&self, path: &str) -> Option<&(u64, File)> {
+        let earlier = self.previous.get(path)?;
+        // Pinned only if present: a pinned chunk counts as being written by this capture.
+        let present = || self.store.has(&earlier.1.chunks);
+        present().then(|| lock(&self.pin).extend(earlier.1.chunks.iter().map(|chunk| chunk.digest)))?;
+        Some(earlier)
+    }
+
+    fn cut(&self) -> (Files, Vec<Piece>) {
+        let (mut reused, mut pieces) = (Files::new(), Vec::new());
+        for (entry, Entry { stat, .. }) in self.entries.iter().enumerate() {
+            if let Some(same) = self.earlier(&stat.path).filter(|(stamp, _)| *stamp == stat.stamp) {
+                reused.insert(stat.path.clone(), same.clone());
+                continue;
+            }
+            // A cut after the header keeps the tensors' chunks the same when the header's length changes.
+            let header = (names::extension(&stat.path) == "safetensors")
+                .then(|| self.context.disk.open_beneath(&self.directory, &stat.path));
+            let header = header
+                .and_then(|file| safetensors_start(&*file.ok()?))
+                .unwrap_or(0)
+                .min(stat.bytes);
+            let size = if stat.bytes > LARGE_BYTES {
+                CHUNK_BYTES_MAX
+            } else {
+                CHUNK_BYTES
+            };
+            for (start, end) in [(0, header), (header, stat.bytes)] {
+                let piece = |offset| Piece {
+                    entry,
+                    offset,
+                    bytes: (end - offset).min(size.into()) as u32,
+                };
+                pieces.extend((start..end).step_by(size as usize).map(piece));
+            }
+        }
+        (reused, pieces)
+    }
+
+    fn is_unchanged(&self, entry: &Entry) -> bool {
+        let now = self.context.platform.stat(&self.directory, &entry.stat.path);
+        now.is_ok_and(|now| now.stamp == entry.stat.stamp)
+    }
+
+    /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
+    fn copy(&self, pieces: &[Piece]) -> Result<Vec<(usize, Chunk)>> {
+        self.context.check_room(
+            &self.store.directory,
+            pieces.iter().map(|piece| u64::from(piece.bytes)).sum(),
+        )?;
+        let mut buffer = vec![0; pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0) as usize];
+        let (mut writer, mut chunks) = (PackWriter::new(&self.store), Vec::new());
+        for pieces in pieces.chunk_by(|a, b| a.entry == b.entry) {
+            let entry = &self.entries[pieces[0].entry];
+            let file = match self.context.disk.open_beneath(&self.directory, &entry.stat.path) {
+                Ok(file) => file,
+                Err(_) if entry.incidental => continue,
+                Err(error) if self.is_unchanged(entry) => return Err(Error::at(entry.stat.path.as_ref())(error)),
+                Err(_) => return Err(Error::Changed(entry.stat.path.clone())),
+            };
+            for piece in pieces {
+                let data = &mut buffer[..piece.bytes as usize];
+                if file
+                    .read_at(data, piece.offset)
+                    .map_err(Error::at(entry.stat.path.as_ref()))?
+                    < data.len()
+                {
+                    break;
+                }
+                let chunk = chunk_of(data);
+                if self.store.needs(&self.pin, chunk) {
+                    writer.append(&[chunk], data)?;
+                }
+                chunks.push((piece.entry, chunk));
+            }
+        }
+        writer.seal()?;
+        Ok(chunks)
+    }
+
+    fn finish(&self, mut files: Files, copied: Vec<(usize, Chunk)>) -> Result<Stored> {
+        let mut chunks = vec![Vec::new(); self.entries.len()];
+        for (entry, chunk) in copied {
+            chunks[entry].push(chunk);
+        }
+        let fresh: Vec<_> = self
+            .entries
+            .iter()
+            .zip(chunks)
+            .filter(|(entry, _)| !files.contains_key(&entry.stat.path))
+            .collect();
+        // Before the stamps are compared, so that they vouch for what was verified too.
+        let manifest = self.verify_manifests();
+        for (entry, chunks) in fresh {
+            let (path, complete) = (
+                entry.stat.path.clone(),
+                crate::store::total(&chunks) == entry.stat.bytes,
+            );
+            // Any prefix of a log is a valid log.
+            let appended =
+                entry.incidental && (names::is_log(&path) || (names::is_table(&path) && entry.stat.bytes > 0));
+            let finished = !entry.incidental || (entry.age > Age::Open && entry.whole != Some(false));
+            if complete && (appended || (finished && self.is_unchanged(entry))) {
+                files.insert(
+                    path.clone(),
+                    (
+                        entry.stat.stamp,
+                        File {
+                            path,
+                            modified_ns: entry.stat.modified_ns,
+                            chunks,
+                        },
+                    ),
+                );
+            } else if !entry.incidental {
+                return Err(Error::Changed(path));
+            } else if let Some(earlier) = self.earlier(&path) {
+                files.insert(path, earlier.clone());
+            }
+        }
+        let manifest = manifest?;
+        // A collection may have removed a reused chunk just before it was pinned.
+        if let Some((_, file)) = files.values().find(|(_, file)| !self.store.has(&file.chunks)) {
+            return Err(Error::Changed(file.path.clone()));
+        }
+        let mut writer = PackWriter::new(&self.store);
+        let list = files.values().map(|(_, file)| file.clone()).collect();
+        let root = tree::encode(&list, |chunk, data| match self.store.needs(&self.pin, chunk) {
+            true => writer.append(&[chunk], data),
+            false => Ok(()),
+        })?;
+        writer.seal()?;
+        Ok(Stored { root, files, manifest })
+    }
+
+    /// Checks each directory of the manifest protocol in which this rank has written something new.
+    fn verify_manifests(&self) -> Result<Option<(Digest, u64)>> {
+        let mut verified = None;
+        for entry in &self.entries {
+            let (directory, name) = names::split(&entry.stat.path);
+            let Some(step) = names::manifest_step(directory).filter(|_| name == MANIFEST_NAME) else {
+                continue;
+            };
+            let is_new = |other: &Entry| {
+                other.stat.path.starts_with(directory)
+                    && other.origin == Origin::Written
+                    && other.saved != Saved::Current
+            };
+            if !self.entries.iter().any(is_new) {
+                continue;
+            }
+            let invalid = |error: ManifestError| Error::Invalid(directory.to_owned(), chain(&error));
+            let read = manifest::verify(
+                &*self.context.disk,
+                &self.directory.join(directory.trim_end_matches('/')),
+            )
+            .map_err(invalid)?;
+            if read.manifest.step != step {
+                return Err(invalid(ManifestError::OtherStep {
+                    folder: step,
+                    manifest: read.manifest.step,
+                }));
+            }
+            // A directory that is filled in place can be listed with its manifest but without its last files.
+            let planned: BTreeSet<_> = self
+                .entries
+                .iter()
+                .filter_map(|entry| entry.stat.path.strip_prefix(directory))
+                .collect();
+            if let Some(late) = read
+                .manifest
+                .files
+                .iter()
+                .find(|file| !planned.contains(file.name.as_str()))
+            {
+                return Err(Error::Changed(late.name.clone()));
+            }
+            verified = Some((read.digest, read.manifest.total_bytes()));
+        }
+        Ok(verified)
+    }
+}

@@ -1,0 +1,247 @@
+//! What the parts of the engine share on one node, and how they reach other nodes and the log.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use holdfast_base::env::Clock;
+use holdfast_consensus::{Outcome, Propose};
+use holdfast_net::{Class, NetError, Transport};
+use holdfast_proto::checkpoint::{CheckpointChange, Transfer};
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::host::RdmaPort;
+use holdfast_proto::id::{Fence, Incarnation, LeaseId, NodeId, TenantId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::disk::Disk;
+use holdfast_storage::machine::State;
+use holdfast_storage::source::ReadState;
+use tokio::sync::Semaphore;
+
+use crate::error::{Error, Result};
+use crate::lock;
+use crate::pacing::Pacer;
+use crate::platform::Platform;
+use crate::rdma::Verbs;
+use crate::runtime::Runtime;
+use crate::store::Store;
+use crate::wire::{Reply, Request};
+
+/// How often a waiting task looks at the replicated state.
+pub(crate) const CHECK_MS: u64 = 200;
+/// Timeout of a control request. Longer work answers `Pending` before it.
+pub(crate) const CALL_MS: u64 = 4_000;
+/// Tries of one request on a connection that breaks.
+const TRIES: u32 = 3;
+/// Reads in flight in each direction. Each holds up to 2 MiB, so this bounds memory.
+const READS_MAX: usize = 32;
+
+/// What an engine runs on.
+pub struct Setup {
+    /// This node.
+    pub node: NodeId,
+    /// This start of its daemon.
+    pub incarnation: Incarnation,
+    /// The applied state.
+    pub state: ReadState,
+    /// The log.
+    pub propose: Arc<dyn Propose>,
+    /// The other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// The clocks.
+    pub clock: Arc<dyn Clock>,
+    /// Holds the stores and the runs.
+    pub disk: Arc<dyn Disk>,
+    /// File metadata.
+    pub platform: Arc<dyn Platform>,
+    /// RDMA, if this build has it.
+    pub verbs: Option<Arc<dyn Verbs>>,
+    /// Where tasks run.
+    pub runtime: Runtime,
+    /// The directory of the tenants' chunk stores.
+    pub stores: PathBuf,
+    /// The executor's directory.
+    pub runs: PathBuf,
+}
+
+pub(crate) struct Context {
+    setup: Setup,
+    open: Mutex<BTreeMap<TenantId, Arc<Store>>>,
+    pub(crate) pacer: Arc<Pacer>,
+    pub(crate) receiving: Semaphore,
+    pub(crate) sending: Arc<Semaphore>,
+    /// Running and recent transfers, oldest first.
+    pub(crate) transfers: Mutex<Vec<Arc<Mutex<Transfer>>>>,
+}
+
+impl Deref for Context {
+    type Target = Setup;
+
+    fn deref(&self) -> &Setup {
+        &self.setup
+    }
+}
+
+pub(crate) fn is_ready(state: &State, node: NodeId) -> bool {
+    state.status_of(node) == NodeStatus::Ready
+}
+
+/// Whether an attempt may still commit checkpoints.
+pub(crate) fn is_current(state: &State, lease: LeaseId, fence: Fence) -> bool {
+    state.leases.get(&lease).and_then(|lease| lease.checkpoint_fence()) == Some(fence)
+}
+
+impl Context {
+    pub(crate) fn new(setup: Setup) -> Arc<Self> {
+        Arc::new(Self {
+            pacer: Arc::new(Pacer::new(setup.runtime.clone(), setup.clock.clone())),
+            setup,
+            open: Mutex::default(),
+            receiving: Semaphore::new(READS_MAX),
+            sending: Arc::new(Semaphore::new(READS_MAX)),
+            transfers: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn state(&self) -> Arc<State> {
+        (self.setup.state)()
+    }
+
+    /// The state, once it shows this daemon start. It is then newer than anything that an earlier start saw or committed.
+    pub(crate) fn caught_up(&self) -> Option<Arc<State>> {
+        Some(self.state()).filter(|state| {
+            state
+                .nodes
+                .get(&self.node)
+                .is_some_and(|node| node.incarnation == Some(self.incarnation))
+        })
+    }
+
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let context = self.clone();
+        self.runtime.blocking(move || work(&context)).await
+    }
+
+    /// Blocks while the store is opened.
+    pub(crate) fn open_store(&self, tenant: &TenantId) -> Result<Arc<Store>> {
+        let mut open = lock(&self.open);
+        if !open.contains_key(tenant) {
+            // Names in a peer's message have not been through the parser, and this one becomes a path.
+            let name: TenantId = tenant
+                .as_str()
+                .parse()
+                .map_err(|_| Error::Tree(format!("{tenant:?} is not a tenant name")))?;
+            open.insert(
+                tenant.clone(),
+                Store::open(self.disk.clone(), self.stores.join(name.as_str()))?,
+            );
+        }
+        Ok(open[tenant].clone())
+    }
+
+    pub(crate) async fn store(self: &Arc<Self>, tenant: &TenantId) -> Result<Arc<Store>> {
+        let tenant = tenant.clone();
+        self.blocking(move |context| context.open_store(&tenant)).await
+    }
+
+    pub(crate) fn check_room(&self, directory: &Path, needed: u64) -> Result<()> {
+        match self.platform.room(directory) {
+            room if room < needed => Err(Error::Full(needed, room)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs a task for as long as the state passes a test.
+    pub(crate) async fn during<T>(&self, holds: impl Fn(&State) -> bool, task: impl Future<Output = T>) -> Option<T> {
+        let mut task = pin!(task);
+        while holds(&self.state()) {
+            if let Some(done) = self.runtime.timeout(CHECK_MS, &mut task).await {
+                return Some(done);
+            }
+        }
+        None
+    }
+
+    pub(crate) fn peer_error(&self, node: NodeId, reason: impl Display) -> Error {
+        let name = self
+            .state()
+            .nodes
+            .get(&node)
+            .map_or_else(|| node.to_string(), |node| node.spec.label.to_string());
+        Error::Peer(name, reason.to_string())
+    }
+
+    pub(crate) fn unexpected(&self, node: NodeId) -> Error {
+        self.peer_error(node, "unexpected response")
+    }
+
+    /// Sends a message. Gives up as soon as the log says that the node is unreachable.
+    pub(crate) async fn send(&self, to: NodeId, message: &Bytes, timeout_ms: u64) -> Result<Bytes> {
+        let mut reason = String::new();
+        for _ in 0..TRIES {
+            let call = self
+                .runtime
+                .timeout(timeout_ms, self.transport.call(to, Class::Transfer, message.clone()));
+            reason = match self.during(|state| is_ready(state, to), call).await {
+                Some(Some(Ok(response))) => return Ok(response),
+                Some(Some(Err(NetError::Refused { why, .. }))) => return Err(self.peer_error(to, why)),
+                Some(Some(Err(error))) => error.to_string(),
+                Some(None) => "timed out".to_owned(),
+                None => return Err(self.peer_error(to, "unreachable")),
+            };
+        }
+        Err(self.peer_error(to, reason))
+    }
+
+    /// Repeats a request until it is done, however long that takes.
+    pub(crate) async fn call(&self, to: NodeId, request: Request) -> Result<Reply> {
+        let message = request.encode();
+        loop {
+            match Reply::decode(&self.send(to, &message, CALL_MS).await?) {
+                Ok(Reply::Pending) => {}
+                reply => return reply.map_err(|error| self.peer_error(to, error)),
+            }
+        }
+    }
+
+    /// Proposes a change until its outcome is known and applied here. Returns whether the last try was accepted.
+    pub(crate) async fn change(&self, lease: LeaseId, change: CheckpointChange) -> bool {
+        let command = Command::ChangeCheckpoints {
+            lease,
+            change: Box::new(change),
+        };
+        let (index, accepted) = loop {
+            match self.propose.propose(by_node(self.node, command.clone())).await {
+                Outcome::Applied { index, .. } => break (index, true),
+                Outcome::Refused { index, rejection } => {
+                    tracing::info!(%lease, %rejection, "checkpoint change rejected");
+                    break (index, false);
+                }
+                Outcome::Unknown { .. } => self.runtime.sleep(CHECK_MS).await,
+            }
+        };
+        let mut wait_ms = 2;
+        while self.state().applied.index < index {
+            self.runtime.sleep(wait_ms).await;
+            wait_ms = (wait_ms * 2).min(CHECK_MS);
+        }
+        accepted
+    }
+
+    /// The local port for RDMA with a peer, if both are on one fabric and both trust it.
+    pub(crate) fn rdma_with(&self, peer: NodeId) -> Option<(Arc<dyn Verbs>, RdmaPort)> {
+        let (verbs, state) = (self.verbs.clone()?, self.state());
+        let (own, other) = (state.fabric_of(self.node)?, state.fabric_of(peer)?);
+        let port = own
+            .ports
+            .first()
+            .filter(|_| own.name == other.name && own.trusted && other.trusted)?;
+        Some((verbs, port.clone()))
+    }
+}

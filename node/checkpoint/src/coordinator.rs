@@ -1,0 +1,284 @@
+//! Drives an attempt's checkpoints from rank 0's node, in rounds: scan all ranks, plan, capture, commit.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use holdfast_base::error::chain;
+use holdfast_proto::checkpoint::{CheckpointChange, Shard, ShardedCheckpoint};
+use holdfast_proto::id::Digest;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::state::Lease;
+
+use crate::context::is_ready;
+use crate::error::{Error, Result};
+use crate::member::Member;
+use crate::plan::{Plan, Planner, Step, Warning};
+use crate::platform::End;
+use crate::scan::Listing;
+use crate::wire::{Captured, MemberRequest, Reply, Round};
+
+/// Time between scans: normally, during the grace period, and for a lease without `--checkpoints`.
+const SCAN_MS: u64 = 200;
+const SCAN_STOPPING_MS: u64 = 50;
+const SCAN_UNASKED_MS: u64 = 1_000;
+/// Scans of a large directory take at most a fifth of the time, but come at least this often.
+const SCAN_MS_MAX: u64 = 5_000;
+/// Failed rounds in a row, about 6 s of backoff, before the tenant is warned and ended ranks stop waiting.
+const FAILURES_MAX: u32 = 5;
+/// Longest name or warning in the log.
+const TEXT_CHARS: usize = 500;
+
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ").chars().take(TEXT_CHARS).collect()
+}
+
+pub(crate) struct Coordinator {
+    member: Arc<Member>,
+    automatic: bool,
+    /// `None` only while it works on a blocking thread.
+    planner: Option<Planner>,
+    listings: Arc<Vec<Listing>>,
+    digests: Vec<Option<Digest>>,
+    /// How long the last scan and plan took.
+    scan_ms: u64,
+    /// Rounds that have failed since the last commit, or since there was nothing to do.
+    failures: u32,
+    /// Whether a file changed under the last failed capture; idle rounds between such failures are no recovery.
+    outpaced: bool,
+}
+
+impl Coordinator {
+    pub(crate) fn new(member: Arc<Member>, lease: &Lease) -> Self {
+        let (automatic, ranks) = (lease.requested.workload.checkpoints, member.nodes.len());
+        Self {
+            member,
+            automatic,
+            planner: Some(Planner::new(automatic, lease.devices)),
+            listings: Arc::new(vec![Listing::default(); ranks]),
+            digests: vec![None; ranks],
+            scan_ms: 0,
+            failures: 0,
+            outpaced: false,
+        }
+    }
+
+    /// Runs until it is dropped.
+    pub(crate) async fn run(mut self) {
+        let member = self.member.clone();
+        let context = &member.context;
+        for number in 0.. {
+            context.runtime.timeout(self.pause_ms(), member.wake.notified()).await;
+            let reachable = context
+                .caught_up()
+                .filter(|state| member.nodes.iter().all(|node| is_ready(state, *node)));
+            let Some(since) = reachable.map(|state| state.applied.index) else {
+                continue;
+            };
+            match self.round(Round { since, number }).await {
+                Ok(()) => self.release(false),
+                Err(Error::Invalid(directory, reason)) => {
+                    self.planner.get_or_insert_default().reject(&directory, &reason);
+                    member.wake.notify_one();
+                }
+                Err(error) => {
+                    let text = format!("cannot replicate the checkpoint: {}", chain(&error));
+                    tracing::debug!(lease = %member.lease, "{text}");
+                    self.failures += 1;
+                    if self.failures == FAILURES_MAX {
+                        self.warn(Warning { step: 0, text }).await;
+                    }
+                    if self.failures >= FAILURES_MAX {
+                        self.release(true);
+                    }
+                }
+            }
+        }
+    }
+
+    fn pause_ms(&self) -> u64 {
+        let idle_gang = self.listings.len() > 1 && self.listings.iter().all(|listing| listing.entries.is_empty());
+        let usual = match self.automatic {
+            _ if self.failures > 0 && !self.outpaced => SCAN_MS << self.failures.min(FAILURES_MAX),
+            true if self.member.is_stopping(&self.member.context.state()) => SCAN_STOPPING_MS,
+            true => SCAN_MS,
+            false if idle_gang => SCAN_MS_MAX,
+            false => SCAN_UNASKED_MS,
+        };
+        usual.max(self.scan_ms * 4).min(SCAN_MS_MAX)
+    }
+
+    /// Lets ended ranks report their exits. In a planned stop they wait for each other, or a drained node could leave too early.
+    fn release(&self, failed: bool) {
+        let waits = self.automatic && self.member.is_stopping(&self.member.context.state());
+        if failed || !waits || self.listings.iter().all(|listing| listing.end.is_some()) {
+            let ended = (0..)
+                .zip(self.listings.iter())
+                .filter(|(_, listing)| listing.end.is_some());
+            self.member
+                .flushed
+                .send_modify(|ranks| ranks.extend(ended.map(|(rank, _)| rank)));
+        }
+    }
+
+    async fn round(&mut self, round: Round) -> Result<()> {
+        let context = self.member.context.clone();
+        let (began_ms, taken) = (context.clock.boot_ms(), Timestamp(context.clock.wall_ms()));
+        self.scan(round).await?;
+        if self.listings.iter().any(|listing| listing.end == Some(End::Vanished)) {
+            return Ok(());
+        }
+        let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
+        let ((plan, warning), planner) = context
+            .runtime
+            .blocking(move || (planner.plan(&listings, began_ms), planner))
+            .await;
+        (self.planner, self.scan_ms) = (Some(planner), context.clock.boot_ms() - began_ms);
+        match plan {
+            Some(plan) => {
+                self.outpaced = false;
+                let captured = self.capture(round, &plan).await?;
+                self.commit(round, &plan, captured, taken).await?;
+            }
+            None if self.outpaced && warning.text.is_empty() => return Ok(()),
+            None => {}
+        }
+        self.failures = 0;
+        self.warn(warning).await;
+        Ok(())
+    }
+
+    async fn scan(&mut self, round: Round) -> Result<()> {
+        let scans = (0..)
+            .zip(&self.digests)
+            .map(|(rank, known)| self.member.ask(rank, MemberRequest::Scan(round, *known)));
+        let mut result = Ok(());
+        for (rank, reply) in join_all(scans).await.into_iter().enumerate() {
+            match reply {
+                Ok(Reply::Listing(listing, digest)) => {
+                    (Arc::make_mut(&mut self.listings)[rank], self.digests[rank]) = (listing, Some(digest))
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    result = Err(error);
+                    // A rank whose directory cannot be listed must still be released when it ends.
+                    if let Ok(Reply::Status(status)) = self.member.ask(rank as u32, MemberRequest::Status).await {
+                        (Arc::make_mut(&mut self.listings)[rank].end, self.digests[rank]) =
+                            (status.map(|(end, _)| end), None);
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    async fn capture(&mut self, round: Round, plan: &Plan) -> Result<Vec<Captured>> {
+        let member = &self.member;
+        let captures = plan
+            .files
+            .iter()
+            .map(|(rank, files)| member.ask(*rank, MemberRequest::Capture(round, files.clone())));
+        let replies = join_all(captures).await.into_iter().zip(plan.files.keys());
+        let captured: Result<_> = replies
+            .map(|(reply, rank)| match reply? {
+                Reply::Captured(captured) => Ok(captured),
+                Reply::Changed(path) => Err(Error::Changed(path)),
+                Reply::Invalid(directory, reason) => Err(Error::Invalid(directory, reason)),
+                _ => Err(member.context.unexpected(member.nodes[*rank as usize])),
+            })
+            .collect();
+        self.outpaced = matches!(captured, Err(Error::Changed(_)));
+        captured
+    }
+
+    async fn commit(&self, round: Round, plan: &Plan, captured: Vec<Captured>, taken: Timestamp) -> Result<()> {
+        let (member, context) = (&self.member, &self.member.context);
+        let newest = || {
+            context
+                .state()
+                .checkpoints_of(member.lease)
+                .and_then(|set| set.list.last().cloned())
+        };
+        let checkpoint = describe(plan, captured, taken, newest());
+        let roots = |shards: &[Shard]| shards.iter().map(|shard| shard.root).collect::<Vec<_>>();
+        // Also true when an earlier try was accepted and its response lost.
+        let is_committed = || newest().is_some_and(|newest| roots(&newest.shards) == roots(&checkpoint.shards));
+        if !is_committed() {
+            let change = CheckpointChange::Commit {
+                fence: member.fence,
+                incarnation: context.incarnation,
+                since: round.since,
+                checkpoint: checkpoint.clone(),
+            };
+            if !context.change(member.lease, change).await && !is_committed() {
+                return Err(Error::Fenced);
+            }
+            tracing::info!(lease = %member.lease, step = checkpoint.step, name = checkpoint.name, "checkpoint committed");
+        }
+        let notices = plan
+            .files
+            .keys()
+            .map(|rank| member.ask(*rank, MemberRequest::Committed(round)));
+        join_all(notices)
+            .await
+            .into_iter()
+            .try_for_each(|reply| reply.map(drop))
+    }
+
+    async fn warn(&self, Warning { step, text }: Warning) {
+        let (context, lease, fence, text) = (
+            &self.member.context,
+            self.member.lease,
+            self.member.fence,
+            printable(&text),
+        );
+        if context
+            .state()
+            .lease_fields(lease)
+            .checkpoint_warning
+            .as_deref()
+            .unwrap_or_default()
+            != text
+        {
+            if !text.is_empty() {
+                tracing::warn!(%lease, "{text}");
+            }
+            context
+                .change(lease, CheckpointChange::Warn { fence, step, text })
+                .await;
+        }
+    }
+}
+
+fn describe(
+    plan: &Plan,
+    captured: Vec<Captured>,
+    taken: Timestamp,
+    last: Option<ShardedCheckpoint>,
+) -> ShardedCheckpoint {
+    let (step, name, taken) = match (plan.step, last) {
+        (Step::Named(step), _) => (step, printable(&plan.name), taken),
+        // A failover would still go back to that step.
+        (Step::Same, Some(last)) => (last.step, last.name, last.taken),
+        (_, last) => (
+            last.map_or(1, |last| last.step.saturating_add(1)),
+            printable(&plan.name),
+            taken,
+        ),
+    };
+    let (first, all_bytes) = (&captured[0], captured.iter().map(|one| one.shard.bytes).sum());
+    let manifest = first.manifest.map_or(first.shard.root.digest, |(digest, _)| digest);
+    let bytes = first
+        .manifest
+        .filter(|_| captured.len() == 1)
+        .map_or(all_bytes, |(_, bytes)| bytes);
+    let shards = captured.into_iter().map(|one| one.shard).collect();
+    ShardedCheckpoint {
+        id: 0,
+        step,
+        name,
+        taken,
+        manifest,
+        bytes,
+        shards,
+    }
+}

@@ -1,0 +1,259 @@
+//! One node's checkpoint engine, as the executor and the API use it.
+
+mod serve;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use futures_util::future::{AbortHandle, BoxFuture, abortable};
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use holdfast_base::error::chain;
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::core::PrepareOrder;
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
+use holdfast_proto::command::Command;
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
+use holdfast_proto::placement::Exit;
+use holdfast_proto::version;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Run;
+use holdfast_transfer::starts::{Preparing, Starts};
+use holdfast_transfer::threads::Threads;
+
+use crate::context::{Context, Setup, is_ready};
+use crate::coordinator::Coordinator;
+use crate::error::Result;
+use crate::fetch::Fetcher;
+use crate::jobs::Jobs;
+use crate::maintenance::{self, Maintenance};
+use crate::member::Member;
+use crate::rdma::Links;
+use crate::wire::{Reply, Request};
+use crate::{archive, exit, lock, restore};
+
+/// Nodes asked for their transfers at once, and how long each may take.
+const LISTED_AT_ONCE: usize = 64;
+const LIST_MS: u64 = 1_500;
+
+struct Running {
+    member: Arc<Member>,
+    coordinator: Option<AbortHandle>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.coordinator.iter().for_each(AbortHandle::abort);
+    }
+}
+
+/// Protects and restores the checkpoints of the workloads on this node, and holds replicas for others.
+pub struct Engine {
+    pub(crate) context: Arc<Context>,
+    running: Mutex<BTreeMap<RunKey, Running>>,
+    jobs: Jobs,
+    links: Links,
+    pub(crate) maintenance: Maintenance,
+}
+
+impl Engine {
+    pub(crate) fn new(setup: Setup) -> Arc<Self> {
+        Arc::new(Self {
+            context: Context::new(setup),
+            running: Mutex::default(),
+            jobs: Jobs::default(),
+            links: Links::default(),
+            maintenance: Maintenance::default(),
+        })
+    }
+
+    /// Starts the engine. Its tasks end with the runtime.
+    pub fn start(setup: Setup) -> Arc<Self> {
+        let engine = Self::new(setup);
+        // Three loops, so that a long copy delays neither of the others.
+        engine.repeat(|engine| {
+            let runtime = engine.context.runtime.clone();
+            let tidy = move || {
+                engine.jobs.prune();
+                engine.links.prune(engine.context.clock.boot_ms());
+                engine.maintenance.collect(&engine.context);
+            };
+            async move { runtime.blocking(tidy).await }.boxed()
+        });
+        engine.repeat(|engine| async move { engine.maintenance.heal(&engine.context).await }.boxed());
+        engine.repeat(|engine| async move { maintenance::rebuild(&engine.context).await }.boxed());
+        engine
+    }
+
+    fn repeat(self: &Arc<Self>, task: fn(Arc<Self>) -> BoxFuture<'static, ()>) {
+        let engine = self.clone();
+        self.context.runtime.spawn(async move {
+            loop {
+                engine.context.runtime.sleep(maintenance::EVERY_MS).await;
+                task(engine.clone()).await;
+            }
+        });
+    }
+
+    /// Slows transfers when they delay Raft. The voters must serve [`crate::pacing::Echo`].
+    pub fn protect_raft(&self) {
+        let context = self.context.clone();
+        self.context.runtime.spawn(async move {
+            let voters = || {
+                let state = context.state();
+                state
+                    .cluster
+                    .voters
+                    .iter()
+                    .copied()
+                    .filter(|voter| *voter != context.node && is_ready(&state, *voter))
+                    .collect()
+            };
+            context.pacer.watch(&*context.transport, voters).await;
+        });
+    }
+
+    fn directory(&self, run: RunKey) -> PathBuf {
+        self.context.runs.join(format!("lease-{run}"))
+    }
+
+    /// Watches the runs that exist on this node. Until every node is upgraded, `older` does.
+    pub fn follow<RT: Threads>(&self, state: &State, runs: &[RunKey], older: &mut Starts<RT>) {
+        let upgraded = state.cluster.level >= version::SHARDS;
+        older.follow(state, if upgraded { &[] } else { runs }, |run| {
+            self.directory(run).join(CHECKPOINTS_DIR)
+        });
+        lock(&self.running).retain(|_, running| running.member.is_current(state));
+        for run in runs {
+            self.member(state, *run);
+        }
+    }
+
+    /// This node's member of an attempt that may commit checkpoints, started on first use.
+    fn member(&self, state: &State, run: RunKey) -> Option<Arc<Member>> {
+        let lease = state
+            .leases
+            .get(&run.lease)
+            .filter(|_| state.cluster.level >= version::SHARDS)?;
+        let fence = lease
+            .checkpoint_fence()
+            .filter(|fence| (fence.epoch, fence.attempt) == (run.epoch, run.attempt))?;
+        let placed = lease.placement.as_ref()?.member(self.context.node)?;
+        let start = || {
+            let member = Arc::new(Member::new(
+                self.context.clone(),
+                lease,
+                fence,
+                placed.allocation.rank,
+                self.directory(run),
+            ));
+            match &placed.run {
+                Run::Exited(exit) => member.set_end(exit),
+                Run::Idle => member.set_end(&Exit::NotStarted),
+                Run::Accepted(_) | Run::Started(_) => {}
+            }
+            let coordinator = (member.rank == 0).then(|| {
+                let (task, handle) = abortable(Coordinator::new(member.clone(), lease).run());
+                self.context.runtime.spawn(task.map(drop));
+                handle
+            });
+            Running { member, coordinator }
+        };
+        Some(lock(&self.running).entry(run).or_insert_with(start).member.clone())
+    }
+
+    /// Returns what must finish before the executor's report is proposed: for an exit, the last checkpoint and a check of the peers.
+    pub fn hold(&self, report: &Command) -> Option<BoxFuture<'static, ()>> {
+        let &Command::ReportExited {
+            lease,
+            epoch,
+            attempt,
+            ref exit,
+            ..
+        } = report
+        else {
+            return None;
+        };
+        let member = self.member(&self.context.state(), RunKey { lease, epoch, attempt })?;
+        member.set_end(exit);
+        Some(exit::hold(member, exit.clone()).boxed())
+    }
+
+    /// Restores the checkpoint that a run resumes from. `older` restores one that was committed before the upgrade.
+    ///
+    /// # Errors
+    /// The reason, for the tenant.
+    pub async fn prepare<RT: Threads>(&self, order: &PrepareOrder, older: &Preparing<RT>) -> Result<(), String> {
+        let prepared = match self.restore(order) {
+            Some(restore) => restore.await.map_err(|error| chain(&error)),
+            None => older
+                .prepare(order.run.lease, order.fence, &order.folder.join(CHECKPOINTS_DIR))
+                .await
+                .map_err(|error| chain(&error)),
+        };
+        prepared.map_err(|error| format!("cannot restore the checkpoint: {error}"))
+    }
+
+    fn restore<'a>(&'a self, order: &'a PrepareOrder) -> Option<BoxFuture<'a, Result<()>>> {
+        let (state, lease) = (self.context.state(), order.run.lease);
+        let has_older = state.checkpoints_of(lease).is_none()
+            && state
+                .leases
+                .get(&lease)
+                .is_some_and(|lease| !lease.checkpoints.is_empty());
+        (state.cluster.level >= version::SHARDS && !has_older)
+            .then(|| restore::restore(&self.context, lease, order.fence, &order.folder).boxed())
+    }
+
+    /// Streams a checkpoint as a tar archive, with the files that `rank` would be given.
+    pub fn archive(
+        &self,
+        lease: LeaseId,
+        tenant: TenantId,
+        checkpoint: ShardedCheckpoint,
+        rank: u32,
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<Bytes>>>> {
+        Box::pin(async move {
+            archive::archive(
+                Fetcher::new(&self.context, lease, &tenant, "download").await?,
+                &checkpoint,
+                rank,
+            )
+            .await
+        })
+    }
+
+    pub(crate) fn local_transfers(&self) -> Vec<Transfer> {
+        lock(&self.context.transfers)
+            .iter()
+            .map(|transfer| lock(transfer).clone())
+            .collect()
+    }
+
+    /// Lists the running and recent transfers of every node that answers.
+    pub fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>> {
+        let context = &self.context;
+        let list = move |node: NodeId| async move {
+            if node == context.node {
+                return self.local_transfers();
+            }
+            match context
+                .runtime
+                .timeout(LIST_MS, context.call(node, Request::Transfers))
+                .await
+            {
+                Some(Ok(Reply::Transfers(transfers))) => transfers,
+                _ => Vec::new(),
+            }
+        };
+        let nodes: Vec<_> = context.state().present_nodes().map(|node| node.spec.node).collect();
+        stream::iter(nodes)
+            .map(list)
+            .buffer_unordered(LISTED_AT_ONCE)
+            .concat()
+            .boxed()
+    }
+}

@@ -1,0 +1,52 @@
+//! Why a checkpoint could not be captured, transferred or restored.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_proto::id::Digest;
+
+/// A failed checkpoint operation. Tenants see its text.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A local file operation failed.
+    #[error("cannot access {0}")]
+    Disk(PathBuf, #[source] io::Error),
+    /// Bytes needed, and bytes free above the reserve.
+    #[error("not enough disk space: {} MiB needed, {} MiB available", .0.div_ceil(1 << 20), .1 >> 20)]
+    Full(u64, u64),
+    /// The local store lacks a chunk.
+    #[error("chunk {0} is missing")]
+    Missing(Digest),
+    /// Data does not match its address.
+    #[error("chunk {0} has the wrong size or digest")]
+    Corrupt(Digest),
+    /// A shard's file list is malformed or unsafe.
+    #[error("invalid file list: {0}")]
+    Tree(String),
+    /// The workload rewrote or deleted this file.
+    #[error("{0} changed while it was being copied")]
+    Changed(String),
+    /// A directory, and how it contradicts its `manifest.json`.
+    #[error("{0}: {1}")]
+    Invalid(String, String),
+    /// Another node's name, and what went wrong there or on the way.
+    #[error("node {0}: {1}")]
+    Peer(String, String),
+    /// No node can take or supply a replica.
+    #[error("no other node is reachable")]
+    Alone,
+    /// A download was abandoned.
+    #[error("the client disconnected")]
+    Disconnected,
+    /// The attempt is over, or has not started here.
+    #[error("this attempt of the lease is not running")]
+    Fenced,
+}
+
+impl Error {
+    pub(crate) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Disk(path.to_owned(), source)
+    }
+}
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;

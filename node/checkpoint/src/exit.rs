@@ -1,0 +1,106 @@
+//! What must happen between a workload's end and its report, after which the log may place or end the lease.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::placement::Exit;
+use holdfast_storage::machine::State;
+
+use crate::context::{CHECK_MS, is_ready};
+use crate::member::Member;
+use crate::platform::End;
+use crate::wire::{MemberRequest, Reply};
+
+/// Longest wait for the last checkpoint, beyond the other ranks' grace period. The lease keeps its GPUs meanwhile.
+const FLUSH_MS: u64 = 15 * 60_000;
+/// How long another rank's daemon may fail to answer while the log still calls its node ready. It covers a leader election.
+const SILENCE_MS: u64 = 10_000;
+
+/// Returns when the exit may be reported.
+pub(crate) async fn hold(member: Arc<Member>, exit: Exit) {
+    let Some((End::Clean | End::Interrupted | End::Killed, _)) = member.end() else {
+        return;
+    };
+    let context = &member.context;
+    // Without one of the other nodes no step can be whole, and the log blames the node for any failure.
+    let is_whole = |state: &State| {
+        member.is_current(state)
+            && member
+                .nodes
+                .iter()
+                .all(|node| *node == context.node || is_ready(state, *node))
+    };
+    context.during(is_whole, flush(&member)).await;
+    if exit.needs_a_start() && !exit.is_success() && member.nodes.len() > 1 {
+        context
+            .during(
+                |state| is_whole(state) && !member.is_stopping(state),
+                await_peers(&member),
+            )
+            .await;
+    }
+}
+
+async fn flush(member: &Arc<Member>) {
+    let context = &member.context;
+    let grace_ms = context
+        .state()
+        .leases
+        .get(&member.lease)
+        .map_or(0, |lease| lease.requested.terms.grace.0);
+    let ask = async {
+        let mut failed_ms = None;
+        while member.ask(0, MemberRequest::Flush(member.rank)).await.is_err() {
+            let now_ms = context.clock.boot_ms();
+            if now_ms >= *failed_ms.get_or_insert(now_ms) + SILENCE_MS {
+                return;
+            }
+            context.runtime.sleep(CHECK_MS).await;
+        }
+    };
+    if context.runtime.timeout(FLUSH_MS + grace_ms, ask).await.is_none() {
+        let text = format!(
+            "the last checkpoint was not replicated within {} minutes",
+            FLUSH_MS / 60_000
+        );
+        context
+            .change(
+                member.lease,
+                CheckpointChange::Warn {
+                    fence: member.fence,
+                    step: 0,
+                    text,
+                },
+            )
+            .await;
+    }
+}
+
+/// A rank fails within milliseconds when a peer's node dies, long before the log knows. So a failure is the job's own only once
+/// every peer has answered, and none of them vanished or failed first.
+async fn await_peers(member: &Arc<Member>) {
+    let context = &member.context;
+    let mut deadline_ms = context.clock.boot_ms() + SILENCE_MS;
+    while context.clock.boot_ms() < deadline_ms {
+        // A dying node's daemon may outlive its workload by a moment.
+        context.runtime.sleep(CHECK_MS).await;
+        let ranks = 0..member.nodes.len() as u32;
+        let replies = join_all(ranks.map(|rank| member.ask(rank, MemberRequest::Status))).await;
+        let own_ms = member.end().map_or(0, |(_, ago_ms)| ago_ms);
+        let is_blameless = |reply: &Reply| match reply {
+            Reply::Status(None | Some((End::Clean, _))) => true,
+            Reply::Status(Some((End::Interrupted | End::Killed, ago_ms))) => *ago_ms <= own_ms,
+            _ => false,
+        };
+        if replies.iter().all(|reply| reply.as_ref().is_ok_and(is_blameless)) {
+            return;
+        }
+        // A node that has announced its shutdown stays ready for longer.
+        let state = context.state();
+        let mut peers = member.nodes.iter().filter_map(|node| state.nodes.get(node));
+        if peers.any(|node| node.quiet_until > Some(state.applied.stamp)) {
+            deadline_ms = context.clock.boot_ms() + SILENCE_MS;
+        }
+    }
+}

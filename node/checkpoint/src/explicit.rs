@@ -1,0 +1,87 @@
+//! `holdfast checkpoint commit`, which runs inside a workload. It talks to the daemon through files, so it needs no credentials.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use holdfast_storage::disk::RealDisk;
+
+use crate::names::COMMIT_MARKER;
+use crate::platform::{Kind, Linux, Platform};
+use crate::record::Record;
+
+/// A directory that has been declared complete.
+pub struct Declared {
+    root: PathBuf,
+    /// Relative to the root.
+    marker: String,
+}
+
+impl Declared {
+    /// Declares `directory` complete. If it lies outside the checkpoint directory `root`, it is first copied there under its own name.
+    ///
+    /// # Errors
+    /// When it is not a directory, is empty, or holds what cannot be replicated.
+    pub fn new(root: &Path, directory: &Path) -> io::Result<Self> {
+        let directory = directory.canonicalize()?;
+        let entries = Linux.list(&directory)?;
+        if let Some(entry) = entries.iter().find(|entry| entry.kind == Kind::Unsupported) {
+            return Err(io::Error::other(format!(
+                "{} is a symlink, a special file or not UTF-8",
+                entry.path
+            )));
+        }
+        if !entries.iter().any(|entry| entry.kind == Kind::File) {
+            return Err(io::Error::other("the directory has no files"));
+        }
+        // By inode, because --checkpoint-dir shows the root at a second path.
+        let identity = |path: &Path| path.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
+        let wanted = identity(root)?;
+        let inside = directory
+            .ancestors()
+            .find(|above| identity(above).is_ok_and(|found| found == wanted));
+        let relative = directory
+            .strip_prefix(inside.or(directory.parent()).unwrap_or(&directory))
+            .map_err(io::Error::other)?;
+        let target = root.join(relative);
+        if inside.is_some() {
+            fs::write(target.join(COMMIT_MARKER), "\n")?;
+        } else if root.canonicalize()?.starts_with(&directory) {
+            return Err(io::Error::other("it contains the checkpoint directory"));
+        } else {
+            let temporary = target.with_added_extension("tmp");
+            remove(&temporary)?;
+            fs::create_dir(&temporary)?;
+            for entry in &entries {
+                match entry.kind {
+                    Kind::Directory => fs::create_dir(temporary.join(&entry.path))?,
+                    _ => drop(fs::copy(directory.join(&entry.path), temporary.join(&entry.path))?),
+                }
+            }
+            fs::write(temporary.join(COMMIT_MARKER), "\n")?;
+            remove(&target)?;
+            fs::rename(temporary, target)?;
+        }
+        Ok(Self {
+            root: root.to_owned(),
+            marker: relative.join(COMMIT_MARKER).to_string_lossy().into_owned(),
+        })
+    }
+
+    /// Whether it has been replicated and committed.
+    ///
+    /// # Errors
+    /// When the directory has been deleted.
+    pub fn is_committed(&self) -> io::Result<bool> {
+        let record = Record::load(&RealDisk, self.root.parent().unwrap_or(&self.root));
+        Ok(record.committed.get(&self.marker) == Some(&Linux.stat(&self.root, &self.marker)?.stamp))
+    }
+}
+
+fn remove(directory: &Path) -> io::Result<()> {
+    if directory.exists() {
+        fs::remove_dir_all(directory)
+    } else {
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! Finds a workload's checkpoints, replicates them to another zone, and restores them.
+//!
+//! Each `member` of a gang lists its checkpoint directory (`scan`). The `coordinator` on rank 0's node judges the union of those
+//! listings as if it were one shared directory (`plan`). When something new is complete, every member copies its files into its
+//! chunk `store` (`capture`) and has another node `fetch` them (`replicate`). One log entry then commits all shards.
+//!
+//! A shard is a hash `tree` whose root is in the log, so every byte is verified against the log wherever it is read. [`Engine`] is
+//! the entry point. `holdfast-transfer` serves clusters and checkpoints from before cluster version 10.
+//!
+//! The public items serve sibling crates and may change.
+
+mod archive;
+mod capture;
+mod context;
+mod coordinator;
+mod engine;
+mod error;
+mod exit;
+pub mod explicit;
+mod fetch;
+mod jobs;
+mod maintenance;
+mod member;
+mod names;
+pub mod pacing;
+mod plan;
+pub mod platform;
+pub mod rdma;
+mod record;
+mod replicate;
+mod restore;
+pub mod runtime;
+mod scan;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tree;
+pub mod wire;
+
+pub use context::Setup;
+pub use engine::Engine;
+pub use error::Error;
+pub use tree::verify_shard;
+
+/// Every critical section here leaves its data consistent, so a poisoned lock is still usable.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,0 +1,153 @@
+//! Keeps this node's stores in line with the log: collects garbage, repairs its own copies, and rebuilds lost replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use holdfast_base::error::chain;
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::machine::State;
+
+use crate::context::{Context, is_ready};
+use crate::error::{Error, Result};
+use crate::wire::Request;
+use crate::{lock, replicate, tree};
+
+pub(crate) const EVERY_MS: u64 = 3_000;
+/// How long a node is lost before its replicas are rebuilt, so that failover has the network first.
+const LOST_MS: u64 = 10_000;
+
+/// The committed shards that this node holds, newest first within a lease.
+fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
+    let all = state.checkpoint_sets().flat_map(|(lease, set)| {
+        set.list
+            .iter()
+            .rev()
+            .flat_map(|checkpoint| &checkpoint.shards)
+            .map(move |shard| (lease, &set.tenant, shard))
+    });
+    all.filter(move |(.., shard)| shard.holders.contains(&node))
+}
+
+#[derive(Default)]
+pub(crate) struct Maintenance {
+    /// By tenant, each root at the last collection, and whether it was whole.
+    marked: Mutex<BTreeMap<TenantId, BTreeMap<Chunk, bool>>>,
+}
+
+impl Maintenance {
+    /// Blocks.
+    pub(crate) fn collect(&self, context: &Context) {
+        // An older state would lack commits whose claims are already gone.
+        let Some(state) = context.caught_up() else { return };
+        let on_disk = context.disk.list(&context.stores).unwrap_or_default();
+        let mut tenants: BTreeSet<TenantId> = on_disk.iter().filter_map(|name| name.parse().ok()).collect();
+        tenants.extend(held(&state, context.node).map(|(_, tenant, _)| tenant.clone()));
+        for tenant in tenants {
+            if let Err(error) = self.collect_tenant(context, &tenant) {
+                lock(&self.marked).remove(&tenant);
+                tracing::warn!(%tenant, error = chain(&error), "cannot remove old checkpoints");
+            }
+        }
+    }
+
+    fn collect_tenant(&self, context: &Context, tenant: &TenantId) -> Result<()> {
+        let store = context.open_store(tenant)?;
+        let changed = store.begin_collection()?;
+        let state = context.state();
+        let sets = state.checkpoint_sets().filter(|(_, set)| set.tenant == *tenant);
+        let shards = sets
+            .flat_map(|(_, set)| &set.list)
+            .flat_map(|checkpoint| &checkpoint.shards);
+        let here = shards.filter(|shard| shard.holders.contains(&context.node) || store.has(&[shard.root]));
+        let roots: BTreeSet<_> = here.map(|shard| shard.root).chain(store.claimed(&state)?).collect();
+        if !changed
+            && lock(&self.marked)
+                .get(tenant)
+                .is_some_and(|last| last.keys().eq(&roots))
+        {
+            return Ok(());
+        }
+        let (mut live, mut marked) = (BTreeSet::new(), BTreeMap::new());
+        for root in roots {
+            let chunks = match tree::chunks_below(&store, root) {
+                Err(Error::Missing(_) | Error::Corrupt(_)) => None,
+                chunks => Some(chunks?),
+            };
+            marked.insert(root, chunks.as_ref().is_some_and(|chunks| store.has(chunks)));
+            live.extend(chunks.into_iter().flatten());
+        }
+        lock(&self.marked).insert(tenant.clone(), marked);
+        store.sweep(&live)
+    }
+
+    /// Fetches what this node's own shards lack, or gives them up.
+    pub(crate) async fn heal(&self, context: &Arc<Context>) {
+        let is_damaged =
+            |tenant, root| lock(&self.marked).get(tenant).and_then(|roots| roots.get(&root)) == Some(&false);
+        let state = context.state();
+        let damaged: Vec<_> = held(&state, context.node)
+            .filter(|(_, tenant, shard)| is_damaged(*tenant, shard.root))
+            .collect();
+        for (lease, tenant, shard) in damaged {
+            match replicate::receive(context, lease, tenant, shard, None).await {
+                // An IO error says nothing about the copy, which may have been completed since it was marked.
+                Ok(()) | Err(Error::Disk(..) | Error::Fenced) => {}
+                Err(error) => {
+                    tracing::warn!(%lease, error = chain(&error), "giving up a damaged checkpoint replica");
+                    context
+                        .change(lease, CheckpointChange::DropHolder { root: shard.root })
+                        .await;
+                }
+            }
+        }
+    }
+}
+
+/// Where another replica would help: a shard should be on two nodes that stay, in two zones.
+fn rebuild_targets(state: &State, lease: LeaseId, shard: &Shard, now_ms: u64) -> Vec<NodeId> {
+    let stays = |id: &NodeId| match state.nodes.get(id).filter(|_| !state.drains.contains_key(id)) {
+        Some(node) if node.status == NodeStatus::Lost => now_ms < node.since.0 + LOST_MS,
+        node => node.is_some_and(|node| node.status != NodeStatus::Removed),
+    };
+    let zone = |id: &NodeId| state.nodes.get(id).map(|node| &node.spec.zone);
+    let staying: Vec<_> = shard.holders.iter().copied().filter(stays).collect();
+    let zones: BTreeSet<_> = staying.iter().map(zone).collect();
+    if zones.len() > 1 {
+        return Vec::new();
+    }
+    let mut targets = replicate::targets(state, lease, shard.rank, &staying);
+    targets.retain(|node| is_ready(state, *node) && stays(node) && (staying.len() < 2 || !zones.contains(&zone(node))));
+    targets
+}
+
+/// Copies under-replicated shards, one at a time. The first reachable holder of each does so.
+pub(crate) async fn rebuild(context: &Context) {
+    let Some(state) = context.caught_up() else { return };
+    let mut seen = BTreeSet::new();
+    let leads = |shard: &Shard| shard.holders.iter().find(|node| is_ready(&state, **node)) == Some(&context.node);
+    let own: Vec<_> = held(&state, context.node)
+        .filter(|(lease, _, shard)| leads(shard) && seen.insert((*lease, shard.root)))
+        .collect();
+    for (lease, tenant, shard) in own {
+        let targets = rebuild_targets(&context.state(), lease, shard, context.clock.wall_ms());
+        if targets.is_empty() {
+            continue;
+        }
+        let request = Request::Replicate {
+            lease,
+            tenant: tenant.clone(),
+            shard: shard.clone(),
+            round: None,
+        };
+        match replicate::to_any(context, targets, request).await {
+            Ok(node) => drop(
+                context
+                    .change(lease, CheckpointChange::AddHolder { root: shard.root, node })
+                    .await,
+            ),
+            Err(error) => tracing::warn!(%lease, error = chain(&error), "cannot rebuild a checkpoint replica"),
+        }
+    }
+}

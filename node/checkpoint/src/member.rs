@@ -1,0 +1,234 @@
+//! This node's part in one attempt of a lease: it lists and captures its files at the coordinator's request.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use futures_util::future::BoxFuture;
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::frame;
+use holdfast_proto::id::{Digest, Fence, LeaseId, NodeId, TenantId};
+use holdfast_proto::placement::Exit;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+use holdfast_transfer::manifest::digest_of;
+use tokio::sync::{Notify, watch};
+
+use crate::capture::{Capture, Files};
+use crate::context::{Context, is_current};
+use crate::error::{Error, Result};
+use crate::platform::End;
+use crate::record::Record;
+use crate::scan::{Entry, Listing, Scanner};
+use crate::store::claim::Claim;
+use crate::store::total;
+use crate::wire::{Captured, MemberRequest, Reply, Request, Round};
+use crate::{lock, replicate};
+
+pub(crate) struct Member {
+    pub(crate) context: Arc<Context>,
+    pub(crate) lease: LeaseId,
+    pub(crate) fence: Fence,
+    pub(crate) rank: u32,
+    /// The gang, by rank.
+    pub(crate) nodes: Vec<NodeId>,
+    tenant: TenantId,
+    run: PathBuf,
+    started_ms: u64,
+    /// How the workload ended, and when this daemon learnt of it.
+    end: OnceLock<(End, u64)>,
+    scanner: Mutex<Option<Scanner>>,
+    captured: Mutex<Option<(Round, Arc<Files>)>>,
+    /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
+    pub(crate) wake: Notify,
+    pub(crate) flushed: watch::Sender<BTreeSet<u32>>,
+}
+
+impl Member {
+    pub(crate) fn new(context: Arc<Context>, lease: &Lease, fence: Fence, rank: u32, run: PathBuf) -> Self {
+        Self {
+            started_ms: context.clock.boot_ms(),
+            context,
+            lease: lease.id(),
+            fence,
+            rank,
+            nodes: lease.nodes().collect(),
+            tenant: lease.requested.tenant.clone(),
+            run,
+            end: OnceLock::new(),
+            scanner: Mutex::default(),
+            captured: Mutex::default(),
+            wake: Notify::new(),
+            flushed: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) fn is_current(&self, state: &State) -> bool {
+        is_current(state, self.lease, self.fence)
+    }
+
+    /// Whether all ranks have been told to stop.
+    pub(crate) fn is_stopping(&self, state: &State) -> bool {
+        let lease = state.leases.get(&self.lease);
+        lease.is_none_or(|lease| {
+            lease.end_reason().is_some() || lease.placement.as_ref().is_none_or(|placement| placement.given_up)
+        })
+    }
+
+    pub(crate) fn set_end(&self, exit: &Exit) {
+        self.end
+            .get_or_init(|| (self.context.platform.end(&self.run, exit), self.context.clock.boot_ms()));
+    }
+
+    /// How the workload ended, and how many milliseconds ago.
+    pub(crate) fn end(&self) -> Option<(End, u64)> {
+        self.end
+            .get()
+            .map(|(end, at_ms)| (*end, self.context.clock.boot_ms() - at_ms))
+    }
+
+    /// Sends a request to any rank of the gang, this one included.
+    pub(crate) fn ask(self: &Arc<Self>, rank: u32, request: MemberRequest) -> BoxFuture<'_, Result<Reply>> {
+        match rank == self.rank {
+            true => Box::pin(self.handle(request)),
+            false => Box::pin(self.context.call(
+                self.nodes[rank as usize],
+                Request::Member(self.lease, self.fence, request),
+            )),
+        }
+    }
+
+    pub(crate) async fn handle(self: &Arc<Self>, request: MemberRequest) -> Result<Reply> {
+        let (runtime, this) = (&self.context.runtime, self.clone());
+        match request {
+            MemberRequest::Scan(_, known) => runtime.blocking(move || this.scan(known)).await,
+            MemberRequest::Capture(round, entries) => match Box::pin(self.capture(round, entries)).await {
+                Err(Error::Invalid(directory, reason)) => Ok(Reply::Invalid(directory, reason)),
+                Err(Error::Changed(path)) => Ok(Reply::Changed(path)),
+                captured => captured.map(Reply::Captured),
+            },
+            MemberRequest::Committed(round) => runtime
+                .blocking(move || this.committed(round))
+                .await
+                .map(|()| Reply::Done),
+            MemberRequest::Flush(rank) => {
+                self.wake.notify_one();
+                let flushed = self
+                    .flushed
+                    .subscribe()
+                    .wait_for(|ranks| ranks.contains(&rank))
+                    .await
+                    .is_ok();
+                flushed.then_some(Reply::Done).ok_or(Error::Fenced)
+            }
+            MemberRequest::Status => Ok(Reply::Status(self.end())),
+        }
+    }
+
+    fn with_scanner<T>(&self, work: impl FnOnce(&mut Scanner) -> T) -> T {
+        work(
+            lock(&self.scanner)
+                .get_or_insert_with(|| Scanner::new(Record::load(&*self.context.disk, &self.run), self.started_ms)),
+        )
+    }
+
+    fn scan(&self, known: Option<Digest>) -> Result<Reply> {
+        let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
+        let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
+            end @ Some(End::Vanished) => Ok(Listing {
+                entries: Vec::new(),
+                end,
+            }),
+            end => scanner.scan(
+                &*context.disk,
+                &*context.platform,
+                &directory,
+                context.clock.boot_ms(),
+                end,
+            ),
+        });
+        let listing = listing.map_err(Error::at(&directory))?;
+        // Rank 0's own listing does not cross the network.
+        if self.rank == 0 {
+            return Ok(Reply::Listing(listing, Digest([0; 32])));
+        }
+        match digest_of(&frame::encode(0, &listing)) {
+            digest if known == Some(digest) => Ok(Reply::Done),
+            digest => Ok(Reply::Listing(listing, digest)),
+        }
+    }
+
+    async fn capture(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
+        let (context, lease, rank) = (&self.context, self.lease, self.rank);
+        let store = context.store(&self.tenant).await?;
+        let (pin, previous) = (
+            store.pin(),
+            lock(&self.captured)
+                .as_ref()
+                .map(|(_, files)| files.clone())
+                .unwrap_or_default(),
+        );
+        let directory = self.run.join(CHECKPOINTS_DIR);
+        let capture = Capture {
+            context: context.clone(),
+            store: store.clone(),
+            pin: pin.clone(),
+            directory,
+            entries,
+            previous,
+        };
+        let stored = capture.run().await?;
+        let root = stored.root;
+        context
+            .runtime
+            .blocking(move || {
+                store.claim(Claim {
+                    lease,
+                    rank,
+                    round,
+                    root,
+                })
+            })
+            .await?;
+        drop(pin);
+        let bytes = stored.files.values().map(|(_, file)| total(&file.chunks)).sum();
+        *lock(&self.captured) = Some((round, Arc::new(stored.files)));
+        let mut shard = Shard {
+            rank,
+            root,
+            bytes,
+            holders: vec![context.node],
+        };
+        let targets = replicate::targets(&context.state(), lease, rank, &shard.holders);
+        if !targets.is_empty() {
+            let request = Request::Replicate {
+                lease,
+                tenant: self.tenant.clone(),
+                shard: shard.clone(),
+                round: Some((self.fence, round)),
+            };
+            shard.holders.push(replicate::to_any(context, targets, request).await?);
+            shard.holders.sort_unstable();
+        }
+        // After a reboot, a scan can come before the executor has reported the loss.
+        match self.end() {
+            Some((End::Vanished, _)) => Err(Error::Fenced),
+            _ => Ok(Captured {
+                shard,
+                manifest: stored.manifest,
+            }),
+        }
+    }
+
+    fn committed(&self, round: Round) -> Result<()> {
+        let (_, files) = lock(&self.captured)
+            .clone()
+            .filter(|(last, _)| *last == round)
+            .ok_or(Error::Fenced)?;
+        self.with_scanner(|scanner| {
+            scanner.record.committed = files.iter().map(|(path, (stamp, _))| (path.clone(), *stamp)).collect();
+            scanner.record.save(&*self.context.disk, &self.run)
+        })
+    }
+}

@@ -1,0 +1,352 @@
+//! Chooses the files of the next checkpoint from all ranks' listings. No IO.
+//!
+//! A checkpoint is the directory without its unfinished [`group`]s, and without a framework's older steps. It is taken when it has
+//! something new, unless it would lack a file of the last one that is being rewritten.
+
+mod framework;
+mod group;
+mod series;
+#[cfg(test)]
+mod tests;
+mod warning;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::framework::{Proof, declares};
+use self::group::{Group, Item, Key};
+use self::series::{Gang, Series};
+pub(crate) use self::warning::Warning;
+use self::warning::{Patience, Warnings};
+use crate::names;
+use crate::platform::{End, Kind};
+use crate::scan::{Age, Entry, Listing, Saved};
+
+/// How a checkpoint is numbered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// By the name of what is new.
+    Named(u64),
+    /// As the last one: only files beside the numbered steps are new.
+    Same,
+    /// Nothing has a number, so checkpoints are counted.
+    Next,
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) name: String,
+    pub(crate) step: Step,
+    /// By rank.
+    pub(crate) files: BTreeMap<u32, Vec<Entry>>,
+}
+
+struct Judged<'a> {
+    key: Key,
+    group: Group<'a>,
+    /// Why it is not complete.
+    problem: Option<String>,
+    /// A later step of its series is complete.
+    superseded: bool,
+}
+
+impl Judged<'_> {
+    fn name(&self) -> &str {
+        let all = self
+            .group
+            .incidental
+            .iter()
+            .chain(&self.group.temporary)
+            .chain(&self.group.files);
+        let main = all.max_by_key(|item| (!item.incidental, item.is_new(), item.stat.bytes));
+        let directory = self.key.directory.as_ref().and_then(|path| path.strip_suffix('/'));
+        directory.or(main.map(Item::path)).unwrap_or_default()
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Planner {
+    /// The lease has `--checkpoints`. Without it, only declared checkpoints are taken.
+    automatic: bool,
+    devices: usize,
+    series: BTreeMap<String, Series>,
+    /// File count and combined stamps of each group in the last scan.
+    seen: BTreeMap<Key, (usize, u64)>,
+    /// Groups that contradict their manifests, until they change.
+    invalid: BTreeMap<Key, String>,
+    /// Something other than text has been committed.
+    had_state: bool,
+    warnings: Warnings,
+}
+
+impl Planner {
+    pub(crate) fn new(automatic: bool, devices: u32) -> Self {
+        Self {
+            automatic,
+            devices: devices as usize,
+            ..Self::default()
+        }
+    }
+
+    /// Leaves a directory of the last plan out of later ones.
+    pub(crate) fn reject(&mut self, directory: &str, reason: &str) {
+        let key = self.seen.keys().find(|key| key.directory.as_deref() == Some(directory));
+        self.invalid.extend(key.map(|key| (key.clone(), reason.to_owned())));
+    }
+
+    /// Takes the listings in rank order.
+    pub(crate) fn plan(&mut self, listings: &[Listing], now_ms: u64) -> (Option<Plan>, Warning) {
+        let gang = Gang {
+            nodes: listings.len(),
+            devices: self.devices,
+            ended: listings.iter().all(|listing| listing.end.is_some()),
+            clean: listings.iter().all(|listing| listing.end == Some(End::Clean)),
+            now_ms,
+        };
+        let judged = self.judge(group::groups(listings), gang);
+        let clash = clash(listings);
+        let blocked = clash.is_some() || judged.iter().any(|group| self.blocks(group, &judged));
+        let selected = if blocked { Vec::new() } else { self.select(&judged) };
+        let mut problems = self.problems(&judged, &selected, gang);
+        let unsupported = group::items(listings).find(|item| item.stat.kind == Kind::Unsupported);
+        let unsupported = unsupported.map(|item| {
+            (
+                item.path(),
+                "symlinks, special files and non-UTF-8 names are not copied",
+            )
+        });
+        if let Some((path, reason)) = clash
+            .map(|path| (path, "it is a file on one rank and a directory on another"))
+            .or(unsupported)
+        {
+            let text = format!("{path} is not protected: {reason}");
+            problems.insert(format!("~{path}"), (Patience::None, Warning { step: 0, text }));
+        }
+        (
+            self.assemble(&selected, &judged, gang),
+            self.warnings.update(problems, now_ms),
+        )
+    }
+
+    /// Returns the groups by series, newest step first.
+    fn judge<'a>(&mut self, groups: BTreeMap<Key, Group<'a>>, gang: Gang) -> Vec<Judged<'a>> {
+        let summary = |group: &Group<'_>| {
+            (
+                group.files.len(),
+                group
+                    .files
+                    .iter()
+                    .fold(0, |sum, file| file.stat.stamp.wrapping_add(sum)),
+            )
+        };
+        let seen = groups
+            .iter()
+            .map(|(key, group)| (key.clone(), summary(group)))
+            .collect();
+        let before = std::mem::replace(&mut self.seen, seen);
+        self.invalid.retain(|key, _| before.get(key) == self.seen.get(key));
+        let proofs: Vec<_> = groups.iter().map(|(key, group)| framework::check(key, group)).collect();
+        for ((key, group), proof) in groups.iter().zip(&proofs) {
+            self.series
+                .entry(key.series.clone())
+                .or_default()
+                .learn(key, group, proof);
+        }
+        let mut judged = Vec::new();
+        for ((key, group), proof) in groups.into_iter().zip(proofs) {
+            let shrinking =
+                key.directory.is_some() && before.get(&key).is_some_and(|(files, _)| group.files.len() < *files);
+            let verdict = match self.invalid.get(&key) {
+                Some(reason) => Err(reason.clone()),
+                None if shrinking && !gang.clean => Err("it is being deleted".to_owned()),
+                None if !self.automatic && proof != Ok(Proof::Declared) => {
+                    Err("the lease was created without --checkpoints".to_owned())
+                }
+                None if !group.is_written() && (group.temporary.is_empty() || !group.files.is_empty()) => Ok(()),
+                None => proof.and_then(|proof| {
+                    self.series
+                        .entry(key.series.clone())
+                        .or_default()
+                        .judge(&key, &group, proof, gang)
+                }),
+            };
+            judged.push(Judged {
+                key,
+                group,
+                problem: verdict.err(),
+                superseded: false,
+            });
+        }
+        judged.reverse();
+        for series in judged.chunk_by_mut(|a, b| a.key.series == b.key.series) {
+            let (mut any, mut written) = (None, None);
+            for step in series {
+                // A job that starts counting again is not superseded by the higher step that it was given.
+                step.superseded = step.key.order() < if step.group.is_written() { written } else { any };
+                if step.problem.is_none() && !step.group.files.is_empty() {
+                    any = any.max(step.key.order());
+                    written = written.max(step.key.order().filter(|_| step.group.is_written()));
+                }
+            }
+        }
+        judged
+    }
+
+    /// Whether a checkpoint without this group would be worse than the last one.
+    fn blocks(&self, step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
+        let has = |test: fn(&Item<'_>) -> bool| step.group.files.iter().any(test);
+        let is_declared = |other: &Judged<'_>| {
+            other.problem.is_none() && other.group.is_new() && other.group.files.iter().any(declares)
+        };
+        match step.problem {
+            None => false,
+            // `assemble` carries the other loose files along. A declared step stands alone.
+            Some(_) if step.key.is_loose() => {
+                has(|file| file.saved == Saved::Outdated && !names::is_text(file.path()))
+                    && !all.iter().any(is_declared)
+            }
+            Some(_) if step.superseded => has(|file| file.saved == Saved::Outdated),
+            Some(_) => {
+                has(|file| file.saved != Saved::Never || names::is_pointer(file.name()))
+                    || self.is_deleted(&step.key.series, all)
+            }
+        }
+    }
+
+    /// Whether a series' last committed step is gone, with no later one complete. Some jobs delete before they write.
+    fn is_deleted(&self, series: &str, all: &[Judged<'_>]) -> bool {
+        let saved = self.series[series].saved;
+        saved.is_some()
+            && !all
+                .iter()
+                .any(|step| step.key.series == series && step.problem.is_none() && step.key.order() >= saved)
+    }
+
+    fn assemble(&mut self, selected: &[&Judged<'_>], all: &[Judged<'_>], gang: Gang) -> Option<Plan> {
+        let is_state = |file: &Item<'_>| !names::is_text(file.path());
+        let has_state = all
+            .iter()
+            .flat_map(|step| &step.group.files)
+            .any(|file| is_state(file) && !file.is_new());
+        self.had_state |= has_state;
+        // Once the job has deleted its weights, a new log or metrics file must not displace the checkpoint that has them.
+        let emptied = (self.had_state && !has_state) || self.series.keys().any(|series| self.is_deleted(series, all));
+        let is_new = |Judged { key, group, .. }: &Judged<'_>| match emptied {
+            true => group
+                .files
+                .iter()
+                .any(|file| file.is_new() && (is_state(file) || gang.clean || !key.is_loose())),
+            false => group.is_new() || (gang.clean && group.incidental.iter().any(Item::is_new)),
+        };
+        let newest = selected
+            .iter()
+            .filter(|step| is_new(step))
+            .max_by_key(|step| (step.group.is_new(), step.key.order(), step.key.directory.is_some()))?;
+        let unfinished = all
+            .iter()
+            .find(|step| step.key.is_loose() && step.problem.is_some() && self.automatic);
+        let mut files: BTreeMap<u32, Vec<Entry>> = BTreeMap::new();
+        for Judged { group, problem, .. } in selected.iter().copied().chain(unfinished) {
+            let kept = group
+                .files
+                .iter()
+                .filter(|file| problem.is_none() || file.saved != Saved::Never);
+            for (item, incidental) in kept
+                .map(|file| (file, problem.is_some()))
+                .chain(group.incidental.iter().map(|file| (file, true)))
+            {
+                files.entry(item.rank).or_default().push(Entry {
+                    incidental,
+                    ..item.entry.clone()
+                });
+            }
+        }
+        let step = match newest.key.step {
+            _ if !newest.group.is_new() => Step::Same,
+            Some(step) => Step::Named(step),
+            None if !emptied
+                && selected
+                    .iter()
+                    .any(|step| step.key.step.is_some() && !step.group.files.is_empty()) =>
+            {
+                Step::Same
+            }
+            None => Step::Next,
+        };
+        Some(Plan {
+            name: newest.name().to_owned(),
+            step,
+            files,
+        })
+    }
+
+    fn select<'a, 'b>(&self, judged: &'b [Judged<'a>]) -> Vec<&'b Judged<'a>> {
+        let complete = || judged.iter().filter(|step| step.problem.is_none());
+        // Trainer loads its best checkpoint at the end.
+        let newest = complete()
+            .filter(|step| !step.superseded)
+            .flat_map(|step| &step.group.files);
+        let referred: BTreeSet<_> = newest.filter_map(|file| file.entry.refers_to.as_deref()).collect();
+        let is_referred = |step: &Judged<'_>| {
+            step.key
+                .parent_and_name()
+                .is_some_and(|(_, name)| referred.contains(name))
+        };
+        complete()
+            .filter(|step| !step.superseded || !self.series[&step.key.series].marked || is_referred(step))
+            .collect()
+    }
+
+    /// The newest problem of each series that is making no progress.
+    fn problems(
+        &self,
+        judged: &[Judged<'_>],
+        selected: &[&Judged<'_>],
+        gang: Gang,
+    ) -> BTreeMap<String, (Patience, Warning)> {
+        let advancing: BTreeSet<_> = selected
+            .iter()
+            .filter(|step| step.group.is_new())
+            .map(|step| &step.key.series)
+            .collect();
+        let mut problems = BTreeMap::new();
+        for step in judged.iter().filter(|step| !step.superseded) {
+            let (group, invalid) = (&step.group, self.invalid.contains_key(&step.key));
+            let restless = group.incidental.iter().find(|file| {
+                file.saved == Saved::Never && !names::is_log(file.path()) && !names::is_media(file.path())
+            });
+            let text = match (&step.problem, restless) {
+                _ if advancing.contains(&step.key.series) && !invalid && !gang.ended => continue,
+                (Some(problem), _) => format!("{} is not protected: {problem}", step.name()),
+                (None, Some(file)) if advancing.is_empty() => {
+                    format!("{} is not protected: it is open or keeps changing", file.path())
+                }
+                (None, _) => continue,
+            };
+            let patience = match group
+                .files
+                .iter()
+                .chain(&group.temporary)
+                .any(|item| item.age == Age::Writing)
+            {
+                _ if invalid || gang.ended || step.problem.is_none() => Patience::None,
+                true => Patience::Writing,
+                false => Patience::Idle,
+            };
+            let warning = Warning {
+                step: step.key.step.unwrap_or(0),
+                text,
+            };
+            if invalid || !problems.contains_key(&step.key.series) {
+                problems.insert(step.key.series.clone(), (patience, warning));
+            }
+        }
+        problems
+    }
+}
+
+/// A path that could not be restored.
+fn clash(listings: &[Listing]) -> Option<&str> {
+    let paths = || group::items(listings).map(|item| item.path());
+    let directories: BTreeSet<_> = paths().filter_map(|path| path.strip_suffix('/')).collect();
+    paths().find(|path| directories.contains(path))
+}

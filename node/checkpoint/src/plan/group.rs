@@ -1,0 +1,242 @@
+//! Sorts the gang's files into groups that are only useful whole.
+//!
+//! A group is a step's or a framework's directory with its pointer files, the files of one directory that share a step number, or
+//! all remaining files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
+
+use super::framework::marks_directory;
+use crate::names;
+use crate::platform::Kind;
+use crate::record::Origin;
+use crate::scan::{Entry, Listing, Saved};
+
+/// An entry on one rank.
+#[derive(Clone, Copy)]
+pub(super) struct Item<'a> {
+    pub(super) rank: u32,
+    pub(super) entry: &'a Entry,
+}
+
+impl Deref for Item<'_> {
+    type Target = Entry;
+
+    fn deref(&self) -> &Entry {
+        self.entry
+    }
+}
+
+impl<'a> Item<'a> {
+    pub(super) fn path(&self) -> &'a str {
+        &self.entry.stat.path
+    }
+
+    pub(super) fn name(&self) -> &'a str {
+        names::split(self.path()).1
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.saved != Saved::Current
+    }
+}
+
+pub(super) type Order = Option<(Option<u64>, u64)>;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    /// What the groups of successive steps have in common.
+    pub(super) series: String,
+    /// Some jobs count steps within each epoch.
+    epoch: Option<u64>,
+    pub(super) step: Option<u64>,
+    /// With its trailing slash; empty for the top level.
+    pub(super) directory: Option<String>,
+}
+
+impl Key {
+    fn of_directory(parent: &str, name: &str) -> Self {
+        let step = names::step(name, false).or_else(|| name.parse().ok());
+        let directory = format!("{parent}{name}/");
+        // Only the step and the epoch count up. Other digits, as in `fold1-step-9`, name a series of their own.
+        let counter = ["global_step", "step", "iter", "epoch", "checkpoint", "ckpt"]
+            .iter()
+            .filter_map(|word| name.find(word))
+            .min();
+        let (fixed, counting) = name.split_at(counter.unwrap_or(0));
+        let series = step.map_or_else(
+            || directory.clone(),
+            |_| format!("{parent}{fixed}{}/", names::without_digits(counting)),
+        );
+        Self {
+            series,
+            epoch: names::number_after(name, "epoch"),
+            step,
+            directory: Some(directory),
+        }
+    }
+
+    /// Its position in its series.
+    pub(super) fn order(&self) -> Order {
+        self.step.map(|step| (self.epoch, step))
+    }
+
+    pub(super) fn is_loose(&self) -> bool {
+        self.step.is_none() && self.directory.is_none()
+    }
+
+    pub(super) fn parent_and_name(&self) -> Option<(&str, &str)> {
+        Some(names::split(self.directory.as_ref()?.strip_suffix('/')?))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Group<'a> {
+    pub(super) files: Vec<Item<'a>>,
+    pub(super) incidental: Vec<Item<'a>>,
+    /// Entries under a temporary name, which will join the group when renamed.
+    pub(super) temporary: Vec<Item<'a>>,
+    /// Pointer files beside its directory, whatever they name now.
+    pub(super) pointers: Vec<Item<'a>>,
+}
+
+impl Group<'_> {
+    pub(super) fn is_written(&self) -> bool {
+        self.files.iter().any(|file| file.origin == Origin::Written)
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.files.iter().any(Item::is_new)
+    }
+}
+
+pub(super) fn items(listings: &[Listing]) -> impl Iterator<Item = Item<'_>> {
+    (0..)
+        .zip(listings)
+        .flat_map(|(rank, listing)| listing.entries.iter().map(move |entry| Item { rank, entry }))
+}
+
+/// Every rank has a copy of each restored file. One rank answers for it, until any rank rewrites or deletes its copy.
+fn distinct(listings: &[Listing]) -> Vec<Item<'_>> {
+    let mut intact: BTreeMap<&str, usize> = BTreeMap::new();
+    for item in items(listings).filter(|item| item.origin != Origin::Written) {
+        *intact.entry(item.path()).or_default() += 1;
+    }
+    let counts = |item: &Item<'_>| match item.origin {
+        Origin::Shared(rank) => rank % listings.len() as u32 == item.rank && intact[item.path()] == listings.len(),
+        Origin::Written | Origin::Own => item.stat.kind != Kind::Unsupported,
+    };
+    items(listings).filter(counts).collect()
+}
+
+/// Directories that look like a step but hold other steps, as in `bert-epoch3/checkpoint-500`.
+fn runs<'a>(items: &[Item<'a>]) -> BTreeSet<&'a str> {
+    let mut runs = BTreeSet::new();
+    for path in items
+        .iter()
+        .filter(|item| item.stat.kind == Kind::Directory)
+        .map(Item::path)
+    {
+        let mut steps = path
+            .rmatch_indices('/')
+            .filter_map(|(end, _)| Some((&path[..end], names::step(names::split(&path[..end]).1, false)?)));
+        let innermost = steps.next().map(|(_, step)| step);
+        runs.extend(
+            steps
+                .filter(|(_, step)| Some(*step) != innermost)
+                .map(|(outer, _)| outer),
+        );
+    }
+    runs
+}
+
+/// The outermost directory that forms a group, and whether the way there has a temporary name.
+fn enclosing(path: &str, marked: &BTreeSet<&str>, runs: &BTreeSet<&str>) -> (Option<Key>, bool) {
+    if marked.contains("") {
+        return (
+            Some(Key {
+                directory: Some(String::new()),
+                ..Key::default()
+            }),
+            false,
+        );
+    }
+    for (end, _) in path.match_indices('/') {
+        let (parent, name) = names::split(&path[..end]);
+        let renamed = names::final_name(name);
+        let key = Key::of_directory(parent, renamed.unwrap_or(name));
+        let is_marked =
+            marked.contains(&path[..=end]) || key.directory.as_deref().is_some_and(|path| marked.contains(path));
+        if is_marked || (names::step(name, false).is_some() && !runs.contains(&path[..end])) {
+            return (Some(key), renamed.is_some());
+        }
+        if renamed.is_some() {
+            return (None, true);
+        }
+    }
+    (None, false)
+}
+
+pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
+    let (pointers, others): (Vec<_>, Vec<_>) = distinct(listings)
+        .into_iter()
+        .partition(|item| names::is_pointer(item.name()));
+    let marked = others
+        .iter()
+        .filter(|item| marks_directory(item.name()))
+        .map(|item| names::split(item.path()).0)
+        .collect();
+    let (mut groups, mut directories) = (BTreeMap::<Key, Group<'_>>::new(), BTreeMap::new());
+    let runs = runs(&others);
+    for item in others.into_iter().chain(pointers.clone()) {
+        let (parent, name) = names::split(item.path());
+        let (inside, in_temporary) = directories
+            .entry(parent)
+            .or_insert_with(|| enclosing(parent, &marked, &runs))
+            .clone();
+        let temporary = in_temporary || (inside.is_none() && names::final_name(name).is_some());
+        if item.stat.kind == Kind::Directory && !temporary {
+            continue;
+        }
+        let pointee = || {
+            let target = item.refers_to.as_deref().filter(|_| names::is_pointer(name))?;
+            let named = |key: &&Key| {
+                key.parent_and_name().is_some_and(|(above, name)| {
+                    above == parent && (name == target || (key.step.is_some() && key.step == target.parse().ok()))
+                })
+            };
+            groups.keys().find(named).cloned()
+        };
+        let numbered = || {
+            let step = Some(names::step(name, listings.len() > 1)?);
+            Some(Key {
+                series: format!("{parent}*"),
+                epoch: names::number_after(name, "epoch"),
+                step,
+                directory: None,
+            })
+        };
+        let key = inside.or_else(pointee).or_else(numbered).unwrap_or_default();
+        let incidental = item.incidental
+            && (key.is_loose() || names::is_log(name) || names::is_media(name) || names::is_table(name));
+        let group = groups.entry(key).or_default();
+        match (temporary, incidental) {
+            (true, _) => group.temporary.push(item),
+            (false, true) => group.incidental.push(item),
+            (false, false) => group.files.push(item),
+        }
+    }
+    let mut beside: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    pointers
+        .into_iter()
+        .for_each(|pointer| beside.entry(names::split(pointer.path()).0).or_default().push(pointer));
+    for (key, group) in &mut groups {
+        group.pointers.extend(
+            key.parent_and_name()
+                .and_then(|(parent, _)| beside.get(parent))
+                .into_iter()
+                .flatten(),
+        );
+    }
+    groups
+}

@@ -1,0 +1,236 @@
+//! Judges whether a group is complete, using what earlier steps of its series looked like.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::framework::{self, Proof, declares};
+use super::group::{Group, Item, Key, Order};
+use crate::names::{self, COMMIT_MARKER};
+use crate::record::Origin;
+use crate::scan::{Age, SETTLED_MS};
+
+/// How long a step may lack a usual file before the job is taken to have stopped writing it.
+const SHORT_MS: u64 = 60_000;
+
+/// The gang at the time of a scan.
+#[derive(Clone, Copy)]
+pub(super) struct Gang {
+    pub(super) nodes: usize,
+    pub(super) devices: usize,
+    /// Every rank has ended.
+    pub(super) ended: bool,
+    /// Every rank has ended with exit code 0.
+    pub(super) clean: bool,
+    pub(super) now_ms: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Series {
+    /// Ranks that have written any of its steps.
+    writers: BTreeSet<u32>,
+    /// Ranks that have declared any of its steps.
+    declarers: BTreeSet<u32>,
+    /// The weight files, without digits, that all its committed steps have.
+    usual: Option<BTreeSet<String>>,
+    /// Since when steps have lacked one of those.
+    short_since_ms: Option<u64>,
+    /// The most per-process files in a step of this attempt.
+    processes: usize,
+    /// When a step of this attempt was first complete on the ranks known to write.
+    first_complete_ms: Option<u64>,
+    /// Its steps end with a marker, so one without is unfinished.
+    pub(super) marked: bool,
+    /// The highest step seen committed.
+    pub(super) saved: Order,
+}
+
+impl Series {
+    pub(super) fn learn(&mut self, key: &Key, group: &Group<'_>, proof: &Result<Proof, String>) {
+        if !key.is_loose() {
+            // Restored files count only for declared steps, whose writers nothing else reveals.
+            let counts = |item: &&Item<'_>| item.origin == Origin::Written || *proof == Ok(Proof::Declared);
+            self.writers.extend(
+                group
+                    .files
+                    .iter()
+                    .chain(&group.temporary)
+                    .filter(counts)
+                    .map(|item| item.rank),
+            );
+        }
+        self.marked |= proof.as_ref().is_ok_and(|proof| *proof > Proof::Plain);
+        if !group.files.is_empty() && !group.is_new() {
+            if key.order() > self.saved {
+                let found = weights(group);
+                self.usual = Some(self.usual.take().map_or_else(|| found.clone(), |usual| &usual & &found));
+                (self.saved, self.short_since_ms) = (key.order(), None);
+            } else if key.step.is_none() {
+                self.short_since_ms = None;
+            }
+        }
+        self.declarers.extend(
+            group
+                .files
+                .iter()
+                .filter(|file| declares(file) && file.origin == Origin::Written)
+                .map(|file| file.rank),
+        );
+    }
+
+    /// A job may pause, or be stopped, between saving its model and saving its optimizer.
+    fn check_usual(&mut self, key: &Key, group: &Group<'_>, gang: Gang) -> Result<(), String> {
+        let absent = self
+            .usual
+            .as_ref()
+            .filter(|_| key.order() > self.saved)
+            .and_then(|usual| usual.difference(&weights(group)).next().cloned());
+        let is_stale =
+            |file: &&Item<'_>| !file.is_new() && file.name().starts_with("optim") && names::is_weights(file.path());
+        let stale = group
+            .files
+            .iter()
+            .find(is_stale)
+            .filter(|_| framework::rewritten(group));
+        match absent.as_deref().or(stale.map(Item::path)) {
+            Some(path) if gang.ended || gang.now_ms < *self.short_since_ms.get_or_insert(gang.now_ms) + SHORT_MS => {
+                Err(format!(
+                    "it has no new {}, unlike earlier checkpoints",
+                    names::split(path).1
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that every rank which writes has written.
+    fn check_ranks(
+        &mut self,
+        group: &Group<'_>,
+        ranks: &BTreeSet<u32>,
+        proof: Proof,
+        gang: Gang,
+    ) -> Result<(), String> {
+        let declared: BTreeSet<u32> = group
+            .files
+            .iter()
+            .filter(|file| declares(file))
+            .map(|file| file.rank)
+            .collect();
+        if let Some(expected) = group.files.iter().find_map(|file| file.ranks) {
+            let found = declared.len();
+            return (found >= expected as usize)
+                .then_some(())
+                .ok_or_else(|| format!("only {found} of {expected} ranks have written it"));
+        }
+        let undeclared = self
+            .declarers
+            .difference(&declared)
+            .filter(|_| proof == Proof::Declared);
+        if let Some(rank) = self.writers.difference(ranks).chain(undeclared).next() {
+            return Err(format!("rank {rank} has not written its shard"));
+        }
+        // Only time tells a rank that never writes from one that is late. Plain files have rested that long already.
+        let waited = gang.now_ms >= *self.first_complete_ms.get_or_insert(gang.now_ms) + SETTLED_MS;
+        match ranks.len() == gang.nodes || waited || gang.ended || proof == Proof::Plain {
+            true => Ok(()),
+            false => Err("other ranks may still write it".to_owned()),
+        }
+    }
+
+    /// Returns why the group is not complete.
+    pub(super) fn judge(&mut self, key: &Key, group: &Group<'_>, proof: Proof, gang: Gang) -> Result<(), String> {
+        let ranks: BTreeSet<u32> = group.files.iter().map(|file| file.rank).collect();
+        let is_loose = key.is_loose();
+        let awaited = |item: &&Item<'_>| {
+            (item.age < Age::Settled && !item.incidental) || !(is_loose || ranks.contains(&item.rank))
+        };
+        if let Some(item) = group.temporary.iter().find(awaited) {
+            return Err(format!("{} has not been renamed", item.path()));
+        }
+        if self.marked && proof == Proof::Plain && !is_loose {
+            return Err("it lacks the completion marker that other steps have".to_owned());
+        }
+        let mut needed = Age::Settled;
+        if matches!(proof, Proof::Marker | Proof::Barrier) {
+            let processes = framework::processes(group, gang.nodes)?;
+            if processes.unwrap_or(0) < self.processes {
+                return Err("fewer processes have written it than earlier steps".to_owned());
+            }
+            // Fewer processes than GPUs is legal, but the rest may also be late.
+            let all_processes = processes.is_none_or(|count| count >= gang.devices || count == self.processes);
+            // With markers only in subdirectories, another subdirectory may follow.
+            let at_top = |file: &Item<'_>| {
+                key.directory
+                    .as_deref()
+                    .is_some_and(|top| top.starts_with(names::split(file.path()).0))
+            };
+            if all_processes && (self.usual.is_some() || group.files.iter().any(at_top)) {
+                needed = Age::Stable;
+            }
+            check_files(group, needed, gang)?;
+            self.processes = processes.unwrap_or(0);
+        } else {
+            check_files(group, needed, gang)?;
+        }
+        if key.step.is_none() && !gang.clean {
+            check_rewrites(group)?;
+        }
+        if proof != Proof::Declared && !gang.clean {
+            self.check_usual(key, group, gang)?;
+        }
+        if proof == Proof::Barrier {
+            Ok(())
+        } else {
+            self.check_ranks(group, &ranks, proof, gang)
+        }
+    }
+}
+
+fn weights(group: &Group<'_>) -> BTreeSet<String> {
+    group
+        .files
+        .iter()
+        .map(Item::path)
+        .filter(|path| names::is_weights(path))
+        .map(names::without_digits)
+        .collect()
+}
+
+fn check_files(group: &Group<'_>, needed: Age, gang: Gang) -> Result<(), String> {
+    let mut declarations: Vec<_> = group.files.iter().filter(|file| declares(file)).collect();
+    declarations.sort_by_key(|file| file.stat.modified_ns);
+    let declarations: BTreeMap<_, _> = declarations.into_iter().map(|file| (file.rank, file)).collect();
+    for file in &group.files {
+        // Lightning's checkpoint is this one file.
+        let self_contained = file.whole == Some(true) && file.path().ends_with(".ckpt");
+        let problem = match declarations.get(&file.rank) {
+            Some(marker) if marker.name() == COMMIT_MARKER && file.stat.modified_ns > marker.stat.modified_ns => {
+                "changed after `holdfast checkpoint commit`"
+            }
+            Some(marker) if marker.age > Age::Open => continue,
+            _ if file.age <= Age::Open => "is still open for writing",
+            _ if file.whole == Some(false) => "is truncated",
+            _ if file.age >= needed || (self_contained && file.age == Age::Stable) => continue,
+            _ if gang.ended => "may have been cut short when the workload stopped",
+            _ => "never stays unchanged for 3 s",
+        };
+        return Err(format!("{} {problem}", file.path()));
+    }
+    Ok(())
+}
+
+/// Shards that are overwritten in place, such as `rank0.pt` and `rank1.pt`, must all be new or all be old.
+fn check_rewrites(group: &Group<'_>) -> Result<(), String> {
+    let mut families: BTreeMap<String, BTreeMap<u32, bool>> = BTreeMap::new();
+    for file in group.files.iter().filter(|file| !names::is_text(file.path())) {
+        *families
+            .entry(names::without_digits(file.path()))
+            .or_default()
+            .entry(file.rank)
+            .or_default() |= file.is_new();
+    }
+    let touched = families.values().filter(|ranks| ranks.values().any(|new| *new));
+    match touched.flatten().find(|(_, new)| !**new) {
+        Some((rank, _)) => Err(format!("rank {rank} has not rewritten its shard")),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,425 @@
+//! Real directories through the scanner and the planner, with a hand-driven clock.
+
+use std::fs;
+use std::path::PathBuf;
+
+use holdfast_storage::disk::RealDisk;
+
+use super::*;
+use crate::platform::{Linux, Platform};
+use crate::record::Origin;
+use crate::scan::Scanner;
+
+const ZIP: &str = "PK\x03\x04 data PK\x05\x06 and the end record..";
+
+struct Job {
+    root: tempfile::TempDir,
+    scanners: Vec<Scanner>,
+    planner: Planner,
+    now_ms: u64,
+    end: Option<End>,
+    warning: String,
+    writes: u64,
+}
+
+impl Job {
+    fn new(ranks: u32) -> Self {
+        let (root, scanners) = (
+            tempfile::tempdir().unwrap(),
+            (0..ranks).map(|_| Scanner::default()).collect(),
+        );
+        Self {
+            root,
+            scanners,
+            planner: Planner::new(true, ranks),
+            now_ms: 0,
+            end: None,
+            warning: String::new(),
+            writes: 0,
+        }
+    }
+
+    /// Paths begin with the rank.
+    fn path(&self, path: &str) -> PathBuf {
+        self.root.path().join(path)
+    }
+
+    /// Writes `path` or `path<content`, for each word.
+    fn write(&mut self, files: &str) {
+        for file in files.split(' ') {
+            let (path, content) = file.split_once('<').unwrap_or((file, ZIP));
+            let path = self.path(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, content).unwrap();
+            // Real time stands almost still here.
+            self.writes += 1;
+            Linux.set_modified(&path, self.writes * 1_000_000_000).unwrap();
+        }
+    }
+
+    fn restore(&mut self, path: &str, from: u32) {
+        for rank in 0..self.scanners.len() {
+            self.write(&format!("{rank}/{path}"));
+            let stamp = Linux.stat(&self.path(&rank.to_string()), path).unwrap().stamp;
+            self.scanners[rank]
+                .record
+                .restored
+                .insert(path.to_owned(), (stamp, Origin::Shared(from)));
+        }
+    }
+
+    /// Lets time pass, and returns the files of the last checkpoint committed in it.
+    fn after(&mut self, seconds: u64) -> String {
+        let mut committed = Vec::new();
+        for _ in 0..seconds * 5 {
+            self.now_ms += 200;
+            let scan = |(rank, scanner): (usize, &mut Scanner)| {
+                scanner
+                    .scan(
+                        &RealDisk,
+                        &Linux,
+                        &self.root.path().join(rank.to_string()),
+                        self.now_ms,
+                        self.end,
+                    )
+                    .unwrap()
+            };
+            let listings: Vec<_> = self.scanners.iter_mut().enumerate().map(scan).collect();
+            let (plan, warning) = self.planner.plan(&listings, self.now_ms);
+            self.warning = warning.text;
+            let Some(plan) = plan else { continue };
+            committed.clear();
+            for (rank, files) in plan.files {
+                committed.extend(files.iter().map(|file| format!("{rank}/{}", file.stat.path)));
+                self.scanners[rank as usize].record.committed = files
+                    .into_iter()
+                    .map(|file| (file.stat.path, file.stat.stamp))
+                    .collect();
+            }
+        }
+        committed.sort();
+        committed.join(" ")
+    }
+}
+
+#[test]
+fn each_framework_commits_with_its_last_file_and_not_before() {
+    for (ranks, early, last) in [
+        (
+            1,
+            "0/checkpoint-4/training_args.bin 0/checkpoint-4/rng_state.pth",
+            r#"0/checkpoint-4/trainer_state.json<{"grad_norm":NaN}"#,
+        ),
+        (
+            1,
+            "0/checkpoint-4/optimizer.pt 0/checkpoint-4/trainer_state.json<{",
+            "0/checkpoint-4/trainer_state.json<{}",
+        ),
+        (
+            2,
+            "0/out/checkpoint-4/rng_state_0.pth 0/out/checkpoint-4/trainer_state.json<{}",
+            "1/out/checkpoint-4/rng_state_1.pth",
+        ),
+        (1, "0/epoch=1-step=8.ckpt<PK\x03\x04cut", "0/epoch=1-step=8.ckpt"),
+        (
+            2,
+            "0/last.ckpt/__0_0.distcp 1/last.ckpt/__1_0.distcp 0/last.ckpt/.metadata",
+            "0/last.ckpt/meta.pt",
+        ),
+        (2, "0/any/__0_0.distcp 1/any/__1_0.distcp", "0/any/.metadata"),
+        (2, "0/__0_0.distcp 0/__0.metadata 1/__1_0.distcp", "1/__1.metadata"),
+        (1, "0/global_step9/mp_rank_00_model_states.pt", "0/latest<global_step9"),
+        (
+            2,
+            "0/tag/bf16_zero_pp_rank_0_mp_rank_00_optim_states.pt 0/latest<tag",
+            "1/tag/bf16_zero_pp_rank_1_mp_rank_00_optim_states.pt",
+        ),
+        (
+            2,
+            "0/iter_0000100/mp_rank_00/model_optim_rng.pt 1/iter_0000100/mp_rank_01/model_optim_rng.pt",
+            "0/latest_checkpointed_iteration.txt<100",
+        ),
+        (
+            2,
+            r#"0/step-007/a 0/step-007/manifest.json<{"holdfast_ranks":2}"#,
+            "1/step-007/manifest.json",
+        ),
+    ] {
+        let mut job = Job::new(ranks);
+        job.write(early);
+        assert_eq!(job.after(11), "", "{early}");
+        assert!(job.warning.contains("is not protected"), "{early}");
+        job.write(last);
+        let all: BTreeSet<_> = early
+            .split(' ')
+            .chain([last])
+            .map(|file| file.split('<').next().unwrap())
+            .collect();
+        assert_eq!(job.after(1), Vec::from_iter(all).join(" "));
+        assert_eq!(job.warning, "");
+    }
+}
+
+#[test]
+fn orbax_commits_when_its_directory_is_renamed() {
+    let mut job = Job::new(1);
+    job.write("0/5.orbax-checkpoint-tmp/_CHECKPOINT_METADATA 0/5.orbax-checkpoint-tmp/state/d");
+    assert_eq!(job.after(5), "");
+    fs::rename(job.path("0/5.orbax-checkpoint-tmp"), job.path("0/5")).unwrap();
+    assert_eq!(job.after(1), "0/5/_CHECKPOINT_METADATA 0/5/state/d");
+}
+
+#[test]
+fn a_series_keeps_its_newest_and_best_steps_and_never_an_unmarked_one() {
+    let mut job = Job::new(1);
+    job.write("0/checkpoint-1/trainer_state.json<{} 0/checkpoint-2/trainer_state.json<{} 0/checkpoint-11/model.bin");
+    job.write(r#"0/checkpoint-10/trainer_state.json<{"best_model_checkpoint":"out/checkpoint-1"} 0/config.json"#);
+    assert_eq!(
+        job.after(5),
+        "0/checkpoint-1/trainer_state.json 0/checkpoint-10/trainer_state.json 0/config.json"
+    );
+}
+
+#[test]
+fn a_rank_that_has_written_is_awaited_and_one_that_never_has_is_not() {
+    let mut job = Job::new(3);
+    job.write("0/step-1/manifest.json");
+    assert_eq!(job.after(2), "");
+    fs::create_dir_all(job.path("1/step-1.tmp")).unwrap();
+    assert_eq!(job.after(30), "");
+    fs::remove_dir(job.path("1/step-1.tmp")).unwrap();
+    job.write("1/step-1/manifest.json");
+    assert_eq!(job.after(1), "0/step-1/manifest.json 1/step-1/manifest.json");
+    job.write("0/step-2/manifest.json");
+    assert_eq!(job.after(30), "");
+    assert_eq!(job.warning, "step-2 is not protected: rank 1 has not written its shard");
+}
+
+#[test]
+fn plain_files_commit_together_once_closed_and_at_rest() {
+    let mut job = Job::new(1);
+    job.write("0/model.pt 0/optimizer.pt 0/train.log");
+    let open = |name| fs::File::options().append(true).open(job.path(name)).unwrap();
+    let (writer, _log) = (open("0/optimizer.pt"), open("0/train.log"));
+    assert_eq!(job.after(20), "");
+    assert!(job.warning.ends_with("optimizer.pt is still open for writing"));
+    drop(writer);
+    assert_eq!(job.after(2), "");
+    assert_eq!(job.after(2), "0/model.pt 0/optimizer.pt 0/train.log");
+    job.write("0/train.log<more");
+    assert_eq!(job.after(5), "", "a log alone is no checkpoint");
+}
+
+#[test]
+fn a_progress_file_delays_nothing_for_long_but_restless_weights_are_reported() {
+    for (restless, committed, warning) in [
+        ("0/status.json", "0/model.pt 0/status.json", ""),
+        (
+            "0/model.pt",
+            "",
+            "model.pt is not protected: model.pt never stays unchanged for 3 s",
+        ),
+    ] {
+        let mut job = Job::new(1);
+        job.write("0/model.pt");
+        let all: String = (0..12)
+            .map(|_| {
+                job.write(restless);
+                job.after(1)
+            })
+            .collect();
+        assert_eq!((all.as_str(), job.warning.as_str()), (committed, warning));
+    }
+}
+
+#[test]
+fn shards_overwritten_in_place_are_never_mixed() {
+    for (first, partial, rest) in [
+        ("0/rank0.pt 1/rank1.pt", "0/rank0.pt", "1/rank1.pt"),
+        (
+            "0/d/__0_0.distcp 1/d/__1_0.distcp 0/d/.metadata",
+            "1/d/__1_0.distcp",
+            "0/d/__0_0.distcp 0/d/.metadata",
+        ),
+        (
+            "0/d/w 0/d/.holdfast-commit 1/d/w 1/d/.holdfast-commit",
+            "0/d/w 0/d/.holdfast-commit 1/d/w",
+            "1/d/.holdfast-commit",
+        ),
+    ] {
+        let mut job = Job::new(2);
+        job.write(first);
+        let whole = job.after(4);
+        assert_eq!(whole.split(' ').count(), first.split(' ').count());
+        job.write(partial);
+        assert_eq!(job.after(30), "", "{partial}");
+        job.write(rest);
+        assert_eq!(job.after(4), whole);
+    }
+}
+
+#[test]
+fn no_commit_drops_what_is_being_replaced() {
+    let mut job = Job::new(1);
+    job.write("0/last.pt 0/checkpoint-1/trainer_state.json<{}");
+    assert_ne!(job.after(4), "");
+    job.write("0/last.pt<PK\x03\x04cut 0/checkpoint-2/trainer_state.json<{}");
+    assert_eq!(job.after(5), "");
+    for step in ["0/checkpoint-1", "0/checkpoint-2"] {
+        fs::remove_dir_all(job.path(step)).unwrap();
+    }
+    job.write("0/last.pt 0/checkpoint-3/training_args.bin");
+    assert_eq!(job.after(5), "");
+}
+
+#[test]
+fn restored_files_are_kept_once_until_any_rank_rewrites_or_deletes_them() {
+    let mut job = Job::new(2);
+    for (path, from) in [("kept.pt", 3), ("deleted.pt", 1), ("last.pt", 1)] {
+        job.restore(path, from);
+    }
+    assert_eq!(job.after(5), "");
+    fs::remove_file(job.path("0/deleted.pt")).unwrap();
+    job.write("0/last.pt");
+    assert_eq!(job.after(4), "0/last.pt 1/kept.pt");
+}
+
+#[test]
+fn last_writes_count_unless_they_may_have_been_cut_short() {
+    let cut_tensors = "0/m.safetensors<\x1c\0\0\0\0\0\0\0{\"w\":{\"data_offsets\":[0,4]}}123";
+    for (end, file, commits) in [
+        (End::Clean, "0/state<1", true),
+        (End::Interrupted, "0/state<1", true),
+        (End::Interrupted, "0/state<", false),
+        (End::Killed, "0/state<1", false),
+        (End::Killed, "0/model.pt", true),
+        (End::Clean, "0/model.pt<PK\x03\x04cut", false),
+        (End::Clean, cut_tensors, false),
+        (End::Killed, &format!("{cut_tensors}4"), true),
+    ] {
+        let mut job = Job::new(1);
+        job.write(file);
+        job.end = Some(end);
+        assert_eq!(
+            (!job.after(1).is_empty(), job.warning.is_empty()),
+            (commits, commits),
+            "{end:?} {file}"
+        );
+    }
+}
+
+#[test]
+fn symlinks_and_undeclared_leases_are_reported() {
+    let mut job = Job::new(1);
+    job.planner = Planner::new(false, 1);
+    job.write("0/model.pt 0/step-1/manifest.json");
+    std::os::unix::fs::symlink(job.path("0/step-1"), job.path("0/link")).unwrap();
+    assert_eq!(job.after(1), "0/step-1/manifest.json");
+    assert!(job.warning.starts_with("link is not protected: symlinks"));
+    assert_eq!(job.after(11), "");
+    assert_eq!(
+        job.warning,
+        "model.pt is not protected: the lease was created without --checkpoints"
+    );
+}
+
+#[test]
+fn a_later_step_waits_for_everything_that_the_first_had() {
+    let zero = "0/t/zero_pp_rank_0_mp_rank_00_optim_states.pt";
+    for (ranks, first, partial, rest) in [
+        (
+            1,
+            "0/step_1/model.pt 0/step_1/adam.pt",
+            "0/step_2/model.pt",
+            "0/step_2/adam.pt",
+        ),
+        (1, "0/model.pt 0/optimizer.pt", "0/model.pt", "0/optimizer.pt"),
+        (
+            1,
+            "0/step_1/a/x.distcp 0/step_1/a/.metadata 0/step_1/b/x.distcp 0/step_1/b/.metadata",
+            "0/step_2/a/x.distcp 0/step_2/a/.metadata",
+            "0/step_2/b/x.distcp 0/step_2/b/.metadata",
+        ),
+        (
+            1,
+            &format!("0/t/m_model_states.pt {zero} 0/latest<t"),
+            "0/t/m_model_states.pt 0/latest<t",
+            zero,
+        ),
+        (
+            1,
+            "0/t/m_model_states.pt 0/latest<t",
+            "0/t/m_model_states.pt",
+            "0/latest<t",
+        ),
+        (
+            2,
+            "0/step-1/manifest.json 1/step-1/manifest.json",
+            "0/step-2/manifest.json 1/step-2/a",
+            "1/step-2/manifest.json",
+        ),
+        (
+            1,
+            "0/bert-epoch3/checkpoint-1/trainer_state.json<{}",
+            "0/bert-epoch3/checkpoint-2/model.bin",
+            "0/bert-epoch3/checkpoint-2/trainer_state.json<{}",
+        ),
+    ] {
+        let mut job = Job::new(ranks);
+        job.write(first);
+        assert_ne!(job.after(4), "", "{first}");
+        job.write(partial);
+        assert_eq!(job.after(20), "", "{partial}");
+        job.write(rest);
+        assert!(job.after(4).contains(rest.split(['<', ' ']).next().unwrap()), "{rest}");
+    }
+}
+
+#[test]
+fn protection_continues_past_other_tags_new_epochs_and_unfinished_side_files() {
+    for (first, second, seconds, expected) in [
+        (
+            "0/best/m_model_states.pt 0/latest<best",
+            "0/last/m_model_states.pt 0/latest<last",
+            1,
+            "0/best/m_model_states.pt 0/last/m_model_states.pt 0/latest",
+        ),
+        (
+            "0/epoch_0_step_9/.holdfast-commit",
+            "0/epoch_1_step_1/.holdfast-commit",
+            1,
+            "0/epoch_1_step_1/.holdfast-commit",
+        ),
+        (
+            "0/config.json",
+            "0/side.npz<PK\x03\x04cut 0/checkpoint-1/trainer_state.json<{}",
+            1,
+            "0/checkpoint-1/trainer_state.json 0/config.json",
+        ),
+        (
+            "0/step1.pt 0/best_step1.pt",
+            "0/step2.pt",
+            64,
+            "0/best_step1.pt 0/step1.pt 0/step2.pt",
+        ),
+    ] {
+        let mut job = Job::new(1);
+        job.write(first);
+        assert_ne!(job.after(4), "");
+        job.write(second);
+        assert_eq!(job.after(seconds), expected);
+    }
+}
+
+#[test]
+fn metrics_and_logs_do_not_displace_weights_that_the_job_has_deleted() {
+    for (side, end) in [("0/metrics.json", None), ("0/train.log", Some(End::Clean))] {
+        let mut job = Job::new(1);
+        job.write("0/model.pt");
+        assert_eq!(job.after(4), "0/model.pt");
+        fs::remove_file(job.path("0/model.pt")).unwrap();
+        job.write(side);
+        job.end = end;
+        assert_eq!(job.after(5), "");
+    }
+}

@@ -1,0 +1,196 @@
+//! What checkpoints need from the operating system beyond reading and writing. The simulator has its own implementation.
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use holdfast_executor::supervisor::record::{self, EXIT_FILE, ExitRecord};
+use holdfast_proto::placement::Exit;
+use nix::libc;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+
+/// Most entries in one node's checkpoint directory, and most bytes of their paths: a listing must fit in one message.
+const ENTRIES_MAX: usize = 200_000;
+const PATH_BYTES_MAX: usize = 32 << 20;
+/// Checkpoints leave 5 % of the disk free for the Raft log, up to this much.
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// From `asm-generic/fcntl.h`.
+const F_SETSIG: libc::c_int = 10;
+
+/// The type of a directory entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub enum Kind {
+    /// A regular file.
+    File,
+    /// A directory; its path ends in `/`.
+    Directory,
+    /// A symlink, a special file, or a name that is not UTF-8.
+    Unsupported,
+}
+
+/// An entry of a checkpoint directory.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Stat {
+    /// Relative to that directory.
+    pub path: String,
+    /// Its type.
+    pub kind: Kind,
+    /// Its size.
+    pub bytes: u64,
+    /// Modification time, in nanoseconds since 1970.
+    pub modified_ns: u64,
+    /// Changes whenever the content may have.
+    pub stamp: u64,
+}
+
+/// How a workload ended, which decides how far its last writes are trusted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub enum End {
+    /// Exit code 0.
+    Clean,
+    /// Another exit code.
+    Interrupted,
+    /// A signal.
+    Killed,
+    /// The node ended it or rebooted; unsynced data may be gone.
+    Vanished,
+}
+
+/// File metadata and process outcomes. All calls block.
+pub trait Platform: Send + Sync + 'static {
+    /// Lists everything below `root` without following links.
+    fn list(&self, root: &Path) -> io::Result<Vec<Stat>>;
+    /// Describes one entry.
+    fn stat(&self, root: &Path, path: &str) -> io::Result<Stat>;
+    /// Whether any process has the file open for writing.
+    fn is_open(&self, root: &Path, path: &str) -> bool;
+    /// Sets a file's modification time.
+    fn set_modified(&self, file: &Path, modified_ns: u64) -> io::Result<()>;
+    /// Bytes that checkpoints may still use on this directory's disk.
+    fn room(&self, directory: &Path) -> u64;
+    /// Classifies the exit of the run in this directory.
+    fn end(&self, run: &Path, exit: &Exit) -> End;
+}
+
+/// The real machine.
+pub struct Linux;
+
+fn describe(path: String, metadata: &Metadata) -> Stat {
+    let times = [
+        metadata.mtime(),
+        metadata.mtime_nsec(),
+        metadata.ctime(),
+        metadata.ctime_nsec(),
+    ]
+    .map(i64::cast_unsigned);
+    let mut hasher = blake3::Hasher::new();
+    for part in times.into_iter().chain([metadata.ino(), metadata.len()]) {
+        hasher.update(&part.to_le_bytes());
+    }
+    let mut stamp = [0; 8];
+    hasher.finalize_xof().fill(&mut stamp);
+    let (path, kind) = match metadata {
+        _ if path.contains(char::REPLACEMENT_CHARACTER) => (path, Kind::Unsupported),
+        file if file.is_file() => (path, Kind::File),
+        directory if directory.is_dir() => (path + "/", Kind::Directory),
+        _ => (path, Kind::Unsupported),
+    };
+    let modified = metadata
+        .modified()
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let modified_ns = modified.map_or(0, |time| time.as_nanos() as u64);
+    Stat {
+        path,
+        kind,
+        bytes: metadata.len(),
+        modified_ns,
+        stamp: u64::from_le_bytes(stamp),
+    }
+}
+
+/// The workload may delete anything while it is being listed.
+fn unless_deleted<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Platform for Linux {
+    fn list(&self, root: &Path) -> io::Result<Vec<Stat>> {
+        if root.is_symlink() {
+            return Err(io::Error::other("the checkpoint directory was replaced by a symlink"));
+        }
+        let (mut found, mut directories, mut path_bytes) = (Vec::new(), vec![String::new()], 0);
+        while let Some(directory) = directories.pop() {
+            for entry in unless_deleted(fs::read_dir(root.join(&directory)))?
+                .into_iter()
+                .flatten()
+            {
+                let entry = entry?;
+                let Some(metadata) = unless_deleted(entry.metadata())? else {
+                    continue;
+                };
+                let stat = describe(directory.clone() + &entry.file_name().to_string_lossy(), &metadata);
+                path_bytes += stat.path.len();
+                if found.len() == ENTRIES_MAX || path_bytes > PATH_BYTES_MAX {
+                    let limit = format!("more than {ENTRIES_MAX} files or {} MiB of paths", PATH_BYTES_MAX >> 20);
+                    return Err(io::Error::other(limit));
+                }
+                directories.extend((stat.kind == Kind::Directory).then(|| stat.path.clone()));
+                found.push(stat);
+            }
+        }
+        Ok(found)
+    }
+
+    fn stat(&self, root: &Path, path: &str) -> io::Result<Stat> {
+        Ok(describe(path.to_owned(), &root.join(path).symlink_metadata()?))
+    }
+
+    /// The kernel denies a read lease while a writer exists, mappings included. Without lease support, files count as closed.
+    fn is_open(&self, root: &Path, path: &str) -> bool {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty());
+        let Ok(file) = root.and_then(|root| rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)) else {
+            return false;
+        };
+        // SAFETY: the descriptor is open, and these commands take an integer.
+        let fcntl = |command, argument: libc::c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
+        // A writer that arrives during the lease signals us. The default, SIGIO, would kill the daemon; SIGURG is ignored.
+        if fcntl(F_SETSIG, libc::SIGURG) != 0 || fcntl(libc::F_SETLEASE, libc::F_RDLCK) != 0 {
+            return io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock;
+        }
+        fcntl(libc::F_SETLEASE, libc::F_UNLCK);
+        false
+    }
+
+    fn set_modified(&self, file: &Path, modified_ns: u64) -> io::Result<()> {
+        File::open(file)?.set_modified(UNIX_EPOCH + Duration::from_nanos(modified_ns))
+    }
+
+    fn room(&self, directory: &Path) -> u64 {
+        rustix::fs::statvfs(directory).map_or(u64::MAX, |disk| {
+            let reserve = (disk.f_blocks * disk.f_frsize / 20).min(RESERVE_BYTES_MAX);
+            (disk.f_bavail * disk.f_frsize).saturating_sub(reserve)
+        })
+    }
+
+    fn end(&self, run: &Path, exit: &Exit) -> End {
+        let record = record::read::<ExitRecord>(run, EXIT_FILE).ok().flatten();
+        let this_boot = record.filter(|record| record.boot_id == holdfast_executor::procfs::boot_id());
+        match (exit, this_boot.map(|record| (record.code, record.signal))) {
+            (Exit::Vanished | Exit::NotStarted | Exit::LaunchFailed(_), _) | (_, None) => End::Vanished,
+            // A shell reports its child's SIGKILL as 137.
+            (Exit::OutOfMemory, _) | (_, Some((Some(137), _))) => End::Killed,
+            (_, Some((Some(0), _))) => End::Clean,
+            (_, Some((Some(_), _))) => End::Interrupted,
+            _ => End::Killed,
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Which of a run's files were restored or committed. Kept beside its checkpoint directory, so that it survives a daemon restart.
+//!
+//! It is not fsynced: after a reboot nothing more is captured from the run.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use holdfast_storage::disk::{Disk, DiskFile, Open};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+
+const NAME: &str = "checkpoints.json";
+/// Twice the largest listing.
+const BYTES_MAX: u64 = 128 << 20;
+
+/// Where a file's content came from.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
+)]
+pub enum Origin {
+    /// This attempt wrote it.
+    Written,
+    /// Restored on every rank from this rank's shard.
+    Shared(u32),
+    /// Restored on this rank only; others have different content at this path.
+    Own,
+}
+
+/// Stamps by path.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) restored: BTreeMap<String, (u64, Origin)>,
+    pub(crate) committed: BTreeMap<String, u64>,
+}
+
+/// Reads up to `bytes` at `offset`; nothing on an error.
+pub(crate) fn read_part(file: &dyn DiskFile, offset: u64, bytes: u64) -> Vec<u8> {
+    let mut data = vec![0; bytes.min(file.size().unwrap_or(0)) as usize];
+    let read = file.read_at(&mut data, offset).unwrap_or(0);
+    data.truncate(read);
+    data
+}
+
+impl Record {
+    pub(crate) fn load(disk: &dyn Disk, run: &Path) -> Self {
+        let text = disk.open_beneath(run, NAME).map(|file| read_part(&*file, 0, BYTES_MAX));
+        text.ok()
+            .and_then(|text| serde_json::from_slice(&text).ok())
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn save(&self, disk: &dyn Disk, run: &Path) -> Result<()> {
+        let (path, temporary) = (run.join(NAME), run.join(NAME).with_extension("tmp"));
+        disk.open(&temporary, Open::Create)
+            .and_then(|file| file.write_at(&serde_json::to_vec(self)?, 0))
+            .and_then(|()| disk.rename(&temporary, &path))
+            .map_err(Error::at(&path))
+    }
+}

@@ -1,0 +1,163 @@
+//! Gives a shard another replica: the holder chooses a node, and that node fetches the chunks it lacks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use holdfast_proto::checkpoint::{Chunk, Shard};
+use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
+use holdfast_proto::node::{NodeRole, NodeStatus};
+use holdfast_storage::machine::State;
+use holdfast_transfer::manifest::digest_of;
+
+use crate::context::{Context, is_current, is_ready};
+use crate::error::{Error, Result};
+use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::rdma::READ_BYTES;
+use crate::store::claim::Claim;
+use crate::store::pack::PackWriter;
+use crate::store::{PACK_BYTES, PACKS_AT_ONCE, batches, total};
+use crate::wire::{Request, Round};
+
+/// Nodes tried for one replica before the failure is reported.
+const TARGETS_MAX: usize = 4;
+
+/// Nodes that could take a replica, best first. Empty only if there are no others at all.
+///
+/// Reachable nodes come first, then those in another zone than `holders`, those not draining, and those that hold the rank's last
+/// shard and so most chunks. Rendezvous hashing spreads the rest.
+pub(crate) fn targets(state: &State, lease: LeaseId, rank: u32, holders: &[NodeId]) -> Vec<NodeId> {
+    let zones: BTreeSet<_> = holders
+        .iter()
+        .filter_map(|node| Some(&state.nodes.get(node)?.spec.zone))
+        .collect();
+    let last = state
+        .checkpoints_of(lease)
+        .and_then(|set| set.list.last()?.shards.iter().find(|shard| shard.rank == rank));
+    let stores = state
+        .present_nodes()
+        .filter(|node| node.spec.role != NodeRole::Witness && node.status != NodeStatus::Joined);
+    let mut others: Vec<_> = stores
+        .map(|node| &node.spec)
+        .filter(|spec| !holders.contains(&spec.node))
+        .collect();
+    others.sort_by_cached_key(|spec| {
+        let warm = last.is_some_and(|shard| shard.holders.contains(&spec.node));
+        let weight = digest_of(
+            [lease.index, rank.into(), spec.node.0]
+                .map(u64::to_le_bytes)
+                .as_flattened(),
+        );
+        (
+            !is_ready(state, spec.node),
+            zones.contains(&spec.zone),
+            state.drains.contains_key(&spec.node),
+            !warm,
+            weight,
+        )
+    });
+    others.into_iter().take(TARGETS_MAX).map(|spec| spec.node).collect()
+}
+
+/// Sends a `Replicate` request to one target after another, and returns the one that succeeded or the first error.
+pub(crate) async fn to_any(context: &Context, targets: Vec<NodeId>, request: Request) -> Result<NodeId> {
+    let mut first = None;
+    for target in targets {
+        match context.call(target, request.clone()).await {
+            Ok(_) => return Ok(target),
+            Err(error) => first = first.or(Some(error)),
+        }
+    }
+    Err(first.unwrap_or(Error::Alone))
+}
+
+/// Makes this node a durable holder of a shard.
+pub(crate) async fn receive(
+    context: &Arc<Context>,
+    lease: LeaseId,
+    tenant: &TenantId,
+    shard: &Shard,
+    round: Option<(Fence, Round)>,
+) -> Result<()> {
+    let wanted = |state: &State| match round {
+        Some((fence, round)) => state.applied.index < round.since || is_current(state, lease, fence),
+        // Without a claim, only this node's view of the log keeps the shard from collection.
+        None => state.checkpoints_of(lease).is_some_and(|set| {
+            set.list
+                .iter()
+                .flat_map(|one| &one.shards)
+                .any(|known| known.root == shard.root)
+        }),
+    };
+    let claim = round.map(|(_, round)| Claim {
+        lease,
+        rank: shard.rank,
+        round,
+        root: shard.root,
+    });
+    let fetcher = Fetcher::new(
+        context,
+        lease,
+        tenant,
+        if round.is_some() { "replicate" } else { "repair" },
+    )
+    .await?;
+    let result = context.during(wanted, pull(&fetcher, shard, claim)).await;
+    fetcher.finish(result.unwrap_or(Err(Error::Fenced)))
+}
+
+async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<()> {
+    let (files, list, data) = fetcher.tree(shard).await?;
+    let pin = fetcher.store.pin();
+    let (store, pinned) = (fetcher.store.clone(), pin.clone());
+    let missing = fetcher.context.blocking(move |context| {
+        let chunks = files.into_iter().flat_map(|file| file.chunks);
+        let missing: Vec<_> = chunks.filter(|chunk| store.needs(&pinned, *chunk)).collect();
+        context.check_room(&store.directory, total(&missing))?;
+        claim.map_or(Ok(()), |claim| store.claim(claim))?;
+        // The file list goes first, so that a collection keeps what arrives of an interrupted transfer.
+        if list.iter().filter(|chunk| store.needs(&pinned, **chunk)).count() > 0 {
+            let mut writer = PackWriter::new(&store);
+            writer.append(&list, &data)?;
+            writer.seal()?;
+        }
+        Ok::<_, Error>(missing)
+    });
+    let missing = missing.await?;
+    fetcher.report(|transfer| {
+        (transfer.total_bytes, transfer.done_bytes) = (shard.bytes, shard.bytes.saturating_sub(total(&missing)))
+    });
+    let packs = stream::iter(batches(missing, PACK_BYTES, |chunk| chunk.bytes));
+    packs
+        .map(|chunks| pull_pack(fetcher, &shard.holders, chunks))
+        .buffer_unordered(PACKS_AT_ONCE)
+        .try_collect::<()>()
+        .await?;
+    drop(pin);
+    Ok(())
+}
+
+fn pull_pack<'a>(fetcher: &'a Fetcher, holders: &'a [NodeId], chunks: Vec<Chunk>) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let runtime = &fetcher.context.runtime;
+        let read = |batch: Vec<Chunk>| fetcher.data(holders, batch.clone()).map(|data| (batch, data));
+        let mut reads = stream::iter(batches(chunks, READ_BYTES, |chunk| chunk.bytes))
+            .map(read)
+            .buffered(READS_AT_ONCE / PACKS_AT_ONCE);
+        let mut writer = PackWriter::new(&fetcher.store);
+        let result = loop {
+            match reads.next().await {
+                Some((batch, Ok(data))) => {
+                    writer = runtime
+                        .blocking(move || writer.append(&batch, &data).map(|()| writer))
+                        .await?
+                }
+                Some((_, Err(error))) => break Err(error),
+                None => break Ok(()),
+            }
+        };
+        // After a failure too: the next try needs only the rest.
+        runtime.blocking(move || writer.seal()).await.and(result)
+    })
+}

@@ -1,0 +1,225 @@
+//! Lists one member's checkpoint directory, and tracks how long each file has been closed and unchanged.
+
+pub(crate) mod format;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use holdfast_storage::disk::Disk;
+
+use crate::names;
+use crate::platform::{End, Kind, Platform, Stat};
+use crate::record::{Origin, Record};
+
+/// Far longer than a tick of file timestamps, so that any later write changes the stamp.
+const STABLE_MS: u64 = 100;
+/// How long a plain file must rest.
+pub(crate) const SETTLED_MS: u64 = 3_000;
+/// A small file that has not rested for this long reports progress, and must not hold checkpoints back.
+const RESTLESS_MS: u64 = 10_000;
+/// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
+const WATCHED_MS: u64 = 2_000;
+const SMALL_BYTES: u64 = 1 << 20;
+
+/// How far a file is from being finished.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub enum Age {
+    /// Open for writing, and changed lately.
+    Writing,
+    /// Open for writing, but idle.
+    Open,
+    /// Closed, but changed since the last scan.
+    Fresh,
+    /// Closed and unchanged in two scans.
+    Stable,
+    /// Closed and unchanged for a few seconds.
+    Settled,
+}
+
+/// Whether a file is in the newest checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub enum Saved {
+    /// No.
+    Never,
+    /// With older content.
+    Outdated,
+    /// As it is.
+    Current,
+}
+
+/// One entry of a listing.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Entry {
+    pub(crate) stat: Stat,
+    pub(crate) age: Age,
+    /// Whether it is whole, if its format shows that.
+    pub(crate) whole: Option<bool>,
+    /// The checkpoint that its content names.
+    pub(crate) refers_to: Option<String>,
+    /// How many ranks write this step, if it is a manifest that says so.
+    pub(crate) ranks: Option<u32>,
+    /// A log or progress file: it travels with checkpoints, but neither causes nor delays one.
+    pub(crate) incidental: bool,
+    pub(crate) origin: Origin,
+    pub(crate) saved: Saved,
+}
+
+/// A member's checkpoint directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Listing {
+    pub(crate) entries: Vec<Entry>,
+    /// Set if the workload had ended before the scan.
+    pub(crate) end: Option<End>,
+}
+
+struct Tracked {
+    entry: Entry,
+    /// When it last changed or was closed.
+    changed_ms: u64,
+    /// When it appeared or was last settled.
+    rested_ms: u64,
+    largest: u64,
+}
+
+impl Tracked {
+    fn new(stat: &Stat, now_ms: u64) -> Self {
+        let entry = Entry {
+            stat: stat.clone(),
+            age: Age::Fresh,
+            whole: None,
+            refers_to: None,
+            ranks: None,
+            incidental: false,
+            origin: Origin::Written,
+            saved: Saved::Never,
+        };
+        Self {
+            entry,
+            changed_ms: now_ms,
+            rested_ms: now_ms,
+            largest: 0,
+        }
+    }
+
+    fn age(&mut self, open: bool, now_ms: u64) -> Age {
+        if !open && self.entry.age <= Age::Open {
+            self.changed_ms = now_ms;
+        }
+        match (open, now_ms.saturating_sub(self.changed_ms)) {
+            (true, ..SETTLED_MS) => Age::Writing,
+            (true, _) => Age::Open,
+            (false, ..STABLE_MS) => Age::Fresh,
+            (false, STABLE_MS..SETTLED_MS) => Age::Stable,
+            (false, _) => Age::Settled,
+        }
+    }
+
+    /// Death closes a file too. One that may have been cut short never settles, unless its format shows that it is whole.
+    fn final_age(&mut self, end: End, changed: bool, watched: bool) -> Age {
+        let entry = &mut self.entry;
+        let empty_weights = entry.stat.bytes == 0 && names::is_weights(&entry.stat.path);
+        let doubtful = match end {
+            End::Clean => false,
+            End::Interrupted => entry.age <= Age::Open || (changed && (!watched || entry.stat.bytes == 0)),
+            End::Killed | End::Vanished => entry.age <= Age::Open || changed,
+        };
+        if doubtful && empty_weights {
+            entry.whole = Some(false);
+        }
+        if doubtful && entry.whole != Some(true) {
+            Age::Stable
+        } else {
+            Age::Settled
+        }
+    }
+
+    fn classify(&mut self, record: &Record, now_ms: u64) {
+        let Stat { path, stamp, bytes, .. } = &self.entry.stat;
+        let restored = record.restored.get(path);
+        self.entry.origin = restored
+            .filter(|(then, _)| then == stamp)
+            .map_or(Origin::Written, |(_, origin)| *origin);
+        self.entry.saved = match record.committed.get(path).or(restored.map(|(then, _)| then)) {
+            None => Saved::Never,
+            Some(then) if then == stamp => Saved::Current,
+            Some(_) => Saved::Outdated,
+        };
+        if self.entry.origin != Origin::Written {
+            self.entry.age = Age::Settled;
+        }
+        if self.entry.age == Age::Settled {
+            self.rested_ms = now_ms;
+        }
+        self.largest = self.largest.max(*bytes);
+        let minor = || names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path));
+        self.entry.incidental =
+            names::is_log(path) || names::is_media(path) || (now_ms >= self.rested_ms + RESTLESS_MS && minor());
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Scanner {
+    tracked: BTreeMap<String, Tracked>,
+    /// The scan after the workload's end has happened, and ages are final.
+    ended: bool,
+    /// When the last scan was. Before the first, when watching began.
+    scanned_ms: u64,
+    pub(crate) record: Record,
+}
+
+impl Scanner {
+    pub(crate) fn new(record: Record, scanned_ms: u64) -> Self {
+        Self {
+            record,
+            scanned_ms,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn scan(
+        &mut self,
+        disk: &dyn Disk,
+        platform: &dyn Platform,
+        root: &Path,
+        now_ms: u64,
+        end: Option<End>,
+    ) -> io::Result<Listing> {
+        let found = platform.list(root)?;
+        let mut before = std::mem::take(&mut self.tracked);
+        for stat in found {
+            let known = before.remove(&stat.path);
+            let changed = known.as_ref().is_none_or(|known| known.entry.stat.stamp != stat.stamp);
+            let mut file = known.unwrap_or_else(|| Tracked::new(&stat, now_ms));
+            if changed {
+                (file.entry.stat, file.changed_ms) = (stat.clone(), now_ms);
+                // A long transfer may have passed since the last scan.
+                if file.entry.age == Age::Settled {
+                    file.rested_ms = now_ms;
+                }
+            }
+            if changed || (file.entry.age < Age::Settled && !self.ended) {
+                let is_file = stat.kind == Kind::File;
+                let open = is_file && end.is_none() && platform.is_open(root, &stat.path);
+                if is_file
+                    && !open
+                    && (changed || file.entry.age < Age::Stable)
+                    && format::is_known(&stat.path)
+                    && let Ok(opened) = disk.open_beneath(root, &stat.path)
+                {
+                    (file.entry.whole, file.entry.refers_to) = format::inspect(&*opened, &stat);
+                    file.entry.ranks = format::declared_ranks(&*opened, &stat);
+                }
+                file.entry.age = match end {
+                    Some(end) => file.final_age(end, changed, now_ms < self.scanned_ms + WATCHED_MS),
+                    None => file.age(open, now_ms),
+                };
+            }
+            file.classify(&self.record, now_ms);
+            self.tracked.insert(stat.path, file);
+        }
+        (self.ended, self.scanned_ms) = (end.is_some(), now_ms);
+        let entries = self.tracked.values().map(|file| file.entry.clone()).collect();
+        Ok(Listing { entries, end })
+    }
+}
