@@ -122,6 +122,7 @@ impl Archived {
             attempt: 0,
             members: Vec::new(),
             checkpoint_step: None,
+            failover: None,
         }
     }
 

@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use holdfast_base::join::{JoinAnswer, JoinRequest};
 use holdfast_client::wire::cluster::Disk;
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::replica::Replica;
+use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::{Cursor, Digest, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::rejection::Rejection;
@@ -261,4 +263,24 @@ pub trait MetricSource: Send + Sync + 'static {
 pub trait Footprint: Send + Sync + 'static {
     /// Bytes by part, and what is left on the disk.
     fn measure(&self) -> Disk;
+}
+
+/// A tar archive in pieces.
+#[doc(hidden)]
+pub type Archive = BoxStream<'static, io::Result<Bytes>>;
+
+/// Checkpoint data and transfers, from whichever nodes have them.
+#[doc(hidden)]
+pub trait Checkpoints: Send + Sync + 'static {
+    /// Streams the files that `rank` would be given.
+    fn archive(
+        &self,
+        lease: LeaseId,
+        tenant: TenantId,
+        checkpoint: ShardedCheckpoint,
+        rank: u32,
+    ) -> BoxFuture<'_, io::Result<Archive>>;
+
+    /// Lists running and recent transfers.
+    fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>>;
 }

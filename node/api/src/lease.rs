@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::{memory_advice, sentence};
+use holdfast_client::wire::checkpoint::Migration;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::{HistoryLine, LeaseHistory};
 use holdfast_client::wire::lease::{
@@ -21,6 +22,7 @@ use serde::Deserialize;
 
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
+use crate::checkpoint::failover;
 use crate::cluster::currency_of;
 use crate::command::issue;
 use crate::event::present;
@@ -192,6 +194,23 @@ pub async fn resize(
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
+/// Stops a lease with its grace period, replicates its last checkpoint, and resumes it on other nodes if there is room.
+#[utoipa::path(post, path = "/v1/leases/{lease}/migrate", tag = "leases", request_body = Migration,
+    params(("lease" = String, Path, description = "Lease ID")),
+    responses((status = 200, description = "Migration started", body = Applied)))]
+pub(crate) async fn migrate(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(id): Path<String>,
+    Posted(Migration { from }): Posted<Migration>,
+) -> Result<Response, Failure> {
+    let lease = id.parse()?;
+    Ok(issue(&api, &caller, request, Command::MigrateLease { lease, from })
+        .await?
+        .applied())
+}
+
 /// Where to begin in a lease's history.
 #[derive(Debug, Default, Deserialize)]
 pub struct HistoryQuery {
@@ -290,6 +309,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
             })
             .unwrap_or_default(),
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),
+        failover: failover(state, lease, now),
     }
 }
 

@@ -11,6 +11,7 @@ pub mod backend;
 pub mod backup;
 pub mod bill;
 pub mod body;
+mod checkpoint;
 pub mod cluster;
 pub mod command;
 pub mod delivery;
@@ -63,13 +64,16 @@ use holdfast_net::connection_limit::Places;
 use holdfast_proto::id::NodeId;
 use tokio::sync::Semaphore;
 
-use self::backend::{Admit, Committed, Footprint, Logs, MetricSource, Signing, Standing};
+use self::backend::{Admit, Checkpoints, Committed, Footprint, Logs, MetricSource, Signing, Standing};
 use self::event::beat::Beat;
 use self::event::ring::Ring;
 use self::gzip::Compressors;
 use self::metrics::Requests;
 use self::read::past::Past;
 use crate::delivery::Outlet;
+
+/// Checkpoint downloads served at once; each buffers several MiB.
+const DOWNLOADS_MAX: usize = 16;
 
 /// How much the interface takes on at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -175,6 +179,8 @@ pub struct Api {
     past: Arc<Past>,
     requests: Arc<Requests>,
     compressors: Arc<Compressors>,
+    downloads: Arc<Semaphore>,
+    checkpoints: Option<Arc<dyn Checkpoints>>,
 }
 
 impl Api {
@@ -190,7 +196,19 @@ impl Api {
             past: Arc::default(),
             requests: Arc::default(),
             compressors: Arc::default(),
+            downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
+            checkpoints: None,
             parts: Arc::new(parts),
+        }
+    }
+
+    /// Serves downloads and transfers too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_checkpoints(self, checkpoints: Arc<dyn Checkpoints>) -> Self {
+        Self {
+            checkpoints: Some(checkpoints),
+            ..self
         }
     }
 

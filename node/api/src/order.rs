@@ -32,6 +32,11 @@ pub fn command(order: LeaseOrder, tenant: TenantId) -> Command {
 pub(crate) fn fields(order: &LeaseOrder) -> Fields {
     let mut fields = Fields::default();
     fields.nodes = order.nodes;
+    fields.checkpoint_dir.clone_from(&order.checkpoint_dir);
+    fields.keep_checkpoints = order.keep_checkpoints_ms.map(Span);
+    fields.resume_from = order.resume_from;
+    fields.retries = Some(order.retries).filter(|retries| *retries > 0);
+    fields.rdma = order.rdma.then_some(true);
     fields
 }
 
@@ -63,7 +68,10 @@ pub(crate) fn plain(order: LeaseOrder, tenant: TenantId) -> CreateLease {
             environment: order.environment.clone().into_iter().collect(),
             folder: order.folder.clone(),
             image: None,
-            checkpoints: order.checkpoints,
+            checkpoints: order.checkpoints
+                || order.checkpoint_dir.is_some()
+                || order.keep_checkpoints_ms.is_some()
+                || order.resume_from.is_some(),
         },
         request: resources(order),
     }

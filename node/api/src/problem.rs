@@ -142,6 +142,7 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::TokenUnknown { .. }
         | Rejection::TenantUnknown { .. }
         | Rejection::LeaseUnknown { .. }
+        | Rejection::CheckpointUnknown { .. }
         | Rejection::ReservationUnknown { .. }
         | Rejection::SubscriptionUnknown { .. }
         | Rejection::WebhookUnknown { .. } => StatusCode::NOT_FOUND,
@@ -152,6 +153,7 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::FieldUnexpected { .. }
         | Rejection::NodesUneven { .. }
         | Rejection::NodesTooFew { .. }
+        | Rejection::FabricTooSmall { .. }
         | Rejection::PriceUnknown { .. }
         | Rejection::RequestTooOld { .. }
         | Rejection::RequestFromFuture { .. } => StatusCode::UNPROCESSABLE_ENTITY,

@@ -295,6 +295,9 @@ fn offered(state: &Machine, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> 
     if most < asked {
         return Err(Rejection::CannotFit { asked, most });
     }
+    if order.rdma {
+        state.check_fabric(&request, &conditions)?;
+    }
     if let Some(nodes) = order.nodes {
         state.check_node_count(&request, &conditions, nodes)?;
     }

@@ -20,8 +20,8 @@ use utoipa::openapi::{RefOr, Schema};
 use crate::auth::{Needs, require};
 use crate::problem::Failure;
 use crate::{
-    Api, backup, bill, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics, middleware, node,
-    preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
+    Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
+    middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 
 /// One endpoint.
@@ -49,6 +49,11 @@ pub fn table() -> Vec<Route> {
         route::<lease::__path_release, _, _>(Needs::Leases, lease::release),
         route::<lease::__path_renew, _, _>(Needs::Leases, lease::renew),
         route::<lease::__path_resize, _, _>(Needs::Leases, lease::resize),
+        route::<lease::__path_migrate, _, _>(Needs::Leases, lease::migrate),
+        route::<checkpoint::__path_list, _, _>(Needs::Reads, checkpoint::list),
+        route::<checkpoint::__path_download, _, _>(Needs::Leases, checkpoint::download),
+        route::<checkpoint::__path_delete, _, _>(Needs::Leases, checkpoint::delete),
+        route::<checkpoint::__path_transfers, _, _>(Needs::Reads, checkpoint::transfers),
         route::<lease::__path_history, _, _>(Needs::Reads, lease::history),
         route::<log::__path_logs, _, _>(Needs::Reads, log::logs),
         route::<bill::__path_bill, _, _>(Needs::Reads, bill::bill),

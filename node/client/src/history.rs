@@ -94,6 +94,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
                 list(&holders)
             )
         }
+        Event::CheckpointPassedOver { step: 0, reason, .. } => format!("warning: {reason}"),
         Event::CheckpointPassedOver { step, reason, .. } => format!("checkpoint at step {step} NOT saved: {reason}"),
         _ => return None,
     })
@@ -238,6 +239,7 @@ fn placement_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Opt
         Event::AllocationExited { node, exit, .. } => format!("workload on {} {}", named(*node), ended_how(exit)),
         Event::AttemptEnded { attempt, .. } => format!("attempt {attempt} ended"),
         Event::LeasePreempted { by, .. } => format!("spot lease preempted by {by}"),
+        Event::PlacementAbandoned { epoch, .. } => format!("epoch {epoch} is given up for a new placement"),
         Event::LeaseEvicted { node, .. } => format!("evicted from {} by a drain", named(*node)),
         Event::AllocationEnded { node, epoch, .. } => {
             format!("epoch {epoch} cleaned up on {}; its devices are free", named(*node))

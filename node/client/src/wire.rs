@@ -5,6 +5,7 @@
 //! added, never changed or removed, and a field that is not known is refused in requests and ignored in answers.
 
 pub mod bill;
+pub mod checkpoint;
 pub mod cluster;
 pub mod deliver;
 pub mod event;

@@ -144,6 +144,8 @@ impl Filter {
         match &record.event {
             Event::TenantSet { tenant, .. } | Event::LimitsSet { tenant, .. } => tenant == own,
             Event::TariffSet(_) => true,
+            // Checkpoints outlive the lease's record.
+            Event::FieldsSet(set) if let Some(checkpoints) = &set.fields.checkpoints => checkpoints.tenant == *own,
             Event::RequestRefused { .. } => record.request.is_some_and(|key| key.principal == self.caller.token.0),
             event => event.lease().is_some_and(|lease| self.belongs(state, lease, own)),
         }

@@ -121,6 +121,7 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
             "label": "n2", "zone": "a", "role": "replica",
             "address": { "host": "10.0.0.2", "main_port": 1, "lease_port": 2, "bulk_port": 3 } }),
         ),
+        ("post", "/v1/leases/{lease}/migrate") => Some(json!({})),
         _ => None,
     };
     let lease = if method == "delete" { ending } else { lease };
@@ -252,8 +253,8 @@ async fn every_documented_operation_answers_as_it_is_documented() {
             let fails = matches!(
                 (method.as_str(), path.as_str()),
                 ("delete", "/v1/tokens/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
-                    // It runs, so there is nothing to plan.
-                    | ("get", "/v1/leases/{lease}/preview")
+                    // This world stores no checkpoints.
+                    | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
             );
             assert_eq!(
                 status.is_success(),

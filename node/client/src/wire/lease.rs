@@ -9,6 +9,8 @@ use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, Plan, Spread};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::checkpoint::FailoverView;
+
 /// CPU or memory that an order leaves out: the default is reserved, and the workload may use its GPUs' share of the node.
 pub const NODE_SHARE: u32 = u32::MAX;
 /// CPU reserved for each device when an order names none: one core.
@@ -147,6 +149,21 @@ pub struct LeaseOrder {
     /// The work saves its state in `HOLDFAST_CHECKPOINT_DIR` and resumes from it.
     #[serde(default)]
     pub checkpoints: bool,
+    /// The directory in which the workload writes checkpoints; implies `checkpoints`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_dir: Option<String>,
+    /// How long checkpoints outlive the lease; 7 days when absent. Implies `checkpoints`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_checkpoints_ms: Option<u64>,
+    /// Start from the newest checkpoint of this lease; implies `checkpoints`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume_from: Option<LeaseId>,
+    /// Restarts after the workload's own failures.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retries: u32,
+    /// Place all nodes on one RDMA fabric, and point NCCL at it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rdma: bool,
 }
 
 /// What asks for nothing is left out: a node of an earlier version does not know it.
@@ -238,6 +255,11 @@ impl LeaseOrder {
             environment: BTreeMap::new(),
             folder: None,
             checkpoints: false,
+            checkpoint_dir: None,
+            keep_checkpoints_ms: None,
+            resume_from: None,
+            retries: 0,
+            rdma: false,
         }
     }
 }
@@ -353,6 +375,9 @@ pub struct LeaseView {
     pub members: Vec<MemberView>,
     /// Step of the newest saved state that is proven.
     pub checkpoint_step: Option<u64>,
+    /// What a failure would cost now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<FailoverView>,
 }
 
 /// One member of a lease's placement.

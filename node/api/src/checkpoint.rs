@@ -1,0 +1,212 @@
+//! `/v1/leases/{lease}/checkpoints` and `/v1/transfers`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
+use holdfast_base::error::chain;
+use holdfast_client::wire::checkpoint::{CheckpointList, CheckpointView, FailoverView, TransferList};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::problem::code;
+use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Shard, ShardedCheckpoint};
+use holdfast_proto::command::Command;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::state::{Lease, State as Machine};
+use serde::Deserialize;
+
+use crate::auth::Caller;
+use crate::body::Named;
+use crate::command::issue;
+use crate::problem::Failure;
+use crate::read::Reading;
+use crate::{Api, archive};
+
+/// Most transfers listed.
+const TRANSFERS_MAX: usize = 1_000;
+
+fn visible<'a>(state: &'a Machine, caller: &Caller, lease: LeaseId) -> Option<&'a CheckpointSet> {
+    state.checkpoints_of(lease).filter(|set| caller.sees(&set.tenant))
+}
+
+fn view(state: &Machine, checkpoint: &ShardedCheckpoint) -> CheckpointView {
+    let zones = |shard: &Shard| -> Vec<_> {
+        let holders = shard.holders.iter().filter_map(|node| state.nodes.get(node));
+        holders
+            .filter(|node| node.status == NodeStatus::Ready)
+            .map(|node| &node.spec.zone)
+            .collect()
+    };
+    let shards = checkpoint.shards.iter().map(zones);
+    CheckpointView {
+        checkpoint: checkpoint.clone(),
+        replicas: shards.clone().map(|zones| zones.len()).min().unwrap_or(0),
+        zones: shards.map(|zones| BTreeSet::from_iter(zones).len()).min().unwrap_or(0),
+    }
+}
+
+/// `None` if there is nothing to say, or if the lease's checkpoints predate cluster version 10 and so have no time.
+pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option<FailoverView> {
+    let (set, fields) = (state.checkpoints_of(lease.id()), state.lease_fields(lease.id()));
+    let newest = set.and_then(|set| state.restorable(set).ok().flatten());
+    let since = lease
+        .meter
+        .open
+        .map(|running| running.from.max(newest.map_or(Timestamp(0), |newest| newest.taken)));
+    let failover = FailoverView {
+        checkpoint: newest.map(|newest| newest.name.clone()),
+        would_lose_ms: since.map(|since| now.since(since).0),
+        zones: newest.map_or(0, |newest| view(state, newest).zones),
+        warning: fields.checkpoint_warning.clone().filter(|warning| !warning.is_empty()),
+        retries: fields.retries.unwrap_or(0),
+        retries_used: fields.retries_used.unwrap_or(0),
+    };
+    (failover != FailoverView::default() && (set.is_some() || lease.checkpoints.is_empty())).then_some(failover)
+}
+
+/// Lists a lease's checkpoints, which outlive it.
+#[utoipa::path(get, path = "/v1/leases/{lease}/checkpoints", tag = "leases", operation_id = "list_checkpoints",
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Checkpoints", body = CheckpointList)))]
+pub(crate) async fn list(
+    State(api): State<Api>,
+    caller: Caller,
+    reading: Reading,
+    Path(id): Path<String>,
+) -> Result<Response, Failure> {
+    let (state, lease) = (&reading.state, id.parse()?);
+    let set = visible(state, &caller, lease);
+    if let (None, Err(unknown)) = (set, caller.lease(state, &id)) {
+        archive::find(&api, &caller, lease).await?.ok_or(unknown)?;
+    }
+    let checkpoints = set
+        .iter()
+        .flat_map(|set| &set.list)
+        .rev()
+        .map(|checkpoint| view(state, checkpoint))
+        .collect();
+    let expires_ms = set.and_then(|set| set.expires).map(|at| at.0);
+    Ok(reading.answer(&CheckpointList {
+        lease,
+        expires_ms,
+        checkpoints,
+    }))
+}
+
+#[derive(Deserialize)]
+pub(crate) struct DownloadQuery {
+    id: Option<u64>,
+    #[serde(default)]
+    rank: u32,
+}
+
+/// Downloads a checkpoint: the union of its shards. The connection is broken off if any data fails verification.
+#[utoipa::path(get, path = "/v1/leases/{lease}/checkpoints/archive", tag = "leases", operation_id = "download_checkpoint",
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("id" = Option<u64>, Query, description = "Checkpoint ID (default: the newest)"),
+        ("rank" = Option<u32>, Query, description = "Whose file to take where ranks wrote the same path (default 0)")),
+    responses((status = 200, description = "A tar archive", content_type = "application/x-tar", body = Vec<u8>)))]
+pub(crate) async fn download(
+    State(api): State<Api>,
+    caller: Caller,
+    reading: Reading,
+    Path(id): Path<String>,
+    Query(query): Query<DownloadQuery>,
+) -> Result<Response, Failure> {
+    let lease = id.parse()?;
+    let unknown = || Failure::refused(Rejection::CheckpointUnknown { lease }, None);
+    let set = visible(&reading.state, &caller, lease).ok_or_else(unknown)?;
+    let checkpoint = set
+        .list
+        .iter()
+        .rfind(|one| query.id.is_none_or(|id| id == one.id))
+        .ok_or_else(unknown)?;
+    let busy = |_| {
+        Failure::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            code::BUSY,
+            "too many downloads on this node",
+        )
+    };
+    let slot = api.downloads.clone().try_acquire_owned().map_err(busy)?;
+    let opened = api.checkpoints.as_ref().ok_or_else(unknown)?.archive(
+        lease,
+        set.tenant.clone(),
+        checkpoint.clone(),
+        query.rank,
+    );
+    let archive = opened.await.map_err(|error| {
+        Failure::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            code::NODE_UNREACHABLE,
+            format!("cannot read the checkpoint: {}", chain(&error)),
+        )
+    })?;
+    let body = Body::from_stream(archive.inspect(move |_| {
+        let _held = &slot;
+    }));
+    Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
+}
+
+/// A misspelt parameter must not delete everything.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DeleteQuery {
+    id: Option<u64>,
+}
+
+/// Deletes the checkpoints of an ended lease.
+#[utoipa::path(delete, path = "/v1/leases/{lease}/checkpoints", tag = "leases", operation_id = "delete_checkpoints",
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("id" = Option<u64>, Query, description = "Checkpoint ID (default: all)")),
+    responses((status = 200, description = "Checkpoints deleted", body = Applied)))]
+pub(crate) async fn delete(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(lease): Path<String>,
+    Query(DeleteQuery { id }): Query<DeleteQuery>,
+) -> Result<Response, Failure> {
+    let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Delete { id }));
+    Ok(
+        issue(&api, &caller, request, Command::ChangeCheckpoints { lease, change })
+            .await?
+            .applied(),
+    )
+}
+
+#[derive(Deserialize)]
+pub(crate) struct TransferQuery {
+    lease: Option<String>,
+    limit: Option<usize>,
+}
+
+/// Lists running and recent checkpoint transfers, from the memory of the nodes that answer.
+#[utoipa::path(get, path = "/v1/transfers", tag = "leases", operation_id = "list_transfers",
+    params(("lease" = Option<String>, Query, description = "Filter by lease ID"),
+        ("limit" = Option<u32>, Query, description = "Maximum number of results (at most 1000)")),
+    responses((status = 200, description = "Transfers", body = TransferList)))]
+pub(crate) async fn transfers(
+    State(api): State<Api>,
+    caller: Caller,
+    Query(query): Query<TransferQuery>,
+) -> Result<Json<TransferList>, Failure> {
+    let lease: Option<LeaseId> = query.lease.as_deref().map(str::parse).transpose()?;
+    let mut transfers = match &api.checkpoints {
+        Some(checkpoints) => checkpoints.transfers().await,
+        None => Vec::new(),
+    };
+    transfers.retain(|transfer| caller.sees(&transfer.tenant) && lease.is_none_or(|lease| lease == transfer.lease));
+    transfers.sort_by_key(|transfer| (transfer.status != "running", Reverse(transfer.started_ms)));
+    transfers.truncate(query.limit.unwrap_or(TRANSFERS_MAX).min(TRANSFERS_MAX));
+    Ok(Json(TransferList { transfers }))
+}
