@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds holdfast as it is shipped: twice, the second time for what the first build was seen doing under load (profile-guided).
 # Against `cargo build --release`, 1,000 clients write a tenth more a second, for an eighth less CPU each. It takes twice as long.
-# usage: deploy/release.sh   (needs `rustup component add llvm-tools`; the last line is the program's path)
+# usage: deploy/release.sh   (needs cmake, libclang and `rustup component add llvm-tools`; the last line is the program's path)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ $# -eq 0 ] || { echo "usage: deploy/release.sh" >&2; exit 64; }
@@ -16,7 +16,7 @@ program=$CARGO_TARGET_DIR/$host/release/holdfast
 seen=$CARGO_TARGET_DIR/seen
 
 # With a target named, build scripts are compiled without these flags.
-build() { CARGO_ENCODED_RUSTFLAGS=$1 cargo build --release --locked --target "$host" -p holdfast-node --bin holdfast >&2; }
+build() { CARGO_ENCODED_RUSTFLAGS=$1 cargo build --release --locked --target "$host" -p holdfast-node --bin holdfast --features rdma >&2; }
 
 rm -rf "$seen"
 build "-Cprofile-generate=$seen"

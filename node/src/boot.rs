@@ -6,6 +6,7 @@
 
 mod api;
 mod bootstrap;
+mod checkpoints;
 pub mod device;
 mod disk;
 mod executor;

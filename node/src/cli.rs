@@ -8,6 +8,7 @@ pub mod amount;
 pub mod attach;
 pub mod backup;
 pub mod bill;
+mod checkpoint;
 pub mod cluster;
 pub mod console;
 pub mod daemon;
@@ -15,6 +16,7 @@ pub mod doctor;
 pub mod drain;
 pub mod error;
 pub mod event;
+mod failover;
 pub mod gpu;
 mod help;
 pub mod init;
@@ -46,6 +48,7 @@ mod tests;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use checkpoint::CheckpointCommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use cluster::ClusterCommand;
 use console::Console;
@@ -162,6 +165,18 @@ pub enum Command {
     /// Resize an elastic lease.
     #[command(after_help = show::RESIZE_HELP)]
     Resize(show::ResizeArgs),
+    /// Move a lease to other nodes.
+    ///
+    /// The workload gets SIGTERM and its grace period, then resumes from its last checkpoint, or from scratch if it has none. If no
+    /// other nodes have room, it may restart on the same ones.
+    Migrate(failover::MigrateArgs),
+    /// List a lease's checkpoints.
+    Checkpoints(show::ShowArgs),
+    /// Commit, download or delete checkpoints.
+    #[command(subcommand)]
+    Checkpoint(CheckpointCommand),
+    /// List checkpoint transfers with their progress and path.
+    Transfers(failover::TransfersArgs),
     /// Explain a lease's history and current state.
     Why(why::WhyArgs),
     /// List or follow cluster events.
@@ -276,6 +291,8 @@ fn reads(command: &Command) -> bool {
         | Command::Reservations
         | Command::Leases(_)
         | Command::Show(_)
+        | Command::Checkpoints(_)
+        | Command::Checkpoint(CheckpointCommand::List(_) | CheckpointCommand::Download(_))
         | Command::Logs(_)
         | Command::Why(_)
         | Command::Events(_)
@@ -294,6 +311,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Cluster(ClusterCommand::Restore(args)) => done(backup::restore(*args, daemon, console)),
         Command::Cluster(ClusterCommand::Recover(args)) => done(backup::recover(args, daemon, console)),
         Command::Cluster(ClusterCommand::BackupVerify { file }) => done(backup::verify(&file, console)),
+        Command::Checkpoint(CheckpointCommand::Commit(args)) => done(checkpoint::commit(&args, console)),
         Command::Doctor(args) => doctor::doctor(args, console),
         Command::Replay(args) => done(replay::replay(args, console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
@@ -344,6 +362,13 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Release(args) => show::release(args, client, console).await?,
         Command::Renew(args) => show::renew(args, client, console).await?,
         Command::Resize(args) => show::resize(args, client, console).await?,
+        Command::Migrate(args) => failover::migrate(args, client, console).await?,
+        Command::Transfers(args) => failover::transfers(args, client, console).await?,
+        Command::Checkpoints(args) | Command::Checkpoint(CheckpointCommand::List(args)) => {
+            checkpoint::list(args, client, console).await?
+        }
+        Command::Checkpoint(CheckpointCommand::Download(args)) => checkpoint::download(args, client, console).await?,
+        Command::Checkpoint(CheckpointCommand::Delete(args)) => checkpoint::delete(args, client, console).await?,
         Command::Why(args) => why::why(args, client, console).await?,
         Command::Events(args) => event::events(args, client, console).await?,
         Command::Subscribe(args) => subscribe::subscribe(args, client, console).await?,

@@ -36,6 +36,8 @@ pub struct Config {
     pub node: NodeConfig,
     /// Devices.
     pub devices: DeviceConfig,
+    /// The RDMA fabric.
+    pub rdma: RdmaConfig,
     /// The HTTP interface.
     pub api: ApiConfig,
     /// The event log.
@@ -93,6 +95,18 @@ pub struct DeviceConfig {
     /// Carry models of the hosts in this file: for measurements, so no file can ask for it.
     #[serde(skip)]
     pub model_hosts: Option<PathBuf>,
+}
+
+/// The RDMA fabric.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RdmaConfig {
+    /// Its name; by default the zone and the link layer.
+    pub fabric: Option<Name>,
+    /// Checkpoints may cross it unencrypted.
+    pub trusted: bool,
+    /// Its adapters; by default the fastest.
+    pub devices: Vec<String>,
 }
 
 /// The HTTP interface.
@@ -179,6 +193,7 @@ impl Default for Config {
             data: PathBuf::from("/var/lib/holdfast"),
             node: NodeConfig::default(),
             devices: DeviceConfig::default(),
+            rdma: RdmaConfig::default(),
             api: ApiConfig::default(),
             events: EventConfig::default(),
             webhooks: WebhookConfig::default(),

@@ -13,6 +13,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     #[cfg(feature = "planted")]
     plant();
+    // Otherwise libibverbs fails to destroy the objects of a removed adapter, and the binding panics.
+    #[cfg(feature = "rdma")]
+    // SAFETY: no other thread exists yet.
+    unsafe {
+        std::env::set_var("RDMAV_ALLOW_DISASSOC_DESTROY", "1");
+    }
     let mut arguments = std::env::args_os().skip(1);
     let first = arguments.next().unwrap_or_default();
     match first.to_str() {

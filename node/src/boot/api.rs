@@ -36,6 +36,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 
 use super::bootstrap::Beginning;
+use super::checkpoints::Served;
 use super::device::Devices;
 use super::disk::DiskHere;
 use super::storage::Storage;
@@ -55,9 +56,10 @@ pub(super) fn start(
     storage: &Storage,
     devices: &Devices,
     router: &Router,
+    checkpoints: Served,
 ) -> Result<watch::Sender<bool>, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-    let built = build(config, beginning, shared, storage, devices)?;
+    let built = build(config, beginning, shared, storage, devices)?.with_checkpoints(Arc::new(checkpoints));
     router.open_door(Arc::new(LaneService::new(&built)));
     dispatcher::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;

@@ -3,10 +3,9 @@
 //! The executor's thread calls in; whatever takes time (proposals, preparations) goes to a task. The rule: the permit is
 //! read before the duties, which the executor's own thread keeps by calling in that order.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use holdfast_base::error::chain;
+use holdfast_checkpoint::Engine;
 use holdfast_consensus::Propose;
 use holdfast_control::context::NodeKeeper;
 use holdfast_control::view::authority;
@@ -31,6 +30,7 @@ pub(super) struct ExecutorSurroundings {
     pub(super) state: ReadState,
     pub(super) keeper: Arc<NodeKeeper>,
     pub(super) propose: Arc<dyn Propose>,
+    pub(super) engine: Arc<Engine>,
     pub(super) starts: Starts,
     /// Devices that are here now.
     pub(super) devices: watch::Receiver<Vec<Device>>,
@@ -38,7 +38,6 @@ pub(super) struct ExecutorSurroundings {
     pub(super) gpus: Option<Gpus>,
     /// Their readings.
     pub(super) telemetry: SharedTelemetry,
-    pub(super) folder: PathBuf,
     pub(super) runtime: Handle,
 }
 
@@ -50,8 +49,7 @@ impl Surroundings for ExecutorSurroundings {
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties> {
         let state = (self.state)();
         let duties = duties(&state, self.me, runs);
-        let folder_of = |run: RunKey| self.folder.join(format!("lease-{run}")).join(CHECKPOINTS_DIR);
-        self.starts.follow(&state, runs, folder_of);
+        self.engine.follow(&state, runs, &mut self.starts);
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
@@ -70,8 +68,12 @@ impl Surroundings for ExecutorSurroundings {
     }
 
     fn propose(&mut self, command: Command) {
+        let hold = self.engine.hold(&command);
         let (propose, envelope) = (self.propose.clone(), by_node(self.me, command));
         self.runtime.spawn(async move {
+            if let Some(hold) = hold {
+                hold.await;
+            }
             // The applied state is the answer; what is lost is reported again.
             let outcome = propose.propose(envelope).await;
             tracing::debug!(?outcome, "executor report");
@@ -80,7 +82,7 @@ impl Surroundings for ExecutorSurroundings {
 
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
         let (gpus, inventory) = (self.gpus.clone(), self.devices.clone());
-        let preparing = self.starts.preparing();
+        let (engine, preparing) = (self.engine.clone(), self.starts.preparing());
         self.runtime.spawn(async move {
             if let Some(gpus) = gpus
                 && let Err(obstacle) = gpus.preflight(&order.work.allocation.devices).await
@@ -88,13 +90,18 @@ impl Surroundings for ExecutorSurroundings {
                 return done.done(Err(obstacle));
             }
             let here: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
-            done.done(prepare(&preparing, &order, &here).await);
+            done.done(prepare(&engine, &preparing, &order, &here).await);
         });
     }
 }
 
-/// Checks the devices, shows the coming fence to every gate, and brings the saved state.
-async fn prepare(preparing: &Preparing, order: &PrepareOrder, here: &[DeviceId]) -> Result<(), String> {
+/// Checks the devices and restores the checkpoint.
+async fn prepare(
+    engine: &Engine,
+    preparing: &Preparing,
+    order: &PrepareOrder,
+    here: &[DeviceId],
+) -> Result<(), String> {
     if let Some(missing) = order
         .work
         .allocation
@@ -108,8 +115,5 @@ async fn prepare(preparing: &Preparing, order: &PrepareOrder, here: &[DeviceId])
     tokio::fs::create_dir_all(&folder)
         .await
         .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
-    preparing
-        .prepare(order.run.lease, order.fence, &folder)
-        .await
-        .map_err(|error| chain(&error))
+    engine.prepare(order, preparing).await
 }

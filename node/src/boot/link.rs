@@ -6,6 +6,7 @@ use std::time::Duration;
 use holdfast_base::env::Clock;
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::Peer;
+use holdfast_checkpoint::pacing;
 use holdfast_consensus::acknowledged::FORGOT;
 use holdfast_consensus::agreement::Applied;
 use holdfast_consensus::compaction::Stored;
@@ -131,6 +132,7 @@ impl Link {
         let started = started.await.map_err(|error| DaemonError::failed(&error))?;
         let questions = KindRouter::default()
             .with(wire::kind::QUESTION, started.questions.clone())
+            .with(pacing::PING, Arc::new(pacing::Echo))
             .with(certificate::kind::ASKED, signer.clone())
             .with(discovery::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));
         self.router.register(Class::Control, Arc::new(questions));

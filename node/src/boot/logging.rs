@@ -20,6 +20,7 @@ const MOVED: &[(&str, &str)] = &[
     ("executor", "holdfast_executor"),
     ("net", "holdfast_net"),
     ("telemetry::task", "holdfast_control::telemetry"),
+    ("transfer", "holdfast_checkpoint"),
     ("transfer", "holdfast_transfer"),
     ("transfer::courier", "holdfast_transfer::replicator"),
     ("webhook::deliver", "holdfast_api::dispatcher"),

@@ -26,6 +26,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use super::bootstrap::Beginning;
+use super::checkpoints::Served;
 use super::link::{Link, NodeConsensus};
 use super::storage::Storage;
 use super::{api, device, genesis, recover, workloads};
@@ -182,7 +183,8 @@ impl Running {
         shared
             .replica
             .set_gate(Arc::new(move |envelope| gate.admits(&envelope.command)));
-        let worker = workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, &link.router)?;
+        let (worker, engine) =
+            workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, &link.router)?;
         workloads::start_duties(shared, beginning, duties, &worker);
         device::report(config, &devices, shared);
         let labels = config.node.labels.clone().unwrap_or_default().into_iter();
@@ -195,7 +197,15 @@ impl Running {
         certificate::keep_authority_key(shared, beginning.folder.part("identity").join("ca.key"));
         let (days, mib) = (config.events.retention_days, config.events.retention_mib);
         tokio::spawn(retention::run(storage.events.clone(), shared.state.clone(), days, mib));
-        let stop_api = api::start(config, beginning, shared, storage, &devices, &link.router)?;
+        let stop_api = api::start(
+            config,
+            beginning,
+            shared,
+            storage,
+            &devices,
+            &link.router,
+            Served(engine),
+        )?;
         Ok(Self {
             keeper,
             worker,

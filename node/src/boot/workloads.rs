@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_base::env::Clock;
+use holdfast_checkpoint::Engine;
 use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, LeaseRuntime};
 use holdfast_consensus::nodelease::{AskerSetup, Timing};
 use holdfast_control::context::{NodeKeeper, Shared};
@@ -15,27 +16,19 @@ use holdfast_executor::launch_config::Outfit;
 use holdfast_executor::procfs;
 use holdfast_executor::supervised::Supervised;
 use holdfast_executor::worker::Worker;
-use holdfast_net::Class;
 use holdfast_net::router::Router;
 use holdfast_proto::id::BootId;
 use holdfast_proto::limits::NODE_TTL_MS;
 use holdfast_proto::node::BootProof;
-use holdfast_storage::disk::{Disk, PrivateDisk};
-use holdfast_transfer::receive::Receiver;
-use holdfast_transfer::replica::Replica;
-use holdfast_transfer::replicator::Courier;
-use holdfast_transfer::starts::Starts;
-use holdfast_transfer::store::Store;
+use holdfast_storage::disk::Disk;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::mpsc;
 
 use super::bootstrap::Beginning;
+use super::checkpoints;
 use super::device::Devices;
 use super::executor::ExecutorSurroundings;
 use crate::cli::daemon::DaemonError;
-
-/// Bytes a second that checkpoints may take; they back off further when Raft's round trips grow.
-const BULK_BYTES_PER_S: u64 = 1 << 30;
 
 /// Starts the node lease, asking and answering.
 pub(super) fn start_keeper(
@@ -79,7 +72,7 @@ pub(super) fn start_executor(
     keeper: &Arc<NodeKeeper>,
     devices: &Devices,
     router: &Arc<Router>,
-) -> Result<Arc<Worker>, DaemonError> {
+) -> Result<(Arc<Worker>, Arc<Engine>), DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let folder = beginning.folder.part("executor");
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
@@ -103,40 +96,24 @@ pub(super) fn start_executor(
     core.gpus = devices.gpus();
     core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
         .map_err(|error| failed(&error))?;
-    let store = Store::open(Arc::new(PrivateDisk), beginning.folder.part("checkpoints"));
-    let store = Arc::new(store.map_err(|error| failed(&error))?);
-    let courier = Courier::<TokioRuntime>::new(
-        parts.me,
-        store.clone(),
-        parts.transport.clone(),
-        parts.clock.clone(),
-        BULK_BYTES_PER_S,
-    );
-    let known = Arc::new(Replica::new(parts.me, parts.state.clone(), parts.propose.clone()));
-    router.register(
-        Class::Transfer,
-        Arc::new(Receiver::<TokioRuntime>::new(store, known.clone())),
-    );
-    tokio::spawn(Starts::keep_house(courier.clone(), known.clone()));
-    let runtime = tokio::runtime::Handle::current();
-    let spawn = runtime.clone();
+    let (engine, starts) = checkpoints::start(parts, beginning, &folder, router).map_err(|error| failed(&error))?;
     let surroundings = ExecutorSurroundings {
         me: parts.me,
         state: parts.state.clone(),
         keeper: keeper.clone(),
         propose: parts.propose.clone(),
-        starts: Starts::new(courier, known, Arc::new(move |task| drop(spawn.spawn(task)))),
+        engine: engine.clone(),
+        starts,
         devices: devices.inventory(),
         gpus: devices.gpus(),
         telemetry: devices.telemetry(),
-        folder,
-        runtime,
+        runtime: tokio::runtime::Handle::current(),
     };
     let worker = Worker::start(core, parts.clock.clone(), surroundings).map_err(|error| failed(&error))?;
     let worker = Arc::new(worker);
     devices.load(worker.at_work());
     watch_executor(parts, &worker);
-    Ok(worker)
+    Ok((worker, engine))
 }
 
 /// Proposes what the node lease asks for.

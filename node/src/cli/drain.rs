@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use holdfast_base::duration;
+use holdfast_base::moment::{self, Moment};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::node::{DrainLease, DrainOrder, DrainView};
 use holdfast_client::{Client, segment};
@@ -36,6 +37,9 @@ pub struct DrainArgs {
     /// How long leases may keep running on the node.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "30m")]
     pub deadline: Span,
+    /// Act on a provider's interruption notice: stop all leases now, and record how long before this time that was.
+    #[arg(long, value_name = "WHEN", value_parser = moment::parse, conflicts_with_all = ["deadline", "watch"])]
+    pub terminates_at: Option<Moment>,
     /// Reason to record.
     #[arg(short = 'm', long = "reason", default_value = "")]
     pub reason: String,
@@ -47,6 +51,14 @@ pub struct DrainArgs {
     pub watch: bool,
 }
 
+fn notice(now_ms: u64, terminates_ms: u64) -> String {
+    let side = if now_ms <= terminates_ms { "before" } else { "after" };
+    format!(
+        "interruption notice handled {} {side} the termination time",
+        render::length(now_ms.abs_diff(terminates_ms))
+    )
+}
+
 /// Empties a node.
 ///
 /// # Errors
@@ -55,10 +67,16 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
     let path = format!("/v1/nodes/{}/drain", segment(&args.node));
     let name = render::plain(&args.node);
     if !args.watch {
-        let order = DrainOrder {
+        let mut order = DrainOrder {
             deadline_ms: args.deadline.0,
             reason: args.reason,
         };
+        if let Some(at) = args.terminates_at {
+            let now_ms = console.clock.wall_ms();
+            let notice = notice(now_ms, at.ms(now_ms, &console.zone).unwrap_or(0));
+            console.tell(&notice);
+            (order.deadline_ms, order.reason) = (0, format!("{} ({notice})", order.reason).trim().to_owned());
+        }
         let done: Applied = client.command(Method::POST, &path, &order).await?.body;
         if args.detach {
             return console.show(&done, |_, _| {

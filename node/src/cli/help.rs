@@ -4,8 +4,9 @@ use clap::{Command, CommandFactory};
 
 use super::Cli;
 
-const GROUPS: [(&str, &str); 7] = [
+const GROUPS: [(&str, &str); 8] = [
     ("Run jobs", "lease leases show logs why renew resize release"),
+    ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (
         "Find and reserve capacity",
         "gpus plan queue reserve reservations unreserve",

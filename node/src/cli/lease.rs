@@ -19,6 +19,7 @@ use super::error::{CliError, code};
 use super::interrupt::interrupted;
 use super::shape::ShapeArgs;
 use super::show::money;
+use super::which::{self, Which};
 use super::{amount, render};
 
 /// What happens at each moment, for `--help`.
@@ -64,9 +65,21 @@ pub struct LeaseArgs {
     /// Workload kind; recorded only, with no effect on how the lease runs.
     #[arg(long, value_enum, default_value = "job")]
     pub kind: KindWord,
-    /// Declare that the workload writes checkpoints to HOLDFAST_CHECKPOINT_DIR and resumes from them.
+    /// Replicate the checkpoints in HOLDFAST_CHECKPOINT_DIR to another zone, and restore them at each restart.
     #[arg(long)]
     pub checkpoints: bool,
+    /// Protect the checkpoints that the workload writes to this path; implies --checkpoints.
+    #[arg(long, value_name = "PATH", alias = "checkpoints-dir", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub checkpoint_dir: Option<String>,
+    /// Keep checkpoints this long after the lease ends, up to 90d; implies --checkpoints [default: 7d].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub keep_checkpoints: Option<Span>,
+    /// Start from the newest checkpoint of another lease; implies --checkpoints.
+    #[arg(long, value_name = "LEASE", value_parser = which::parse)]
+    pub resume_from: Option<Which>,
+    /// Restart up to N times when the workload itself fails; node and GPU faults do not count.
+    #[arg(long, value_name = "N", alias = "max-retries", default_value_t = 0)]
+    pub retries: u32,
     /// Set an environment variable; repeatable.
     #[arg(long, value_name = "NAME=VALUE", value_parser = assignment)]
     pub env: Vec<(String, String)>,
@@ -168,6 +181,9 @@ impl LeaseArgs {
         order.environment = self.env.into_iter().collect::<BTreeMap<_, _>>();
         order.folder = self.folder;
         order.checkpoints = self.checkpoints;
+        order.checkpoint_dir = self.checkpoint_dir;
+        order.keep_checkpoints_ms = self.keep_checkpoints.map(|span| span.0);
+        order.retries = self.retries;
         order.start_by_ms = start_by.transpose()?;
         Ok(order)
     }
@@ -178,8 +194,11 @@ impl LeaseArgs {
 /// # Errors
 /// When the cluster cannot be asked, says no, or the person does.
 pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let (yes, detach) = (args.yes, args.detach);
-    let order = args.order(console)?;
+    let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
+    let mut order = args.order(console)?;
+    if let Some(source) = source {
+        order.resume_from = Some(source.find(client).await?);
+    }
     if order.devices > 1 && order.models.iter().any(is_mig_profile) {
         console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
     }

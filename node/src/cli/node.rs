@@ -85,6 +85,14 @@ fn row(node: &NodeView) -> Vec<String> {
         notes.extend(host.driver_version.iter().map(|version| format!("driver {version}")));
         notes.extend(host.cuda_version.iter().map(|version| format!("CUDA {version}")));
         notes.extend(host.driver_problem.clone());
+        notes.extend(host.fabric.iter().map(|fabric| {
+            let rate = fabric
+                .ports
+                .first()
+                .map_or(0.0, |port| f64::from(port.rate_mbps) / 1000.0);
+            let trusted = if fabric.trusted { ", trusted" } else { "" };
+            format!("RDMA {} ({} × {rate} Gb/s{trusted})", fabric.name, fabric.ports.len())
+        }));
         if !host.unenforced_limits.is_empty() {
             notes.push(format!("limits not enforced: {}", host.unenforced_limits.join(" ")));
         }

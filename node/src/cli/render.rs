@@ -112,6 +112,18 @@ pub fn word(value: &impl serde::Serialize) -> String {
     }
 }
 
+/// A number of bytes in binary units.
+pub(super) fn size(bytes: u64) -> String {
+    match (bytes.max(1).ilog2() / 10).min(4) {
+        0 => format!("{bytes} B"),
+        power => format!(
+            "{:.1} {}iB",
+            bytes as f64 / (1_u64 << (10 * power)) as f64,
+            ["K", "M", "G", "T"][power as usize - 1]
+        ),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

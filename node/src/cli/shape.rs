@@ -79,6 +79,9 @@ pub struct ShapeArgs {
     /// Split the GPUs evenly over exactly N nodes: `16xh100 --nodes 2` is 8 on each.
     #[arg(long, value_name = "N", aliases = ["nnodes", "num-nodes"], conflicts_with = "single_node", value_parser = clap::value_parser!(u32).range(1..))]
     pub nodes: Option<u32>,
+    /// Place all nodes on one InfiniBand or RoCE fabric, and point NCCL at it.
+    #[arg(long)]
+    pub rdma: bool,
     /// Scheduling priority; higher goes first, and preempts lower if the operator enables it.
     #[arg(long, default_value_t = PRIORITY_DEFAULT)]
     pub priority: u8,
@@ -134,6 +137,7 @@ impl ShapeArgs {
     /// As [`PlaceArgs::order`].
     pub fn order(self, length_ms: u64, command: Vec<String>) -> Result<LeaseOrder, CliError> {
         let mut order = self.place.order(length_ms, command)?;
+        order.rdma = self.rdma;
         order.priority = self.priority;
         // One node needs no even split, so it also suits an elastic lease.
         order.single_node |= self.nodes == Some(1);

@@ -4,6 +4,7 @@ use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
 use holdfast_client::history::micros;
+use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseList, LeaseRenewal, LeaseSize, LeaseView, MemberView};
 use holdfast_proto::id::Name;
@@ -183,8 +184,27 @@ fn so_far(lease: &LeaseView) -> String {
     }
 }
 
+fn at_risk(failover: &FailoverView) -> String {
+    match (failover.would_lose_ms.map(render::length), &failover.checkpoint) {
+        (None, _) => String::new(),
+        (Some(time), None) => format!("would lose {time} of work and start from scratch"),
+        (Some(time), Some(name)) if failover.zones > 1 => format!("would lose {time} of work and resume from {name}"),
+        (Some(time), Some(name)) => {
+            format!("would lose {time} of work and resume from {name}, which is in one zone only")
+        }
+    }
+}
+
+fn retries(failover: &FailoverView) -> String {
+    match failover.retries {
+        0 => String::new(),
+        allowed => format!("{} of {allowed} used", failover.retries_used),
+    }
+}
+
 fn told(console: &Console<'_>, lease: &LeaseView) -> String {
     let when = |at: u64| render::when(at, &console.zone);
+    let failover = lease.failover.clone().unwrap_or_default();
     let mut text = render::fields(&[
         ("lease", lease.id.to_string()),
         ("tenant", lease.tenant.to_string()),
@@ -234,6 +254,9 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             "checkpoint step",
             lease.checkpoint_step.map(|step| step.to_string()).unwrap_or_default(),
         ),
+        ("failover", at_risk(&failover)),
+        ("retries", retries(&failover)),
+        ("warning", failover.warning.unwrap_or_default()),
         (
             "placement",
             if lease.epoch == 0 {

@@ -104,12 +104,16 @@ impl Status {
                 self.labels.of(*node)
             )),
             Event::LeaseThawed { node, .. } => Some(format!("Resumed: {} is reachable again", self.labels.of(*node))),
+            Event::FieldsSet(set) => set
+                .fields
+                .retries_used
+                .map(|used| format!("The workload failed; starting retry {used}")),
             Event::LeaseMigrating { reason, .. } => Some(format!("Rescheduling: {reason}")),
             Event::LeaseEnding {
                 reason: EndReason::Completed | EndReason::Failed,
                 ..
             }
-            | Event::FieldsSet(_)
+            | Event::PlacementAbandoned { .. }
             | Event::LeaseConditioned { .. }
             | Event::AllocationPrepared { .. }
             | Event::AllocationStarted { .. }

@@ -1,0 +1,109 @@
+//! Connects the checkpoint engine with the transport, the RDMA fabric and the API.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use holdfast_api::backend::{Archive, Checkpoints};
+use holdfast_checkpoint::platform::Linux;
+use holdfast_checkpoint::runtime::Runtime;
+use holdfast_checkpoint::{Engine, Setup, rdma};
+use holdfast_control::context::Shared;
+use holdfast_control::fabric;
+use holdfast_net::Class;
+use holdfast_net::router::Router;
+use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_storage::disk::PrivateDisk;
+use holdfast_transfer::receive::Receiver;
+use holdfast_transfer::replica::Replica;
+use holdfast_transfer::replicator::Courier;
+use holdfast_transfer::starts::{Spawn, Starts};
+use holdfast_transfer::store::{Store, StoreError};
+use openraft_rt_tokio::TokioRuntime;
+
+use super::bootstrap::Beginning;
+
+/// The protocol from before cluster version 10 has no backoff, so it keeps a cap.
+const OLDER_BYTES_PER_S: u64 = 1 << 30;
+
+/// Starts the engine, and the older protocol for upgrades.
+pub(super) fn start(
+    shared: &Shared,
+    beginning: &Beginning,
+    runs: &Path,
+    router: &Router,
+) -> Result<(Arc<Engine>, Starts), StoreError> {
+    let directory = beginning.folder.part("checkpoints");
+    let store = Arc::new(Store::open(Arc::new(PrivateDisk), directory.clone())?);
+    let (transport, clock) = (shared.transport.clone(), shared.clock.clone());
+    let courier = Courier::<TokioRuntime>::new(
+        shared.me,
+        store.clone(),
+        transport.clone(),
+        clock.clone(),
+        OLDER_BYTES_PER_S,
+    );
+    let replica = Arc::new(Replica::new(shared.me, shared.state.clone(), shared.propose.clone()));
+    tokio::spawn(Starts::keep_house(courier.clone(), replica.clone()));
+    let runtime = tokio::runtime::Handle::current();
+    let spawn: Spawn = Arc::new(move |task| drop(runtime.spawn(task)));
+
+    let (config, verbs) = (beginning.config.rdma.clone(), rdma::system());
+    if config.trusted && verbs.is_none() {
+        tracing::warn!("rdma.trusted is set, but this build lacks `--features rdma`; checkpoints use QUIC");
+    }
+    fabric::watch(
+        shared,
+        config.fabric.map(|name| name.to_string()),
+        config.trusted && verbs.is_some(),
+        config.devices,
+    );
+    let engine = Engine::start(Setup {
+        node: shared.me,
+        incarnation: shared.incarnation,
+        state: shared.state.clone(),
+        propose: shared.propose.clone(),
+        transport,
+        clock,
+        disk: Arc::new(PrivateDisk),
+        platform: Arc::new(Linux),
+        verbs,
+        runtime: Runtime::new::<TokioRuntime>(spawn.clone()),
+        stores: directory.join("chunks"),
+        runs: runs.to_owned(),
+    });
+    engine.protect_raft();
+    router.register(
+        Class::Transfer,
+        engine.service(Arc::new(Receiver::<TokioRuntime>::new(store, replica.clone()))),
+    );
+    Ok((engine, Starts::new(courier, replica, spawn)))
+}
+
+pub(super) struct Served(pub(super) Arc<Engine>);
+
+impl Checkpoints for Served {
+    fn archive(
+        &self,
+        lease: LeaseId,
+        tenant: TenantId,
+        checkpoint: ShardedCheckpoint,
+        rank: u32,
+    ) -> BoxFuture<'_, io::Result<Archive>> {
+        let archive = self.0.archive(lease, tenant, checkpoint, rank);
+        Box::pin(async {
+            Ok(archive
+                .await
+                .map_err(io::Error::other)?
+                .map_err(io::Error::other)
+                .boxed())
+        })
+    }
+
+    fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>> {
+        self.0.transfers()
+    }
+}

@@ -1,0 +1,240 @@
+//! `holdfast checkpoints` and `holdfast checkpoint commit`, `download` and `delete`.
+
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, thread};
+
+use clap::{Args, Subcommand};
+use holdfast_base::duration;
+use holdfast_base::interrupt::Interrupts;
+use holdfast_checkpoint::explicit::Declared;
+use holdfast_client::Client;
+use holdfast_client::wire::checkpoint::{CheckpointList, CheckpointView};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_proto::time::Span;
+use reqwest::Method;
+use serde_json::json;
+
+use super::console::Console;
+use super::error::{CliError, code};
+use super::interrupt::interrupted;
+use super::render;
+use super::show::ShowArgs;
+
+const COMMIT_POLL: Duration = Duration::from_millis(50);
+
+/// What to do with checkpoints.
+#[derive(Debug, Subcommand)]
+pub enum CheckpointCommand {
+    /// Declare a directory complete and wait until it is replicated; run this inside the workload.
+    Commit(CommitArgs),
+    /// List a lease's checkpoints.
+    #[command(alias = "ls")]
+    List(ShowArgs),
+    /// Download a checkpoint with all its shards.
+    #[command(alias = "get")]
+    Download(DownloadArgs),
+    /// Delete the checkpoints of an ended lease.
+    #[command(aliases = ["rm", "remove"])]
+    Delete(DeleteArgs),
+}
+
+/// A directory to commit.
+#[derive(Debug, Args)]
+pub struct CommitArgs {
+    /// The checkpoint; copied into HOLDFAST_CHECKPOINT_DIR first if it is elsewhere.
+    directory: PathBuf,
+    /// Return at once; the directory must then stay unchanged until it has been copied.
+    #[arg(long)]
+    no_wait: bool,
+    /// Exit with code 75 if it is not replicated within this time.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10m", conflicts_with = "no_wait")]
+    timeout: Span,
+}
+
+/// A checkpoint to download.
+#[derive(Debug, Args)]
+pub struct DownloadArgs {
+    #[command(flatten)]
+    of: ShowArgs,
+    /// A new or empty directory [default: the lease ID].
+    directory: Option<PathBuf>,
+    /// Checkpoint ID from `holdfast checkpoints` [default: the newest].
+    #[arg(long)]
+    id: Option<u64>,
+    /// Whose file to take where several ranks wrote the same path.
+    #[arg(long, default_value_t = 0)]
+    rank: u32,
+}
+
+/// Checkpoints to delete.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    #[command(flatten)]
+    of: ShowArgs,
+    /// Delete only this checkpoint ID.
+    #[arg(long)]
+    id: Option<u64>,
+}
+
+pub(super) fn commit(args: &CommitArgs, console: &mut Console<'_>) -> Result<(), CliError> {
+    let outside =
+        || CliError::Usage("HOLDFAST_CHECKPOINT_DIR is not set; run this command inside a workload".to_owned());
+    let root = (console.env)("HOLDFAST_CHECKPOINT_DIR").ok_or_else(outside)?;
+    let (failed, name) = (CliError::at(&args.directory), args.directory.display());
+    let declared = Declared::new(root.as_ref(), &args.directory).map_err(&failed)?;
+    let deadline_ms = console.clock.boot_ms().saturating_add(args.timeout.0);
+    while !args.no_wait && !declared.is_committed().map_err(&failed)? {
+        if console.clock.boot_ms() >= deadline_ms {
+            let told = format!(
+                "{name} is not replicated after {}; `holdfast show LEASE` gives the reason",
+                args.timeout
+            );
+            return Err(CliError::Interrupted {
+                told,
+                exit_code: code::UNKNOWN,
+            });
+        }
+        thread::sleep(COMMIT_POLL);
+    }
+    let status = if args.no_wait { "queued" } else { "committed" };
+    console.show(&json!({ "status": status }), |_, _| format!("{name} {status}"))
+}
+
+pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let lease = args.lease.find(client).await?;
+    let list: CheckpointList = client.get(&format!("/v1/leases/{lease}/checkpoints")).await?.body;
+    console.show(&list, |console, list| {
+        let rows = list.checkpoints.iter().map(
+            |CheckpointView {
+                 checkpoint,
+                 replicas,
+                 zones,
+             }| {
+                vec![
+                    checkpoint.id.to_string(),
+                    checkpoint.step.to_string(),
+                    checkpoint.name.clone(),
+                    render::size(checkpoint.shards.iter().map(|shard| shard.bytes).sum()),
+                    checkpoint.shards.len().to_string(),
+                    replicas.to_string(),
+                    zones.to_string(),
+                    render::when(checkpoint.taken.0, &console.zone),
+                ]
+            },
+        );
+        render::table(
+            console.width,
+            &["id", "step", "name", "size", "shards", "replicas", "zones", "taken"],
+            rows,
+        )
+    })?;
+    if let Some(expires_ms) = list.expires_ms {
+        console.tell(&format!("kept until {}", render::when(expires_ms, &console.zone)));
+    } else if list.checkpoints.is_empty() {
+        console.tell(&format!("{lease} has no checkpoints"));
+    }
+    Ok(())
+}
+
+pub(super) async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let lease = args.of.lease.find(client).await?;
+    let query = args.id.map(|id| format!("?id={id}")).unwrap_or_default();
+    let done: Applied = client
+        .command(
+            Method::DELETE,
+            &format!("/v1/leases/{lease}/checkpoints{query}"),
+            &json!({}),
+        )
+        .await?
+        .body;
+    console.show(&done, |_, _| match args.id {
+        Some(id) => format!("deleted checkpoint {id} of {lease}"),
+        None => format!("deleted the checkpoints of {lease}"),
+    })
+}
+
+/// The files appear only once all of them have arrived.
+pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let lease = args.of.lease.find(client).await?;
+    let directory = args.directory.unwrap_or_else(|| lease.to_string().into());
+    let (failed, name) = (CliError::at(&directory), directory.display());
+    let list: CheckpointList = client.get(&format!("/v1/leases/{lease}/checkpoints")).await?.body;
+    let found = list
+        .checkpoints
+        .into_iter()
+        .map(|view| view.checkpoint)
+        .find(|one| args.id.is_none_or(|id| id == one.id));
+    let checkpoint =
+        found.ok_or_else(|| CliError::NotTaken(format!("no such checkpoint; see `holdfast checkpoints {lease}`")))?;
+    if fs::create_dir_all(&directory)
+        .and_then(|()| fs::read_dir(&directory))
+        .map_err(&failed)?
+        .next()
+        .is_some()
+    {
+        return Err(CliError::Usage(format!(
+            "{name} is not empty; name a new or empty directory"
+        )));
+    }
+    let partial = tempfile::Builder::new()
+        .prefix(".partial-")
+        .tempdir_in(&directory)
+        .map_err(&failed)?;
+    let path = format!(
+        "/v1/leases/{lease}/checkpoints/archive?id={}&rank={}",
+        checkpoint.id, args.rank
+    );
+    unpack(client, &path, partial.path(), checkpoint.bytes, console).await?;
+    for entry in fs::read_dir(partial.path()).map_err(&failed)? {
+        entry
+            .and_then(|entry| fs::rename(entry.path(), directory.join(entry.file_name())))
+            .map_err(&failed)?;
+    }
+    let done = json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });
+    console.show(&done, |_, _| {
+        format!("downloaded step {} of {lease} to {name}", checkpoint.step)
+    })
+}
+
+async fn unpack(
+    client: &Client,
+    path: &str,
+    into: &Path,
+    bytes: u64,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let (mut reader, mut writer) = io::pipe().map_err(CliError::Io)?;
+    let target = into.to_owned();
+    let unpacking = tokio::task::spawn_blocking(move || {
+        tar::Archive::new(&mut reader).unpack(target)?;
+        io::copy(&mut reader, &mut io::sink())
+    });
+    let (total_mib, mut received, mut local_failure) = ((bytes >> 20) as usize, 0, false);
+    let take = |piece: &[u8]| {
+        let before = received >> 20;
+        received += piece.len();
+        if received >> 20 > before && before < total_mib {
+            console.progress("MiB", (received >> 20).min(total_mib), total_mib);
+        }
+        writer.write_all(piece).inspect_err(|_| local_failure = true)
+    };
+    let mut interrupts = Interrupts::listen();
+    let fetched = tokio::select! {
+        fetched = client.fetch(path, take) => fetched.map_err(CliError::from),
+        exit_code = interrupts.next() => Err(interrupted(exit_code, "nothing was downloaded")),
+    };
+    drop(writer);
+    let unpacked = unpacking
+        .await
+        .unwrap_or_else(|error| Err(error.into()))
+        .map(drop)
+        .map_err(CliError::Io);
+    // Either failure causes the other; report the first.
+    if local_failure {
+        unpacked.and(fetched)
+    } else {
+        fetched.and(unpacked)
+    }
+}

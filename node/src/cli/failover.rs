@@ -1,0 +1,101 @@
+//! `holdfast migrate` and `holdfast transfers`.
+
+use clap::Args;
+use holdfast_client::Client;
+use holdfast_client::wire::checkpoint::{Migration, TransferList};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_proto::checkpoint::Transfer;
+use reqwest::Method;
+
+use super::console::Console;
+use super::error::CliError;
+use super::event::Labels;
+use super::render;
+use super::show::ShowArgs;
+use super::which::{self, Which};
+
+/// A lease to move.
+#[derive(Debug, Args)]
+pub struct MigrateArgs {
+    #[command(flatten)]
+    of: ShowArgs,
+    /// Leave only this node; the lease may keep its others.
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+}
+
+/// Which transfers.
+#[derive(Debug, Args)]
+pub struct TransfersArgs {
+    /// Only those of this lease.
+    #[arg(value_parser = which::parse)]
+    lease: Option<Which>,
+    /// Maximum number of transfers to list.
+    #[arg(long, default_value_t = 20)]
+    limit: u32,
+}
+
+pub(super) async fn migrate(args: MigrateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let lease = args.of.lease.find(client).await?;
+    let from = match args.from {
+        Some(name) => Some(Labels::fetch(client).await.find(&name)?),
+        None => None,
+    };
+    let done: Applied = client
+        .command(
+            Method::POST,
+            &format!("/v1/leases/{lease}/migrate"),
+            &Migration { from },
+        )
+        .await?
+        .body;
+    console.show(&done, |_, _| {
+        format!("{lease} is migrating; see `holdfast why {lease}` for progress")
+    })
+}
+
+pub(super) async fn transfers(args: TransfersArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let mut path = format!("/v1/transfers?limit={}", args.limit);
+    if let Some(lease) = args.lease {
+        path += &format!("&lease={}", lease.find(client).await?);
+    }
+    let list: TransferList = client.get(&path).await?.body;
+    let labels = Labels::fetch(client).await;
+    let head = [
+        "lease", "purpose", "from", "to", "path", "status", "size", "sent", "time", "note",
+    ];
+    console.show(&list, |console, list| {
+        render::table(console.width, &head, list.transfers.iter().map(|one| row(one, &labels)))
+    })
+}
+
+fn row(transfer: &Transfer, labels: &Labels) -> Vec<String> {
+    let path = match (transfer.rdma_bytes, transfer.quic_bytes) {
+        (0, 0) if transfer.done_bytes == 0 => "",
+        (0, 0) => "local",
+        (0, _) => "QUIC",
+        (_, 0) => "RDMA",
+        _ => "RDMA+QUIC",
+    };
+    let status = match transfer.status.as_str() {
+        "running" => format!("{} %", transfer.done_bytes * 100 / transfer.total_bytes.max(1)),
+        ended => ended.to_owned(),
+    };
+    let from = match transfer.from[..] {
+        [] => String::new(),
+        [node] => labels.of(node),
+        _ => format!("{} nodes", transfer.from.len()),
+    };
+    vec![
+        transfer.lease.to_string(),
+        transfer.purpose.clone(),
+        from,
+        labels.of(transfer.to),
+        path.to_owned(),
+        status,
+        render::size(transfer.total_bytes),
+        render::size(transfer.rdma_bytes + transfer.quic_bytes),
+        render::length(transfer.elapsed_ms),
+        transfer.error.clone().unwrap_or_default(),
+    ]
+}
