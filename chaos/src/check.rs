@@ -18,6 +18,7 @@ pub mod reading;
 pub mod registers;
 pub mod renewed;
 pub mod saved;
+mod shards;
 pub mod stream;
 pub mod term;
 
@@ -198,6 +199,15 @@ pub enum Observation {
         /// The step that it found, and the digest of its manifest.
         found: Option<(u64, Digest)>,
     },
+    /// A starting rank has read every shard of the step that it was given.
+    Restored {
+        /// The attempt.
+        run: RunKey,
+        /// The step, if there is one.
+        step: Option<u64>,
+        /// Ranks whose shards are absent or wrong.
+        missing: Vec<u32>,
+    },
     /// What a store's disk has of a saved state that the log says it holds.
     Shelved {
         /// The store's node.
@@ -300,6 +310,7 @@ impl Default for Checkers {
             Box::new(grants::Grants::default()),
             Box::new(owed::Owed::default()),
             Box::new(saved::Saved::default()),
+            Box::new(shards::Shards::default()),
             Box::new(renewed::Renewals::default()),
         ])
     }

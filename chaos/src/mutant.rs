@@ -101,6 +101,8 @@ pub enum Mutant {
     EventRepeated,
     /// A subscriber occasionally receives two events out of order.
     EventsSwapped,
+    /// A gang's checkpoint is committed with its first shard only.
+    ShardDropped,
 }
 
 impl Mutant {

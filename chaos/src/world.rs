@@ -6,6 +6,7 @@
 
 pub mod assembly;
 pub mod carriage;
+mod checkpoints;
 pub mod clock;
 pub mod cluster;
 mod devices;
@@ -21,6 +22,7 @@ pub mod planted;
 pub mod reads;
 mod replace;
 pub mod saves;
+mod shards;
 pub mod shelves;
 pub mod situations;
 pub mod supervisors;

@@ -192,6 +192,9 @@ impl Client {
             let most = if self.habit == Habit::Renewals { 2 } else { 600 };
             let more = Span::seconds(self.draws.between(1, most));
             let lease = self.one_of(&own);
+            if more.0.is_multiple_of(7) {
+                return Command::MigrateLease { lease, from: None };
+            }
             return Command::RenewLease { lease, more };
         }
         self.other()
@@ -273,7 +276,7 @@ impl Client {
             _ => Isolation::Freeze,
         };
         let code = u64::from(self.draws.chance(120));
-        let saves = self.habit == Habit::Spot || self.draws.chance(200);
+        let saves = self.habit == Habit::Spot || self.draws.chance(200) || (self.habit == Habit::Long && devices > 1);
         let lease = lease(u32::try_from(devices).unwrap_or(1), work_ms, code, saves);
         let lease = CreateLease {
             terms: Terms {
@@ -291,11 +294,19 @@ impl Client {
             let conditions = vec![Condition::Share(Box::new(Share { milli }))];
             return Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }));
         }
-        // Derived from earlier draws, so that recorded seeds keep their sequence.
+        let fields = self.fields(devices, work_ms, saves);
+        Command::CreateLease(Box::new(lease)).with_fields(fields)
+    }
+
+    /// Derived from earlier draws, so that recorded seeds keep their sequence.
+    fn fields(&self, devices: u64, work_ms: u64, saves: bool) -> Fields {
         let mut fields = Fields::default();
         fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
         fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
-        Command::CreateLease(Box::new(lease)).with_fields(fields)
+        fields.retries = (work_ms % 4 == 1).then_some(1);
+        fields.keep_checkpoints = (saves && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
+        fields.resume_from = self.leases.keys().next().copied().filter(|_| saves && work_ms % 7 == 1);
+        fields
     }
 }
 
@@ -374,7 +385,7 @@ mod tests {
         }
         assert_eq!(
             tags.into_iter().collect::<Vec<_>>(),
-            [8, 15, 17, 23, 24, 34, 35, 36, 70]
+            [8, 15, 17, 23, 24, 34, 35, 36, 70, 72]
         );
     }
 

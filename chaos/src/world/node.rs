@@ -8,8 +8,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use holdfast_base::env::Clock as _;
+use holdfast_checkpoint::Engine;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::node_lease::DutyTask;
 use holdfast_control::scheduler::LeaderDuty;
@@ -25,6 +26,7 @@ use holdfast_proto::event::NodeWork;
 use holdfast_proto::id::{DeviceId, Incarnation, NodeId};
 use holdfast_proto::limits::{NODE_QUIET_MS_MAX, NODE_TTL_MS};
 use holdfast_proto::time::Span;
+use holdfast_storage::disk::Disk as _;
 use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
 use holdfast_transfer::starts::Starts;
@@ -36,7 +38,7 @@ use super::cluster::Cluster;
 use super::lease::Keeper;
 use super::reads::Calls;
 use super::supervisors::Supervisors;
-use super::{carriage, devices, lease, people, saves};
+use super::{carriage, checkpoints, devices, lease, people, saves};
 use crate::mutant::Mutant;
 use crate::random::Stream;
 use crate::runtime::{self, Host, Simulated};
@@ -125,6 +127,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         work: work.clone(),
     };
     let executor = Executor {
+        engine: checkpoints::start(cluster, machine, incarnation, state.clone(), propose.clone()),
         node,
         incarnation,
         host,
@@ -138,7 +141,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
     let (network, mutant) = (&cluster.network, cluster.mutant);
     let starts = match carriage::start(machine, network, mutant, state, propose.clone()) {
         Ok((starts, answers)) => {
-            people::open_door(cluster, host, live.clone(), Some(answers));
+            people::open_door(cluster, host, live.clone(), Some(executor.engine.service(answers)));
             starts
         }
         Err(error) => {
@@ -214,6 +217,7 @@ impl Propose for Proposals {
 
 /// The executor's thread of one life.
 struct Executor {
+    engine: Arc<Engine>,
     node: NodeId,
     incarnation: Incarnation,
     host: Host,
@@ -262,6 +266,7 @@ impl Executor {
         let mut core = Core::new(outfit, self.incarnation, folder, supervisors.clone(), journal)?;
         core.bind(machine.clock.boot_ms() + NODE_TTL_MS)?;
         let around = Around {
+            engine: self.engine.clone(),
             node: self.node,
             incarnation: self.incarnation,
             host: self.host,
@@ -289,16 +294,9 @@ impl Executor {
     }
 }
 
-/// Proposes without waiting for what becomes of it.
-fn propose(host: Host, node: NodeId, propose: &Arc<dyn Propose>, command: Command) {
-    let propose = propose.clone();
-    runtime::spawn_on(host, async move {
-        propose.propose(setup::of_node(node, command)).await;
-    });
-}
-
 /// What the executor looks at and speaks to.
 struct Around {
+    engine: Arc<Engine>,
     node: NodeId,
     incarnation: Incarnation,
     host: Host,
@@ -341,7 +339,7 @@ impl Surroundings for Around {
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties> {
         let state: Arc<State> = self.live.state();
         let mut duties = assigned::duties(&state, self.node, runs);
-        self.starts.follow(&state, runs, saves::place_of);
+        self.engine.follow(&state, runs, &mut self.starts);
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
@@ -358,7 +356,11 @@ impl Surroundings for Around {
         if self.cluster.mutant == Some(Mutant::ExitNotReported) && matches!(command, Command::ReportExited { .. }) {
             return;
         }
-        propose(self.host, self.node, &self.propose, command);
+        let (hold, propose, node) = (self.engine.hold(&command), self.propose.clone(), self.node);
+        runtime::spawn_on(self.host, async move {
+            OptionFuture::from(hold).await;
+            propose.propose(setup::of_node(node, command)).await;
+        });
     }
 
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
@@ -367,7 +369,7 @@ impl Surroundings for Around {
         let fails = may_fail && self.draws.chance(FAILS_PER_1000);
         self.failures = if fails { self.failures + 1 } else { 0 };
         let took = Duration::from_millis(self.draws.between(1, 60));
-        let (gates, mutant) = (self.cluster.gates.clone(), self.cluster.mutant);
+        let (engine, gates, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
         let (preparing, disk) = (self.starts.preparing(), self.cluster.machines[self.place].disk.clone());
         runtime::spawn_on(self.host, async move {
             runtime::sleep(took).await;
@@ -377,7 +379,12 @@ impl Surroundings for Around {
             if mutant != Some(Mutant::FenceNotShown) {
                 gates.show(order.run.lease, order.fence);
             }
-            done.done(carriage::prepare(&preparing, &disk, &order, mutant).await);
+            let prepared = engine.prepare(&order, &preparing).await;
+            if mutant == Some(Mutant::RestoreForgotten) {
+                // There may be nothing to remove.
+                let _ = disk.remove_all(&saves::place_of(order.run));
+            }
+            done.done(prepared);
         });
     }
 }

@@ -68,7 +68,7 @@ pub fn save(disk: &dyn Disk, run: RunKey, rank: u32, step: u64) -> io::Result<()
     Ok(())
 }
 
-fn write(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
+pub(super) fn write(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     let file = disk.open(path, Open::Create)?;
     file.write_at(content, 0)?;
     file.sync_data()

@@ -5,48 +5,79 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use holdfast_checkpoint::verify_shard;
+use holdfast_proto::checkpoint::CheckpointSet;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Digest, LeaseId, NodeId};
 use holdfast_transfer::manifest;
 use holdfast_transfer::store::Store;
 
 use super::carriage::STORE;
+use super::checkpoints::STORES;
 use crate::check::Observation;
 use crate::disk::SimulatedDisk;
 
 /// The disks of all nodes.
 #[derive(Default)]
-pub struct Shelves(BTreeMap<NodeId, SimulatedDisk>);
+pub struct Shelves {
+    disks: BTreeMap<NodeId, SimulatedDisk>,
+    /// The shards of each live lease, as the log last listed them.
+    sets: Mutex<BTreeMap<LeaseId, CheckpointSet>>,
+}
 
 impl Shelves {
     /// Looks at a node's disk from now on.
     pub fn add(&mut self, node: NodeId, disk: SimulatedDisk) {
-        self.0.insert(node, disk);
+        self.disks.insert(node, disk);
     }
 
     /// What the holders hold of each saved state that these events speak of.
     pub fn look(&self, events: &[EventRecord]) -> Vec<Observation> {
+        let mut sets = self.sets.lock().unwrap_or_else(PoisonError::into_inner);
+        for record in events {
+            match &record.event {
+                Event::FieldsSet(set) => sets.extend(set.lease().zip(set.fields.checkpoints.as_deref().cloned())),
+                Event::LeaseEnded { lease, .. } => drop(sets.remove(lease)),
+                _ => {}
+            }
+        }
         let saved = events.iter().filter_map(|record| match &record.event {
             Event::CheckpointCommitted { lease, checkpoint, .. } => Some((*lease, checkpoint)),
             Event::PlacementCommitted { lease, restore, .. } => Some((*lease, restore.as_ref()?)),
             _ => None,
         });
-        let disks = &self.0;
-        let looked = saved.flat_map(move |(lease, checkpoint)| {
-            let of = move |node: &NodeId| {
-                let is_whole = holds(disks.get(node)?, lease, checkpoint.manifest);
-                Some(Observation::Shelved {
-                    node: *node,
-                    lease,
-                    step: checkpoint.step,
-                    is_whole,
-                })
+        let mut looked = Vec::new();
+        for (lease, checkpoint) in saved {
+            let mut check = |holders: &[NodeId], holds: &dyn Fn(&SimulatedDisk) -> bool| {
+                for (&node, disk) in holders.iter().filter_map(|node| self.disks.get_key_value(node)) {
+                    looked.push(Observation::Shelved {
+                        node,
+                        lease,
+                        step: checkpoint.step,
+                        is_whole: holds(disk),
+                    });
+                }
             };
-            checkpoint.holders.iter().filter_map(of)
-        });
-        looked.collect()
+            let sharded = sets.get(&lease).and_then(|set| {
+                Some((
+                    &set.tenant,
+                    set.list.last().filter(|last| last.summary() == *checkpoint)?,
+                ))
+            });
+            let Some((tenant, sharded)) = sharded else {
+                check(&checkpoint.holders, &|disk| holds(disk, lease, checkpoint.manifest));
+                continue;
+            };
+            for shard in &sharded.shards {
+                let stores = Path::new(STORES);
+                check(&shard.holders, &|disk| {
+                    verify_shard(Arc::new(disk.durable_below(stores)), stores, tenant, shard.root).is_ok()
+                });
+            }
+        }
+        looked
     }
 }
 

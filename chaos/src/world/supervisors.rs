@@ -5,6 +5,7 @@
 //! bound that the product promises. The one rule: who executes is told to the judge at the moment at which it changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use holdfast_executor::assignment::RunKey;
@@ -22,7 +23,7 @@ use tokio::sync::Notify;
 use super::clock::true_wall_ms;
 use super::gates::Gates;
 use super::judge::Judge;
-use super::saves;
+use super::{saves, shards};
 use crate::check::Observation;
 use crate::disk::SimulatedDisk;
 use crate::random::Stream;
@@ -51,6 +52,7 @@ struct Program {
     saves: bool,
     fence: Fence,
     rank: u32,
+    ranks: u32,
 }
 
 impl Program {
@@ -67,6 +69,7 @@ impl Program {
                 attempt: run.attempt,
             },
             rank: told("HOLDFAST_RANK").parse().unwrap_or(0),
+            ranks: told("HOLDFAST_WORLD_SIZE").parse().unwrap_or(1),
         }
     }
 }
@@ -91,6 +94,8 @@ struct Run {
     exit: Option<Exit>,
     /// Its daemon knows how it ended.
     told: bool,
+    /// The machine has lost power since its start.
+    rebooted: bool,
 }
 
 impl Run {
@@ -240,10 +245,19 @@ impl Supervisors {
         told.collect()
     }
 
+    /// Whether the run in this directory was started since the last power loss.
+    pub(super) fn ran_since_boot(&self, directory: &Path) -> bool {
+        let key = directory
+            .file_name()
+            .and_then(|name| name.to_str()?.strip_prefix("lease-")?.parse().ok());
+        key.is_some_and(|key| self.inner().runs.get(&key).is_some_and(|run| !run.rebooted))
+    }
+
     /// The power goes: nothing runs any more, and records of ends are on disk.
     pub fn lose_power(&self) {
         let mut inner = self.inner();
         for (key, run) in &mut inner.runs {
+            run.rebooted = true;
             if run.exit.is_none() {
                 self.halt(*key, run, self.now_ms());
                 run.exit = Some(Exit::Vanished);
@@ -303,13 +317,28 @@ impl Supervisors {
         self.0.judge.observe(&Observation::Took { run: key });
         if run.program.saves {
             // Work on a disk that fails goes on, and saves itself when it can.
-            let _ = saves::save(&self.0.disk, key, run.program.rank, step);
+            let _ = shards::save(
+                &self.0.disk,
+                key,
+                run.program.rank,
+                run.program.ranks,
+                step - step % SAVE_EVERY_MS,
+            );
         }
     }
 
     /// Looks for the state that a run goes on from; gives for how long that had executed.
     fn resume(&self, key: RunKey, rank: u32) -> u64 {
-        let found = saves::newest(&self.0.disk, key);
+        let restored = shards::resume(&self.0.disk, key);
+        let found = restored.as_ref().map(|(step, digest, _)| (*step, *digest));
+        let (step, missing) = restored
+            .map(|(step, _, missing)| (Some(step), missing))
+            .unwrap_or_default();
+        self.0.judge.observe(&Observation::Restored {
+            run: key,
+            step,
+            missing,
+        });
         self.0.judge.observe(&Observation::Began { run: key, rank, found });
         found.map_or(0, |(step, _)| step)
     }
@@ -400,6 +429,7 @@ impl Processes for Supervisors {
                 launch_error: None,
                 exit: None,
                 told: false,
+                rebooted: false,
             };
             if run.course.may_launch(now_ms) {
                 run.course.launched();

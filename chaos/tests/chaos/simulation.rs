@@ -86,7 +86,7 @@ fn what_was_found_once_holds() {
 }
 
 /// Bugs of each kind that the first seeds catch; `holdfast-chaos mutants` plants them all.
-const PLANTED: [Mutant; 11] = [
+const PLANTED: [Mutant; 12] = [
     Mutant::RenewalBeforeOwnTerm,
     Mutant::DeadlineFromReceipt,
     Mutant::StartWithoutAcceptance,
@@ -98,6 +98,7 @@ const PLANTED: [Mutant; 11] = [
     Mutant::DamagedHeld,
     Mutant::HeldUnsent,
     Mutant::RestoreForgotten,
+    Mutant::ShardDropped,
 ];
 
 #[test]
