@@ -23,7 +23,12 @@ done
 source "$root/chaos/e2e/lib/install.sh"
 if [[ -z ${HOLDFAST-} ]]; then
     cd "$root"
-    cargo build --locked -p holdfast-node --bin holdfast
+    features=
+    if [[ " $* " == *" vm "* ]]; then
+        need_apt cmake libclang-dev
+        features=rdma
+    fi
+    cargo build --locked -p holdfast-node --bin holdfast --features "$features"
     HOLDFAST=${CARGO_TARGET_DIR:-target}/debug/holdfast
 fi
 HOLDFAST=$(realpath -e "$HOLDFAST")

@@ -111,6 +111,10 @@ class Node:
         self.daemon.process.send_signal(number)
         self.daemon.process.wait(TIMEOUT)
 
+    def power_off(self) -> None:
+        self.stop(signal.SIGKILL)
+        self.kill_workloads()
+
     def workload_pids(self) -> list[int]:
         """Returns this node's supervisors and their descendants, parents first."""
         live = processes()
@@ -176,6 +180,23 @@ class Cluster:
         if gpus:
             wait(lambda: self.view().get(node.name, {}).get("devices"), f"the GPUs of {node.name}")
         return node
+
+    def add_voters(self, *flags: Arg) -> None:
+        """Starts three nodes and waits until the cluster can lose one."""
+        for _ in range(3):
+            self.add(*flags)
+        wait(lambda: all(node["voter"] for node in self.view().values()), "three voters")
+
+    def reset(self) -> None:
+        """Brings all nodes back and ends all leases."""
+        for node in self.nodes:
+            if not node.daemon.alive():
+                node.start()
+            self.ok("uncordon", node.name)
+        for lease in self.json("leases")["leases"]:
+            self.cli("release", lease["id"])
+        wait(lambda: all(node["status"] == "ready" for node in self.view().values()), "all nodes")
+        wait(lambda: not self.json("leases")["leases"], "all leases to end")
 
     def cli(self, *args: Arg, env: Env | None = None, binary: Path | None = None, timeout: float = TIMEOUT) -> Result:
         """Runs a CLI command, whatever its exit code."""
@@ -254,6 +275,21 @@ class Cluster:
     def lease(self, command: str | Sequence[Arg], *flags: Arg, gpus: str = "1xh100", binary: Path | None = None) -> str:
         """Submits a workload and returns the lease ID."""
         return self.ok(*lease_args(command, "--detach", *flags, gpus=gpus), binary=binary).strip()
+
+    def node_of(self, lease: str, rank: int = 0) -> Node:
+        name = self.json("show", lease)["members"][rank]["label"]
+        return next(node for node in self.nodes if node.name == name)
+
+    def checkpoints(self, lease: str) -> Any:
+        return self.json("checkpoints", lease)["checkpoints"]
+
+    def prints(self, lease: str, *texts: str) -> None:
+        """Waits until a lease's logs contain all `texts`."""
+        try:
+            wait(lambda: all(text in self.cli("logs", lease).stdout for text in texts), repr(texts))
+        except TimeoutError as error:
+            error.add_note(self.cli("logs", lease).stdout + self.cli("why", lease).stdout)
+            raise
 
     def reaches(self, lease: str, status: str) -> Any:
         """Waits until a lease has `status` and returns it."""

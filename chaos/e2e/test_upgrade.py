@@ -121,6 +121,18 @@ def follows_over_quic(cluster, binary):
     return follower.alive() and not has_tcp_socket(follower.process.pid)
 
 
+def save_and_forget(cluster):
+    """Starts a job that deletes its checkpoint once it is committed, so that only the old stores have it."""
+    committed = cluster.root / "committed"
+    script = f"""cd $HOLDFAST_CHECKPOINT_DIR; [ $HOLDFAST_EPOCH = 1 ] || exec echo found *
+    {OLD} trainer --steps 100 --interval 50 --step-ms 1
+    until [ -e {committed} ]; do sleep 0.1; done; rm -r step-*; exec sleep 1h"""
+    lease = cluster.lease(script, "--checkpoints")
+    wait(lambda: cluster.json("show", lease)["checkpoint_step"] == 100, "a checkpoint")
+    committed.touch()
+    return lease
+
+
 def test_rolling_upgrade(cluster, webhook):
     token = cluster.token("operator")
     old_version = version(cluster)
@@ -128,6 +140,7 @@ def test_rolling_upgrade(cluster, webhook):
     script = f"echo started; until [ -e {done} ]; do sleep 1; done; echo finished"
     leases = [cluster.lease(script, "--zone", zone) for zone in "abc"]
     before = [cluster.reaches(lease, "active") for lease in leases]
+    saved = save_and_forget(cluster)
     bills = [cluster.json("bill", lease["id"]) for lease in cluster.json("leases", "--ended")["leases"]]
     followers = [follow(cluster, binary) for binary in (OLD, NEW)]
     rejected = reject_requests(cluster, "blue", token)
@@ -172,6 +185,13 @@ def test_rolling_upgrade(cluster, webhook):
     assert_readable(cluster, gang, "rank 0")
     hidden = set(event_ids(cluster)) - set(event_ids(cluster, binary=OLD))
     assert hidden == set(event_ids(cluster, "--type", "fields-set"))
+
+    # The checkpoint from before the upgrade is restored, and then committed in the new format.
+    cluster.ok("migrate", saved, binary=NEW)
+    cluster.prints(saved, "found step-100")
+    assert cluster.reaches(saved, "ended")["checkpoint_step"] == 100
+    assert [each["step"] for each in cluster.json("checkpoints", saved, binary=NEW)["checkpoints"]] == [100]
+    assert_readable(cluster, saved, "found step-100")
 
     for follower in followers:
         assert_complete(cluster, follower)

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Host checks on cgroup v2 and systemd, in a QEMU guest with Debian's kernel. Needs root on Debian 12.
-# VM_CHECKS="service reboot" runs only those checks of vm/checks.sh.
+# Host checks on cgroup v2, systemd and Soft-RoCE, in a QEMU guest with Debian's kernel. Needs root on Debian 12.
+# VM_CHECKS="service reboot" runs only those checks of vm/checks.sh. The rdma check needs a build with `--features rdma`.
 
 need_apt qemu-system-x86 mmdebstrap e2fsprogs cpio binutils
 machine=chaos/e2e/vm/machine.sh
@@ -14,7 +14,7 @@ fi
 # Kept after a failure: it holds the guest's console.
 share=$(mktemp -d "$CACHE/vm-run.XXXXXX")
 strip -o "$share/holdfast" "$HOLDFAST"
-cp deploy/holdfast.service chaos/e2e/vm/{node,job}.sh "$share"
+cp deploy/holdfast.service chaos/e2e/vm/{node,job,rdma}.sh "$share"
 echo "${VM_CHECKS-}" >"$share/selected"
 VM_TIMEOUT=${VM_TIMEOUT:-3600} "$machine" run "$image" "$share" chaos/e2e/vm/checks.sh
 rm -rf "$share"

@@ -3,6 +3,8 @@
 set -Eeuo pipefail
 # shellcheck source=chaos/e2e/vm/node.sh
 source /share/node.sh
+# shellcheck source=chaos/e2e/vm/rdma.sh
+source /share/rdma.sh
 pending=/var/tmp/pending
 behind_shell=(bash -c 'workload; echo finished')
 
@@ -150,7 +152,7 @@ if [[ ! -e $pending ]]; then
     useradd -m bob
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
-    all='root_shell user_without_manager own_cgroup user_with_manager older_unit service scope_stopped reboot'
+    all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit service scope_stopped reboot'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi
 cd /

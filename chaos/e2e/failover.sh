@@ -1,0 +1,5 @@
+# shellcheck shell=bash
+# Checkpoints, planned stops and node loss with shell workloads, through the CLI.
+
+need_venv failover pytest
+pytest -rs chaos/e2e/test_failover.py

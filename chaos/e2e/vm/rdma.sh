@@ -1,0 +1,59 @@
+# shellcheck shell=bash
+# Checkpoints over real verbs, between two nodes that share a Soft-RoCE device. This proves function, not speed.
+
+# start_rdma_node NAME PORT COMMAND...
+start_rdma_node() {
+    holdfast "${@:3}" --name "$1" --zone "$1" --data "$HOME/$1" --config "$HOME/rdma.toml" --simulate 1xh100 \
+        --bind 127.0.0.1 --host 127.0.0.1 --port "$2" --lease-port $(($2 + 1)) --bulk-port $(($2 + 2)) >>"$HOME/daemon.log" 2>&1 &
+    daemons+=($!)
+}
+
+fabrics() { holdfast --json nodes | jq -r '[.nodes[] | select(.devices > 0) | .host.fabric | "\(.name) \(.trusted)"] | join(" ")'; }
+last_transfer() { holdfast --json transfers "$lease" | jq -r ".transfers[0] | $1"; }
+data_pack_is_open() { [[ -n $(find "$HOME/b/checkpoints" -name '*.tmp' -size +1M 2>/dev/null) ]]; }
+
+# save MIB FLAG...: a job on node a that writes a checkpoint and prints its digest.
+save() {
+    lease=$(run --detach --zone a --checkpoint-dir . "${@:2}" -- sh -c "head -c $1M /dev/urandom >w; md5sum <w")
+}
+
+restores_on_b() {
+    eventually is ended shown .status
+    is "$(holdfast logs "$lease")" run --zone b --resume-from "$lease" --checkpoint-dir . -- sh -c 'md5sum <w'
+}
+
+check_rdma() {
+    local daemons=()
+    use_node /root/rdma /root/rdma/a
+    mkdir "$HOME"
+    modprobe -a dummy rdma_rxe
+    ip link add d0 mtu 9000 up type dummy
+    ip addr add 192.0.2.1/24 dev d0
+    rdma link add rxe0 type rxe netdev d0
+    printf '%s\n' '[rdma]' 'fabric = "lab"' 'trusted = true' >"$HOME/rdma.toml"
+    start_rdma_node a 7500 init
+    eventually is 'lab true' fabrics
+    start_rdma_node b 7510 join 127.0.0.1:7500 --token "$(holdfast --json token create | jq -r .token)"
+    eventually is 'lab true lab true' fabrics
+    holdfast nodes
+    is '=rxe0:1' run --rdma -- printenv NCCL_IB_HCA
+
+    save 6
+    restores_on_b
+    is 'done 6 0' last_transfer '"\(.status) \(.rdma_bytes / 1048576 | floor) \(.quic_bytes)"'
+
+    save 30
+    local deadline=$((SECONDS + 300))
+    until data_pack_is_open || ((SECONDS > deadline)); do sleep 0.05; done
+    rdma link delete rxe0
+    restores_on_b
+    holdfast transfers
+    is true last_transfer '.status == "done" and .rdma_bytes > 1048576 and .quic_bytes > 1048576'
+
+    eventually is 'null null null null' fabrics
+    { run --rdma -- true 2>&1 || true; } | grep 'no fabric offers more than 0'
+    is 0 awk '/panicked/ { count++ } END { print count + 0 }' "$HOME/daemon.log"
+    kill "${daemons[@]}"
+    wait "${daemons[@]}"
+    eventually is 0 scopes
+}
