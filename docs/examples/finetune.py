@@ -5,6 +5,7 @@ from pathlib import Path
 
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments, default_data_collator
+from transformers.trainer_utils import get_last_checkpoint
 
 
 def main() -> None:
@@ -15,6 +16,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--block-size", type=int, default=128, help="tokens per example")
     parser.add_argument("--batch-size", type=int, default=4, help="examples per process and step")
+    parser.add_argument("--save-steps", type=int, default=0, help="steps between checkpoints; 0 for none")
     args = parser.parse_args()
 
     text = args.text.read_text(encoding="utf-8")
@@ -34,13 +36,15 @@ def main() -> None:
             num_train_epochs=args.epochs,
             per_device_train_batch_size=args.batch_size,
             logging_strategy="epoch",
-            save_strategy="no",
+            save_strategy="steps" if args.save_steps else "no",
+            save_steps=args.save_steps,
+            save_total_limit=2,
             use_cpu=not torch.cuda.is_available(),
             ddp_find_unused_parameters=False,
         ),
     )
     print(f"rank {trainer.args.process_index} of {trainer.args.world_size} on {trainer.args.device}")
-    trainer.train()
+    trainer.train(resume_from_checkpoint=get_last_checkpoint(args.output) if Path(args.output).is_dir() else None)
     trainer.save_model()
     trainer.accelerator.end_training()
 
