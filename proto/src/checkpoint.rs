@@ -4,8 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fields::archive::{self, archive_as_json};
 use crate::id::{Digest, Fence, Incarnation, LeaseId, NodeId, TenantId};
+use crate::json_archive::{self, archive_as_json};
 use crate::time::{Span, Timestamp};
 use crate::workload::Checkpoint;
 
@@ -155,7 +155,7 @@ pub enum CheckpointChange {
     Expire,
 }
 
-archive_as_json!(CheckpointChange, archive::exact);
+archive_as_json!(CheckpointChange, json_archive::exact);
 
 /// A transfer as its receiver reports it. Not stored in the log.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

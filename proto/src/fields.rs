@@ -6,14 +6,12 @@
 //! A command carries fields as `Command::Extended`. Its rule emits the released events and then a [`FieldsSet`], which the
 //! state machine merges into the entity's fields.
 
-pub(crate) mod archive;
-
 use serde::{Deserialize, Serialize};
 
-use self::archive::archive_as_json;
 use crate::checkpoint::CheckpointSet;
 use crate::host::HostReport;
 use crate::id::{LeaseId, NodeId};
+use crate::json_archive::{self, archive_as_json};
 use crate::time::Span;
 use crate::version;
 
@@ -120,8 +118,8 @@ impl FieldsSet {
 }
 
 // A replica must never drop a field that it does not know. A subscriber may.
-archive_as_json!(Fields, archive::exact);
-archive_as_json!(Entity, archive::exact);
+archive_as_json!(Fields, json_archive::exact);
+archive_as_json!(Entity, json_archive::exact);
 archive_as_json!(FieldsSet, serde_json::from_str);
 
 #[cfg(test)]

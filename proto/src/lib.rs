@@ -25,6 +25,7 @@ pub mod fields;
 pub mod frame;
 pub mod host;
 pub mod id;
+mod json_archive;
 pub mod label;
 pub mod lease;
 pub mod limits;
