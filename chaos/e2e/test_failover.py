@@ -128,7 +128,8 @@ def test_checkpoints_outlive_the_lease_until_deleted_or_expired(cluster):
     cluster.ok("checkpoint", "delete", first)
     assert cluster.checkpoints(first) == []
     cluster.prints(second, "kept-result")
-    assert len(packs := packs_with(cluster, b"kept-result")) == 2
+    packs = packs_with(cluster, b"kept-result")
+    assert len(packs) == 2
     cluster.ok("release", second)
     wait(lambda: not any(pack.exists() for pack in packs), "the data to be deleted")
 

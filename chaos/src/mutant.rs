@@ -128,7 +128,7 @@ impl Mutant {
             Self::VoteInOwnFile => Some(stands_before_its_entries_are_durable()),
             Self::DeadlineFromReceipt => Some(answered_late_and_then_silent()),
             Self::RenewalBeforeOwnTerm => Some(leads_before_it_has_caught_up()),
-            Self::RestoreForgotten => Some(goes_dark_with_work_that_has_saved()),
+            Self::RestoreForgotten | Self::ShardDropped => Some(goes_dark_with_work_that_has_saved()),
             _ => None,
         }
     }
