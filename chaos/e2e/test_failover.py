@@ -3,7 +3,9 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
+import time
 
 import pytest
 
@@ -149,6 +151,20 @@ def test_checkpoint_dir_gives_each_run_its_own_view_of_the_path(cluster):
     lease = cluster.lease("echo 1 >here", "--checkpoint-dir", ".")
     cluster.reaches(lease, "ended")
     assert download(cluster, lease) == {"here": "1"}
+
+
+def test_a_download_may_take_longer_than_a_request(cluster):
+    lease = cluster.lease(CD + "truncate -s 128M w", "--checkpoints")
+    cluster.reaches(lease, "ended")
+    job = cluster.spawn("checkpoint", "download", lease)
+    while job.alive() and not any(cluster.root.glob(f"{lease}/.partial-*/w")):
+        time.sleep(0.005)
+    # Longer than a node has for the first try of a request.
+    job.process.send_signal(signal.SIGSTOP)
+    time.sleep(4.5)
+    job.process.send_signal(signal.SIGCONT)
+    job.expect("downloaded")
+    assert (cluster.root / lease / "w").stat().st_size == 128 << 20
 
 
 def test_a_checkpoint_that_is_corrupt_everywhere_gives_way_to_the_one_before(cluster):

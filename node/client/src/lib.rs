@@ -42,6 +42,8 @@ const PROBES_MAX: u32 = 3;
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time for one node to answer any later try.
 const TRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longest pause in a download. The node may be waiting for a lost peer to time out.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time over all tries of one request: longer than an election, shorter than a person's patience.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// After so long a person is told that a change is still tried.
@@ -101,6 +103,13 @@ struct Call<'a> {
     path: &'a str,
     body: Option<Vec<u8>>,
     request: Option<RequestId>,
+}
+
+/// The part of a response that must arrive within a try's time limit.
+#[derive(Clone, Copy)]
+enum Timed {
+    Whole,
+    Headers,
 }
 
 /// What one try came to.
@@ -278,12 +287,16 @@ impl Client {
             body: None,
             request: None,
         };
-        let (address, mut response) = self.send(&call).await?;
+        let (address, mut response) = self.send_timed(&call, Timed::Headers).await?;
         let garbled = |reason: String| ClientError::Garbled {
             address: address.clone(),
             reason,
         };
-        while let Some(piece) = response.chunk().await.map_err(|error| garbled(error.to_string()))? {
+        while let Some(piece) = tokio::time::timeout(STALL_TIMEOUT, response.chunk())
+            .await
+            .map_err(|_| garbled("the download stalled".to_owned()))?
+            .map_err(|_| garbled("the download was cut short".to_owned()))?
+        {
             take(&piece).map_err(|error| garbled(error.to_string()))?;
         }
         Ok(())
@@ -363,8 +376,12 @@ impl Client {
         })
     }
 
-    /// Tries the nodes in turn until one answers, it is refused, or patience ends.
     async fn send(&self, call: &Call<'_>) -> Result<(String, reqwest::Response), ClientError> {
+        self.send_timed(call, Timed::Whole).await
+    }
+
+    /// Tries the nodes in turn until one answers, it is refused, or patience ends.
+    async fn send_timed(&self, call: &Call<'_>, timed: Timed) -> Result<(String, reqwest::Response), ClientError> {
         let begun = self.clock.boot_ms();
         let mut source = None;
         let mut maybe = None;
@@ -378,7 +395,14 @@ impl Client {
             }
             let mut strangers = 0;
             for address in &addresses {
-                match self.attempt(address, call, limit).await {
+                let tried = match timed {
+                    Timed::Whole => self.attempt(address, call, Some(limit)).await,
+                    Timed::Headers => match tokio::time::timeout(limit, self.attempt(address, call, None)).await {
+                        Ok(tried) => tried,
+                        Err(_) => continue,
+                    },
+                };
+                match tried {
                     Try::Done(response) => {
                         self.learn(address, response.headers());
                         return Ok((address.clone(), response));
@@ -439,11 +463,13 @@ impl Client {
         u128::from(self.clock.boot_ms().saturating_sub(begun)) >= patience.as_millis()
     }
 
-    async fn attempt(&self, address: &str, call: &Call<'_>, limit: Duration) -> Try {
+    async fn attempt(&self, address: &str, call: &Call<'_>, limit: Option<Duration>) -> Try {
         let mut request = self
             .http
-            .request(call.method.clone(), format!("https://{address}{}", call.path))
-            .timeout(limit);
+            .request(call.method.clone(), format!("https://{address}{}", call.path));
+        if let Some(limit) = limit {
+            request = request.timeout(limit);
+        }
         request = request.header(ACCEPT, "application/json");
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.expose().clone());
