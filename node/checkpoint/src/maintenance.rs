@@ -30,10 +30,13 @@ fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId
     all.filter(move |(.., shard)| shard.holders.contains(&node))
 }
 
+/// A shard's root, and whether the log names this node as a holder. If not, the shard may still be arriving.
+type Root = (Chunk, bool);
+
 #[derive(Default)]
 pub(crate) struct Maintenance {
     /// By tenant, each root at the last collection, and whether it was whole.
-    marked: Mutex<BTreeMap<TenantId, BTreeMap<Chunk, bool>>>,
+    marked: Mutex<BTreeMap<TenantId, BTreeMap<Root, bool>>>,
 }
 
 impl Maintenance {
@@ -60,8 +63,12 @@ impl Maintenance {
         let shards = sets
             .flat_map(|(_, set)| &set.list)
             .flat_map(|checkpoint| &checkpoint.shards);
-        let here = shards.filter(|shard| shard.holders.contains(&context.node) || store.has(&[shard.root]));
-        let roots: BTreeSet<_> = here.map(|shard| shard.root).chain(store.claimed(&state)?).collect();
+        let here = shards
+            .map(|shard| (shard.root, shard.holders.contains(&context.node)))
+            .filter(|(root, held)| *held || store.has(&[*root]));
+        let roots: BTreeSet<Root> = here
+            .chain(store.claimed(&state)?.into_iter().map(|root| (root, false)))
+            .collect();
         if !changed
             && lock(&self.marked)
                 .get(tenant)
@@ -71,7 +78,7 @@ impl Maintenance {
         }
         let (mut live, mut marked) = (BTreeSet::new(), BTreeMap::new());
         for root in roots {
-            let chunks = match tree::chunks_below(&store, root) {
+            let chunks = match tree::chunks_below(&store, root.0) {
                 Err(Error::Missing(_) | Error::Corrupt(_)) => None,
                 chunks => Some(chunks?),
             };
@@ -84,8 +91,12 @@ impl Maintenance {
 
     /// Fetches what this node's own shards lack, or gives them up.
     pub(crate) async fn heal(&self, context: &Arc<Context>) {
-        let is_damaged =
-            |tenant, root| lock(&self.marked).get(tenant).and_then(|roots| roots.get(&root)) == Some(&false);
+        let is_damaged = |tenant, root| {
+            lock(&self.marked)
+                .get(tenant)
+                .and_then(|roots| roots.get(&(root, true)))
+                == Some(&false)
+        };
         let state = context.state();
         let damaged: Vec<_> = held(&state, context.node)
             .filter(|(_, tenant, shard)| is_damaged(*tenant, shard.root))
