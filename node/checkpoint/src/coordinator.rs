@@ -114,9 +114,7 @@ impl Coordinator {
             let ended = (0..)
                 .zip(self.listings.iter())
                 .filter(|(_, listing)| listing.end.is_some());
-            self.member
-                .flushed
-                .send_modify(|ranks| ranks.extend(ended.map(|(rank, _)| rank)));
+            self.member.mark_flushed(ended.map(|(rank, _)| rank));
         }
     }
 

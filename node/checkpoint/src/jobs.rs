@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use holdfast_net::Refusal;
 use holdfast_proto::id::Digest;
 use holdfast_transfer::manifest::digest_of;
-use tokio::sync::watch;
+use tokio::sync::oneshot;
 
 use crate::lock;
 use crate::runtime::Runtime;
@@ -21,29 +21,27 @@ pub(crate) type Response = Result<Bytes, Refusal>;
 
 /// Jobs by the digest of their request.
 #[derive(Default)]
-pub(crate) struct Jobs(Mutex<BTreeMap<Digest, watch::Receiver<Option<Response>>>>);
+pub(crate) struct Jobs(Mutex<BTreeMap<Digest, Shared<oneshot::Receiver<Response>>>>);
 
 impl Jobs {
     /// Starts `work` unless the same request is running already, and waits a while for it.
     pub(crate) async fn poll(&self, runtime: &Runtime, request: &[u8], work: BoxFuture<'static, Response>) -> Response {
         let key = digest_of(request);
         let start = || {
-            let (done, job) = watch::channel(None);
-            runtime.spawn(async move { drop(done.send(Some(work.await))) });
-            job
+            let (done, job) = oneshot::channel();
+            runtime.spawn(async move { drop(done.send(work.await)) });
+            job.shared()
         };
-        let mut job = lock(&self.0).entry(key).or_insert_with(start).clone();
-        if runtime.timeout(POLL_MS, job.changed()).await.is_none() {
+        let job = lock(&self.0).entry(key).or_insert_with(start).clone();
+        let Some(response) = runtime.timeout(POLL_MS, job).await else {
             return Ok(Reply::Pending.encode());
-        }
+        };
         lock(&self.0).remove(&key);
-        job.borrow()
-            .clone()
-            .unwrap_or_else(|| Err(Refusal("the node is shutting down".to_owned())))
+        response.unwrap_or_else(|_| Err(Refusal("the node is shutting down".to_owned())))
     }
 
     /// Forgets results that nobody has collected.
     pub(crate) fn prune(&self) {
-        lock(&self.0).retain(|_, job| job.borrow().is_none());
+        lock(&self.0).retain(|_, job| job.clone().now_or_never().is_none());
     }
 }

@@ -13,7 +13,7 @@ use holdfast_proto::placement::Exit;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 use holdfast_transfer::manifest::digest_of;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use crate::capture::{Capture, Files};
 use crate::context::{Context, is_current};
@@ -42,7 +42,9 @@ pub(crate) struct Member {
     captured: Mutex<Option<(Round, Arc<Files>)>>,
     /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
     pub(crate) wake: Notify,
-    pub(crate) flushed: watch::Sender<BTreeSet<u32>>,
+    flushed: Mutex<BTreeSet<u32>>,
+    /// A `watch` would wake its waiters in random order, which the simulator cannot replay.
+    flushed_changed: Notify,
 }
 
 impl Member {
@@ -60,8 +62,14 @@ impl Member {
             scanner: Mutex::default(),
             captured: Mutex::default(),
             wake: Notify::new(),
-            flushed: watch::Sender::default(),
+            flushed: Mutex::default(),
+            flushed_changed: Notify::new(),
         }
+    }
+
+    pub(crate) fn mark_flushed(&self, ranks: impl Iterator<Item = u32>) {
+        lock(&self.flushed).extend(ranks);
+        self.flushed_changed.notify_waiters();
     }
 
     pub(crate) fn is_current(&self, state: &State) -> bool {
@@ -114,13 +122,13 @@ impl Member {
                 .map(|()| Reply::Done),
             MemberRequest::Flush(rank) => {
                 self.wake.notify_one();
-                let flushed = self
-                    .flushed
-                    .subscribe()
-                    .wait_for(|ranks| ranks.contains(&rank))
-                    .await
-                    .is_ok();
-                flushed.then_some(Reply::Done).ok_or(Error::Fenced)
+                loop {
+                    let changed = self.flushed_changed.notified();
+                    if lock(&self.flushed).contains(&rank) {
+                        return Ok(Reply::Done);
+                    }
+                    changed.await;
+                }
             }
             MemberRequest::Status => Ok(Reply::Status(self.end())),
         }

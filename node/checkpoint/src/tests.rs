@@ -277,5 +277,8 @@ fn the_stored_formats_do_not_change() {
     tree::encode(&files, |chunk, data| writer.append(&[chunk], data)).unwrap();
     writer.seal().unwrap();
     let pack = disk.bytes("/s/0000000001.pack".as_ref()).unwrap();
-    assert_eq!(store::chunk_of(&pack).digest.to_string(), "2fc3d18737ef2121ac66266557022434913ba8bf0f66ac737ed373eb199e0d1f");
+    assert_eq!(
+        store::chunk_of(&pack).digest.to_string(),
+        "2fc3d18737ef2121ac66266557022434913ba8bf0f66ac737ed373eb199e0d1f"
+    );
 }
