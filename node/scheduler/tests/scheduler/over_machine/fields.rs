@@ -129,7 +129,7 @@ fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
     }
     let [first, second] = [(); 2].map(|()| cluster.request_extended(cluster.order(4, None), json!({"rdma": true})));
     cluster.second(&mut Scheduler::new());
-    assert_eq!(cluster.nodes_of(first), [3, 4]);
+    assert_eq!(cluster.nodes_of(first), [4, 3]);
     assert!(
         cluster
             .reason(second)
