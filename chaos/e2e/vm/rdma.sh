@@ -9,7 +9,7 @@ start_rdma_node() {
 }
 
 fabrics() { holdfast --json nodes | jq -r '[.nodes[] | select(.devices > 0) | .host.fabric | "\(.name) \(.trusted)"] | join(" ")'; }
-last_transfer() { holdfast --json transfers "$lease" | jq -r ".transfers[0] | $1"; }
+replication() { holdfast --json transfers "$lease" | jq -r ".transfers[] | select(.purpose == \"replicate\") | $1"; }
 data_pack_is_open() { [[ -n $(find "$HOME/b/checkpoints" -name '*.tmp' -size +1M 2>/dev/null) ]]; }
 
 # save MIB FLAG...: a job on node a that writes a checkpoint and prints its digest.
@@ -40,15 +40,18 @@ check_rdma() {
 
     save 6
     restores_on_b
-    is 'done 6 0' last_transfer '"\(.status) \(.rdma_bytes / 1048576 | floor) \(.quic_bytes)"'
+    is 'done 6 0' replication '"\(.status) \(.rdma_bytes / 1048576 | floor) \(.quic_bytes)"'
 
-    save 30
+    save 64
     local deadline=$((SECONDS + 300))
     until data_pack_is_open || ((SECONDS > deadline)); do sleep 0.05; done
+    # Deleting a Soft-RoCE link only waits for its users, so its network goes first.
+    ip addr flush dev d0
+    ip link set d0 down
     rdma link delete rxe0
     restores_on_b
     holdfast transfers
-    is true last_transfer '.status == "done" and .rdma_bytes > 1048576 and .quic_bytes > 1048576'
+    is true replication '.status == "done" and .rdma_bytes > 1048576 and .quic_bytes > 1048576'
 
     eventually is 'null null null null' fabrics
     { run --rdma -- true 2>&1 || true; } | grep 'no fabric offers more than 0'
