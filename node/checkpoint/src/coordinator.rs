@@ -70,7 +70,7 @@ impl Coordinator {
             context.runtime.timeout(self.pause_ms(), member.wake.notified()).await;
             let reachable = context
                 .caught_up()
-                .filter(|state| member.nodes.iter().all(|node| is_ready(state, *node)));
+                .filter(|state| member.is_whole(state) && is_ready(state, context.node));
             let Some(since) = reachable.map(|state| state.applied.index) else {
                 continue;
             };

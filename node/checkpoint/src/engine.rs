@@ -17,10 +17,8 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
-use holdfast_proto::placement::Exit;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
-use holdfast_storage::machine::state::Run;
 use holdfast_transfer::starts::{Preparing, Starts};
 use holdfast_transfer::threads::Threads;
 
@@ -150,11 +148,7 @@ impl Engine {
                 placed.allocation.rank,
                 self.directory(run),
             ));
-            match &placed.run {
-                Run::Exited(exit) => member.set_end(exit),
-                Run::Idle => member.set_end(&Exit::NotStarted),
-                Run::Accepted(_) | Run::Started(_) => {}
-            }
+            member.take_end_from(state);
             let coordinator = (member.rank == 0).then(|| {
                 let (task, handle) = abortable(Coordinator::new(member.clone(), lease).run());
                 self.context.runtime.spawn(task.map(drop));

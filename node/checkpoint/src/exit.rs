@@ -7,7 +7,7 @@ use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::placement::Exit;
 use holdfast_storage::machine::State;
 
-use crate::context::{CHECK_MS, is_ready};
+use crate::context::CHECK_MS;
 use crate::member::Member;
 use crate::platform::End;
 use crate::wire::{MemberRequest, Reply};
@@ -24,13 +24,7 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit) {
     };
     let context = &member.context;
     // Without one of the other nodes no step can be whole, and the log blames the node for any failure.
-    let is_whole = |state: &State| {
-        member.is_current(state)
-            && member
-                .nodes
-                .iter()
-                .all(|node| *node == context.node || is_ready(state, *node))
-    };
+    let is_whole = |state: &State| member.is_whole(state);
     context.during(is_whole, flush(&member)).await;
     if exit.needs_a_start() && !exit.is_success() && member.nodes.len() > 1 {
         context

@@ -11,12 +11,12 @@ use holdfast_proto::frame;
 use holdfast_proto::id::{Digest, Fence, LeaseId, NodeId, TenantId};
 use holdfast_proto::placement::Exit;
 use holdfast_storage::machine::State;
-use holdfast_storage::machine::state::Lease;
+use holdfast_storage::machine::state::{self, Lease, Run};
 use holdfast_transfer::manifest::digest_of;
 use tokio::sync::Notify;
 
 use crate::capture::{Capture, Files};
-use crate::context::{Context, is_current};
+use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::platform::End;
 use crate::record::Record;
@@ -74,6 +74,37 @@ impl Member {
 
     pub(crate) fn is_current(&self, state: &State) -> bool {
         is_current(state, self.lease, self.fence)
+    }
+
+    /// The log's view of the gang; empty once the attempt is over.
+    fn placed<'a>(&self, state: &'a State) -> &'a [state::Member] {
+        let lease = state.leases.get(&self.lease).filter(|_| self.is_current(state));
+        lease
+            .and_then(|lease| lease.placement.as_ref())
+            .map_or(&[], |placement| &placement.members)
+    }
+
+    /// Whether every rank can still take part in a checkpoint. A lost one cannot, even if its node is back.
+    pub(crate) fn is_whole(&self, state: &State) -> bool {
+        self.is_current(state)
+            && self.placed(state).iter().all(|placed| placed.lost.is_none())
+            && self
+                .nodes
+                .iter()
+                .all(|node| *node == self.context.node || is_ready(state, *node))
+    }
+
+    /// The executor reports no exit for a rank that the log has already ended.
+    pub(crate) fn take_end_from(&self, state: &State) {
+        let own = self
+            .placed(state)
+            .iter()
+            .find(|placed| placed.allocation.rank == self.rank);
+        match own.map(|placed| (&placed.run, placed.released)) {
+            Some((Run::Exited(exit), _)) => self.set_end(exit),
+            Some((Run::Idle, _) | (_, true)) => self.set_end(&Exit::NotStarted),
+            _ => {}
+        }
     }
 
     /// Whether all ranks have been told to stop.
@@ -143,6 +174,7 @@ impl Member {
 
     fn scan(&self, known: Option<Digest>) -> Result<Reply> {
         let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
+        self.take_end_from(&context.state());
         let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
             end @ Some(End::Vanished) => Ok(Listing {
                 entries: Vec::new(),
