@@ -13,6 +13,7 @@ mod lease;
 mod log;
 mod replica;
 mod scheduler;
+mod transfer;
 
 use holdfast_client::ClientError;
 use procfs::process::Process;
@@ -47,6 +48,8 @@ enum Bench {
     Events(events::EventsFlags),
     /// Measure how fast a replica catches up on a million entries under write load.
     Replica(replica::ReplicaFlags),
+    /// Measure checkpoint replication against rsync, over a lossy link, and in a failover.
+    Transfer(transfer::TransferFlags),
     #[command(hide = true)]
     LogClient(log::ClientFlags),
     #[command(hide = true)]
@@ -97,6 +100,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::Gangs(flags) => gangs::measure(flags, json),
             Bench::Events(flags) => events::measure(&program, flags, json).await,
             Bench::Replica(flags) => replica::measure(&program, flags, json).await,
+            Bench::Transfer(flags) => transfer::measure(&program, flags, json).await,
             Bench::LogClient(flags) => log::load(flags).await,
             Bench::EventClient(flags) => events::subscribe(flags).await,
             Bench::EventReader(flags) => catch_up::read(flags).await,

@@ -4,6 +4,8 @@
 //! Made with `ip`, `nft` and `nsenter`, so it needs root and those programs; without them it says what is missing. The
 //! rule: every name carries this process's tag, and everything with that tag is removed when the lab is dropped.
 
+pub(crate) mod wan;
+
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
