@@ -12,6 +12,7 @@ mod disk;
 mod executor;
 mod genesis;
 mod isolation;
+mod jobs;
 mod link;
 mod logging;
 mod node;

@@ -11,33 +11,41 @@ pub mod bill;
 mod checkpoint;
 pub mod cluster;
 pub mod console;
+mod copy;
 pub mod daemon;
 pub mod doctor;
 pub mod drain;
 pub mod error;
 pub mod event;
+mod exec;
 mod failover;
 pub mod gpu;
 mod help;
+mod image;
 pub mod init;
 pub mod interrupt;
+mod job;
 pub mod join;
 pub mod lease;
 pub mod log;
 pub mod node;
 pub mod plan;
+mod port;
 pub mod price;
 pub mod queue;
 pub mod render;
 pub mod replay;
 pub mod reserve;
 pub mod resource;
+mod run;
+mod secret;
 pub mod serve;
 pub mod shape;
 pub mod show;
 pub mod subscribe;
 pub mod tenant;
 pub mod token;
+mod upload;
 pub mod webhook;
 pub mod which;
 pub mod why;
@@ -141,6 +149,22 @@ pub enum Command {
     Node(node::NodeCommand),
     /// Lease GPUs and run a command on them.
     Lease(lease::LeaseArgs),
+    /// Upload the current directory and run a command in it on leased GPUs.
+    #[command(after_help = run::RUN_HELP)]
+    Run(Box<run::RunArgs>),
+    /// Run a command or a shell in a running lease.
+    Exec(exec::ExecArgs),
+    /// Copy files from or to a lease.
+    #[command(name = "cp", after_help = copy::HELP)]
+    Copy(copy::CopyArgs),
+    /// Forward local ports to a running lease.
+    PortForward(port::PortArgs),
+    /// Manage secrets for workloads.
+    #[command(subcommand, alias = "secrets")]
+    Secret(secret::SecretCommand),
+    /// List and edit the image catalog.
+    #[command(subcommand, alias = "images")]
+    Image(image::ImageCommand),
     /// Preview a lease's placement or what blocks it (dry run).
     Plan(plan::PlanArgs),
     /// List waiting leases in order, and recent tenant usage.
@@ -244,6 +268,10 @@ pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<
         .iter()
         .take_while(|argument| *argument != "--")
         .any(|argument| argument == "--json");
+    let arguments = match run::expand_file(help::command(), arguments) {
+        Ok(arguments) => arguments,
+        Err(error) => return console.fail(&error),
+    };
     let matches = help::command().try_get_matches_from(arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -276,6 +304,8 @@ fn reads(command: &Command) -> bool {
     match command {
         Command::Token(command) => matches!(command, token::TokenCommand::List),
         Command::Tenant(command) => matches!(command, tenant::TenantCommand::List),
+        Command::Secret(command) => matches!(command, secret::SecretCommand::List(_)),
+        Command::Image(command) => matches!(command, image::ImageCommand::List),
         Command::Price(command) => matches!(command, price::PriceCommand::List),
         Command::Webhook(command) => {
             matches!(
@@ -343,6 +373,12 @@ fn talk(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
 async fn speak(command: Command, client: &holdfast_client::Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     match command {
         Command::Lease(args) => return lease::lease(args, client, console).await,
+        Command::Run(args) => return run::run(*args, client, console).await,
+        Command::Exec(args) => return exec::exec(args, client, console).await,
+        Command::Copy(args) => copy::copy(args, client, console).await?,
+        Command::PortForward(args) => port::forward(args, client, console).await?,
+        Command::Secret(command) => secret::secret(command, client, console).await?,
+        Command::Image(command) => image::image(command, client, console).await?,
         Command::Token(command) => token::token(command, client, console).await?,
         Command::Tenant(command) => tenant::tenant(command, client, console).await?,
         Command::Price(command) => price::price(command, client, console).await?,

@@ -36,6 +36,8 @@ pub struct Config {
     pub node: NodeConfig,
     /// Devices.
     pub devices: DeviceConfig,
+    /// Scratch space, volumes, registries and CDI.
+    pub workloads: holdfast_job::Config,
     /// The RDMA fabric.
     pub rdma: RdmaConfig,
     /// The HTTP interface.
@@ -193,6 +195,7 @@ impl Default for Config {
             data: PathBuf::from("/var/lib/holdfast"),
             node: NodeConfig::default(),
             devices: DeviceConfig::default(),
+            workloads: holdfast_job::Config::default(),
             rdma: RdmaConfig::default(),
             api: ApiConfig::default(),
             events: EventConfig::default(),

@@ -95,7 +95,7 @@ impl ShardedCheckpoint {
     }
 }
 
-/// A lease's checkpoints. They outlive the lease's own record.
+/// A lease's checkpoints, uploads and outputs. They outlive the lease's own record.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSet {
@@ -108,6 +108,39 @@ pub struct CheckpointSet {
     pub expires: Option<Timestamp>,
     /// Oldest first.
     pub list: Vec<ShardedCheckpoint>,
+    /// The lease's code and image archive.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uploads: Vec<Shard>,
+    /// Its replicated outputs, in rank order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outputs: Vec<Shard>,
+}
+
+impl CheckpointSet {
+    /// An empty set.
+    #[must_use]
+    pub fn new(tenant: TenantId) -> Self {
+        Self {
+            tenant,
+            committed: 0,
+            expires: None,
+            list: Vec::new(),
+            uploads: Vec::new(),
+            outputs: Vec::new(),
+        }
+    }
+
+    /// Everything that nodes must keep, with the newest checkpoint first.
+    pub fn shards(&self) -> impl Iterator<Item = &Shard> {
+        let checkpoints = self.list.iter().rev().flat_map(|checkpoint| &checkpoint.shards);
+        checkpoints.chain(&self.uploads).chain(&self.outputs)
+    }
+
+    /// Whether it holds nothing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty() && self.uploads.is_empty() && self.outputs.is_empty()
+    }
 }
 
 /// A change to a lease's checkpoints.
@@ -153,6 +186,13 @@ pub enum CheckpointChange {
     },
     /// The leader saw the retention period end.
     Expire,
+    /// A member replaces its rank's outputs; from cluster version [`crate::version::JOBS`].
+    Output {
+        /// The attempt that wrote them.
+        fence: Fence,
+        /// The files.
+        shard: Shard,
+    },
 }
 
 archive_as_json!(CheckpointChange, json_archive::exact);

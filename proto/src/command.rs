@@ -24,6 +24,7 @@ use crate::node::{BootProof, Inventory, NodeAddress, NodeRole, NodeSpec};
 use crate::placement::{Allocation, Exit};
 use crate::preemption::Preemption;
 use crate::reservation::{MoveReservation, ReserveDevices, ReserveDevicesWith};
+use crate::setting::Setting;
 use crate::subscription::{Subscription, SubscriptionKey};
 use crate::tariff::Tariff;
 use crate::telemetry::{HealthEdge, Rollup};
@@ -475,6 +476,11 @@ pub enum Command {
         lease: LeaseId,
         /// The node to leave; all of its nodes when unset.
         from: Option<NodeId>,
+    },
+    /// Tag 73. Sets a secret, a catalog image or a lease's progress.
+    Set {
+        /// The change.
+        setting: Box<Setting>,
     },
 }
 

@@ -10,8 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::CheckpointSet;
 use crate::host::HostReport;
-use crate::id::{LeaseId, NodeId};
+use crate::id::{LeaseId, Name, NodeId, TenantId};
+use crate::image::Variant;
+use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
+use crate::setting::Sealed;
 use crate::time::Span;
 use crate::version;
 
@@ -69,8 +72,20 @@ fields! {
     rdma: bool = version::SHARDS;
     /// Lease: what is in its checkpoint directory but not protected; empty when nothing is.
     checkpoint_warning: String = version::SHARDS;
-    /// Checkpoints: all of them. An empty list with an expiry removes the entity.
+    /// Checkpoints: all of them. An empty set with an expiry removes the entity.
     checkpoints: Box<CheckpointSet> = version::SHARDS;
+    /// Lease: its code, image, secrets and data.
+    job: Box<Job> = version::JOBS;
+    /// Lease: the latest report on its image, inputs or outputs.
+    progress: String = version::JOBS;
+    /// Tenant: its workloads run in a sandbox.
+    sandboxed: bool = version::JOBS;
+    /// Tenant: the uid of its sandboxes, which no other tenant ever gets.
+    uid: u32 = version::JOBS;
+    /// Secret: its value.
+    secret: Box<Sealed> = version::JOBS;
+    /// Image: its variants, best first. An empty list hides a built-in image.
+    variants: Vec<Variant> = version::JOBS;
 }
 
 /// What a set of fields belongs to.
@@ -85,6 +100,12 @@ pub enum Entity {
     Node(NodeId),
     /// A lease's checkpoints.
     Checkpoints(LeaseId),
+    /// A tenant.
+    Tenant(TenantId),
+    /// A tenant's secret.
+    Secret(TenantId, String),
+    /// A catalog image.
+    Image(Name),
 }
 
 /// Fields of an entity were set. Those not named keep their values.
@@ -103,7 +124,7 @@ impl FieldsSet {
     pub fn lease(&self) -> Option<LeaseId> {
         match self.entity {
             Entity::Lease(lease) | Entity::Checkpoints(lease) => Some(lease),
-            Entity::Node(_) => None,
+            _ => None,
         }
     }
 
@@ -112,7 +133,7 @@ impl FieldsSet {
     pub fn node(&self) -> Option<NodeId> {
         match self.entity {
             Entity::Node(node) => Some(node),
-            Entity::Lease(_) | Entity::Checkpoints(_) => None,
+            _ => None,
         }
     }
 }

@@ -4,7 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::DeviceId;
+use crate::id::{DeviceId, TenantId};
+use crate::job::Volume;
 
 /// A node's driver, GPUs and unenforced limits.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -29,6 +30,54 @@ pub struct HostReport {
     /// The RDMA fabric, while a port is active; from cluster version [`crate::version::SHARDS`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fabric: Option<Fabric>,
+    /// What it can run in containers; from cluster version [`crate::version::JOBS`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub containers: Option<Containers>,
+}
+
+/// A node's support for sandboxes and images.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Containers {
+    /// Its CPU architecture, as images name it: `amd64` or `arm64`.
+    pub architecture: String,
+    /// Why it cannot sandbox a workload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sandbox_problem: Option<String>,
+    /// Why it cannot run images.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_problem: Option<String>,
+    /// The host directories that workloads may mount.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<SharedDirectory>,
+}
+
+/// An entry of a node's allow-list for volumes.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SharedDirectory {
+    /// The path on the host.
+    pub path: String,
+    /// Workloads may write to it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub writable: bool,
+    /// Who may mount it; every tenant when empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<TenantId>,
+}
+
+impl Containers {
+    /// Returns the entry that lets a tenant mount a volume.
+    #[must_use]
+    pub fn shares(&self, tenant: &TenantId, volume: &Volume) -> Option<&SharedDirectory> {
+        let allowed = self.volumes.iter().filter(|shared| {
+            shared.path.trim_end_matches('/') == volume.source.trim_end_matches('/')
+                && (shared.tenants.is_empty() || shared.tenants.contains(tenant))
+                && (shared.writable || volume.writable != Some(true))
+        });
+        allowed.max_by_key(|shared| shared.writable)
+    }
 }
 
 /// A node's connection to an InfiniBand or RoCE fabric.

@@ -5,6 +5,7 @@
 use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
 use crate::id::{NodeId, TenantId};
+use crate::setting::Setting;
 use crate::tenant::{Principal, Role};
 
 /// Who may issue a command.
@@ -46,6 +47,11 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::GradeDevice { .. }
         | Command::SetTime { .. }
         | Command::Annotate { .. } => Allowed::Operator,
+        Command::Set { setting } => match &**setting {
+            Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
+            Setting::Image { .. } => Allowed::Operator,
+            Setting::Progress { .. } => Allowed::LeaseOwner,
+        },
         Command::CreateLease(create) => Allowed::TenantOf(&create.tenant),
         Command::CreateLeaseWith(create) => Allowed::TenantOf(&create.lease.tenant),
         Command::ReserveDevices(asked) => Allowed::TenantOf(&asked.tenant),
@@ -103,6 +109,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
 fn is_of_member(command: &Command) -> bool {
     match command.split().0 {
         Command::ChangeCheckpoints { change, .. } => !matches!(**change, CheckpointChange::Delete { .. }),
+        Command::Set { setting } => matches!(**setting, Setting::Progress { .. }),
         base => matches!(
             base,
             Command::CommitCheckpoint { .. } | Command::PassOverCheckpoint { .. }

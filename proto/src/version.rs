@@ -25,8 +25,10 @@ pub const TRIMMED_FRAMES: u32 = 8;
 pub const FIELDS: u32 = 9;
 /// Sharded checkpoints that outlive their lease, retries, migration and RDMA fabrics.
 pub const SHARDS: u32 = 10;
+/// Sandboxed tenants, uploads, images, secrets and outputs.
+pub const JOBS: u32 = 11;
 /// The newest version that this build supports.
-pub const LATEST: u32 = SHARDS;
+pub const LATEST: u32 = JOBS;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

@@ -13,6 +13,7 @@ mod evolve;
 mod fields;
 mod hash;
 pub mod invariant;
+mod job;
 pub mod map;
 pub mod meter;
 pub mod queue;
@@ -34,6 +35,8 @@ use holdfast_proto::id::{LeaseId, RequestId};
 use holdfast_proto::limits::{REQUEST_AHEAD_MS_MAX, REQUEST_MEMORY_MS};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
+#[doc(hidden)]
+pub use job::{HostNeeds, Unfit};
 pub use right::Right;
 pub use state::State;
 use state::{Answer, RequestName};

@@ -355,6 +355,7 @@ async fn set_quotas(client: Client, pause: Duration, shared: Arc<Shared>) {
         let quota = (value % u32::from(QUOTAS)) as u8;
         let call = shared.called(Register::Quota(quota), Some(value.into()));
         let order = TenantOrder {
+            trusted: Some(true),
             devices_max: Some(Some(value)),
         };
         let path = format!("/v1/tenants/{}", tenant(quota));

@@ -123,6 +123,8 @@ impl Archived {
             members: Vec::new(),
             checkpoint_step: None,
             failover: None,
+            job: None,
+            progress: None,
         }
     }
 

@@ -6,18 +6,24 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use tokio::sync::mpsc::{Receiver, Sender};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use holdfast_base::join::{JoinAnswer, JoinRequest};
 use holdfast_client::wire::cluster::Disk;
+use holdfast_client::wire::job::{Frame, UploadStatus};
+use holdfast_client::wire::log::Stream;
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::replica::Replica;
+use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::{Cursor, Digest, Epoch, LeaseId, NodeId, TenantId};
+use holdfast_proto::job::FileEntry;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::Sealed;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::adapter::Adapter;
 use holdfast_storage::event_log::RawEvent;
@@ -211,6 +217,12 @@ pub trait Logs: Send + Sync + 'static {
         let source = io::ErrorKind::Unsupported.into();
         Err(LogError::Read { lease, source })
     }
+
+    /// The same for one stream of the workloads that record them separately. By default there is none.
+    #[doc(hidden)]
+    fn of_stream(&self, _stream: Stream) -> Option<Arc<dyn Logs>> {
+        None
+    }
 }
 
 /// Why a machine was not admitted.
@@ -284,3 +296,52 @@ pub trait Checkpoints: Send + Sync + 'static {
     /// Lists running and recent transfers.
     fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>>;
 }
+
+/// Why a request about a job's files, secrets, image or processes failed. The tenant sees the text.
+#[doc(hidden)]
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum JobError {
+    /// The request cannot work as it is.
+    #[error("{0}")]
+    Invalid(String),
+    /// There is no such file.
+    #[error("{0}")]
+    NotFound(String),
+    /// A node, its disk or a registry has failed.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// What jobs need beyond the log. The caller's permissions have been checked.
+#[doc(hidden)]
+pub trait Jobs: Send + Sync + 'static {
+    /// Encrypts a secret.
+    fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed>;
+
+    /// Pins an image reference with the tenant's credentials. Returns the pinned reference and its CPU architectures.
+    fn resolve(
+        self: Arc<Self>,
+        tenant: TenantId,
+        reference: String,
+        from_catalog: bool,
+    ) -> JobFuture<(String, Vec<String>)>;
+
+    /// Advances an upload.
+    fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus>;
+
+    /// Stores chunks of an upload.
+    fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()>;
+
+    /// Serves a connection to a run on this node, and returns its exit code. Dropping the future hangs up.
+    fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8>;
+
+    /// Streams a path of a lease's last run on this node.
+    fn scratch(self: Arc<Self>, lease: LeaseId, path: String) -> JobFuture<Archive>;
+
+    /// Streams a path of one rank's replicated outputs.
+    fn output(self: Arc<Self>, lease: LeaseId, tenant: TenantId, shard: Shard, path: String) -> JobFuture<Archive>;
+}
+
+/// The result of a [`Jobs`] method.
+#[doc(hidden)]
+pub type JobFuture<T> = BoxFuture<'static, Result<T, JobError>>;

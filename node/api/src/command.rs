@@ -80,6 +80,13 @@ pub async fn issue_many(
     let mut ends = Vec::with_capacity(orders.len());
     let mut envelopes = Vec::with_capacity(orders.len());
     for (request, command) in orders {
+        // Only the HTTP API pins images and checks them against the catalog.
+        if command.split().1.job.is_some() {
+            ends.push(Err(Failure::bad_request(
+                "a lease with `job` must be requested over HTTP",
+            )));
+            continue;
+        }
         ends.push(match envelope(api, caller, Some(request), command) {
             Ok(envelope) => {
                 envelopes.push(envelope);

@@ -222,6 +222,8 @@ impl Round<'_> {
             .filter(|record| record.cursor == event)
             .ok_or("the event is gone")?;
         let cluster = self.parts.committed.state().cluster.id;
+        let redacted = crate::event::redact::redacted(record, None);
+        let record = redacted.as_ref().unwrap_or(record);
         let body =
             serde_json::to_vec(&CloudEventRef::of(&source(cluster), record)).map_err(|error| error.to_string())?;
         let (id, at_s) = (message_id(cluster, event), self.parts.clock.wall_ms() / 1_000);

@@ -9,6 +9,7 @@ pub mod channel;
 pub mod durable;
 mod far;
 pub mod filter;
+pub(crate) mod redact;
 pub mod ring;
 pub mod stream;
 
@@ -258,7 +259,9 @@ async fn page(
             looked_at += 1;
             page.next = record.cursor;
             if filter.passes(&reading.state, record) {
-                page.events.push(present(&reading.state, record));
+                let redacted = redact::redacted(record, Some(filter.caller()));
+                page.events
+                    .push(present(&reading.state, redacted.as_ref().unwrap_or(record)));
             }
         }
     }

@@ -6,11 +6,20 @@
 use std::time::Duration;
 
 use axum::http::header::ACCEPT;
+use axum::http::header::{AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use holdfast_base::join::JoinRequest;
 use holdfast_client::wire::FORWARDED;
+use holdfast_client::wire::problem::{Problem, code};
+use holdfast_proto::id::NodeId;
 use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::machine::state::Lease;
 use reqwest::RequestBuilder;
 use rustls::ClientConfig;
+
+use crate::Api;
+use crate::problem::Failure;
 
 /// Time to connect to another node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,4 +76,72 @@ pub fn member_log(
         .get(url)
         .header(FORWARDED, "1")
         .header(ACCEPT, "application/x-ndjson")
+}
+
+/// Time for a member's node to send the head of its response.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(8);
+
+/// The node that runs or last ran a rank of a lease.
+pub(crate) fn node_of(lease: &Lease, rank: u32) -> Result<NodeId, Failure> {
+    let id = lease.id();
+    let Some(placement) = &lease.placement else {
+        return Err(Failure::new(
+            StatusCode::NOT_FOUND,
+            "file-unknown",
+            format!("{id} has not started"),
+        ));
+    };
+    let member = placement.members.iter().find(|member| member.allocation.rank == rank);
+    let absent = || {
+        Failure::bad_request(format!(
+            "{id} has ranks 0 to {}",
+            placement.members.len().saturating_sub(1)
+        ))
+    };
+    member.map(|member| member.allocation.node).ok_or_else(absent)
+}
+
+/// Repeats a GET request, which may be a WebSocket handshake, at another node. Its problem document becomes ours.
+pub(crate) async fn relay(
+    api: &Api,
+    node: NodeId,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Result<reqwest::Response, Failure> {
+    let known = api.parts().committed.state().nodes.get(&node).cloned();
+    let label = known
+        .as_ref()
+        .map_or_else(|| node.to_string(), |known| known.spec.label.to_string());
+    let unreachable = || {
+        Failure::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            code::NODE_UNREACHABLE,
+            format!("node {label} is unreachable"),
+        )
+    };
+    let known = known.filter(|known| known.status == NodeStatus::Ready && !headers.contains_key(FORWARDED));
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let mut request = api
+        .parts()
+        .peers
+        .get(format!("https://{}{path}", known.ok_or_else(unreachable)?.spec.address));
+    for name in [
+        AUTHORIZATION,
+        CONNECTION,
+        UPGRADE,
+        SEC_WEBSOCKET_KEY,
+        SEC_WEBSOCKET_VERSION,
+    ] {
+        if let Some(value) = headers.get(&name) {
+            request = request.header(name, value);
+        }
+    }
+    let sent = tokio::time::timeout(RESPONSE_WITHIN, request.header(FORWARDED, "1").send()).await;
+    let response = sent.ok().and_then(Result::ok).ok_or_else(unreachable)?;
+    let status = response.status();
+    if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
+    }
+    let problem: Problem = response.json().await.map_err(|_| unreachable())?;
+    Err(Failure::new(status, &problem.code, problem.detail))
 }

@@ -12,6 +12,7 @@ use holdfast_client::wire::lease::{
     LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
 };
 use holdfast_proto::command::Command;
+use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId, Name};
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
@@ -26,6 +27,7 @@ use crate::checkpoint::failover;
 use crate::cluster::currency_of;
 use crate::command::issue;
 use crate::event::present;
+use crate::event::redact::redacted;
 use crate::order::shares;
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources, tenant_of};
@@ -49,9 +51,10 @@ pub async fn create(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Posted(order): Posted<LeaseOrder>,
+    Posted(mut order): Posted<LeaseOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
+    crate::image::admit(&api, &tenant, &mut order).await?;
     let (wanted, limits) = (resources(order.clone()), conditions(&order));
     powered(&api.parts().committed.state(), &wanted, &limits)?;
     let shares = shares(&order, api.parts().committed.state().cluster.level);
@@ -248,6 +251,15 @@ pub async fn history(
         .leases
         .get(&lease)
         .map(|lease| view(&reading.state, lease, reading.state.applied.stamp));
+    // Progress events are too new for this list, but the last one says why a preparation or a save failed.
+    let progress = shown
+        .as_ref()
+        .and_then(|shown| shown.progress.clone())
+        .filter(|text| !text.is_empty());
+    let cause = |event: &Event| match (event, &progress) {
+        (Event::LeaseEnded { .. }, Some(text)) => format!("; last report: {text}"),
+        _ => String::new(),
+    };
     let members = shown.map(|shown| shown.members).unwrap_or_default();
     let lines = records
         .iter()
@@ -255,8 +267,13 @@ pub async fn history(
         .map(|record| HistoryLine {
             cursor: record.cursor,
             at_ms: record.at.0,
-            text: sentence(&record.event, &name, &currency) + &memory_advice(&record.event, &members),
-            event: present(&reading.state, record),
+            text: sentence(&record.event, &name, &currency)
+                + &memory_advice(&record.event, &members)
+                + &cause(&record.event),
+            event: present(
+                &reading.state,
+                redacted(record, Some(&caller)).as_ref().unwrap_or(record),
+            ),
         })
         .collect();
     Ok(reading.answer(&LeaseHistory { lines, next }).into_response())
@@ -310,6 +327,8 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
             .unwrap_or_default(),
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),
         failover: failover(state, lease, now),
+        job: state.job_of(lease.id()).cloned(),
+        progress: state.lease_fields(lease.id()).progress.clone(),
     }
 }
 

@@ -14,15 +14,18 @@ pub mod body;
 mod checkpoint;
 pub mod cluster;
 pub mod command;
+mod connect;
 pub mod delivery;
 pub mod dispatcher;
 pub mod drain;
 pub mod drill;
 pub mod event;
+mod files;
 pub mod forward;
 pub mod gpu;
 pub mod gzip;
 pub mod health;
+mod image;
 pub mod join;
 pub mod lane;
 pub mod lease;
@@ -39,6 +42,7 @@ pub mod read;
 pub mod reservation;
 pub mod route;
 pub mod schema;
+mod secret;
 pub mod server;
 pub mod source;
 pub mod state;
@@ -46,6 +50,7 @@ pub mod subscription;
 pub mod tenant;
 pub mod token;
 mod unauthenticated;
+mod upload;
 pub mod webhook;
 
 #[cfg(any(test, feature = "testing"))]
@@ -59,12 +64,13 @@ use std::time::Duration;
 
 use axum::Router;
 use holdfast_base::env::{Clock, Entropy};
+use holdfast_client::wire::log::Stream;
 use holdfast_consensus::{Linearize, Propose};
 use holdfast_net::connection_limit::Places;
 use holdfast_proto::id::NodeId;
 use tokio::sync::Semaphore;
 
-use self::backend::{Admit, Checkpoints, Committed, Footprint, Logs, MetricSource, Signing, Standing};
+use self::backend::{Admit, Checkpoints, Committed, Footprint, JobError, Jobs, Logs, MetricSource, Signing, Standing};
 use self::event::beat::Beat;
 use self::event::ring::Ring;
 use self::gzip::Compressors;
@@ -72,7 +78,7 @@ use self::metrics::Requests;
 use self::read::past::Past;
 use crate::delivery::Outlet;
 
-/// Checkpoint downloads served at once; each buffers several MiB.
+/// Downloads served at once, and as many uploads; each buffers several MiB.
 const DOWNLOADS_MAX: usize = 16;
 
 /// How much the interface takes on at once.
@@ -180,7 +186,11 @@ pub struct Api {
     requests: Arc<Requests>,
     compressors: Arc<Compressors>,
     downloads: Arc<Semaphore>,
+    uploads: Arc<Semaphore>,
     checkpoints: Option<Arc<dyn Checkpoints>>,
+    jobs: Option<Arc<dyn Jobs>>,
+    /// Set on the clone that serves a request for one output stream.
+    log_stream: Option<(Stream, Arc<dyn Logs>)>,
 }
 
 impl Api {
@@ -197,7 +207,10 @@ impl Api {
             requests: Arc::default(),
             compressors: Arc::default(),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
+            uploads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             checkpoints: None,
+            jobs: None,
+            log_stream: None,
             parts: Arc::new(parts),
         }
     }
@@ -210,6 +223,25 @@ impl Api {
             checkpoints: Some(checkpoints),
             ..self
         }
+    }
+
+    /// Serves uploads, secrets, images, files and connections too.
+    #[doc(hidden)]
+    pub fn with_jobs(self, jobs: Arc<dyn Jobs>) -> Self {
+        Self {
+            jobs: Some(jobs),
+            ..self
+        }
+    }
+
+    fn jobs(&self) -> Result<&Arc<dyn Jobs>, JobError> {
+        self.jobs
+            .as_ref()
+            .ok_or_else(|| JobError::Invalid("this server runs no workloads".to_owned()))
+    }
+
+    fn logs(&self) -> &dyn Logs {
+        &**self.log_stream.as_ref().map_or(&self.parts.logs, |(_, logs)| logs)
     }
 
     /// The router with every endpoint.

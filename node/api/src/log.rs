@@ -21,6 +21,7 @@ use futures_util::{Stream, StreamExt};
 use holdfast_base::moment;
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::lease::LogLine;
+use holdfast_client::wire::log;
 use holdfast_client::wire::log::{FILTERS, LogOptions};
 use holdfast_client::wire::problem::code;
 use holdfast_proto::id::Epoch;
@@ -55,6 +56,7 @@ pub struct LogQuery {
     tail: Option<u64>,
     since: Option<String>,
     since_ms: Option<u64>,
+    stream: Option<log::Stream>,
     /// Between nodes: return the position that `tail` and `since` select, instead of the output.
     #[serde(default)]
     locate: bool,
@@ -71,6 +73,7 @@ impl LogQuery {
             raw: self.raw,
             tail: self.tail,
             since_ms,
+            stream: None,
         })
     }
 }
@@ -80,6 +83,7 @@ impl LogQuery {
     params(("lease" = String, Path, description = "Lease ID"),
         ("follow" = Option<bool>, Query, description = "Stream until the lease ends"),
         ("rank" = Option<u32>, Query, description = "Filter by rank"),
+        ("stream" = Option<String>, Query, description = "`stdout` or `stderr`, for a lease with `job.split_output`"),
         ("tail" = Option<u64>, Query, description = "Number of most recent lines per rank"),
         ("since" = Option<String>, Query, description = "Only lines newer than a duration such as `10m`, or an RFC 3339 time"),
         ("since_ms" = Option<u64>, Query, description = "Like `since`, as Unix time in milliseconds"),
@@ -89,7 +93,7 @@ impl LogQuery {
     responses((status = 200, description = "Plain text, or lines with their positions if NDJSON is accepted", content(
         (String = "text/plain"), (LogLine = "application/x-ndjson")))))]
 pub async fn logs(
-    State(api): State<Api>,
+    State(mut api): State<Api>,
     caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<LogQuery>,
@@ -108,10 +112,16 @@ pub async fn logs(
         read(&api, query.consistency.as_deref()).await?
     };
     let lease = caller.lease(&reading.state, &id)?;
+    if let Some(stream) = query.stream {
+        let split = reading.state.job_of(lease.id()).is_some_and(|job| job.split_output);
+        let logs = api.logs().of_stream(stream).filter(|_| split);
+        let merged = || Failure::bad_request(format!("{id} has one merged stream; `holdfast run` keeps them apart"));
+        api.log_stream = Some((stream, logs.ok_or_else(merged)?));
+    }
     let mut options = query.options(api.parts().clock.wall_ms())?;
     let (rank, epoch) = (query.rank.unwrap_or(0), Epoch(query.epoch.unwrap_or(lease.epoch.0)));
     if forwarded && query.locate {
-        let start = start::locate(&*api.parts().logs, lease.id(), epoch, options).await;
+        let start = start::locate(api.logs(), lease.id(), epoch, options).await;
         let start = start.map_err(|error| Failure::new(StatusCode::NOT_FOUND, code::LOG_ABSENT, error.to_string()))?;
         return Ok(([(FILTERS, "1")], axum::Json(start)).into_response());
     }

@@ -7,6 +7,7 @@ use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{Claim, Condition, Labelled, Only, Prefer, Share, StartBy, Weight};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, TenantId};
+use holdfast_proto::job::Job;
 use holdfast_proto::lease::{ResourceRequest, Terms};
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::{Span, Timestamp};
@@ -37,6 +38,7 @@ pub(crate) fn fields(order: &LeaseOrder) -> Fields {
     fields.resume_from = order.resume_from;
     fields.retries = Some(order.retries).filter(|retries| *retries > 0);
     fields.rdma = order.rdma.then_some(true);
+    fields.job = (order.job != Job::default()).then(|| Box::new(order.job.clone()));
     fields
 }
 
@@ -71,7 +73,8 @@ pub(crate) fn plain(order: LeaseOrder, tenant: TenantId) -> CreateLease {
             checkpoints: order.checkpoints
                 || order.checkpoint_dir.is_some()
                 || order.keep_checkpoints_ms.is_some()
-                || order.resume_from.is_some(),
+                || order.resume_from.is_some()
+                || order.job.checkpoint_mirror.is_some(),
         },
         request: resources(order),
     }
@@ -134,6 +137,13 @@ pub fn resources(order: LeaseOrder) -> ResourceRequest {
         zones: order.zones,
         spread: order.spread,
     }
+}
+
+/// Whose secrets or upload a request is about.
+#[derive(Debug, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct OfTenant {
+    pub(crate) tenant: Option<TenantId>,
 }
 
 /// Who pays: the token's tenant, or the one that an operator names.

@@ -13,6 +13,7 @@ use holdfast_proto::id::{ParseIdError, RequestId};
 use holdfast_proto::rejection::Rejection;
 
 use crate::backend::HistoryError;
+use crate::backend::JobError;
 
 /// A request that is answered with a problem document.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,6 +102,17 @@ impl From<ReadError> for Failure {
              (over HTTP, ?consistency=stale)"
         );
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code::NOT_FRESH, detail)
+    }
+}
+
+impl From<JobError> for Failure {
+    fn from(error: JobError) -> Self {
+        let (status, code) = match error {
+            JobError::Invalid(_) => (StatusCode::UNPROCESSABLE_ENTITY, "job-invalid"),
+            JobError::NotFound(_) => (StatusCode::NOT_FOUND, "file-unknown"),
+            JobError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "job-unavailable"),
+        };
+        Self::new(status, code, error.to_string())
     }
 }
 

@@ -23,6 +23,7 @@ use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
+use crate::{connect, files, image, secret, upload};
 
 /// One endpoint.
 pub struct Route {
@@ -40,8 +41,28 @@ pub struct Route {
 }
 
 /// Every endpoint.
-#[rustfmt::skip]
 pub fn table() -> Vec<Route> {
+    cluster_routes().into_iter().chain(job_routes()).collect()
+}
+
+/// Access to workloads, uploads, secrets and images.
+#[rustfmt::skip]
+fn job_routes() -> Vec<Route> {
+    vec![
+        route::<connect::__path_connect, _, _>(Needs::Leases, connect::connect),
+        route::<files::__path_download, _, _>(Needs::Leases, files::download),
+        route::<upload::__path_stage, _, _>(Needs::Leases, upload::stage),
+        route::<upload::__path_chunks, _, _>(Needs::Leases, upload::chunks),
+        route::<secret::__path_list, _, _>(Needs::Leases, secret::list),
+        route::<secret::__path_set, _, _>(Needs::Leases, secret::set),
+        route::<secret::__path_remove, _, _>(Needs::Leases, secret::remove),
+        route::<image::__path_list, _, _>(Needs::Reads, image::list),
+        route::<image::__path_set, _, _>(Needs::Operator, image::set),
+    ]
+}
+
+#[rustfmt::skip]
+fn cluster_routes() -> Vec<Route> {
     vec![
         route::<lease::__path_create, _, _>(Needs::Leases, lease::create),
         route::<lease::__path_list, _, _>(Needs::Reads, lease::list),

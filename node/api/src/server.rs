@@ -4,20 +4,27 @@
 
 use std::future::Future;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum_server::Handle;
-use axum_server::tls_rustls::RustlsConfig;
-use hyper_util::rt::TokioTimer;
+use axum_server::accept::Accept;
+use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::Api;
 use crate::unauthenticated::Porter;
 
 /// Time that open requests have to end when the node stops; streams are cut then.
 const STOP_GRACE: Duration = Duration::from_secs(2);
+/// Pause after a failed accept, such as for lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Most headers of one request.
 const HEADERS_MAX: usize = 64;
 /// Most bytes of one request's head.
@@ -34,28 +41,44 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    let handle: Handle<SocketAddr> = Handle::new();
-    let porter = Porter(api.strangers.clone());
-    let mut server = axum_server::from_tcp_rustls(listener, RustlsConfig::from_config(Arc::new(tls)))?
-        .map(|tls| tls.handshake_timeout(api.limits().header_timeout).acceptor(porter))
-        .handle(handle.clone())
-        // Whoever looks for the version first hands the head over in two pieces, and each connection keeps 8 KiB more for it.
-        .http1_only();
-    server
-        .http_builder()
-        .http1()
-        .timer(TokioTimer::new())
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let acceptor = RustlsAcceptor::new(RustlsConfig::from_config(Arc::new(tls)))
+        .handshake_timeout(api.limits().header_timeout)
+        .acceptor(Porter(api.strangers.clone()));
+    // axum-server's own loop allows WebSocket only together with version detection, which has no timeout.
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new())
         .header_read_timeout(api.limits().header_timeout)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
-    let router = api.router();
-    let stopping = async {
-        stop.await;
-        handle.graceful_shutdown(Some(STOP_GRACE));
-        std::future::pending::<()>().await;
-    };
-    tokio::select! {
-        served = server.serve(router.into_make_service()) => served,
-        () = stopping => Ok(()),
+    let (router, mut stop) = (api.router().with_state(()), pin!(stop));
+    let (mut connections, (stopping, stopped)) = (JoinSet::new(), watch::channel(()));
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = &mut stop => break,
+            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept() => accepted,
+        };
+        let Ok((stream, _)) = accepted else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        // Without it, a terminal's echo can wait for an acknowledgement.
+        let _ = stream.set_nodelay(true);
+        let (handshake, http, mut stopped) = (acceptor.accept(stream, router.clone()), http.clone(), stopped.clone());
+        connections.spawn(async move {
+            let Ok((stream, service)) = handshake.await else { return };
+            let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+            let mut connection = pin!(connection.with_upgrades());
+            tokio::select! {
+                _ = &mut connection => return,
+                _ = stopped.changed() => connection.as_mut().graceful_shutdown(),
+            }
+            drop(connection.await);
+        });
     }
+    drop((listener, stopping));
+    drop(tokio::time::timeout(STOP_GRACE, connections.join_all()).await);
+    Ok(())
 }

@@ -7,8 +7,10 @@ use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::token::{LimitsOrder, ModelLimitView, TenantList, TenantOrder, TenantView};
 use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::tenant::{Limit, ModelLimit, PriorityLimit, Quota, SpendLimit};
+use holdfast_proto::version;
 use holdfast_storage::machine::quota::Used;
 use holdfast_storage::machine::state::State as Machine;
 
@@ -19,7 +21,7 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
-/// Creates a tenant or updates its quota.
+/// Creates a tenant, or updates its quota or trust.
 #[utoipa::path(put, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = TenantOrder,
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Quota set", body = Applied)))]
@@ -31,16 +33,22 @@ pub async fn set(
     Posted(order): Posted<TenantOrder>,
 ) -> Result<Response, Failure> {
     let tenant: TenantId = name.parse()?;
+    let state = fresh(&api).await?.state;
+    let known = state.tenants.get(&tenant);
     let devices_max = match order.devices_max {
         Some(said) => said.unwrap_or(u32::MAX),
         // What was not named stays as it is.
-        None => {
-            let present = fresh(&api).await?.state.tenants.get(&tenant).map(|known| known.quota);
-            present.map_or(u32::MAX, |quota| quota.devices_max)
-        }
+        None => known.map_or(u32::MAX, |known| known.quota.devices_max),
+    };
+    let has_sandboxes = state.cluster.level >= version::JOBS;
+    let is_stranger = has_sandboxes && known.is_none() && tenant.as_str() != "default";
+    let mut fields = Fields::default();
+    fields.sandboxed = match order.trusted {
+        Some(trusted) => Some(!trusted).filter(|sandboxed| *sandboxed || has_sandboxes),
+        None => is_stranger.then_some(true),
     };
     let quota = Quota { devices_max };
-    let command = Command::SetTenant { tenant, quota };
+    let command = Command::SetTenant { tenant, quota }.with_fields(fields);
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
@@ -125,6 +133,7 @@ pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
         };
         TenantView {
             tenant: name.clone(),
+            trusted: state.sandbox_uid(name).is_none(),
             devices_max: Some(tenant.quota.devices_max).filter(|most| *most != u32::MAX),
             devices_held: tenant.held,
             devices: has.get(name).copied().unwrap_or(0),

@@ -22,6 +22,7 @@ use holdfast_storage::source::ReadState;
 use tokio::sync::Semaphore;
 
 use crate::error::{Error, Result};
+use crate::holds::Holds;
 use crate::lock;
 use crate::pacing::Pacer;
 use crate::platform::Platform;
@@ -71,6 +72,7 @@ pub(crate) struct Context {
     setup: Setup,
     open: Mutex<BTreeMap<TenantId, Arc<Store>>>,
     pub(crate) pacer: Arc<Pacer>,
+    pub(crate) holds: Holds,
     pub(crate) receiving: Semaphore,
     pub(crate) sending: Arc<Semaphore>,
     /// Running and recent transfers, oldest first.
@@ -100,6 +102,7 @@ impl Context {
             pacer: Arc::new(Pacer::new(setup.runtime.clone(), setup.clock.clone())),
             setup,
             open: Mutex::default(),
+            holds: Holds::default(),
             receiving: Semaphore::new(READS_MAX),
             sending: Arc::new(Semaphore::new(READS_MAX)),
             transfers: Mutex::default(),

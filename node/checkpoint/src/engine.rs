@@ -76,6 +76,7 @@ impl Engine {
             let runtime = engine.context.runtime.clone();
             let tidy = move || {
                 engine.jobs.prune();
+                engine.context.holds.prune(engine.context.clock.boot_ms());
                 engine.links.prune(engine.context.clock.boot_ms());
                 engine.maintenance.collect(&engine.context);
             };

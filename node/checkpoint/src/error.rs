@@ -35,6 +35,12 @@ pub enum Error {
     /// No node can take or supply a replica.
     #[error("no other node is reachable")]
     Alone,
+    /// A file could not be read.
+    #[error(transparent)]
+    Read(io::Error),
+    /// A tenant has uploaded twice the size limit within minutes.
+    #[error("too much was uploaded to this node recently; try again in 20 minutes")]
+    UploadRate,
     /// A download was abandoned.
     #[error("the client disconnected")]
     Disconnected,

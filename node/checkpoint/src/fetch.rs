@@ -35,7 +35,7 @@ struct Link {
 pub(crate) struct Fetcher {
     pub(crate) context: Arc<Context>,
     pub(crate) store: Arc<Store>,
-    tenant: TenantId,
+    pub(crate) tenant: TenantId,
     started_ms: u64,
     progress: Arc<Mutex<Transfer>>,
     /// Holders that have failed, and are now asked last.
@@ -112,7 +112,7 @@ impl Fetcher {
         Ok(data)
     }
 
-    async fn read(&self, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
+    pub(crate) async fn read(&self, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
         let mut last = Error::Alone;
         if self.store.has(&chunks) || holders.contains(&self.context.node) {
             let (store, chunks) = (self.store.clone(), chunks.clone());

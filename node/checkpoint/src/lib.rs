@@ -10,6 +10,7 @@
 //! The public items serve sibling crates and may change.
 
 mod archive;
+pub mod bundle;
 mod capture;
 mod context;
 mod coordinator;
@@ -18,6 +19,7 @@ mod error;
 mod exit;
 pub mod explicit;
 mod fetch;
+mod holds;
 mod jobs;
 mod maintenance;
 mod member;

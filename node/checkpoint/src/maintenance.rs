@@ -20,13 +20,9 @@ const LOST_MS: u64 = 10_000;
 
 /// The committed shards that this node holds, newest first within a lease.
 fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
-    let all = state.checkpoint_sets().flat_map(|(lease, set)| {
-        set.list
-            .iter()
-            .rev()
-            .flat_map(|checkpoint| &checkpoint.shards)
-            .map(move |shard| (lease, &set.tenant, shard))
-    });
+    let all = state
+        .checkpoint_sets()
+        .flat_map(|(lease, set)| set.shards().map(move |shard| (lease, &set.tenant, shard)));
     all.filter(move |(.., shard)| shard.holders.contains(&node))
 }
 
@@ -60,9 +56,7 @@ impl Maintenance {
         let changed = store.begin_collection()?;
         let state = context.state();
         let sets = state.checkpoint_sets().filter(|(_, set)| set.tenant == *tenant);
-        let shards = sets
-            .flat_map(|(_, set)| &set.list)
-            .flat_map(|checkpoint| &checkpoint.shards);
+        let shards = sets.flat_map(|(_, set)| set.shards());
         let here = shards
             .map(|shard| (shard.root, shard.holders.contains(&context.node)))
             .filter(|(root, held)| *held || store.has(&[*root]));
@@ -79,7 +73,8 @@ impl Maintenance {
         let (mut live, mut marked) = (BTreeSet::new(), BTreeMap::new());
         for root in roots {
             let chunks = match tree::chunks_below(&store, root.0) {
-                Err(Error::Missing(_) | Error::Corrupt(_)) => None,
+                // A client names the root of its upload, which need not be a tree.
+                Err(Error::Missing(_) | Error::Corrupt(_) | Error::Tree(_)) => None,
                 chunks => Some(chunks?),
             };
             marked.insert(root, chunks.as_ref().is_some_and(|chunks| store.has(chunks)));

@@ -69,6 +69,11 @@ pub trait Platform: Send + Sync + 'static {
     fn is_open(&self, root: &Path, path: &str) -> bool;
     /// Sets a file's modification time.
     fn set_modified(&self, file: &Path, modified_ns: u64) -> io::Result<()>;
+    /// Gives a file to a sandbox's user. A platform without users ignores it.
+    fn set_owner(&self, _file: &Path, _uid: u32) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Bytes that checkpoints may still use on this directory's disk.
     fn room(&self, directory: &Path) -> u64;
     /// Classifies the exit of the run in this directory.
@@ -120,6 +125,15 @@ fn unless_deleted<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Lends a path to a directory below `root` that was reached through no symlink, and that the workload cannot swap for one.
+fn within<T>(root: &Path, directory: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let root = rustix::fs::open(root, flags, Mode::empty())?;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    let opened = rustix::fs::openat2(root, format!("./{directory}/."), flags, Mode::empty(), resolve)?;
+    work(format!("/proc/self/fd/{}", opened.as_raw_fd()).as_ref())
+}
+
 impl Platform for Linux {
     fn list(&self, root: &Path) -> io::Result<Vec<Stat>> {
         if root.is_symlink() {
@@ -127,10 +141,8 @@ impl Platform for Linux {
         }
         let (mut found, mut directories, mut path_bytes) = (Vec::new(), vec![String::new()], 0);
         while let Some(directory) = directories.pop() {
-            for entry in unless_deleted(fs::read_dir(root.join(&directory)))?
-                .into_iter()
-                .flatten()
-            {
+            let entries = within(root, &directory, |path| fs::read_dir(path));
+            for entry in unless_deleted(entries)?.into_iter().flatten() {
                 let entry = entry?;
                 let Some(metadata) = unless_deleted(entry.metadata())? else {
                     continue;
@@ -149,7 +161,14 @@ impl Platform for Linux {
     }
 
     fn stat(&self, root: &Path, path: &str) -> io::Result<Stat> {
-        Ok(describe(path.to_owned(), &root.join(path).symlink_metadata()?))
+        let (directory, name) = path
+            .trim_end_matches('/')
+            .rsplit_once('/')
+            .unwrap_or(("", path.trim_end_matches('/')));
+        Ok(describe(
+            path.to_owned(),
+            &within(root, directory, |parent| parent.join(name).symlink_metadata())?,
+        ))
     }
 
     /// The kernel denies a read lease while a writer exists, mappings included. Without lease support, files count as closed.
@@ -172,6 +191,10 @@ impl Platform for Linux {
 
     fn set_modified(&self, file: &Path, modified_ns: u64) -> io::Result<()> {
         File::open(file)?.set_modified(UNIX_EPOCH + Duration::from_nanos(modified_ns))
+    }
+
+    fn set_owner(&self, file: &Path, uid: u32) -> io::Result<()> {
+        std::os::unix::fs::lchown(file, Some(uid), Some(uid))
     }
 
     fn room(&self, directory: &Path) -> u64 {

@@ -17,7 +17,7 @@ use crate::fetch::{Fetcher, READS_AT_ONCE};
 use crate::rdma::READ_BYTES;
 use crate::store::claim::Claim;
 use crate::store::pack::PackWriter;
-use crate::store::{PACK_BYTES, PACKS_AT_ONCE, batches, total};
+use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, batches, total};
 use crate::wire::{Request, Round};
 
 /// Nodes tried for one replica before the failure is reported.
@@ -83,12 +83,9 @@ pub(crate) async fn receive(
     let wanted = |state: &State| match round {
         Some((fence, round)) => state.applied.index < round.since || is_current(state, lease, fence),
         // Without a claim, only this node's view of the log keeps the shard from collection.
-        None => state.checkpoints_of(lease).is_some_and(|set| {
-            set.list
-                .iter()
-                .flat_map(|one| &one.shards)
-                .any(|known| known.root == shard.root)
-        }),
+        None => state
+            .checkpoints_of(lease)
+            .is_some_and(|set| set.shards().any(|known| known.root == shard.root)),
     };
     let claim = round.map(|(_, round)| Claim {
         lease,
@@ -104,10 +101,21 @@ pub(crate) async fn receive(
     )
     .await?;
     let result = context.during(wanted, pull(&fetcher, shard, claim)).await;
-    fetcher.finish(result.unwrap_or(Err(Error::Fenced)))
+    fetcher.finish(result.unwrap_or(Err(Error::Fenced)).map(drop))
 }
 
-async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<()> {
+/// Makes this node a holder of a bundle until the log names it, or the hold expires.
+pub(crate) async fn hold(context: &Arc<Context>, lease: LeaseId, tenant: &TenantId, shard: &Shard) -> Result<()> {
+    let fetcher = Fetcher::new(context, lease, tenant, "replicate").await?;
+    let pulled = pull(&fetcher, shard, None).await;
+    fetcher.finish(pulled.map(|pin| {
+        context
+            .holds
+            .keep(&fetcher.store, tenant, &pin, context.clock.boot_ms())
+    }))
+}
+
+async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<Pin> {
     let (files, list, data) = fetcher.tree(shard).await?;
     let pin = fetcher.store.pin();
     let (store, pinned) = (fetcher.store.clone(), pin.clone());
@@ -134,8 +142,7 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
         .buffer_unordered(PACKS_AT_ONCE)
         .try_collect::<()>()
         .await?;
-    drop(pin);
-    Ok(())
+    Ok(pin)
 }
 
 fn pull_pack<'a>(fetcher: &'a Fetcher, holders: &'a [NodeId], chunks: Vec<Chunk>) -> BoxFuture<'a, Result<()>> {

@@ -151,9 +151,9 @@ pub(crate) async fn write(fetcher: &Fetcher, checkpoint: &ShardedCheckpoint, ran
         .buffer_unordered(READS_AT_ONCE)
         .try_collect::<()>()
         .await?;
-    let run = run.to_owned();
+    let (run, owner) = (run.to_owned(), context.state().sandbox_uid(&fetcher.tenant));
     context
-        .blocking(move |context| record(context, &target.0, &target.1, rank)?.save(&*context.disk, &run))
+        .blocking(move |context| record(context, &target.0, &target.1, rank, owner)?.save(&*context.disk, &run))
         .await
 }
 
@@ -186,7 +186,7 @@ fn fill(disk: &dyn Disk, directory: &Path, files: &[Merged], parts: &[Part], mut
     Ok(())
 }
 
-fn record(context: &Context, directory: &Path, files: &[Merged], own: u32) -> Result<Record> {
+fn record(context: &Context, directory: &Path, files: &[Merged], own: u32, owner: Option<u32>) -> Result<Record> {
     let mut record = Record::default();
     for Merged { file, rank, differs } in files {
         let path = directory.join(&file.path);
@@ -194,6 +194,10 @@ fn record(context: &Context, directory: &Path, files: &[Merged], own: u32) -> Re
             .platform
             .set_modified(&path, file.modified_ns)
             .map_err(Error::at(&path))?;
+        // Before the stamp is taken, which a later change of owner would invalidate.
+        if let Some(uid) = owner {
+            context.platform.set_owner(&path, uid).map_err(Error::at(&path))?;
+        }
         let stat = context.platform.stat(directory, &file.path).map_err(Error::at(&path))?;
         let origin = if *differs && *rank == own {
             Origin::Own

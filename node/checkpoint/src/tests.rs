@@ -166,16 +166,13 @@ async fn a_file_that_is_rewritten_deleted_or_put_behind_a_symlink_voids_the_capt
             std::os::unix::fs::symlink(rig.path("outside"), rig.path("work/d")).unwrap();
         },
     ];
-    for (change, expected) in changes
-        .into_iter()
-        .zip(["d/w changed", "d/w changed", "cannot access d/w"])
-    {
+    for change in changes {
         let rig = Rig::new();
         rig.write("d/w", b"planned");
         let capture = rig.plan();
         change(&rig);
         let error = capture.run().await.err().unwrap().to_string();
-        assert!(error.starts_with(expected), "{error}");
+        assert_eq!(error, "d/w changed while it was being copied");
     }
 }
 

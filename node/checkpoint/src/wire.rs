@@ -49,6 +49,12 @@ pub enum Request {
     Member(LeaseId, Fence, MemberRequest),
     /// List the transfers to this node.
     Transfers,
+    /// Fetch a bundle that the log does not name yet, and keep it for a while.
+    Hold {
+        lease: LeaseId,
+        tenant: TenantId,
+        shard: Shard,
+    },
 }
 
 /// A request to a member of a gang.

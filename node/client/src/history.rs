@@ -3,6 +3,8 @@
 //! A pure function from an event to a sentence, used by `holdfast why`, `holdfast events` and the HTTP interface. The one rule: a
 //! sentence says what is in the event and nothing that it does not prove.
 
+mod fields;
+
 use holdfast_proto::condition::{Condition, Only};
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::Event;
@@ -278,14 +280,7 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
             format!("{} is draining; leases may run there until {until}", named(*node))
         }
         Event::NodeDrained { node } => format!("{} is drained; no workloads remain", named(*node)),
-        Event::FieldsSet(set) => {
-            let names: Vec<&str> = set.fields.present().map(|(name, _)| name).collect();
-            format!(
-                "{} set {}",
-                set.node().map_or_else(|| "the lease".to_owned(), named),
-                names.join(", ")
-            )
-        }
+        Event::FieldsSet(set) => fields::told(set, set.node().map(named)),
         Event::NodeLabelled { node, labels: has } => format!("{} is labelled {}", named(*node), labels(has)),
         Event::NodeRemoved { node } => format!("{} was removed", named(*node)),
         Event::NodeQuieted { node, .. } => format!("{} announced planned downtime", named(*node)),

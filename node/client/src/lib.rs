@@ -6,6 +6,7 @@
 //!
 //! This crate and its dependencies use POSIX calls only, unless guarded by `target_os`.
 
+pub mod connection;
 pub mod credentials;
 mod error;
 pub mod event;
@@ -23,7 +24,9 @@ use holdfast_base::env::{Clock, Entropy};
 use holdfast_base::identity::secret::Secret;
 use holdfast_net::tls::is_another_authority;
 use holdfast_proto::id::RequestId;
-use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::header::{
+    ACCEPT, AUTHORIZATION, CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE,
+};
 use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
 use serde::Serialize;
@@ -110,6 +113,10 @@ struct Call<'a> {
 enum Timed {
     Whole,
     Headers,
+    /// The headers of a switch to WebSocket.
+    Upgrade,
+    /// All of it, after a large request.
+    Bulk,
 }
 
 /// What one try came to.
@@ -395,12 +402,8 @@ impl Client {
             }
             let mut strangers = 0;
             for address in &addresses {
-                let tried = match timed {
-                    Timed::Whole => self.attempt(address, call, Some(limit)).await,
-                    Timed::Headers => match tokio::time::timeout(limit, self.attempt(address, call, None)).await {
-                        Ok(tried) => tried,
-                        Err(_) => continue,
-                    },
+                let Some(tried) = self.attempt_within(address, call, limit, timed).await else {
+                    continue;
                 };
                 match tried {
                     Try::Done(response) => {
@@ -463,7 +466,7 @@ impl Client {
         u128::from(self.clock.boot_ms().saturating_sub(begun)) >= patience.as_millis()
     }
 
-    async fn attempt(&self, address: &str, call: &Call<'_>, limit: Option<Duration>) -> Try {
+    async fn attempt(&self, address: &str, call: &Call<'_>, limit: Option<Duration>, timed: Timed) -> Try {
         let mut request = self
             .http
             .request(call.method.clone(), format!("https://{address}{}", call.path));
@@ -474,6 +477,16 @@ impl Client {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.expose().clone());
         }
+        if matches!(timed, Timed::Upgrade) {
+            request = request
+                .header(CONNECTION, "upgrade")
+                .header(UPGRADE, "websocket")
+                .header(SEC_WEBSOCKET_VERSION, "13")
+                .header(
+                    SEC_WEBSOCKET_KEY,
+                    tokio_tungstenite::tungstenite::handshake::client::generate_key(),
+                );
+        }
         if let Some(id) = call.request {
             request = request.header(REQUEST_ID, id.to_string());
         }
@@ -483,7 +496,9 @@ impl Client {
                 .body(body.clone());
         }
         match request.send().await {
-            Ok(response) if response.status().is_success() => Try::Done(response),
+            Ok(response) if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                Try::Done(response)
+            }
             Ok(response) => judge(response).await,
             Err(error) if error.is_connect() || call.request.is_none() => Try::Next(error.without_url()),
             Err(error) => Try::Maybe(error.without_url().to_string()),

@@ -9,6 +9,7 @@ pub mod checkpoint;
 pub mod cluster;
 pub mod deliver;
 pub mod event;
+pub mod job;
 pub mod lane;
 pub mod lease;
 #[doc(hidden)]

@@ -25,11 +25,12 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let supports = |version| registered && now.cluster.level >= version;
             let mut report = host.borrow_and_update().clone();
             report.fabric.take_if(|_| !supports(version::SHARDS));
+            report.containers.take_if(|_| !supports(version::JOBS));
             let stale = now.host_of(node).cloned().unwrap_or_default() != report;
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::SHARDS);
+            let settled = supports(version::JOBS);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {

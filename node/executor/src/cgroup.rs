@@ -89,6 +89,31 @@ impl Group {
         group
     }
 
+    /// Adds the version 1 hierarchies that only runc uses, such as `devices`, so that the group is removed from them too.
+    pub(crate) fn add_for_runc(&mut self, root: &str, name: &str) {
+        if self.seats.values().all(|seat| seat.version == Version::V2) {
+            return;
+        }
+        for (label, version, base) in Hierarchies::read().all() {
+            // Made here and not by runc, which does not retry when another lease removes the empty root.
+            let known = self.dirs().contains(&base.join(root).join(name));
+            if let (false, Ok(dir)) = (known, make_dir(&base, root, name, Version::V1, &label)) {
+                self.seats.entry(label).or_insert(Seat { version, dir });
+            }
+        }
+    }
+
+    /// The `cgroupsPath` under which runc finds this very group.
+    pub(crate) fn oci_path(&self, root: &str, name: &str) -> Option<PathBuf> {
+        match self.seats.get("freezer")? {
+            // Relative to the caller's cgroup, which differs between hierarchies.
+            Seat {
+                version: Version::V1, ..
+            } => Some(Path::new(root).join(name)),
+            Seat { dir, .. } => Some(Path::new("/").join(dir.strip_prefix("/sys/fs/cgroup").ok()?)),
+        }
+    }
+
     /// Whether there is a freezer.
     pub fn can_freeze(&self) -> bool {
         self.seats.contains_key("freezer")

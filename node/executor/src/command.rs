@@ -5,10 +5,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use crate::cgroup::delegation;
+use crate::enter;
 use crate::isolation;
 use crate::supervisor::supervise;
 
-/// The hidden `holdfast supervise` command: `FOLDER` supervises, `--probe ROOT` prints what isolation holds here.
+/// The hidden `holdfast supervise` command: `FOLDER` supervises, `--probe ROOT` prints what isolation holds here, and
+/// `--enter FOLDER MODE COMMAND…` runs a command beside a workload.
 pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
     if let Err(error) = delegation::enter_assigned() {
         eprintln!("could not enter the delegated cgroup: {error}");
@@ -16,6 +18,7 @@ pub fn supervise_command(arguments: &[OsString]) -> ExitCode {
     }
     match arguments {
         [probe, root] if probe == "--probe" => isolation::print_probe(&root.to_string_lossy()),
+        [flag, folder, mode, argv @ ..] if flag == "--enter" => enter::run(Path::new(folder), mode == "tty", argv),
         [folder] => supervise(Path::new(folder)),
         _ => {
             eprintln!("usage: holdfast supervise DIRECTORY (internal; started by the node)");

@@ -13,6 +13,8 @@ pub mod cgroup;
 pub mod command;
 pub mod core;
 pub mod diff;
+#[doc(hidden)]
+pub mod enter;
 pub mod isolation;
 pub mod journal;
 pub mod launch;

@@ -19,7 +19,12 @@ use crate::processes::{Observed, Processes, exit_of, running};
 use crate::procfs;
 use crate::supervisor::control::{ControlError, Status};
 use crate::supervisor::lifecycle::Order;
+use crate::supervisor::setup::SETUP_FILE;
 use crate::supervisor::spec::Spec;
+
+/// Beside the runs: directories that are waiting to be deleted.
+#[doc(hidden)]
+pub const TRASH_DIR: &str = "trash";
 
 /// How long a supervisor that was silent before is waited for: it must not hold up the others.
 const SILENT_TIMEOUT: Duration = Duration::from_millis(30);
@@ -228,6 +233,10 @@ impl Processes for Supervised {
 }
 
 fn remove(folder: &Path) -> std::io::Result<()> {
+    // A stranger's tree can be too deep for the stack and too large to wait for. Whoever wrote the setup empties the trash.
+    if let (true, Some(parent), Some(name)) = (folder.join(SETUP_FILE).exists(), folder.parent(), folder.file_name()) {
+        return fs::rename(folder, parent.join(TRASH_DIR).join(name));
+    }
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,

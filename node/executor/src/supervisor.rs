@@ -27,6 +27,7 @@ pub use crate::command::supervise_command;
 mod blame;
 pub(crate) mod checkpoint_path;
 pub(crate) mod clock;
+pub(crate) mod container;
 pub mod control;
 mod guard;
 pub mod lifecycle;
@@ -35,8 +36,11 @@ pub mod output;
 pub(crate) mod process;
 mod process_tree;
 pub mod record;
-mod rlimits;
+pub(crate) mod rlimits;
+#[doc(hidden)]
+pub mod setup;
 pub mod spec;
+mod streams;
 mod termination;
 
 use holdfast_base::env::{Entropy, OsEntropy};
@@ -45,11 +49,12 @@ use self::control::{Answer, ControlServer, Status};
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
 use self::lifecycle::{Act, Course, EndCause, Phase};
 use self::oom::OomWatch;
-use self::output::OutputWriter;
 use self::process::Side;
 use self::process_tree::Reach;
 use self::record::{ExitRecord, Identity, Namespace};
+use self::setup::{NOTICE_FILE, SECRETS_FILE, Setup};
 use self::spec::{DeadlinePolicy, Spec};
+use self::streams::Streams;
 use self::termination::Termination;
 use crate::cgroup::Group;
 use crate::cgroup::delegation::STOP_SIGNAL;
@@ -61,9 +66,6 @@ const GUARD_SLACK_MS: u64 = 100;
 const SWEEP_AGAIN_MS: u64 = 5;
 /// Rounds in which an emptied cgroup may still be kept by the kernel before the exit is recorded without it.
 const REMOVE_ROUNDS: u32 = 400;
-/// Output copied in one turn of the loop: orders and deadlines wait no longer than this takes.
-const COPY_BYTES: usize = 64 << 10;
-
 /// Read through a descriptor.
 const SIGNALS: [Signal; 5] = [
     Signal::SIGCHLD,
@@ -107,9 +109,10 @@ pub fn supervise(folder: &Path) -> ExitCode {
 }
 
 fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
-    let spec: Spec = record::read(folder, record::SPEC_FILE)
+    let mut spec: Spec = record::read(folder, record::SPEC_FILE)
         .map_err(SuperviseError::ReadSpec)?
         .ok_or(SuperviseError::NoSpec)?;
+    let setup = Setup::load(folder, &mut spec).map_err(SuperviseError::ReadSpec)?;
     spec.validate().map_err(SuperviseError::Spec)?;
     OpenOptions::new()
         .write(true)
@@ -126,7 +129,7 @@ fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
         Side::Child => {
             drop(ready);
             rlimits::raise();
-            let mut supervisor = Supervisor::prepare(folder, spec, tell_ready)?;
+            let mut supervisor = Supervisor::prepare(folder, spec, setup, tell_ready)?;
             supervisor.run();
             Ok(ExitCode::SUCCESS)
         }
@@ -151,8 +154,8 @@ struct Supervisor {
     guard_gone: bool,
     orders: File,
     reports: File,
-    output: Option<File>,
-    writer: OutputWriter,
+    setup: Setup,
+    streams: Streams,
     control: ControlServer,
     signals: SignalFd,
     timer: clock::Timer,
@@ -168,7 +171,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn prepare(folder: &Path, spec: Spec, tell_ready: File) -> Result<Self, SuperviseError> {
+    fn prepare(folder: &Path, spec: Spec, setup: Setup, tell_ready: File) -> Result<Self, SuperviseError> {
         setsid().map_err(os("make a session"))?;
         let _ = nix::sys::prctl::set_name(c"holdfast-superv");
         // The guard's orphans come here when it has no PID namespace and dies.
@@ -176,35 +179,36 @@ impl Supervisor {
         let signals = process::signals(&SIGNALS).map_err(os("take signals"))?;
         make_work_dir(folder).map_err(system("make the working folder"))?;
 
-        let group = Group::create(spec.group, &spec.group_root, &spec.run, &spec.limits);
+        let mut group = Group::create(spec.group, &spec.group_root, &spec.run, &spec.limits);
+        if setup.container.is_some() {
+            group.add_for_runc(&spec.group_root, &spec.run);
+        }
         let me = std::process::id().cast_signed();
-        let (output, output_in) = process::pipe(OFlag::empty()).map_err(system("make a pipe"))?;
+        let (streams, stdout, stderr) = Streams::open(folder, spec.output, &setup).map_err(system("make a pipe"))?;
         let (orders_out, orders) = process::pipe(OFlag::O_NONBLOCK).map_err(system("make a pipe"))?;
         let (reports, reports_in) = process::pipe(OFlag::O_NONBLOCK).map_err(system("make a pipe"))?;
-        nonblocking(&output).map_err(system("set up the output pipe"))?;
 
         let namespace = process::enter_namespace(spec.namespace);
         let guard = match process::split().map_err(os("fork the guard"))? {
             Side::Parent(pid) => pid,
             Side::Child => {
                 // The guard must see its pipe close when the supervisor ends, so it keeps no other end.
-                drop((output, orders, reports, tell_ready));
-                let is_init = namespace != Namespace::None;
-                let (orders, reports, output) = (orders_out, reports_in, output_in);
+                drop((streams, orders, reports, tell_ready));
                 let guard = Guard {
                     spec: &spec,
                     folder,
                     group,
-                    is_init,
-                    orders,
-                    reports,
-                    output,
+                    container: setup.container.as_ref(),
+                    is_init: namespace != Namespace::None,
+                    orders: orders_out,
+                    reports: reports_in,
+                    output: [stdout, stderr],
                     signals,
                 };
                 std::process::exit(guard.run());
             }
         };
-        drop((output_in, orders_out, reports_in));
+        drop((stdout, stderr, orders_out, reports_in));
 
         let nonce = nonce();
         let control = ControlServer::bind(folder, nonce.clone()).map_err(system("bind the control socket"))?;
@@ -218,7 +222,6 @@ impl Supervisor {
         Ok(Self {
             folder: folder.to_owned(),
             course: Course::new(&spec),
-            writer: OutputWriter::new(folder, spec.output).timed(clock::wall_ms),
             spec,
             reach: Reach {
                 namespaced: namespace != Namespace::None,
@@ -230,7 +233,8 @@ impl Supervisor {
             guard_gone: false,
             orders,
             reports,
-            output: Some(output),
+            setup,
+            streams,
             control,
             signals,
             timer: clock::Timer::new().map_err(os("make a timer"))?,
@@ -247,7 +251,9 @@ impl Supervisor {
 
     fn run(&mut self) {
         self.tell_watch();
-        if self.course.may_launch(clock::boot_ms()) {
+        if let Some(failure) = self.setup.failure.take() {
+            self.launch_failed(failure, Some(blame::EXIT_NOT_EXECUTABLE));
+        } else if self.course.may_launch(clock::boot_ms()) {
             self.tell_guard(ToGuard::Go);
         } else {
             self.launch_failed("the deadline had passed before the program was started".into(), None);
@@ -257,7 +263,7 @@ impl Supervisor {
             self.take_reports();
             self.reap();
             self.serve();
-            self.copy_output(COPY_BYTES);
+            self.streams.copy(clock::boot_ms());
             let act = self.course.tick(clock::boot_ms());
             self.carry_out(act);
             self.tell_watch();
@@ -285,7 +291,7 @@ impl Supervisor {
         if !self.guard_gone {
             fds.push(self.reports.as_fd());
         }
-        fds.extend(self.output.as_ref().map(AsFd::as_fd));
+        fds.extend(self.streams.fds());
         fds.extend(self.control.fds());
         process::wait_readable(&fds, PollTimeout::NONE);
     }
@@ -313,7 +319,10 @@ impl Supervisor {
                     self.ready();
                 }
                 FromGuard::LaunchFailed { errno } => {
-                    let (text, code) = blame::launch_fault(&self.spec, &self.folder, errno);
+                    let (text, code) = match self.setup.container {
+                        Some(_) => blame::container_fault(&self.spec, errno),
+                        None => blame::launch_fault(&self.spec, &self.folder, errno),
+                    };
                     self.launch_failed(text, code);
                 }
                 FromGuard::Exited { code, signal } => {
@@ -338,7 +347,8 @@ impl Supervisor {
     /// blame, and the lease is tried elsewhere.
     fn launch_failed(&mut self, text: String, code: Option<i32>) {
         // As shells do: what the tenant named cannot be run here, and the tenant reads why in the work's own output.
-        self.writer.append(format!("holdfast: {text}\n").as_bytes());
+        self.streams.drain();
+        self.streams.report(&format!("holdfast: {text}\n"));
         self.main_status = (code, None);
         self.launch_error = Some(text);
         let act = self.course.main_ended(EndCause::LaunchFailed, clock::boot_ms());
@@ -393,7 +403,7 @@ impl Supervisor {
             deadline_boot_ms: self.course.deadline_ms(),
             run_until_boot_ms: self.course.run_until_ms(),
             frozen_ms: self.course.frozen_ms(clock::boot_ms()),
-            output_lost_bytes: self.writer.lost(),
+            output_lost_bytes: self.streams.lost(),
             missing: self.missing.clone(),
         }
     }
@@ -431,7 +441,7 @@ impl Supervisor {
 
     fn report_oom(&mut self, now: u64) {
         if let Some(line) = self.oom.check(&self.reach.group, self.spec.limits.memory_bytes, now) {
-            self.writer.append(line.as_bytes());
+            self.streams.report(&line);
         }
     }
 
@@ -462,17 +472,6 @@ impl Supervisor {
         let _ = self.orders.write(&message.encode());
     }
 
-    fn copy_output(&mut self, bytes: usize) {
-        let Some(pipe) = &mut self.output else { return };
-        let mut buffer = vec![0; bytes];
-        match pipe.read(&mut buffer) {
-            Ok(0) => self.output = None,
-            Ok(count) => self.writer.append(&buffer[..count]),
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            Err(_) => self.output = None,
-        }
-    }
-
     /// The starting process may return: the program executes, or it is known why not.
     fn ready(&mut self) {
         if self.launch_error.is_none()
@@ -484,7 +483,11 @@ impl Supervisor {
 
     fn finish(&mut self, cause: EndCause) {
         let ended_boot_ms = clock::boot_ms();
-        self.drain_output();
+        self.streams.drain();
+        // Most runs have neither file.
+        let _ = fs::remove_file(self.folder.join(SECRETS_FILE));
+        self.streams
+            .report(&fs::read_to_string(self.folder.join(NOTICE_FILE)).unwrap_or_default());
         self.report_oom(NEVER);
         for _ in 0..REMOVE_ROUNDS {
             if self.reach.group.remove() {
@@ -503,7 +506,7 @@ impl Supervisor {
             started_boot_ms: self.started_boot_ms,
             ended_boot_ms,
             frozen_ms: self.course.frozen_ms(ended_boot_ms),
-            output_lost_bytes: self.writer.lost(),
+            output_lost_bytes: self.streams.lost(),
             boot_id: procfs::boot_id(),
         };
         let _ = fs::remove_file(self.folder.join(record::SOCKET_FILE));
@@ -517,13 +520,6 @@ impl Supervisor {
         }
         if let Some(mut ready) = self.tell_ready.take() {
             let _ = ready.write_all(b"1");
-        }
-    }
-
-    fn drain_output(&mut self) {
-        // Nobody writes any more, so the pipe holds at most its capacity.
-        for _ in 0..32 {
-            self.copy_output(COPY_BYTES);
         }
     }
 }
@@ -577,10 +573,4 @@ fn make_work_dir(folder: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
-}
-
-fn nonblocking(file: &File) -> io::Result<()> {
-    let flags = OFlag::from_bits_truncate(nix::fcntl::fcntl(file, nix::fcntl::FcntlArg::F_GETFL)?);
-    nix::fcntl::fcntl(file, nix::fcntl::FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
-    Ok(())
 }

@@ -147,6 +147,15 @@ fn equivalence_class(state: &State, lease: &Lease) -> Option<Vec<u8>> {
         .collect();
     let terms = (requested.tariff, requested.terms.plan, requested.terms.grace);
     let fields = state.lease_fields(lease.id());
+    // Which nodes can run a container depends on the tenant.
+    let contained_tenant = Some(&requested.tenant).filter(|_| state.is_contained(state.needs_of(lease)));
     // Serialised, so that every field of a request and its conditions is covered.
-    serde_json::to_vec(&(&requested.request, conditions, fields, limited_tenant, terms)).ok()
+    serde_json::to_vec(&(
+        &requested.request,
+        conditions,
+        fields,
+        limited_tenant.or(contained_tenant),
+        terms,
+    ))
+    .ok()
 }

@@ -1,14 +1,15 @@
 //! The planner's input: a request together with its optional fields.
 
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
 use holdfast_proto::condition::{Only, Prefer};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::ResourceRequest;
-use holdfast_storage::machine::State;
+use holdfast_storage::machine::{HostNeeds, State};
 
 /// An [`Ask`] and the lease's optional fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,12 +18,26 @@ pub(crate) struct Demand<'a> {
     pub(crate) fields: &'a Fields,
     /// With RDMA, the nodes of each fabric: all members must be on one.
     pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
+    /// Nodes that cannot run its container, each with a sentence that says why.
+    pub(crate) unfit: BTreeMap<NodeId, String>,
 }
 
 impl<'a> Demand<'a> {
-    pub(crate) fn new(state: &State, ask: Ask<'a>, fields: &'a Fields) -> Self {
+    pub(crate) fn new(state: &State, ask: Ask<'a>, tenant: &TenantId, fields: &'a Fields) -> Self {
         let fabrics = (fields.rdma == Some(true)).then(|| state.fabrics());
-        Self { ask, fields, fabrics }
+        let needs = HostNeeds {
+            tenant,
+            request: ask.request,
+            job: fields.job.as_deref(),
+        };
+        let describe = |(node, why)| Some((node, format!("{} {why}", state.nodes.get(&node)?.spec.label)));
+        let unfit = state.unfit_nodes(needs).into_iter().filter_map(describe).collect();
+        Self {
+            ask,
+            fields,
+            fabrics,
+            unfit,
+        }
     }
 
     /// Devices that each node must provide, when the node count is fixed.
@@ -47,6 +62,7 @@ impl<'a> From<Ask<'a>> for Demand<'a> {
             ask,
             fields,
             fabrics: None,
+            unfit: BTreeMap::new(),
         }
     }
 }

@@ -80,7 +80,7 @@ pub fn extended_order(
         .get(tenant)
         .map_or(u32::MAX, |tenant| tenant.quota.devices_max.saturating_sub(tenant.held));
     let mut ask = request::of_order(state, (request, conditions), plan);
-    ask = Demand::new(state, ask.ask, fields);
+    ask = Demand::new(state, ask.ask, tenant, fields);
     ask.devices_max = ask.devices_max.min(quota);
     let claim = claimed(conditions);
     let limited = match claim {
@@ -271,6 +271,9 @@ fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
         nodes.retain(|(_, node)| keeps(node));
         told(what, before, nodes.len());
     }
+    let before = nodes.len();
+    nodes.retain(|(id, _)| !ask.unfit.contains_key(id));
+    told("cannot run its sandbox, image or volumes", before, nodes.len());
     // From here on only the devices count that its constraint takes.
     let narrowed = narrowed(picture, ask);
     let left = nodes.iter().filter_map(|(id, _)| Some(&**narrowed.nodes.get(*id)?));

@@ -15,11 +15,14 @@ use crate::gang::Offer;
 /// The picture without the devices that a lease's constraint rules out, and of each node one island when they have to be
 /// together: the smallest that suffices.
 pub(crate) fn narrowed<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Cow<'a, Picture> {
-    let Some(only) = ask.only else {
-        return Cow::Borrowed(picture);
+    let fit = picture.nodes.iter().filter(|(id, _)| !ask.unfit.contains_key(id));
+    let only = match ask.only {
+        Some(only) => only,
+        None if ask.unfit.is_empty() => return Cow::Borrowed(picture),
+        None => return Cow::Owned(picture.with(fit.map(|(id, node)| (*id, node.clone())).collect())),
     };
     let mut nodes = BTreeMap::new();
-    for (id, node) in &picture.nodes {
+    for (id, node) in fit {
         let mut node = node.clone();
         node.devices.retain(|device| only.takes(device.id, device.traits));
         if only.same_island {

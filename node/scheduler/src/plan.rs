@@ -53,9 +53,9 @@ pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Deman
         });
     }
     match ask.only {
-        None => search(picture, packing, ask),
+        None if ask.unfit.is_empty() => search(picture, packing, ask),
         // The packer knows models only.
-        Some(_) => search(&narrowed(picture, ask), None, ask),
+        _ => search(&narrowed(picture, ask), None, ask),
     }
 }
 

@@ -132,6 +132,17 @@ pub enum Reason {
     },
     /// It needs one RDMA fabric: the obstacle on the largest, if there is any fabric.
     Fabric(Option<Box<Reason>>),
+    /// Nodes with matching devices cannot run its container.
+    Unfit {
+        /// The first of them, and why.
+        first: String,
+        /// How many more there are.
+        more: usize,
+        /// The obstacle on the remaining nodes, if they could ever hold it.
+        rest: Option<Box<Reason>>,
+    },
+    /// Its upload is only on these unreachable nodes.
+    UploadAway(Vec<String>),
 }
 
 impl fmt::Display for Reason {
@@ -141,6 +152,8 @@ impl fmt::Display for Reason {
                 write!(out, "no node has model {}; there are {}", list(asked), list(present))
             }
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
+            Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
+            Self::UploadAway(holders) => write!(out, "its upload is on unreachable nodes: {}", holders.join(", ")),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),
             Self::NeverFits { asked, most } => write!(out, "{asked} devices asked, max {most} possible"),
@@ -197,14 +210,20 @@ impl fmt::Display for Reason {
                 write!(out, "the limits of tenant {tenant} leave {left}; {asked} devices asked")
             }
             Self::StateAway { holders } => {
-                write!(
-                    out,
-                    "its saved state is on {}, which cannot be heard",
-                    holders.join(", ")
-                )
+                let holders = holders.join(", ");
+                write!(out, "its saved state is on {holders}, which cannot be heard")
             }
             Self::StillRuns { nodes } => write!(out, "waits for proof that it has ended on {}", nodes.join(", ")),
         }
+    }
+}
+
+fn unfit(first: &str, more: usize, rest: Option<&Reason>) -> String {
+    let rest = rest.map(|rest| format!("{rest}; ")).unwrap_or_default();
+    match more {
+        0 => format!("{rest}{first}"),
+        1 => format!("{rest}{first} (one more node cannot run it)"),
+        _ => format!("{rest}{first} ({more} more nodes cannot run it)"),
     }
 }
 
@@ -258,6 +277,23 @@ fn list(models: &[ModelName]) -> String {
 
 /// Finds the reason for which nothing fits.
 pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
+    let matches = |node: &SharedNode| node.devices.iter().any(|device| ask.models.contains(&device.model));
+    let mut unfit = ask
+        .unfit
+        .iter()
+        .filter(|(node, _)| picture.nodes.get(*node).is_some_and(matches));
+    let rest = why_on_fit_nodes(picture, ask);
+    match unfit.next() {
+        None => rest,
+        Some((_, first)) => Reason::Unfit {
+            first: first.clone(),
+            more: unfit.count(),
+            rest: (!matches!(rest, Reason::NoModel { .. } | Reason::NeverFits { .. })).then(|| Box::new(rest)),
+        },
+    }
+}
+
+fn why_on_fit_nodes(picture: &Picture, ask: &Demand<'_>) -> Reason {
     let Some(fabrics) = &ask.fabrics else {
         return obstacle(picture, ask);
     };

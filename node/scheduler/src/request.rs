@@ -40,7 +40,7 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
         only: only(conditions),
         labels: labels(conditions),
     };
-    Demand::new(state, ask, fields)
+    Demand::new(state, ask, &requested.tenant, fields)
 }
 
 /// No lease ever has this id, so nothing that is held counts as its own.
@@ -100,6 +100,17 @@ pub(crate) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease)
         return Err(Reason::StateAway {
             holders: holders.into_iter().map(label).collect(),
         });
+    }
+    let mut uploads = state
+        .checkpoints_of(lease.id())
+        .into_iter()
+        .flat_map(|set| &set.uploads);
+    let is_away = |holders: &[NodeId]| {
+        let any = |wanted: fn(NodeStatus) -> bool| holders.iter().any(|node| wanted(state.status_of(*node)));
+        !any(|status| status == NodeStatus::Ready) && any(|status| status != NodeStatus::Removed)
+    };
+    if let Some(upload) = uploads.find(|upload| is_away(&upload.holders)) {
+        return Err(Reason::UploadAway(upload.holders.iter().copied().map(label).collect()));
     }
     let mut ask = of(state, lease);
     // What is reserved was within the limits when that was made.

@@ -19,10 +19,12 @@ use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::ca::Authority;
 use holdfast_base::join::{JoinAnswer, JoinRequest, Peer};
+use holdfast_client::wire::log::Stream;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_control::context::Shared;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::output::{output_end, output_since, read_output};
+use holdfast_executor::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
 use holdfast_net::router::Router;
 use holdfast_net::tls::{https_client, https_server};
 use holdfast_proto::command::by_node;
@@ -56,10 +58,12 @@ pub(super) fn start(
     storage: &Storage,
     devices: &Devices,
     router: &Router,
-    checkpoints: Served,
+    (checkpoints, jobs): (Served, Arc<holdfast_job::Jobs>),
 ) -> Result<watch::Sender<bool>, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-    let built = build(config, beginning, shared, storage, devices)?.with_checkpoints(Arc::new(checkpoints));
+    let built = build(config, beginning, shared, storage, devices)?
+        .with_checkpoints(Arc::new(checkpoints))
+        .with_jobs(jobs);
     router.open_door(Arc::new(LaneService::new(&built)));
     dispatcher::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
@@ -117,6 +121,7 @@ fn build(
             folder: beginning.folder.part("executor"),
             me: shared.me,
             state: shared.state.clone(),
+            stream: None,
         }),
         admit: Arc::new(AdmitHere::new(beginning, shared)),
         signing: Arc::new(AuthorityHere::of(beginning)),
@@ -148,10 +153,13 @@ fn kill() {
 }
 
 /// Output of the work that ran on this node.
+#[derive(Clone)]
 struct LogsHere {
     folder: PathBuf,
     me: NodeId,
     state: ReadState,
+    /// Both, merged, when unset.
+    stream: Option<Stream>,
 }
 
 impl LogsHere {
@@ -168,7 +176,16 @@ impl LogsHere {
             }
         }
         found.sort_by_key(|(run, _)| *run);
-        found.into_iter().map(|(_, path)| path).collect()
+        let name = match self.stream {
+            Some(Stream::Stdout) => STDOUT_DIR,
+            Some(Stream::Stderr) => STDERR_DIR,
+            None => "",
+        };
+        found
+            .into_iter()
+            .map(|(_, path)| path.join(name))
+            .filter(|path| path.exists())
+            .collect()
     }
 
     /// The work may still write here, or will: who asks may have applied its placement before this replica.
@@ -221,6 +238,13 @@ impl LogsHere {
 }
 
 impl Logs for LogsHere {
+    fn of_stream(&self, stream: Stream) -> Option<Arc<dyn Logs>> {
+        Some(Arc::new(Self {
+            stream: Some(stream),
+            ..self.clone()
+        }))
+    }
+
     fn extent(&self, lease: LeaseId, epoch: Epoch, since_ms: Option<u64>) -> Result<Range<u64>, LogError> {
         let read = |source| LogError::Read { lease, source };
         let (mut start, mut end) = (since_ms.is_none().then_some(0), 0);

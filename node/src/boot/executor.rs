@@ -16,6 +16,7 @@ use holdfast_executor::assignment::{Duties, RunKey};
 use holdfast_executor::core::{Authority, PrepareOrder};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::worker::{Prepared, Surroundings};
+use holdfast_job::Jobs;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
 use holdfast_proto::id::{DeviceId, NodeId};
@@ -31,6 +32,7 @@ pub(super) struct ExecutorSurroundings {
     pub(super) keeper: Arc<NodeKeeper>,
     pub(super) propose: Arc<dyn Propose>,
     pub(super) engine: Arc<Engine>,
+    pub(super) jobs: Arc<Jobs>,
     pub(super) starts: Starts,
     /// Devices that are here now.
     pub(super) devices: watch::Receiver<Vec<Device>>,
@@ -50,6 +52,7 @@ impl Surroundings for ExecutorSurroundings {
         let state = (self.state)();
         let duties = duties(&state, self.me, runs);
         self.engine.follow(&state, runs, &mut self.starts);
+        self.jobs.follow(&state, runs);
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
@@ -69,20 +72,20 @@ impl Surroundings for ExecutorSurroundings {
 
     fn propose(&mut self, command: Command) {
         let hold = self.engine.hold(&command);
-        let (propose, envelope) = (self.propose.clone(), by_node(self.me, command));
+        let (me, propose, saved) = (self.me, self.propose.clone(), self.jobs.hold(command));
         self.runtime.spawn(async move {
             if let Some(hold) = hold {
                 hold.await;
             }
             // The applied state is the answer; what is lost is reported again.
-            let outcome = propose.propose(envelope).await;
+            let outcome = propose.propose(by_node(me, saved.await)).await;
             tracing::debug!(?outcome, "executor report");
         });
     }
 
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
         let (gpus, inventory) = (self.gpus.clone(), self.devices.clone());
-        let (engine, preparing) = (self.engine.clone(), self.starts.preparing());
+        let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparing());
         self.runtime.spawn(async move {
             if let Some(gpus) = gpus
                 && let Err(obstacle) = gpus.preflight(&order.work.allocation.devices).await
@@ -90,14 +93,15 @@ impl Surroundings for ExecutorSurroundings {
                 return done.done(Err(obstacle));
             }
             let here: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
-            done.done(prepare(&engine, &preparing, &order, &here).await);
+            done.done(prepare(&engine, &jobs, &preparing, &order, &here).await);
         });
     }
 }
 
-/// Checks the devices and restores the checkpoint.
+/// Checks the devices, restores the checkpoint, and fetches the code, image, secrets and inputs.
 async fn prepare(
     engine: &Engine,
+    jobs: &Jobs,
     preparing: &Preparing,
     order: &PrepareOrder,
     here: &[DeviceId],
@@ -115,5 +119,6 @@ async fn prepare(
     tokio::fs::create_dir_all(&folder)
         .await
         .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
-    engine.prepare(order, preparing).await
+    engine.prepare(order, preparing).await?;
+    jobs.prepare(order).await
 }

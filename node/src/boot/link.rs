@@ -19,6 +19,7 @@ use holdfast_control::certificate::Signer;
 use holdfast_control::context::Stopper;
 use holdfast_control::discovery::Whereabouts;
 use holdfast_control::{certificate, discovery, view};
+use holdfast_job::voter;
 use holdfast_net::Class;
 use holdfast_net::address_book::{AddressBook, Admission};
 use holdfast_net::quic::{Quic, QuicSetup};
@@ -44,6 +45,8 @@ pub(super) struct Link {
     pub(super) router: Arc<Router>,
     pub(super) book: Arc<AddressBook>,
     pub(super) admission: Arc<Admission>,
+    /// Answers requests that need the key for secrets.
+    pub(super) voter: Arc<voter::Server>,
 }
 
 /// Wait before an address that a person named is tried again.
@@ -77,6 +80,7 @@ impl Link {
             router,
             book,
             admission,
+            voter: Arc::default(),
         })
     }
 
@@ -133,6 +137,7 @@ impl Link {
         let questions = KindRouter::default()
             .with(wire::kind::QUESTION, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))
+            .with(voter::KIND, self.voter.clone())
             .with(certificate::kind::ASKED, signer.clone())
             .with(discovery::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));
         self.router.register(Class::Control, Arc::new(questions));

@@ -183,8 +183,8 @@ impl Running {
         shared
             .replica
             .set_gate(Arc::new(move |envelope| gate.admits(&envelope.command)));
-        let (worker, engine) =
-            workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, &link.router)?;
+        let (worker, engine, jobs) =
+            workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, link)?;
         workloads::start_duties(shared, beginning, duties, &worker);
         device::report(config, &devices, shared);
         let labels = config.node.labels.clone().unwrap_or_default().into_iter();
@@ -204,7 +204,7 @@ impl Running {
             storage,
             &devices,
             &link.router,
-            Served(engine),
+            (Served(engine), jobs),
         )?;
         Ok(Self {
             keeper,

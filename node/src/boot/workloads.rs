@@ -16,7 +16,7 @@ use holdfast_executor::launch_config::Outfit;
 use holdfast_executor::procfs;
 use holdfast_executor::supervised::Supervised;
 use holdfast_executor::worker::Worker;
-use holdfast_net::router::Router;
+use holdfast_job::Jobs;
 use holdfast_proto::id::BootId;
 use holdfast_proto::limits::NODE_TTL_MS;
 use holdfast_proto::node::BootProof;
@@ -25,9 +25,10 @@ use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::mpsc;
 
 use super::bootstrap::Beginning;
-use super::checkpoints;
 use super::device::Devices;
 use super::executor::ExecutorSurroundings;
+use super::link::Link;
+use super::{checkpoints, jobs};
 use crate::cli::daemon::DaemonError;
 
 /// Starts the node lease, asking and answering.
@@ -64,6 +65,8 @@ fn boot_proof(clock: &dyn Clock) -> BootProof {
     }
 }
 
+type Executor = (Arc<Worker>, Arc<Engine>, Arc<Jobs>);
+
 /// Starts the executor, with the checkpoints of what it runs.
 pub(super) fn start_executor(
     parts: &Shared,
@@ -71,8 +74,8 @@ pub(super) fn start_executor(
     disk: &Arc<dyn Disk>,
     keeper: &Arc<NodeKeeper>,
     devices: &Devices,
-    router: &Arc<Router>,
-) -> Result<(Arc<Worker>, Arc<Engine>), DaemonError> {
+    link: &Link,
+) -> Result<Executor, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let folder = beginning.folder.part("executor");
     let program = std::env::current_exe().map_err(|error| failed(&error))?;
@@ -96,13 +99,17 @@ pub(super) fn start_executor(
     core.gpus = devices.gpus();
     core.bind(parts.clock.boot_ms() + NODE_TTL_MS)
         .map_err(|error| failed(&error))?;
-    let (engine, starts) = checkpoints::start(parts, beginning, &folder, router).map_err(|error| failed(&error))?;
+    let (engine, starts) =
+        checkpoints::start(parts, beginning, &folder, &link.router).map_err(|error| failed(&error))?;
+    let jobs =
+        jobs::start(parts, beginning, &folder, keeper, engine.clone(), &link.voter).map_err(|error| failed(&error))?;
     let surroundings = ExecutorSurroundings {
         me: parts.me,
         state: parts.state.clone(),
         keeper: keeper.clone(),
         propose: parts.propose.clone(),
         engine: engine.clone(),
+        jobs: jobs.clone(),
         starts,
         devices: devices.inventory(),
         gpus: devices.gpus(),
@@ -113,7 +120,7 @@ pub(super) fn start_executor(
     let worker = Arc::new(worker);
     devices.load(worker.at_work());
     watch_executor(parts, &worker);
-    Ok((worker, engine))
+    Ok((worker, engine, jobs))
 }
 
 /// Proposes what the node lease asks for.

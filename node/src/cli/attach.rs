@@ -1,11 +1,11 @@
 //! Attached to a lease: its output on standard output, what happens to it beside that, its exit code at the end.
 
+mod output;
 mod status;
 
 use holdfast_base::interrupt::Interrupts;
 use holdfast_client::event::Item;
 use holdfast_client::wire::lease::LeaseView;
-use holdfast_client::wire::log::LogOptions;
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId};
@@ -13,10 +13,11 @@ use holdfast_proto::lease::EndReason;
 use serde_json::json;
 use status::Status;
 
+use self::output::Output;
 use super::console::Console;
 use super::error::{CliError, code};
+use super::exec::forward_stdin;
 use super::interrupt::interrupted;
-use super::log::Printer;
 
 /// Follows a lease to its end; gives the exit code of its work.
 ///
@@ -29,16 +30,37 @@ pub async fn attach(
     console: &mut Console<'_>,
     interrupts: &mut Interrupts,
 ) -> Result<u8, CliError> {
+    attach_with(lease, Options::default(), client, console, interrupts).await
+}
+
+/// How `holdfast run` differs from `holdfast lease` while attached.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Options {
+    /// The workload's standard error goes to ours.
+    pub(super) split: bool,
+    /// Our standard input goes to the workload.
+    pub(super) stdin: bool,
+    /// No status lines.
+    pub(super) quiet: bool,
+}
+
+pub(super) async fn attach_with(
+    lease: LeaseId,
+    options: Options,
+    client: &Client,
+    console: &mut Console<'_>,
+    interrupts: &mut Interrupts,
+) -> Result<u8, CliError> {
     let goes_on = format!(
         "{lease} is still active: `holdfast logs -f {lease}` follows its logs, `holdfast release {lease}` ends it"
     );
-    let mut printer = Printer::new(lease);
+    let mut output = Output::new(lease, options.split && !console.json, client, console.json);
     let followed = tokio::select! {
-        followed = follow(lease, client, console, &mut printer) => followed,
+        followed = follow(lease, options, client, console, &mut output) => followed,
         exit_code = interrupts.next() => Err(interrupted(exit_code, goes_on.clone())),
     };
     followed
-        .inspect_err(|_| drop(printer.finish(console)))
+        .inspect_err(|_| drop(output.finish(console)))
         .map_err(|error| match error {
             CliError::Io(source) => CliError::Unread { told: goes_on, source },
             CliError::Client(error @ (ClientError::Unreachable { .. } | ClientError::Garbled { .. })) => {
@@ -51,9 +73,10 @@ pub async fn attach(
 
 async fn follow(
     lease: LeaseId,
+    options: Options,
     client: &Client,
     console: &mut Console<'_>,
-    printer: &mut Printer,
+    output: &mut Output<'_>,
 ) -> Result<u8, CliError> {
     let mut status = Status::new(lease);
     let born = Cursor {
@@ -61,47 +84,44 @@ async fn follow(
         sub: u32::MAX,
     };
     let mut events = client.events(&format!("lease={lease}"), Some(born));
-    let options = LogOptions {
-        raw: !console.json,
-        ..LogOptions::default()
-    };
-    let mut log = client.log(lease, true).with_options(options);
-    let (mut ended, mut silent) = (false, false);
-    while !ended || !silent {
+    let mut input = Box::pin(forward_stdin(lease, client));
+    let (mut ended, mut forwarding, mut input_lost) = (false, options.stdin, false);
+    while !ended || !output.is_silent() {
+        // The line that says where the job runs comes before its output.
+        let readable = console.json || ended || status.launched();
         tokio::select! {
             biased;
             item = events.next(), if !ended => if let Item::Event(event) = item? {
-                if !console.json {
-                    for line in status.lines(&event.data, client).await {
-                        printer.tell(&line, console);
-                    }
+                for line in status.lines(&event.data, client).await.iter().filter(|_| !options.quiet) {
+                    output.tell(line, console);
                 }
                 if matches!(event.data, Event::LeaseEnded { .. }) {
                     ended = true;
-                    // What was written after the output seemed to end is read now.
-                    if silent {
-                        log.reopen();
-                        silent = false;
-                    }
+                    output.reopen();
                 }
             },
-            // The line that says where the job runs comes before its output.
-            line = log.next(), if !silent && (console.json || ended || status.launched()) => match line? {
-                Some(line) => printer.print(&line, client, console).await?,
-                None => silent = true,
+            intact = &mut input, if forwarding && status.launched() => {
+                (forwarding, input_lost) = (false, !intact);
+                if input_lost {
+                    output.tell("Standard input was cut short: the connection to the workload broke", console);
+                }
             },
-            () = printer.overdue() => printer.flush(console)?,
+            next = output.next(), if readable && !output.is_silent() => output.print(next?, client, console).await?,
         }
     }
-    printer.finish(console)?;
+    output.finish(console)?;
     let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await?.body;
     if console.json {
         console.print_json(&json!({ "lease": lease, "status": view.status, "end_reason": view.end_reason, "exit_code": view.exit_code }))?;
     }
-    for line in status.summary(&view) {
-        printer.tell(&line, console);
+    for line in status.summary(&view).iter().filter(|_| !options.quiet) {
+        output.tell(line, console);
     }
-    Ok(exit_code(&view))
+    // A pipeline must not take part of its data for all of it.
+    Ok(match exit_code(&view) {
+        code::DONE if input_lost || output.has_gap() => code::IO,
+        code => code,
+    })
 }
 
 /// The exit code of the command: the work's own where it has one.

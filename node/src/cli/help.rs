@@ -4,8 +4,9 @@ use clap::{Command, CommandFactory};
 
 use super::Cli;
 
-const GROUPS: [(&str, &str); 8] = [
-    ("Run jobs", "lease leases show logs why renew resize release"),
+const GROUPS: [(&str, &str); 9] = [
+    ("Run jobs", "run lease leases show logs why renew resize release"),
+    ("Work with a job", "exec cp port-forward secret image"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (
         "Find and reserve capacity",

@@ -1,6 +1,7 @@
 //! `holdfast lease`: price, y/n, and then attached to the work.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use holdfast_base::interrupt::Interrupts;
@@ -10,15 +11,19 @@ use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
+use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 
-use super::attach::attach;
+use super::attach::{Options, attach_with};
 use super::console::Console;
 use super::error::{CliError, code};
+use super::exec;
 use super::interrupt::interrupted;
+use super::job::JobArgs;
 use super::shape::ShapeArgs;
 use super::show::money;
+use super::upload::Upload;
 use super::which::{self, Which};
 use super::{amount, render};
 
@@ -62,7 +67,7 @@ pub struct LeaseArgs {
     /// What to do with the workload while its node is unreachable.
     #[arg(long, value_enum, default_value = "freeze")]
     pub isolation: IsolationWord,
-    /// Workload kind; recorded only, with no effect on how the lease runs.
+    /// Workload kind.
     #[arg(long, value_enum, default_value = "job")]
     pub kind: KindWord,
     /// Replicate the checkpoints in HOLDFAST_CHECKPOINT_DIR to another zone, and restore them at each restart.
@@ -80,9 +85,12 @@ pub struct LeaseArgs {
     /// Restart up to N times when the workload itself fails; node and GPU faults do not count.
     #[arg(long, value_name = "N", alias = "max-retries", default_value_t = 0)]
     pub retries: u32,
-    /// Set an environment variable; repeatable.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = assignment)]
+    /// Set an environment variable; without a value, copy it from this shell; repeatable.
+    #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = assignment)]
     pub env: Vec<(String, String)>,
+    /// Image, secrets and data.
+    #[command(flatten)]
+    pub job: Box<JobArgs>,
     /// Working directory on the node.
     #[arg(long, value_name = "DIRECTORY")]
     pub folder: Option<String>,
@@ -98,8 +106,8 @@ pub struct LeaseArgs {
     /// Return once the lease is accepted.
     #[arg(long, short)]
     pub detach: bool,
-    /// Program and arguments.
-    #[arg(last = true, required = true, value_name = "COMMAND")]
+    /// Program and arguments; optional for a session.
+    #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
 
@@ -140,7 +148,7 @@ pub enum IsolationWord {
 pub enum KindWord {
     /// Batch job.
     Job,
-    /// Recorded as a session; runs like a job.
+    /// Interactive: runs the command, or a shell, in a terminal, and ends when that exits. With --detach it waits for `exec`.
     Session,
     /// Recorded as a service; runs like a job.
     Service,
@@ -149,6 +157,12 @@ pub enum KindWord {
 fn assignment(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        None if is_variable_name(text) => match std::env::var(text) {
+            Ok(value) => Ok((text.to_owned(), value)),
+            Err(_) => Err(format!(
+                "expected NAME=VALUE, or a variable of this shell, but {text} is not set"
+            )),
+        },
         _ => Err("expected NAME=VALUE".to_owned()),
     }
 }
@@ -178,7 +192,13 @@ impl LeaseArgs {
         order.cap_micros = self.cap;
         order.reservation = self.reservation;
         order.grace_ms = self.grace.0;
-        order.environment = self.env.into_iter().collect::<BTreeMap<_, _>>();
+        order.environment = self
+            .job
+            .environment(console)?
+            .into_iter()
+            .chain(self.env)
+            .collect::<BTreeMap<_, _>>();
+        order.job = self.job.job()?;
         order.folder = self.folder;
         order.checkpoints = self.checkpoints;
         order.checkpoint_dir = self.checkpoint_dir;
@@ -194,8 +214,43 @@ impl LeaseArgs {
 /// # Errors
 /// When the cluster cannot be asked, says no, or the person does.
 pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    submit(args, None, client, console).await
+}
+
+/// What `holdfast run` adds to a lease.
+pub(super) struct Run {
+    /// The directory to upload.
+    pub(super) project: Option<PathBuf>,
+    pub(super) quiet: bool,
+}
+
+pub(super) async fn submit(
+    args: LeaseArgs,
+    run: Option<Run>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<u8, CliError> {
     let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
+    let is_session = matches!(args.kind, KindWord::Session);
+    if args.command.is_empty() && !is_session {
+        return Err(CliError::Usage(
+            "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]`".to_owned(),
+        ));
+    }
+    let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
     let mut order = args.order(console)?;
+    // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
+    let interactive = is_session && !detach && (console.is_terminal || order.command.is_empty());
+    let beside =
+        (interactive || order.command.is_empty()).then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));
+    order.job.split_output = run.is_some() && !interactive;
+    order.job.stdin = !detach && !interactive && (is_session || (run.is_some() && exec::has_input()));
+    // Before the prompt, so that an oversized directory is rejected at once.
+    let project = run
+        .and_then(|run| run.project)
+        .map(|directory| Upload::of_project(&directory, console))
+        .transpose()?;
+    let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
     if let Some(source) = source {
         order.resume_from = Some(source.find(client).await?);
     }
@@ -203,17 +258,13 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
         console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
     }
     if !yes {
-        if !console.is_terminal {
-            return Err(CliError::Usage(
-                "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost"
-                    .to_owned(),
-            ));
-        }
-        let quote: Quote = client.ask("/v1/quotes", &order).await?.body;
-        console.tell(&priced(&quote, &order));
-        if !console.ask("lease?")? {
-            return Err(CliError::Declined);
-        }
+        confirm(&order, client, console).await?;
+    }
+    if let Some(project) = project.filter(|project| !project.is_empty()) {
+        order.job.upload = Some(project.send(order.tenant.as_ref(), quiet, client, console).await?);
+    }
+    if let Some((image, archive)) = order.job.image.as_mut().zip(archive) {
+        image.archive = Some(archive.send(order.tenant.as_ref(), quiet, client, console).await?);
     }
     let mut interrupts = Interrupts::listen();
     let accepted: LeaseAccepted = tokio::select! {
@@ -230,7 +281,32 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
     if console.json {
         console.print_json(&accepted)?;
     }
-    attach(accepted.lease, client, console, &mut interrupts).await
+    if let Some(command) = beside
+        && let Some(code) = exec::session(accepted.lease, command, client, console, &mut interrupts).await?
+    {
+        return Ok(code);
+    }
+    let options = Options {
+        split: order.job.split_output,
+        stdin: order.job.stdin,
+        quiet,
+    };
+    attach_with(accepted.lease, options, client, console, &mut interrupts).await
+}
+
+async fn confirm(order: &LeaseOrder, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    if !console.is_terminal {
+        return Err(CliError::Usage(
+            "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost"
+                .to_owned(),
+        ));
+    }
+    let quote: Quote = client.ask("/v1/quotes", order).await?.body;
+    console.tell(&priced(&quote, order));
+    if !console.ask("lease?")? {
+        return Err(CliError::Declined);
+    }
+    Ok(())
 }
 
 /// Whether a model names a MIG profile, such as `a100-1g-10gb`.

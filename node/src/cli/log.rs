@@ -11,7 +11,7 @@ use holdfast_base::moment;
 use holdfast_base::moment::Moment;
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseView, LogLine};
-use holdfast_client::wire::log::LogOptions;
+use holdfast_client::wire::log::{LogOptions, Stream};
 use holdfast_proto::id::LeaseId;
 use merge::Merge;
 use tokio::time::{Sleep, sleep};
@@ -44,6 +44,16 @@ pub struct LogsArgs {
     /// Print only lines written since then: a duration such as 10m, or a time such as 18:00 or 2027-01-15T18:00:00Z.
     #[arg(long, value_name = "WHEN", value_parser = moment::parse)]
     pub since: Option<Moment>,
+    /// Print only `stdout` or `stderr` of a lease that `holdfast run` started.
+    #[arg(long, value_parser = stream)]
+    pub stream: Option<Stream>,
+}
+
+fn stream(text: &str) -> Result<Stream, &'static str> {
+    [Stream::Stdout, Stream::Stderr]
+        .into_iter()
+        .find(|stream| stream.name() == text)
+        .ok_or("expected stdout or stderr")
 }
 
 fn line_count(text: &str) -> Result<u64, &'static str> {
@@ -63,6 +73,7 @@ pub async fn logs(args: LogsArgs, client: &Client, console: &mut Console<'_>) ->
     let mut interrupts = Interrupts::listen();
     let options = LogOptions {
         raw: !console.json,
+        stream: args.stream,
         tail: args.tail.filter(|lines| *lines < u64::MAX),
         since_ms: args
             .since
@@ -94,6 +105,8 @@ pub struct Printer {
     gang: Option<bool>,
     /// Only one rank was requested.
     one_rank: bool,
+    /// It prints the workload's standard error, to ours.
+    errors: bool,
     epoch: u32,
     merge: Merge,
     /// Runs while a partial line holds other ranks back.
@@ -111,11 +124,20 @@ impl Printer {
             lease,
             gang: None,
             one_rank: false,
+            errors: false,
             epoch: 0,
             merge: Merge::default(),
             hold: None,
             line_open: false,
             screen_open: false,
+        }
+    }
+
+    /// For the standard error of one lease.
+    pub(super) fn of_errors(lease: LeaseId) -> Self {
+        Self {
+            errors: true,
+            ..Self::new(lease)
         }
     }
 
@@ -200,7 +222,7 @@ impl Printer {
         console.tell(text);
     }
 
-    fn end_screen_line(&mut self, console: &mut Console<'_>) {
+    pub(super) fn end_screen_line(&mut self, console: &mut Console<'_>) {
         if std::mem::take(&mut self.screen_open) {
             console.tell("");
         }
@@ -216,6 +238,13 @@ impl Printer {
         let Some(last) = bytes.last() else { return Ok(()) };
         self.line_open = *last != b'\n';
         self.screen_open = self.line_open;
-        console.print_bytes(bytes)
+        match self.errors {
+            true => console
+                .err
+                .write_all(bytes)
+                .and_then(|()| console.err.flush())
+                .map_err(CliError::Io),
+            false => console.print_bytes(bytes),
+        }
     }
 }

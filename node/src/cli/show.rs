@@ -205,7 +205,7 @@ fn retries(failover: &FailoverView) -> String {
 fn told(console: &Console<'_>, lease: &LeaseView) -> String {
     let when = |at: u64| render::when(at, &console.zone);
     let failover = lease.failover.clone().unwrap_or_default();
-    let mut text = render::fields(&[
+    let rows = [
         ("lease", lease.id.to_string()),
         ("tenant", lease.tenant.to_string()),
         (
@@ -266,7 +266,8 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
             },
         ),
         ("command", render::command(&lease.command)),
-    ]);
+    ];
+    let mut text = render::fields(&[&rows[..], &super::job::rows(lease)].concat());
     text.extend(lease.members.iter().map(member_lines));
     text
 }

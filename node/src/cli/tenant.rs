@@ -15,13 +15,16 @@ use super::{amount, render};
 /// What to do with tenants.
 #[derive(Debug, Subcommand)]
 pub enum TenantCommand {
-    /// Create a tenant or update its quota; omitted settings are unchanged.
+    /// Create a tenant, or update its quota or trust; omitted settings are unchanged.
     Set {
         /// Tenant name.
         tenant: Name,
         /// Maximum devices across all its leases, or `any` (the default for a new tenant).
         #[arg(long, value_name = "DEVICES", value_parser = most)]
         devices: Option<Most>,
+        /// Run its workloads without a sandbox, as the daemon's user. New tenants other than `default` are sandboxed.
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+        trusted: Option<bool>,
     },
     /// Limit a tenant's devices per model, hourly spend and priority; omitted limits are unchanged.
     #[command(after_help = LIMIT_HELP)]
@@ -109,9 +112,14 @@ fn most(text: &str) -> Result<Most, String> {
 /// When the cluster cannot be asked, or says no.
 pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
-        TenantCommand::Set { tenant, devices } => {
+        TenantCommand::Set {
+            tenant,
+            devices,
+            trusted,
+        } => {
             let order = TenantOrder {
                 devices_max: devices.map(|Most(most)| most),
+                trusted,
             };
             let done: Applied = client
                 .command(Method::PUT, &format!("/v1/tenants/{tenant}"), &order)
@@ -119,6 +127,12 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                 .body;
             console.show(&done, |_, _| match devices {
                 Some(Most(most)) => format!("tenant {tenant} quota set to {}", allowance(most)),
+                None if trusted == Some(true) => {
+                    format!("tenant {tenant} is trusted; its workloads start without a sandbox")
+                }
+                None if trusted == Some(false) => {
+                    format!("tenant {tenant} is sandboxed; running workloads change at their next start")
+                }
                 None => format!("tenant {tenant} configured; quota unchanged (set it with `--devices`)"),
             })
         }
@@ -132,9 +146,10 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                         allowance(tenant.devices_max),
                         has(tenant),
                         limits(tenant),
+                        if tenant.trusted { "trusted" } else { "sandboxed" }.to_owned(),
                     ]
                 });
-                render::table(console.width, &["tenant", "quota", "in use", "limits"], rows)
+                render::table(console.width, &["tenant", "quota", "in use", "limits", "mode"], rows)
             })
         }
     }

@@ -1,10 +1,11 @@
 //! Each command's tag, public name and cluster version.
 
 use super::Command;
+use crate::checkpoint::CheckpointChange;
 use crate::condition::Condition;
 use crate::lease::EndReason;
 use crate::tenant::Limit;
-use crate::version::{INITIAL, LABELS};
+use crate::version::{INITIAL, JOBS, LABELS};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -95,6 +96,7 @@ command_table! {
     Extended 70 "extended" FIELDS;
     ChangeCheckpoints 71 "change-checkpoints" SHARDS;
     MigrateLease 72 "migrate-lease" SHARDS;
+    Set 73 "set" JOBS;
 }
 
 impl Command {
@@ -109,6 +111,9 @@ impl Command {
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
             Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
             Self::DisplaceLease { cause, .. } => Some(cause.level()),
+            Self::ChangeCheckpoints { change, .. } => {
+                matches!(**change, CheckpointChange::Output { .. }).then_some(JOBS)
+            }
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
             _ => None,
         };

@@ -12,6 +12,7 @@ use holdfast_proto::node::NodeRole;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::preemption::Preemption;
 use holdfast_proto::reservation::{MoveReservation, ReserveDevices, ReserveDevicesWith};
+use holdfast_proto::setting::Setting;
 use holdfast_proto::tenant::Quota;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::webhook::{CreateWebhook, Delivery, RotateWebhook};
@@ -52,6 +53,13 @@ fn cluster() -> Vec<Command> {
         },
         Command::RaiseMachineLevel { level: 2 },
         Command::KeepTime,
+        Command::Set {
+            setting: Box::new(Setting::Progress {
+                lease: LEASE,
+                epoch: Epoch(2),
+                text: "Pulling pytorch".to_owned(),
+            }),
+        },
         Command::MigrateLease {
             lease: LEASE,
             from: Some(NODE),

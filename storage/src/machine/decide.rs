@@ -12,6 +12,7 @@ mod displace;
 mod drain;
 mod fields;
 mod gang;
+mod job;
 mod lease;
 mod node;
 mod placement;
@@ -84,6 +85,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
         Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),
+        Command::Set { setting } => job::set(draft, who, setting),
         Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {
             subscription::decide(draft, command)

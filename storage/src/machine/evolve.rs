@@ -113,7 +113,8 @@ impl State {
 
     pub(super) fn set_fields(&mut self, set: &FieldsSet) {
         let checkpoints = set.fields.checkpoints.as_ref();
-        if checkpoints.is_some_and(|kept| kept.list.is_empty() && kept.expires.is_some()) {
+        let removed = set.fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty());
+        if removed || checkpoints.is_some_and(|kept| kept.is_empty() && kept.expires.is_some()) {
             self.fields.remove(&set.entity);
         } else if self.has_entity(&set.entity) {
             let mut fields = self.fields_of(&set.entity).clone();

@@ -31,6 +31,8 @@ impl State {
             Entity::Lease(lease) => self.leases.contains_key(lease),
             Entity::Node(node) => self.nodes.contains_key(node),
             Entity::Checkpoints(lease) => self.leases.contains_key(lease) || self.fields.contains_key(entity),
+            Entity::Tenant(tenant) | Entity::Secret(tenant, _) => self.tenants.contains_key(tenant),
+            Entity::Image(_) => true,
             _ => false,
         }
     }

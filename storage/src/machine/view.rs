@@ -349,7 +349,9 @@ impl State {
     }
 
     /// Like [`Self::most_that_fits`], on these nodes only.
-    pub(super) fn most_on(&self, nodes: &[NodeId], request: &ResourceRequest, conditions: &[Condition]) -> u32 {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn most_on(&self, nodes: &[NodeId], request: &ResourceRequest, conditions: &[Condition]) -> u32 {
         let only = condition::only(conditions).cloned().unwrap_or_default();
         let labelled = nodes
             .iter()

@@ -73,23 +73,30 @@ impl HttpOutlet {
     fn client(&self, encrypted: bool) -> Result<&Client, String> {
         let place = if encrypted { &self.encrypted } else { &self.clear };
         let made = place.get_or_init(|| {
-            let builder = Client::builder()
-                .no_proxy()
-                .redirect(Policy::none())
-                .connect_timeout(CONNECT_TIMEOUT)
+            let builder = guarded(self.reach.clone(), encrypted)?
                 .timeout(ANSWER_TIMEOUT)
-                .pool_idle_timeout(IDLE)
-                .pool_max_idle_per_host(1)
-                .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
-                .dns_resolver(Guard {
-                    reach: self.reach.clone(),
-                    encrypted,
-                })
-                .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?);
+                .pool_max_idle_per_host(1);
             builder.build().map_err(|error| chain(&error))
         });
         made.as_ref().map_err(Clone::clone)
     }
+}
+
+/// Starts a client for URLs that tenants choose. It connects only to names that `reach` permits, and follows no redirect. Check
+/// each URL with [`Reach::judge`] too, because an IP address is not looked up.
+///
+/// # Errors
+/// When the platform's root certificates cannot be loaded.
+#[doc(hidden)]
+pub fn guarded(reach: Arc<Reach>, encrypted: bool) -> Result<reqwest::ClientBuilder, String> {
+    Ok(Client::builder()
+        .no_proxy()
+        .redirect(Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .pool_idle_timeout(IDLE)
+        .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
+        .dns_resolver(Guard { reach, encrypted })
+        .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?))
 }
 
 impl Outlet for HttpOutlet {

@@ -9,14 +9,21 @@ use axum::body::Bytes;
 use holdfast_client::wire::deliver;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame;
-use holdfast_proto::id::{Cursor, TokenId};
+use holdfast_proto::id::Cursor;
 use holdfast_storage::event_log::RawEvent;
+
+use super::redact::redacted;
+use crate::auth::Caller;
 
 /// The tag of a token's revocation.
 const REVOKED: u16 = 14;
 
+/// The tag of a lease request, whose environment may need redacting.
+const REQUESTED: u16 = 17;
 /// The tag of a rejected request, whose code may be newer than the reader.
 const REJECTED: u16 = 42;
+/// The tag of optional fields, which may be newer than the reader too.
+const FIELDS_SET: u16 = 90;
 
 /// What became of some events.
 pub(super) struct Taken {
@@ -32,7 +39,7 @@ pub(super) struct Taken {
 pub(super) fn take(
     events: &[RawEvent],
     wanted: &BTreeSet<u16>,
-    token: TokenId,
+    reader: &Caller,
     too_new: impl Fn(&Event) -> bool,
 ) -> Result<Taken, frame::FrameError> {
     let bytes = events
@@ -47,12 +54,20 @@ pub(super) fn take(
     };
     for event in events {
         let tag = frame::peek_kind(&event.frame)?.wrapping_sub(frame::kind::EVENT);
-        if tag == REVOKED && EventRecord::decode(&event.frame)?.event == (Event::TokenRevoked { token }) {
+        if tag == REVOKED && EventRecord::decode(&event.frame)?.event == (Event::TokenRevoked { token: reader.token }) {
             taken.token_ended = true;
             break;
         }
-        if wanted.contains(&tag) && !(tag == REJECTED && too_new(&EventRecord::decode(&event.frame)?.event)) {
-            deliver::put(&event.frame, &mut out);
+        if wanted.contains(&tag)
+            && !(matches!(tag, REJECTED | FIELDS_SET) && too_new(&EventRecord::decode(&event.frame)?.event))
+        {
+            let requested = (tag == REQUESTED)
+                .then(|| EventRecord::decode(&event.frame))
+                .transpose()?;
+            let redacted = requested
+                .and_then(|record| redacted(&record, Some(reader)))
+                .map(|record| record.encode());
+            deliver::put(redacted.as_ref().unwrap_or(&event.frame), &mut out);
         }
         taken.last = Some(event.cursor);
     }
@@ -65,9 +80,22 @@ pub(super) fn take(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
+    use holdfast_proto::event::LeaseRequested;
+    use holdfast_proto::id::TokenId;
+    use holdfast_proto::tenant::Role;
     use holdfast_proto::time::Timestamp;
 
     use super::*;
+
+    fn reader(token: u64) -> Caller {
+        Caller {
+            token: TokenId(token),
+            role: Role::ReadOnly,
+            tenant: None,
+            project: None,
+        }
+    }
 
     fn raw(index: u64, event: Event) -> RawEvent {
         let cursor = Cursor { index, sub: 0 };
@@ -92,6 +120,43 @@ mod tests {
             .collect()
     }
 
+    #[tokio::test]
+    async fn a_stored_frame_is_redacted_too() {
+        let world = crate::testing::World::start().await;
+        let mut order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+        order.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
+        let client = world.client(Some(&world.operator));
+        let accepted = client
+            .command::<LeaseAccepted>(reqwest::Method::POST, "/v1/leases", &order)
+            .await;
+        let lease = accepted.unwrap().body.lease;
+        let requested = crate::backend::Committed::state(&*world)
+            .leases
+            .get(&lease)
+            .unwrap()
+            .requested
+            .clone();
+        let events = [raw(
+            1,
+            Event::LeaseRequested(Box::new(LeaseRequested::clone(&requested))),
+        )];
+        let piece = take(&events, &BTreeSet::from([REQUESTED]), &reader(9), |_| false)
+            .unwrap()
+            .piece
+            .unwrap();
+        let text = String::from_utf8_lossy(&piece);
+        assert!(text.contains("[redacted]") && !text.contains("hunter2"), "{text}");
+    }
+
+    #[test]
+    fn fields_that_are_newer_than_the_reader_are_left_out() {
+        let set = serde_json::json!({ "entity": { "tenant": "blue" }, "fields": { "sandboxed": true } });
+        let events = [raw(1, Event::FieldsSet(serde_json::from_value(set).unwrap()))];
+        let wanted = BTreeSet::from([FIELDS_SET]);
+        let at = |version| told(&take(&events, &wanted, &reader(9), |event| event.reader_version() > version).unwrap());
+        assert_eq!((at(10), at(11)), (vec![], vec![1]));
+    }
+
     #[test]
     fn what_passes_is_told_as_it_lies_up_to_the_revocation_of_the_own_token() {
         let level = || Event::MachineLevelRaised { level: 3 };
@@ -105,13 +170,13 @@ mod tests {
             raw(5, level()),
         ];
         let all = BTreeSet::from([REVOKED, level().tag()]);
-        let taken = take(&events, &all, TokenId(9), |_| false).unwrap();
+        let taken = take(&events, &all, &reader(9), |_| false).unwrap();
         assert_eq!((told(&taken), taken.token_ended), (vec![1, 2, 3, 4, 5], false));
         let few = BTreeSet::from([level().tag()]);
-        let taken = take(&events, &few, TokenId(7), |_| false).unwrap();
+        let taken = take(&events, &few, &reader(7), |_| false).unwrap();
         assert_eq!((told(&taken), taken.token_ended), (vec![1, 3], true));
         assert_eq!(taken.last, Some(Cursor { index: 3, sub: 0 }));
-        let none = take(&events, &BTreeSet::new(), TokenId(9), |_| false).unwrap();
+        let none = take(&events, &BTreeSet::new(), &reader(9), |_| false).unwrap();
         assert!(none.piece.is_none() && none.last == Some(events[4].cursor));
     }
 }

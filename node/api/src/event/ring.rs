@@ -12,6 +12,7 @@ use holdfast_client::wire::event::{CloudEventRef, source};
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 
+use crate::auth::Caller;
 use crate::backend::{Committed, HistoryError};
 
 /// About how many bytes the ring keeps.
@@ -37,6 +38,12 @@ impl Line {
             json: OnceLock::new(),
             frame: OnceLock::new(),
         }
+    }
+
+    /// The line itself, or a redacted copy.
+    pub(super) fn shown_to(self: &Arc<Self>, reader: &Caller) -> Arc<Self> {
+        let copy = |record| Arc::new(Self::new(Arc::new(record), self.source.clone()));
+        super::redact::redacted(&self.record, Some(reader)).map_or_else(|| self.clone(), copy)
     }
 
     /// Its JSON, as CloudEvents have it.

@@ -290,10 +290,10 @@ impl Feed {
         let mut passed = Vec::with_capacity(end);
         for line in &lines[..end] {
             if self.filter.passes(&state, &line.record) {
-                passed.push(&**line);
+                passed.push(line.shown_to(self.filter.caller()));
             }
         }
-        let bytes = self.form.write(passed.iter().copied());
+        let bytes = self.form.write(passed.iter().map(Arc::as_ref));
         let any = bytes.is_some();
         if let Some(bytes) = bytes {
             self.send(Piece { bytes, _place: place }).await?;
@@ -316,7 +316,7 @@ impl Feed {
         let Some(wanted) = self.filter.judges_by_tag() else {
             return Err(Stop::Broken);
         };
-        let taken = far::take(events, wanted, self.filter.caller().token, |event| {
+        let taken = far::take(events, wanted, self.filter.caller(), |event| {
             self.filter.is_too_new(event)
         })
         .map_err(|_| Stop::Broken)?;

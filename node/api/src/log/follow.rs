@@ -157,7 +157,7 @@ impl Follow {
     async fn start(&self, rank: u32, node: NodeId, epoch: Epoch, options: LogOptions) -> Result<Start, String> {
         let parts = self.api.parts();
         if node == parts.node {
-            return locate(&*parts.logs, self.lease, epoch, options)
+            return locate(self.api.logs(), self.lease, epoch, options)
                 .await
                 .map_err(|error| error.to_string());
         }
@@ -206,7 +206,7 @@ impl Follow {
         let mut lines = Lines::from(self.position(rank, epoch));
         while !self.out.is_closed() {
             let request = self.request(epoch, lines.end(), follow);
-            let chunk = match self.api.parts().logs.read(request).await {
+            let chunk = match self.api.logs().read(request).await {
                 Ok(chunk) => chunk,
                 Err(why) => {
                     self.note(rank, epoch, format!("the rest of epoch {epoch} is missing: {why}"))
@@ -431,7 +431,13 @@ impl Follow {
         let mut request = member_log(&parts.peers, &address, self.lease, rank, epoch, position, follow)
             .build()
             .ok()?;
-        let query = format!("{}{more}", request.url().query()?);
+        let stream = self.api.log_stream.as_ref().map(|(stream, _)| *stream);
+        let stream = LogOptions {
+            stream,
+            ..LogOptions::default()
+        }
+        .query();
+        let query = format!("{}{more}{stream}", request.url().query()?);
         request.url_mut().set_query(Some(&query));
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, authorization.clone());

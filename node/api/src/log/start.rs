@@ -139,6 +139,7 @@ mod tests {
             ("##e\ntwo\n", Some(5), None, "e\ntwo\n", 5),
         ] {
             let options = LogOptions {
+                stream: None,
                 raw: false,
                 tail,
                 since_ms,

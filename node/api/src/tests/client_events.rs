@@ -423,3 +423,39 @@ async fn folding_what_is_told_and_nothing_else_gives_the_state_to_the_last_bit()
     }
     assert_eq!(folded.hash(), world.state().hash());
 }
+
+#[tokio::test]
+async fn environment_values_reach_only_their_tenant_and_operators() {
+    let world = World::start().await;
+    let owner = world.token(Role::Tenant, Some("default"), None);
+    let readers = [
+        (world.operator.clone(), "hunter2"),
+        (owner.clone(), "hunter2"),
+        (world.token(Role::ReadOnly, None, None), "[redacted]"),
+        (world.token(Role::ReadOnly, Some("default"), None), "[redacted]"),
+        (world.token(Role::Subscriber, None, None), "[redacted]"),
+    ];
+    let mut order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+    order.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
+    let submitter = world.client(Some(&owner));
+    submitter
+        .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+        .await
+        .unwrap();
+    for (bearer, expected) in readers {
+        for client in [
+            world.client(Some(&bearer)),
+            client(&world, &bearer, vec![honest(&world)]),
+        ] {
+            let mut stream = client.events("type=lease-requested", Some(Cursor::default()));
+            let told = events_until(&mut stream, "lease-requested").await;
+            let Event::LeaseRequested(requested) = &told[0].data else {
+                panic!("{told:?}")
+            };
+            assert_eq!(
+                requested.workload.environment,
+                [("PASSWORD".to_owned(), expected.to_owned())]
+            );
+        }
+    }
+}

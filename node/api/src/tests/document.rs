@@ -121,6 +121,7 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
             "label": "n2", "zone": "a", "role": "replica",
             "address": { "host": "10.0.0.2", "main_port": 1, "lease_port": 2, "bulk_port": 3 } }),
         ),
+        ("put", "/v1/images/{name}") => Some(json!({ "variants": [{ "reference": "base:1" }] })),
         ("post", "/v1/leases/{lease}/migrate") => Some(json!({})),
         _ => None,
     };
@@ -188,6 +189,10 @@ async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
         reason: "fan".to_owned(),
     });
     world.write(lease, epoch, "hello\n", true);
+    let secret = json!({ "secret": { "tenant": "default", "name": "gone", "sealed": { "key": "k", "data": "AAAA" } } });
+    world.operate(Command::Set {
+        setting: serde_json::from_value(secret).unwrap(),
+    });
     for subscription in ["kept", "gone"] {
         world.operate(Command::CreateSubscription(Box::new(Subscription {
             key: SubscriptionKey {
@@ -255,6 +260,9 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                 ("delete", "/v1/tokens/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
                     // This world stores no checkpoints.
                     | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
+                    // It runs no workloads and has no key for secrets; the containers suite covers these.
+                    | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
+                    | ("post", "/v1/uploads" | "/v1/uploads/chunks") | ("put", "/v1/secrets/{name}")
             );
             assert_eq!(
                 status.is_success(),

@@ -15,6 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use holdfast_base::identity::secret::Secret;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::CloudEvent;
+use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::webhook::{WebhookMade, WebhookView};
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::command::Command;
@@ -337,4 +338,25 @@ async fn orders_that_cannot_be_met_are_refused_with_what_would_do() {
     let metrics = client.text("/metrics").await.unwrap();
     let tries = "holdfast_webhook_failed_attempts{owner=\"\",subscription=\"a\"} ";
     assert!(metrics.contains(tries), "{metrics}");
+}
+
+#[tokio::test]
+async fn a_receiver_gets_no_environment_values() {
+    let (_world, client) = world().await;
+    let mut receiver = Receiver::listen().await;
+    let subscription = json!({ "name": "leases", "type": "lease-requested" });
+    make(&client, &receiver.url, subscription).await.unwrap();
+    let mut order = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+    order.environment.insert("PASSWORD".to_owned(), "hunter2".to_owned());
+    client
+        .command::<Value>(Method::POST, "/v1/leases", &order)
+        .await
+        .unwrap();
+    let Event::LeaseRequested(requested) = receiver.next().await.event() else {
+        panic!("another event")
+    };
+    assert_eq!(
+        requested.workload.environment,
+        [("PASSWORD".to_owned(), "[redacted]".to_owned())]
+    );
 }

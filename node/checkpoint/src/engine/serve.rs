@@ -81,6 +81,11 @@ impl Engine {
                     .await
                     .map(|()| Reply::Done)
             }),
+            Request::Hold { lease, tenant, shard } => Box::pin(async move {
+                replicate::hold(&engine.context, lease, &tenant, &shard)
+                    .await
+                    .map(|()| Reply::Done)
+            }),
             Request::Member(lease, fence, request) => Box::pin(engine.for_member(from, lease, fence, request)),
         };
         let job = Box::pin(async { job.await.map(|reply| reply.encode()).map_err(refuse) });

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use holdfast_proto::device::DeviceKind;
 use holdfast_proto::id::{DeviceId, LeaseId, Name, NodeId, ReservationId};
+use holdfast_proto::job::Job;
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::{EndReason, Isolation, LeaseKind, Plan, Spread};
 use serde::{Deserialize, Serialize};
@@ -164,6 +165,9 @@ pub struct LeaseOrder {
     /// Place all nodes on one RDMA fabric, and point NCCL at it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma: bool,
+    /// Code, image, secrets and data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub job: Job,
 }
 
 /// What asks for nothing is left out: a node of an earlier version does not know it.
@@ -260,6 +264,7 @@ impl LeaseOrder {
             resume_from: None,
             retries: 0,
             rdma: false,
+            job: Job::default(),
         }
     }
 }
@@ -378,6 +383,12 @@ pub struct LeaseView {
     /// What a failure would cost now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverView>,
+    /// Code, image, secret names and data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<Job>,
+    /// The latest report on its image, inputs or outputs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<String>,
 }
 
 /// One member of a lease's placement.

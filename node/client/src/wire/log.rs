@@ -18,6 +18,28 @@ pub struct LogOptions {
     pub tail: Option<u64>,
     /// Only lines written at or after this time.
     pub since_ms: Option<u64>,
+    /// Only this stream, of a lease that records them separately.
+    pub stream: Option<Stream>,
+}
+
+/// One of a workload's output streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Stream {
+    /// Standard output.
+    Stdout,
+    /// Standard error.
+    Stderr,
+}
+
+impl Stream {
+    /// Its name in a query.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Stdout => "stdout",
+            Self::Stderr => "stderr",
+        }
+    }
 }
 
 impl LogOptions {
@@ -29,6 +51,7 @@ impl LogOptions {
     pub fn query(self) -> String {
         let parameters = [
             self.raw.then(|| "&raw=true".to_owned()),
+            self.stream.map(|stream| format!("&stream={}", stream.name())),
             self.tail.map(|lines| format!("&tail={lines}")),
             self.since_ms.map(|ms| format!("&since_ms={ms}")),
         ];

@@ -110,6 +110,14 @@ pub struct TenantOrder {
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
     #[schema(value_type = Option<u32>)]
     pub devices_max: Option<Option<u32>>,
+    /// Its workloads run without a sandbox. When absent this stays as it is; a new tenant other than `default` is sandboxed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trusted: Option<bool>,
+}
+
+/// A node that does not report trust has no sandboxes.
+fn before_sandboxes() -> bool {
+    true
 }
 
 /// Tells a `null` from what was left out.
@@ -160,6 +168,9 @@ pub struct TenantView {
     /// Devices that its leases have now.
     #[serde(default)]
     pub devices: u32,
+    /// Its workloads run without a sandbox.
+    #[serde(default = "before_sandboxes")]
+    pub trusted: bool,
     /// Bounds on single models.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLimitView>,

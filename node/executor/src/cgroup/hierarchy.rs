@@ -101,6 +101,13 @@ impl Hierarchies {
         legacy.is_none().then_some((&unified.mount, &unified.own))
     }
 
+    /// Each hierarchy's mount point as text, its interface, and this process's cgroup in it.
+    pub(super) fn all(self) -> impl Iterator<Item = (String, Version, PathBuf)> {
+        self.0
+            .into_iter()
+            .map(|each| (each.mount.display().to_string(), each.version, each.own))
+    }
+
     /// The directory below which a group with this controller is to be made, and its interface.
     pub fn base(&self, controller: &str, choice: GroupChoice) -> Option<(Version, PathBuf)> {
         let has = |hierarchy: &&Hierarchy| match hierarchy.version {

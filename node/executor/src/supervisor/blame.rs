@@ -12,7 +12,7 @@ use super::spec::Spec;
 /// Exit code of work whose program does not exist, as POSIX shells give it.
 const EXIT_NOT_FOUND: i32 = 127;
 /// Exit code of work whose program exists and cannot be executed, as POSIX shells give it.
-const EXIT_NOT_EXECUTABLE: i32 = 126;
+pub(super) const EXIT_NOT_EXECUTABLE: i32 = 126;
 
 /// Why a program did not start, for a person, and the exit code that it stands for when the tenant named what cannot
 /// be run. Otherwise a tenant with a wrong path would count as a broken node, and take one node after another out.
@@ -49,6 +49,22 @@ pub(super) fn launch_fault(spec: &Spec, folder: &Path, errno: i32) -> (String, O
             Some(EXIT_NOT_EXECUTABLE),
         ),
         _ => (format!("command {program} could not be started: {error}"), None),
+    }
+}
+
+/// The same for a container, whose runtime has printed the details. An image can make any of runc's steps fail, so those never
+/// count against the node; its trial container at startup vouches for it.
+pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) {
+    match errno {
+        nix::libc::ENOENT => (format!("command not found: {}", spec.argv[0]), Some(EXIT_NOT_FOUND)),
+        nix::libc::EACCES => (
+            "the container could not be started".to_owned(),
+            Some(EXIT_NOT_EXECUTABLE),
+        ),
+        _ => (
+            format!("cannot start a container: {}", io::Error::from_raw_os_error(errno)),
+            None,
+        ),
     }
 }
 

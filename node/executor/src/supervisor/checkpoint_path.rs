@@ -26,10 +26,11 @@ pub(super) fn attach(spec: &Spec, folder: &Path, mut output: impl Write) -> io::
     let is_below = Path::new(path)
         .components()
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-    let attached = match spec.cwd.is_none() && is_below {
-        true => link(checkpoints.as_ref(), &target).map(|()| false),
-        false => bind(checkpoints.as_ref(), &target, &work),
-    };
+    let attached =
+        match spec.cwd.is_none() && is_below && fs::read_dir(&target).map_or(true, |mut all| all.next().is_none()) {
+            true => link(checkpoints.as_ref(), &target).map(|()| false),
+            false => bind(checkpoints.as_ref(), &target, &work),
+        };
     match attached {
         Ok(false) => Ok(()),
         Ok(true) => writeln!(
@@ -45,7 +46,7 @@ pub(super) fn attach(spec: &Spec, folder: &Path, mut output: impl Write) -> io::
     }
 }
 
-/// In the run's own, empty working directory a symlink does, and needs no privilege.
+/// In place of an empty directory of the run's own a symlink does, and needs no privilege.
 fn link(checkpoints: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir_all(target)?;
     fs::remove_dir(target)?;

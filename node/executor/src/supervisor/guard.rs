@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use nix::mount::{MsFlags, mount};
@@ -19,15 +19,22 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::Pid;
-use rustix::process::{WaitOptions, wait};
+use rustix::process::{WaitOptions, wait, waitpid};
 
+use super::process::Side;
 use super::process_tree::Reach;
+use super::setup::Container;
 use super::spec::Spec;
-use super::{checkpoint_path, clock, process};
+use super::{checkpoint_path, clock, container, process};
 use crate::cgroup::Group;
 
 /// Never, as a time.
 pub(super) const NEVER: u64 = u64::MAX;
+
+/// A container that takes longer counts as started, because the daemon's executor waits for that report.
+const START_WAIT_MS: u64 = 1_000;
+/// How often the cgroup is checked after a container's main process has exited.
+const EMPTY_CHECK_MS: u64 = 50;
 
 /// Bytes of a message in either direction: kind and two numbers. Below PIPE_BUF, so a write is whole or not at all.
 const MESSAGE_BYTES: usize = 24;
@@ -153,7 +160,9 @@ pub(super) struct Guard<'a> {
     pub(super) is_init: bool,
     pub(super) orders: File,
     pub(super) reports: File,
-    pub(super) output: File,
+    pub(super) container: Option<&'a Container>,
+    /// Standard output and standard error.
+    pub(super) output: [File; 2],
     pub(super) signals: SignalFd,
 }
 
@@ -162,6 +171,10 @@ struct Watch {
     freeze_at: u64,
     kill_at: u64,
     main: Option<Pid>,
+    /// runc, while it starts the container.
+    launcher: Option<Pid>,
+    /// When the start is reported even though runc still runs.
+    report_at: u64,
     exited: bool,
     froze: bool,
 }
@@ -170,9 +183,8 @@ impl Guard<'_> {
     /// Runs until the work has ended; the return value is the exit status of the guard process.
     pub(super) fn run(mut self) -> i32 {
         let _ = nix::sys::prctl::set_name(c"holdfast-guard");
-        if self.is_init {
-            own_proc();
-        } else {
+        let own_mounts = self.is_init && own_proc();
+        if !self.is_init {
             // Orphans of the work come here and not to the machine's init.
             let _ = nix::sys::prctl::set_child_subreaper(true);
         }
@@ -181,6 +193,8 @@ impl Guard<'_> {
             freeze_at: NEVER,
             kill_at: NEVER,
             main: None,
+            launcher: None,
+            report_at: NEVER,
             exited: false,
             froze: false,
         };
@@ -194,14 +208,28 @@ impl Guard<'_> {
                     ToGuard::Watch { freeze_at, kill_at } => {
                         (watch.freeze_at, watch.kill_at, watch.froze) = (freeze_at, kill_at, false);
                     }
-                    ToGuard::Go => match self.start(&watch) {
-                        Ok(main) => watch.main = Some(main),
-                        Err(status) => return status,
-                    },
+                    ToGuard::Go => {
+                        if let Err(error) = self.start(&mut watch, own_mounts) {
+                            self.report(FromGuard::LaunchFailed {
+                                errno: error.raw_os_error().unwrap_or(0),
+                            });
+                            return 2;
+                        }
+                    }
                 }
             }
+            if watch
+                .launcher
+                .is_some_and(|launcher| self.await_launcher(&mut watch, launcher))
+            {
+                return 2;
+            }
+            // Until runc has named the workload, its exit could not be told from an orphan's.
+            let childless = watch.launcher.is_none() && self.reap(&mut watch);
+            // slirp4netns is a child too, but not in the cgroup.
+            let lingers = watch.exited && self.container.is_some();
             // Other processes may outlive the main one: the supervisor decides whether they get a grace period.
-            if self.reap(&mut watch) && watch.exited {
+            if (childless && watch.exited) || (lingers && self.group.pids().is_empty()) {
                 return 0;
             }
             let now = clock::boot_ms();
@@ -219,7 +247,7 @@ impl Guard<'_> {
             } else {
                 watch.freeze_at.min(watch.kill_at)
             };
-            timer.set(next);
+            timer.set(next.min(if lingers { now + EMPTY_CHECK_MS } else { watch.report_at }));
             process::wait_readable(
                 &[self.orders.as_fd(), self.signals.as_fd(), timer.as_fd()],
                 PollTimeout::NONE,
@@ -233,30 +261,68 @@ impl Guard<'_> {
         let _ = self.reports.write(&message.encode());
     }
 
-    /// Starts the program. An error is the guard's own exit status.
-    fn start(&mut self, watch: &Watch) -> Result<Pid, i32> {
+    fn start(&mut self, watch: &mut Watch, own_mounts: bool) -> io::Result<()> {
         let now = clock::boot_ms();
-        let started = if now >= watch.freeze_at.min(watch.kill_at) {
-            Err(io::Error::from_raw_os_error(nix::errno::Errno::ETIME as i32))
-        } else {
-            self.spawn()
-        };
-        match started {
-            Ok(pid) => {
-                self.report(FromGuard::Started);
-                Ok(pid)
-            }
-            Err(error) => {
-                self.report(FromGuard::LaunchFailed {
-                    errno: error.raw_os_error().unwrap_or(0),
-                });
-                Err(2)
-            }
+        if now >= watch.freeze_at.min(watch.kill_at) {
+            return Err(nix::errno::Errno::ETIME.into());
         }
+        let Some(container) = self.container else {
+            watch.main = Some(self.spawn()?);
+            self.report(FromGuard::Started);
+            return Ok(());
+        };
+        // Otherwise the container's mounts would be the host's, and a freeze could miss it.
+        if !own_mounts || !self.group.can_freeze() {
+            return Err(nix::errno::Errno::EPERM.into());
+        }
+        let guard = nix::unistd::getpid();
+        let Side::Parent(launcher) = process::split()? else {
+            let [stdout, stderr] = &self.output;
+            let redirected = nix::unistd::dup2_stdout(stdout).and(nix::unistd::dup2_stderr(stderr));
+            // runc stays outside the cgroup, and puts the workload into it.
+            let error = match redirected
+                .map_err(io::Error::from)
+                .and_then(|()| process::become_work(&[], guard))
+            {
+                Ok(()) => container::launch(container, self.spec, self.folder, &self.group),
+                Err(error) => error,
+            };
+            eprintln!("holdfast: {error}");
+            std::process::exit(1);
+        };
+        (watch.launcher, watch.report_at) = (Some(launcher), now + START_WAIT_MS);
+        Ok(())
+    }
+
+    /// Follows runc until it has handed the workload over. Returns whether it has failed.
+    fn await_launcher(&mut self, watch: &mut Watch, launcher: Pid) -> bool {
+        let pid = rustix::process::Pid::from_raw(launcher.as_raw());
+        let outcome = match waitpid(pid, WaitOptions::NOHANG) {
+            Ok(None) => None,
+            _ => Some(container::outcome(self.folder)),
+        };
+        watch.launcher = watch.launcher.filter(|_| outcome.is_none());
+        match outcome {
+            Some(Ok(main)) => watch.main = Some(main),
+            Some(Err(errno)) => {
+                let (code, signal) = (super::blame::container_fault(self.spec, errno).1, None);
+                self.report(match watch.report_at {
+                    NEVER => FromGuard::Exited { code, signal },
+                    _ => FromGuard::LaunchFailed { errno },
+                });
+                return true;
+            }
+            None => {}
+        }
+        if watch.report_at != NEVER && (watch.main.is_some() || clock::boot_ms() >= watch.report_at) {
+            watch.report_at = NEVER;
+            self.report(FromGuard::Started);
+        }
+        false
     }
 
     fn spawn(&self) -> io::Result<Pid> {
-        checkpoint_path::attach(self.spec, self.folder, &self.output)?;
+        checkpoint_path::attach(self.spec, self.folder, &self.output[1])?;
         let entrances = self.group.entrances()?;
         let guard = nix::unistd::getpid();
         let mut command = Command::new(&self.spec.argv[0]); // A validated spec has a program.
@@ -265,9 +331,8 @@ impl Guard<'_> {
             .env_clear()
             .envs(&self.spec.env)
             .current_dir(process::work_dir(self.spec, self.folder))
-            .stdin(Stdio::null())
-            .stdout(self.output.try_clone()?)
-            .stderr(self.output.try_clone()?);
+            .stdout(self.output[0].try_clone()?)
+            .stderr(self.output[1].try_clone()?);
         // SAFETY: runs in the forked child before exec; the guard has one thread, so no lock can be held, and the
         // closure only makes system calls.
         unsafe {
@@ -351,17 +416,19 @@ impl Guard<'_> {
 }
 
 /// Shows the namespace its own processes under `/proc`. Not permitted everywhere; programs then see the host's,
-/// which they cannot signal.
-fn own_proc() {
+/// which they cannot signal. Returns whether later mounts stay in a namespace of its own.
+fn own_proc() -> bool {
     if unshare(CloneFlags::CLONE_NEWNS).is_err() {
-        return;
+        return false;
     }
     // Slave, so that an unmount on the host is not held up by us, and our mount does not reach the host.
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
-    if mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).is_ok() {
+    let separate = mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).is_ok();
+    if separate {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         let _ = mount(Some("proc"), "/proc", Some("proc"), flags, None::<&str>);
     }
+    separate
 }
 
 #[cfg(test)]

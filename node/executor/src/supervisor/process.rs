@@ -98,7 +98,7 @@ pub(crate) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<
 }
 
 /// Where the work starts.
-pub(super) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
+pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
     spec.cwd.clone().unwrap_or_else(|| folder.join(WORK_DIR))
 }
 

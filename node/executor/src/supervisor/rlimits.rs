@@ -9,7 +9,7 @@ const STACK_BYTES: u64 = 8 << 20;
 
 /// Raises this process's limits as far as permitted. Call it before entering a user namespace, which drops the
 /// privilege to raise a hard limit.
-pub(super) fn raise() {
+pub(crate) fn raise() {
     // RDMA pins every buffer that it registers. Pinned pages still count towards the cgroup's memory limit.
     let unlimited = Rlimit {
         current: None,

@@ -49,7 +49,10 @@ impl Traits {
             handles,
             shell: SHELLS.iter().any(|shell| program.ends_with(shell)),
             background: has("SigIgn:", Signal::QUIT),
-            filter: !handles && input.to_string_lossy().starts_with("pipe:"),
+            // The workload's own standard input, which the supervisor shares, need not end.
+            filter: !handles
+                && input.to_string_lossy().starts_with("pipe:")
+                && fs::read_link("/proc/self/fd/0").ok() != Some(input),
         }
     }
 }

@@ -104,6 +104,10 @@ impl Status {
                 self.labels.of(*node)
             )),
             Event::LeaseThawed { node, .. } => Some(format!("Resumed: {} is reachable again", self.labels.of(*node))),
+            // A failed preparation is in the output too, where `logs` finds it.
+            Event::FieldsSet(set) if let Some(text) = &set.fields.progress => {
+                Some(text.clone()).filter(|text| text.starts_with(char::is_uppercase))
+            }
             Event::FieldsSet(set) => set
                 .fields
                 .retries_used

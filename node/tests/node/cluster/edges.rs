@@ -419,6 +419,9 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
     let node = machine.start(&["init"], &data).await.unwrap();
     machine.json(&["note", "before", "full"]).await;
 
+    // The trial container's files would free space when they go.
+    let tried = async { while !machine.json(&["nodes"]).await.to_string().contains("\"containers\"") {} };
+    tokio::time::timeout(WITHIN, tried).await.unwrap();
     let fill = disk.fill();
     let order = [
         "lease", "1xt4", "--for", "1h", "--yes", "--detach", "--", "sleep", "600",

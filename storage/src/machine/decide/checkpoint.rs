@@ -1,9 +1,10 @@
 //! Decides sharded checkpoints: commits, their holders, inheritance by a new lease, and deletion.
 
-use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, KEPT, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, KEPT, Shard, ShardedCheckpoint};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
+use holdfast_proto::job::Job;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Principal;
@@ -45,6 +46,10 @@ pub(super) fn decide(
             warn(draft, lease, *fence, *step, text);
             Ok(())
         }
+        (CheckpointChange::Output { fence, shard }, Principal::Node(node)) => {
+            check_writer(draft, *node, lease, *fence)?;
+            replace_output(draft, lease, shard)
+        }
         (CheckpointChange::AddHolder { root, node }, Principal::Node(holder)) => {
             draft.node(*node)?;
             change_holders(draft, lease, *root, *holder, Some(*node))
@@ -55,7 +60,13 @@ pub(super) fn decide(
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
         (CheckpointChange::Expire, _) => match set_of(draft, lease)?.expires {
             Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
-            _ => delete(draft, lease, None),
+            None => Err(Rejection::CheckpointsInUse { lease }),
+            Some(_) => {
+                let mut set = set_of(draft, lease)?;
+                (set.list, set.uploads, set.outputs) = Default::default();
+                store(draft, lease, set);
+                Ok(())
+            }
         },
         _ => Err(Rejection::CheckpointUnknown { lease }),
     }
@@ -67,6 +78,41 @@ fn set_of(draft: &Draft, lease: LeaseId) -> Result<CheckpointSet, Rejection> {
         .checkpoints_of(lease)
         .cloned()
         .ok_or(Rejection::CheckpointUnknown { lease })
+}
+
+fn set_or_empty(draft: &Draft, lease: LeaseId) -> Result<CheckpointSet, Rejection> {
+    set_of(draft, lease).or_else(|_| Ok(CheckpointSet::new(draft.lease(lease)?.requested.tenant.clone())))
+}
+
+pub(super) fn check_holders(draft: &Draft, shard: &Shard) -> Result<(), Rejection> {
+    shape::within("holders", shard.holders.len(), 1..=HOLDERS_MAX)?;
+    shard
+        .holders
+        .iter()
+        .try_for_each(|holder| draft.node(*holder).map(drop))
+}
+
+/// Records the uploads of this entry's lease, so that their holders keep and repair them.
+pub(super) fn keep_uploads(draft: &mut Draft, job: &Job) {
+    let lease = LeaseId::from_index(draft.index());
+    if let Ok(mut set) = set_or_empty(draft, lease) {
+        set.uploads.extend(job.uploads().cloned());
+        if !set.is_empty() {
+            store(draft, lease, set);
+        }
+    }
+}
+
+fn replace_output(draft: &mut Draft, lease: LeaseId, shard: &Shard) -> Result<(), Rejection> {
+    shape::level(draft.state().cluster.level, version::JOBS, "outputs")?;
+    shape::within("rank", shard.rank as usize + 1, 1..=draft.lease(lease)?.nodes().count())?;
+    check_holders(draft, shard)?;
+    let mut set = set_or_empty(draft, lease)?;
+    set.outputs.retain(|other| other.rank != shard.rank);
+    set.outputs.push(shard.clone());
+    set.outputs.sort_by_key(|output| output.rank);
+    store(draft, lease, set);
+    Ok(())
 }
 
 fn store(draft: &mut Draft, lease: LeaseId, set: CheckpointSet) {
@@ -97,19 +143,11 @@ fn commit(
     let found = draft.lease(lease)?;
     shape::text("name", &checkpoint.name)?;
     shape::within("shards", checkpoint.shards.len(), 1..=found.nodes().count())?;
-    for shard in &checkpoint.shards {
-        shape::within("holders", shard.holders.len(), 1..=HOLDERS_MAX)?;
-        shard
-            .holders
-            .iter()
-            .try_for_each(|holder| draft.node(*holder).map(drop))?;
-    }
-    let mut set = set_of(draft, lease).unwrap_or_else(|_| CheckpointSet {
-        tenant: found.requested.tenant.clone(),
-        committed: 0,
-        expires: None,
-        list: Vec::new(),
-    });
+    checkpoint
+        .shards
+        .iter()
+        .try_for_each(|shard| check_holders(draft, shard))?;
+    let mut set = set_or_empty(draft, lease)?;
     if set.committed > since {
         return Err(Rejection::CheckpointSuperseded { lease });
     }
@@ -165,6 +203,7 @@ fn change_holders(
     let mut set = set_of(draft, lease)?;
     let status = |node: &NodeId| draft.state().status_of(*node);
     let shards = set.list.iter_mut().flat_map(|checkpoint| &mut checkpoint.shards);
+    let shards = shards.chain(&mut set.uploads).chain(&mut set.outputs);
     for shard in shards.filter(|shard| shard.root == root && shard.holders.contains(&holder)) {
         shard
             .holders
@@ -173,6 +212,9 @@ fn change_holders(
         shard.holders.truncate(HOLDERS_MAX - 1);
         shard.holders.extend(added);
         shard.holders.sort_unstable();
+    }
+    for files in [&mut set.uploads, &mut set.outputs] {
+        files.retain(|shard| !shard.holders.is_empty());
     }
     let newest = set.list.last().map(|checkpoint| checkpoint.id);
     let lost: Vec<_> = set
@@ -240,9 +282,9 @@ pub(super) fn inheritance(draft: &Draft, tenant: &TenantId, source: LeaseId) -> 
     let present = |node| draft.state().status_of(node) != NodeStatus::Removed;
     match set.list.into_iter().rfind(|checkpoint| checkpoint.is_held(present)) {
         Some(newest) if set.tenant == *tenant => Ok(CheckpointSet {
-            expires: None,
+            committed: set.committed,
             list: vec![newest],
-            ..set
+            ..CheckpointSet::new(set.tenant)
         }),
         _ => Err(Rejection::CheckpointUnknown { lease: source }),
     }

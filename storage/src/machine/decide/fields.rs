@@ -15,13 +15,16 @@ use holdfast_proto::time::Span;
 use holdfast_proto::version;
 
 use super::super::draft::Draft;
-use super::{checkpoint, shape};
+use super::{checkpoint, job, shape};
 
 /// More than a cgroup has controllers.
 const UNENFORCED_LIMITS_MAX: usize = 16;
 
 /// More than any host has RDMA adapters.
 const RDMA_PORTS_MAX: usize = 256;
+
+/// Most entries in a node's allow-list for volumes.
+const VOLUMES_MAX: usize = 1_024;
 
 const LEASE_FIELDS: &[&str] = &[
     "nodes",
@@ -32,6 +35,7 @@ const LEASE_FIELDS: &[&str] = &[
     "resume_from",
     "retries",
     "rdma",
+    "job",
 ];
 
 /// Returns the entity that stores a command's fields, and the fields that the command accepts.
@@ -42,6 +46,7 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
             Some((Entity::Lease(lease), LEASE_FIELDS))
         }
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
+        Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), &["sandboxed"])),
         _ => None,
     }
 }
@@ -66,6 +71,9 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let request = &create.request;
     shape::request(request)?;
     check_failover(draft, &create.tenant, fields)?;
+    if let Some(job) = &fields.job {
+        job::check(draft, create, job)?;
+    }
     if fields.rdma == Some(true) {
         draft.state().check_fabric(request, conditions)?;
     }
@@ -99,6 +107,13 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
             .chain([&fabric.name])
             .try_for_each(|text| shape::text("fabric", text))?;
     }
+    if let Some(containers) = &host.containers {
+        shape::within("volumes", containers.volumes.len(), 0..=VOLUMES_MAX)?;
+        let problems = containers.sandbox_problem.iter().chain(&containers.image_problem);
+        let paths = containers.volumes.iter().map(|shared| &shared.path);
+        let mut texts = problems.chain(paths).chain([&containers.architecture]);
+        texts.try_for_each(|text| shape::text("containers", text))?;
+    }
     shape::within("gpus", host.gpus.len(), 0..=NODE_DEVICES_MAX)?;
     shape::within(
         "unenforced_limits",
@@ -117,10 +132,17 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
 /// Stores the fields of an accepted command.
 pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
     if let Some((entity, _)) = target(draft, command) {
-        set(draft, entity, fields.clone());
+        let mut fields = fields.clone();
+        if fields.sandboxed == Some(true) && draft.state().fields_of(&entity).uid.is_none() {
+            fields.uid = Some(job::next_uid(draft.state()));
+        }
+        set(draft, entity, fields);
     }
     if let Some(source) = fields.resume_from {
         checkpoint::inherit(draft, source);
+    }
+    if let Some(job) = &fields.job {
+        checkpoint::keep_uploads(draft, job);
     }
 }
 
@@ -136,7 +158,7 @@ pub(super) fn take_retry(draft: &mut Draft, lease: LeaseId) -> bool {
     allowed
 }
 
-fn set(draft: &mut Draft, entity: Entity, fields: Fields) {
+pub(super) fn set(draft: &mut Draft, entity: Entity, fields: Fields) {
     let stored = draft.state().fields_of(&entity);
     let mut merged = stored.clone();
     merged.merge(&fields);

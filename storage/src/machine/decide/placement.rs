@@ -90,6 +90,16 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
         refuse: &|problem| conflict(lease, problem),
     };
     let slots = gang.check(allocations)?;
+    let needs = draft.state().needs_of(lease);
+    if let Some(member) = allocations
+        .iter()
+        .find(|member| draft.state().unfit(member.node, needs).is_some())
+    {
+        return Err(conflict(
+            lease,
+            format!("node {} cannot run its container", member.node),
+        ));
+    }
     if let Some(nodes) = draft.state().lease_fields(lease.id()).nodes
         && allocations
             .iter()

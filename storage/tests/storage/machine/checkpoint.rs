@@ -2,8 +2,9 @@
 
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
 use holdfast_proto::command::Command;
-use holdfast_proto::id::{Digest, Fence, Incarnation};
+use holdfast_proto::id::{Digest, Fence, Incarnation, LeaseId};
 use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
 
 use super::words::Words;
 use super::world::World;
@@ -22,27 +23,20 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         digest: Digest([step as u8; 32]),
         bytes: rank as u32,
     };
-    let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
-    let fence = placement
-        .map(|placed| Fence {
-            token: placed.token,
-            epoch: placed.epoch,
-            attempt: placed.attempt,
-        })
-        .unwrap_or_default();
+    let fence = fence_of(&state, lease);
+    let shard = |world: &mut World, (rank, holders): (u32, &str)| Shard {
+        rank,
+        root: root(rank.into()),
+        bytes: 1,
+        holders: holders.split('+').map(|label| world.node(label)).collect(),
+    };
     let change = match words.get("do")? {
         "commit" => {
             let own = state
                 .nodes
                 .get(&world.node(words.get("node")?))
                 .and_then(|node| node.incarnation);
-            let shard = |(rank, holders): (u32, &str)| Shard {
-                rank,
-                root: root(rank.into()),
-                bytes: 1,
-                holders: holders.split('+').map(|label| world.node(label)).collect(),
-            };
-            let shards = (0..).zip(words.list("shards")).map(shard).collect();
+            let shards = (0..).zip(words.list("shards")).map(|each| shard(world, each)).collect();
             CheckpointChange::Commit {
                 fence,
                 incarnation: Incarnation(words.number_or("incarnation", own.map_or(0, |own| own.0))?),
@@ -58,6 +52,10 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 },
             }
         }
+        "output" => CheckpointChange::Output {
+            fence,
+            shard: shard(world, (words.number("rank")? as u32, words.get("holders")?)),
+        },
         "warn" => CheckpointChange::Warn {
             fence,
             step,
@@ -80,4 +78,15 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         lease,
         change: Box::new(change),
     })
+}
+
+fn fence_of(state: &State, lease: LeaseId) -> Fence {
+    let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
+    placement
+        .map(|placed| Fence {
+            token: placed.token,
+            epoch: placed.epoch,
+            attempt: placed.attempt,
+        })
+        .unwrap_or_default()
 }

@@ -132,14 +132,7 @@ impl World {
         }
         let command = self.command(words)?;
         let (principal, origin) = self.speaker(words, &command)?;
-        let first = self.leases.first().map(ToString::to_string).unwrap_or_default();
-        let fields = serde_json::from_str(
-            &words
-                .opt("fields")
-                .unwrap_or("{}")
-                .replace('\'', "\"")
-                .replace("L1", &first),
-        );
+        let fields = serde_json::from_str(&self.json(words.opt("fields").unwrap_or("{}")));
         let command = command.with_fields(fields.map_err(|error| error.to_string())?);
         let request = match words.opt("request") {
             Some(text) => {
@@ -205,6 +198,12 @@ impl World {
         Ok((principal, origin))
     }
 
+    /// Turns a script's JSON, with single quotes and `L1` for the first lease, into real JSON.
+    fn json(&self, text: &str) -> String {
+        let first = self.leases.first().map(ToString::to_string).unwrap_or_default();
+        text.replace('\'', "\"").replace("L1", &first)
+    }
+
     fn owner(&self, words: &Words) -> String {
         let lease = self
             .lease(words)
@@ -258,6 +257,9 @@ impl World {
             | "move-reservation"
             | "end-reservation" => self.reservation_command(words),
             "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
+            "set" => Ok(Command::Set {
+                setting: serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?,
+            }),
             "displace-lease" | "resize-lease" => self.displacing_command(words),
             "commit-placement" | "defer-placement" | "report-prepared" | "report-started" | "report-exited" => {
                 self.placement_command(words)

@@ -149,3 +149,29 @@ fn an_rdma_gang_stays_on_one_fabric_and_is_given_its_adapters() {
             .contains(&("NCCL_IB_HCA".into(), "=mlx5_0:1,mlx5_1:1".into()))
     );
 }
+
+#[test]
+fn an_image_runs_only_on_nodes_that_support_it_and_the_reason_names_the_rest() {
+    let mut cluster = Cluster::at_level(&[(2, "a100"), (2, "a100"), (2, "a100")], LEVEL_MAX);
+    for (id, architecture) in [(1, "arm64"), (2, "amd64")] {
+        let report = Command::ReportLabels {
+            node: NodeId(id),
+            incarnation: Incarnation(id),
+            labels: Vec::new(),
+        };
+        let host = json!({"host": {"containers": {"architecture": architecture}}});
+        let report = report.with_fields(serde_json::from_value(host).unwrap());
+        cluster.apply(Principal::Node(NodeId(id)), report).unwrap();
+    }
+    let image = json!({"job": {"image": {"name": "base", "pinned": "base@sha256:0", "architectures": ["amd64"]}}});
+    let [first, second] = [(); 2].map(|()| cluster.request_extended(cluster.order(2, None), image.clone()));
+    let plain = cluster.request(2, None);
+    cluster.second(&mut Scheduler::new());
+    assert_eq!(cluster.nodes_of(first), [2]);
+    let reason = cluster.reason(second).unwrap();
+    assert!(
+        reason.ends_with("is arm64, which the image does not support (one more node cannot run it)"),
+        "{reason}"
+    );
+    assert_eq!(cluster.nodes_of(plain).len(), 1);
+}

@@ -1,0 +1,161 @@
+//! `/v1/leases/{lease}/connect`: a WebSocket to a running workload, for `exec`, standard input, ports and copying files in.
+
+use std::time::Duration;
+
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::{FromRequestParts, Path, Query, Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, UPGRADE};
+use axum::response::{IntoResponse, Response};
+use futures_util::{SinkExt, StreamExt};
+use holdfast_client::wire::job::{Control, Frame, NOT_STARTED};
+use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::rejection::status_name;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::state::Lease;
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use crate::Api;
+use crate::auth::{Caller, holds_for};
+use crate::forward::{node_of, relay};
+use crate::middleware::busy;
+use crate::problem::Failure;
+use crate::read::Reading;
+
+/// Time between two pings, and two checks of the token.
+const PING_EVERY: Duration = Duration::from_secs(2);
+/// Largest message from a client.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Messages that wait in each direction.
+const QUEUED: usize = 4;
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ConnectQuery {
+    #[serde(default)]
+    rank: u32,
+}
+
+fn check_running(lease: &Lease) -> Result<(), Failure> {
+    let (id, status) = (lease.id(), status_name(lease.status));
+    let (code, detail) = match lease.status {
+        LeaseStatus::Active => return Ok(()),
+        LeaseStatus::Ending(_) | LeaseStatus::Ended(_) => (
+            "lease-ended",
+            format!("{id} has ended; `holdfast cp {id}:PATH .` still fetches its files"),
+        ),
+        _ => (
+            NOT_STARTED,
+            format!("{id} is {status}, not running; see `holdfast why {id}`"),
+        ),
+    };
+    Err(Failure::new(StatusCode::CONFLICT, code, detail))
+}
+
+/// Opens a WebSocket to a running workload.
+///
+/// The client's first message is JSON text: `{"exec": {"command": […], "terminal": ["xterm", {"rows": 24, "columns": 80}]}}`,
+/// `"stdin"`, `{"port": 8888}` or `{"put": "PATH"}`. A binary message is a stream number (0 input, 1 output, 2 errors) followed by
+/// data; no data ends the stream. The client may send `{"resize": {…}}`. The server ends with `{"exit": 0}` or `{"error": "…"}`.
+#[utoipa::path(get, path = "/v1/leases/{lease}/connect", tag = "leases", operation_id = "connect",
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("rank" = Option<u32>, Query, description = "Node rank (default 0)")),
+    responses((status = 101, description = "Switched to WebSocket")))]
+pub(crate) async fn connect(
+    State(api): State<Api>,
+    caller: Caller,
+    reading: Reading,
+    Path(id): Path<String>,
+    Query(query): Query<ConnectQuery>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let lease = caller.lease(&reading.state, &id)?;
+    check_running(lease)?;
+    let (node, lease) = (node_of(lease, query.rank)?, lease.id());
+    let slot = api.streams.clone().try_acquire_owned().map_err(|_| busy())?;
+    if node != api.parts().node {
+        return proxy(&api, node, request, slot).await;
+    }
+    let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
+    let upgrade = upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
+    let upgrade = upgrade
+        .max_message_size(MESSAGE_BYTES_MAX)
+        .max_frame_size(MESSAGE_BYTES_MAX);
+    Ok(upgrade.on_upgrade(move |socket| async move {
+        serve(&api, &caller, lease, socket).await;
+        drop(slot);
+    }))
+}
+
+/// Splices the client's connection to the workload's node, which checks the token itself.
+async fn proxy(api: &Api, node: NodeId, mut request: Request, slot: OwnedSemaphorePermit) -> Result<Response, Failure> {
+    let (client, (head, _)) = (hyper::upgrade::on(&mut request), request.into_parts());
+    let peer = relay(api, node, &head.uri, &head.headers).await?;
+    let mut response = peer.status().into_response();
+    for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
+        response
+            .headers_mut()
+            .extend(peer.headers().get(&name).map(|value| (name, value.clone())));
+    }
+    tokio::spawn(async move {
+        if let (Ok(client), Ok(mut peer)) = tokio::join!(client, peer.upgrade()) {
+            // Each end sees a broken connection for itself.
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut peer).await;
+        }
+        drop(slot);
+    });
+    Ok(response)
+}
+
+async fn serve(api: &Api, caller: &Caller, lease: LeaseId, socket: WebSocket) {
+    let (mut sink, mut source) = socket.split();
+    let ((input, received), (output, mut outgoing)) = (mpsc::channel(QUEUED), mpsc::channel(QUEUED));
+    let read = async {
+        while let Some(Ok(message)) = source.next().await {
+            let frame = match message {
+                Message::Binary(data) => Frame::decode(data, false),
+                Message::Text(text) => Frame::decode(text.into(), true),
+                _ => continue,
+            };
+            let Some(frame) = frame else { return };
+            // Input that the command no longer reads is dropped.
+            let _ = input.send(frame).await;
+        }
+    };
+    let work = async move {
+        let served = async { api.jobs()?.clone().connect(lease, received, output.clone()).await };
+        let last = tokio::select! {
+            served = served => served.map_or_else(|error| Control::Error(error.to_string()), Control::Exit),
+            () = revoked(api, caller) => Control::Error("the token was revoked or has expired".to_owned()),
+        };
+        let _ = output.send(Frame::Control(last)).await;
+        // The client closes first. Closing with its data unread would reset the connection and lose the last message.
+        tokio::time::sleep(api.limits().slow_after).await;
+    };
+    let write = async {
+        loop {
+            let message = match tokio::time::timeout(PING_EVERY, outgoing.recv()).await {
+                Ok(Some(frame)) => frame.encode(),
+                Ok(None) => return,
+                Err(_) => Message::Ping(Default::default()),
+            };
+            if sink.send(message).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = read => {}
+        () = write => {}
+        () = async { work.await; std::future::pending().await } => {}
+    }
+}
+
+async fn revoked(api: &Api, caller: &Caller) {
+    let parts = api.parts();
+    while holds_for(&parts.committed.state(), caller, Timestamp(parts.clock.wall_ms())).is_some() {
+        tokio::time::sleep(PING_EVERY).await;
+    }
+}

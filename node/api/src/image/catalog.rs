@@ -1,0 +1,162 @@
+//! The built-in images, and which variant fits a request. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::condition::Condition;
+use holdfast_proto::id::{Name, NodeId, TenantId};
+use holdfast_proto::image::{Image, Variant, Version};
+use holdfast_proto::job::Job;
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_storage::machine::{HostNeeds, State, Unfit};
+
+/// Name, reference, range of compute capabilities and CUDA version; best first.
+const BUILT_IN: [(&str, &str, u16, u16, u16); 7] = [
+    ("pytorch", "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime", 70, 120, 128),
+    ("pytorch", "pytorch/pytorch:2.6.0-cuda12.4-cudnn9-runtime", 50, 90, 124),
+    ("pytorch", "pytorch/pytorch:2.7.1-cuda11.8-cudnn9-runtime", 50, 90, 118),
+    ("tensorflow", "tensorflow/tensorflow:2.19.0-gpu", 60, 90, 125),
+    ("tensorflow", "tensorflow/tensorflow:2.14.0-gpu", 60, 90, 118),
+    ("vllm", "vllm/vllm-openai:v0.10.2", 70, 120, 128),
+    ("vllm", "vllm/vllm-openai:v0.8.5", 70, 90, 124),
+];
+
+/// The built-in images, as the operator has changed them.
+pub(super) fn of(state: &State) -> BTreeMap<Name, Vec<Variant>> {
+    let mut catalog: BTreeMap<Name, Vec<Variant>> = BTreeMap::new();
+    for (name, reference, compute_min, compute_max, cuda_min) in BUILT_IN {
+        let variants = catalog
+            .entry(name.parse().expect("built-in names are valid"))
+            .or_default();
+        variants.push(Variant {
+            reference: reference.to_owned(),
+            compute_min: Some(compute_min),
+            compute_max: Some(compute_max),
+            cuda_min: Some(cuda_min),
+        });
+    }
+    catalog.extend(state.images().map(|(name, variants)| (name.clone(), variants.to_vec())));
+    catalog.retain(|_, variants| !variants.is_empty());
+    catalog
+}
+
+/// A lease request, to be judged against an idle cluster.
+pub(super) struct Request<'a> {
+    pub(super) state: &'a State,
+    pub(super) tenant: &'a TenantId,
+    pub(super) resources: &'a ResourceRequest,
+    pub(super) conditions: &'a [Condition],
+}
+
+/// A node that cannot run containers at all can be repaired, so a lease waits for it rather than being rejected.
+fn is_mismatch(why: &Unfit) -> bool {
+    matches!(why, Unfit::Architecture(_) | Unfit::Variant | Unfit::Volume(_))
+}
+
+impl Request<'_> {
+    fn most_on(&self, nodes: &[NodeId]) -> u32 {
+        self.state.most_on(nodes, self.resources, self.conditions)
+    }
+
+    /// Nodes that have devices for it, with the reason if they cannot run the job.
+    fn candidates(&self, job: &Job) -> Vec<(NodeId, Option<Unfit>)> {
+        let needs = HostNeeds {
+            tenant: self.tenant,
+            request: self.resources,
+            job: Some(job),
+        };
+        let nodes = self
+            .state
+            .present_nodes()
+            .map(|node| node.spec.node)
+            .filter(|node| self.most_on(&[*node]) > 0);
+        nodes.map(|node| (node, self.state.unfit(node, needs))).collect()
+    }
+
+    /// Whether it fits without the nodes that `excludes` names, or fits nowhere anyway, which is the state machine's to say.
+    fn fits(&self, job: &Job, excludes: fn(&Unfit) -> bool) -> bool {
+        let candidates = self.candidates(job);
+        let all: Vec<_> = candidates.iter().map(|(node, _)| *node).collect();
+        let left = candidates.iter().filter(|(_, why)| !why.as_ref().is_some_and(excludes));
+        let left: Vec<_> = left.map(|(node, _)| *node).collect();
+        self.most_on(&left) >= self.resources.devices_min || self.most_on(&all) < self.resources.devices_min
+    }
+
+    /// Fails with one node's reason if too few nodes could ever run the job.
+    pub(super) fn check(&self, job: &Job) -> Result<(), String> {
+        let mut unfit = self
+            .candidates(job)
+            .into_iter()
+            .filter_map(|(node, why)| Some((node, why.filter(is_mismatch)?)));
+        match unfit
+            .next()
+            .and_then(|(node, why)| Some((self.state.nodes.get(&node)?, why)))
+        {
+            Some((node, why)) if !self.fits(job, is_mismatch) => Err(format!("node {} {why}", node.spec.label)),
+            _ => Ok(()),
+        }
+    }
+
+    fn best<'v>(&self, variants: &'v [Variant], job: &Job) -> Option<&'v Variant> {
+        let first = |excludes| {
+            variants.iter().find(|variant| {
+                let image = Some(Image {
+                    variant: Some((*variant).clone()),
+                    ..Image::default()
+                });
+                self.fits(&Job { image, ..job.clone() }, excludes)
+            })
+        };
+        first(|_| true).or_else(|| first(is_mismatch))
+    }
+
+    /// The best variant that fits, or `None` if the name is not in the catalog. The error names what would fit.
+    pub(super) fn variant(&self, name: &str, job: &Job) -> Result<Option<Variant>, String> {
+        let catalog = of(self.state);
+        let Some((_, variants)) = catalog
+            .iter()
+            .find(|(known, _)| known.as_str().eq_ignore_ascii_case(name))
+        else {
+            return Ok(None);
+        };
+        if let Some(variant) = self.best(variants, job) {
+            return Ok(Some(variant.clone()));
+        }
+        let candidates: BTreeSet<_> = self.candidates(job).into_iter().map(|(node, _)| node).collect();
+        let (mut requested, mut fitting) = (BTreeSet::new(), BTreeSet::new());
+        for slot in self.state.devices.values() {
+            let (model, capability) = (&slot.device.model, slot.device.compute_capability);
+            let cuda = self
+                .state
+                .host_of(slot.node)
+                .and_then(|host| host.cuda_version.as_deref());
+            if variants
+                .iter()
+                .any(|variant| variant.fits_gpu(capability) && variant.fits_driver(cuda))
+            {
+                fitting.insert(model.to_string());
+            } else if candidates.contains(&slot.node) {
+                let driver = cuda.map(|version| format!(", CUDA {version}")).unwrap_or_default();
+                requested.insert(format!("{model} (compute capability {}{driver})", Version(capability)));
+            }
+        }
+        let others = catalog
+            .iter()
+            .filter(|(_, variants)| self.best(variants, job).is_some());
+        Err(format!(
+            "image {name} does not run on {}: it needs {}. GPUs here that it runs on: {}. Images that fit this request: {}",
+            list(requested, ", "),
+            list(variants.iter().map(Variant::requirements), "; or "),
+            list(fitting, ", "),
+            list(others.map(|(name, _)| name.to_string()), ", "),
+        ))
+    }
+}
+
+fn list(items: impl IntoIterator<Item = String>, separator: &str) -> String {
+    let items: Vec<_> = items.into_iter().collect();
+    if items.is_empty() {
+        "none".to_owned()
+    } else {
+        items.join(separator)
+    }
+}

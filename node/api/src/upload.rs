@@ -1,0 +1,111 @@
+//! `/v1/uploads`: a project directory or an image archive, sent before the lease that uses it.
+
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use holdfast_client::wire::job::{CHUNKS_BYTES_MAX, UploadOrder, UploadStatus};
+use holdfast_client::wire::problem::code;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, FileEntry, UPLOAD_BYTES_MAX, relative_parts};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version;
+use tokio::sync::SemaphorePermit;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::order::{OfTenant, tenant_of};
+use crate::problem::Failure;
+
+/// Enough for the most files, with paths of 200 bytes.
+const LIST_BYTES_MAX: usize = 40 << 20;
+
+fn too_large(detail: String) -> Failure {
+    Failure::new(StatusCode::PAYLOAD_TOO_LARGE, code::TOO_LARGE, detail)
+}
+
+/// Returns the tenant, the body, and the slot that accounts for the body's memory.
+async fn read<'a>(
+    api: &'a Api,
+    caller: &Caller,
+    of: OfTenant,
+    body: Body,
+    limit: usize,
+) -> Result<(TenantId, Bytes, SemaphorePermit<'a>), Failure> {
+    let (tenant, state) = (tenant_of(caller, of.tenant)?, api.parts().committed.state());
+    if state.cluster.level < version::JOBS {
+        let detail = format!(
+            "uploads require cluster version {}; upgrade every node first",
+            version::JOBS
+        );
+        return Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail));
+    }
+    if !state.tenants.contains_key(&tenant) {
+        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+    }
+    drop(state);
+    let slot = api.uploads.acquire().await.map_err(|_| crate::middleware::busy())?;
+    let body = axum::body::to_bytes(body, limit).await;
+    let body = body.map_err(|_| too_large(format!("request body is truncated or exceeds {} MiB", limit >> 20)))?;
+    Ok((tenant, body, slot))
+}
+
+fn check(entries: &[FileEntry]) -> Result<(), Failure> {
+    if entries.len() > FILES_MAX || entries.iter().map(FileEntry::bytes).sum::<u64>() > UPLOAD_BYTES_MAX {
+        return Err(too_large(format!(
+            "an upload is limited to {FILES_MAX} files and {} GiB",
+            UPLOAD_BYTES_MAX >> 30
+        )));
+    }
+    for FileEntry { path, chunks, .. } in entries {
+        if relative_parts(path).is_none_or(|parts| parts.is_empty()) {
+            return Err(Failure::bad_request(format!(
+                "{path:.200}: a path must be relative, without `..`"
+            )));
+        }
+        if chunks
+            .iter()
+            .any(|chunk| !(1..=CHUNK_BYTES).contains(&(chunk.bytes as usize)))
+        {
+            return Err(Failure::bad_request(format!(
+                "{path:.200}: a chunk must have 1 to {CHUNK_BYTES} bytes"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Lists the files of an upload, as BLAKE3 digests of their chunks. Returns the chunks that this node lacks; once it has them all, it
+/// replicates the upload to another zone and returns it.
+#[utoipa::path(post, path = "/v1/uploads", tag = "leases", operation_id = "stage_upload", request_body = UploadOrder,
+    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "The next step", body = UploadStatus)))]
+pub(crate) async fn stage(
+    State(api): State<Api>,
+    caller: Caller,
+    Query(of): Query<OfTenant>,
+    body: Body,
+) -> Result<Json<UploadStatus>, Failure> {
+    let (tenant, body, _slot) = read(&api, &caller, of, body, LIST_BYTES_MAX).await?;
+    let order =
+        serde_json::from_slice(&body).map_err(|error| Failure::bad_request(format!("invalid request body: {error}")));
+    let UploadOrder { entries } = order?;
+    check(&entries)?;
+    Ok(Json(api.jobs()?.clone().stage(tenant, entries).await?))
+}
+
+/// Stores chunks of an upload, each preceded by its length as a big-endian 32-bit integer; at most 16 MiB at a time.
+#[utoipa::path(put, path = "/v1/uploads/chunks", tag = "leases", operation_id = "upload_chunks",
+    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
+    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Chunks stored", body = UploadStatus)))]
+pub(crate) async fn chunks(
+    State(api): State<Api>,
+    caller: Caller,
+    Query(of): Query<OfTenant>,
+    body: Body,
+) -> Result<Json<UploadStatus>, Failure> {
+    let (tenant, body, _slot) = read(&api, &caller, of, body, CHUNKS_BYTES_MAX).await?;
+    api.jobs()?.clone().receive(tenant, body).await?;
+    Ok(Json(UploadStatus::default()))
+}

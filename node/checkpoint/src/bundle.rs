@@ -1,0 +1,241 @@
+//! Uploads and outputs: directory trees with modes and symlinks, kept in the same stores as checkpoints.
+//!
+//! A bundle is a shard of two files: `entries`, a JSON list of [`FileEntry`], and `data`, whose chunks are those of all entries.
+//! So replication, repair and collection need not tell it from a checkpoint. This is a stored format.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
+use holdfast_proto::id::{Fence, LeaseId, TenantId};
+use holdfast_proto::job::{CHUNK_BYTES, FileEntry, UPLOAD_BYTES_MAX};
+
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+use crate::fetch::Fetcher;
+use crate::rdma::READ_BYTES;
+use crate::replicate;
+use crate::store::pack::PackWriter;
+use crate::store::{PACK_BYTES, Pin, Store, batches, chunk_of, total};
+use crate::tree::{self, File};
+use crate::wire::Request;
+
+/// Stands for the lease that an upload does not have yet. Being constant, it sends a tenant's uploads to the same replica.
+const NO_LEASE: LeaseId = LeaseId { cell: 0, index: 0 };
+
+/// Adds file contents to a tenant's store. All calls block.
+pub struct Writer {
+    context: Arc<Context>,
+    tenant: TenantId,
+    store: Arc<Store>,
+    pin: Pin,
+    pack: PackWriter,
+    pack_bytes: u64,
+}
+
+impl Writer {
+    /// Stores everything that `reader` has, and returns its chunks.
+    pub fn add(&mut self, mut reader: impl Read) -> Result<Vec<Chunk>> {
+        let (mut chunks, mut data) = (Vec::new(), Vec::new());
+        loop {
+            data.clear();
+            let read = (&mut reader).take(CHUNK_BYTES as u64).read_to_end(&mut data);
+            if read.map_err(Error::Read)? == 0 {
+                return Ok(chunks);
+            }
+            chunks.push(chunk_of(&data));
+            self.put(chunks[chunks.len() - 1], &data)?;
+        }
+    }
+
+    fn put(&mut self, chunk: Chunk, data: &[u8]) -> Result<()> {
+        if self.store.needs(&self.pin, chunk) {
+            self.context.check_room(&self.store.directory, data.len() as u64)?;
+            self.pack.append(&[chunk], data)?;
+            self.pack_bytes += data.len() as u64;
+        }
+        if self.pack_bytes >= PACK_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        self.pack_bytes = 0;
+        std::mem::replace(&mut self.pack, PackWriter::new(&self.store)).seal()
+    }
+
+    fn hold(&self, chunks: &[Chunk], uploaded: u64) -> u64 {
+        let digests = chunks.iter().map(|chunk| chunk.digest).collect();
+        self.context.holds.add(
+            &self.store,
+            &self.tenant,
+            digests,
+            uploaded,
+            self.context.clock.boot_ms(),
+        )
+    }
+
+    /// Stores a client's chunks, each preceded by its length as a big-endian u32.
+    pub fn receive(mut self, mut body: &[u8]) -> Result<()> {
+        if self.hold(&[], body.len() as u64) > 2 * UPLOAD_BYTES_MAX {
+            return Err(Error::UploadRate);
+        }
+        let mut chunks = Vec::new();
+        while !body.is_empty() {
+            let length = body
+                .split_off(..4)
+                .and_then(|length| length.try_into().ok())
+                .map(u32::from_be_bytes);
+            let length = length
+                .map(|length| length as usize)
+                .filter(|length| *length <= CHUNK_BYTES);
+            let data = length.and_then(|length| body.split_off(..length));
+            chunks.extend(self.add(data.ok_or_else(|| Error::Tree("a chunk is truncated or too large".to_owned()))?)?);
+        }
+        self.flush()?;
+        self.hold(&chunks, 0);
+        Ok(())
+    }
+
+    /// Stores the list of a bundle and returns it as a shard, or else the chunks that this store lacks.
+    pub fn finish(mut self, entries: &[FileEntry]) -> Result<Result<Shard, Vec<Chunk>>> {
+        self.flush()?;
+        let data: Vec<Chunk> = entries.iter().flat_map(|entry| &entry.chunks).copied().collect();
+        self.hold(&data, 0);
+        let missing: BTreeSet<Chunk> = data
+            .iter()
+            .copied()
+            .filter(|chunk| !self.store.has(&[*chunk]))
+            .collect();
+        if !missing.is_empty() {
+            return Ok(Err(missing.into_iter().collect()));
+        }
+        let (list, bytes) = (
+            serde_json::to_vec(entries).map_err(|error| Error::Tree(error.to_string()))?,
+            total(&data),
+        );
+        let file = |path: &str, chunks| File {
+            path: path.to_owned(),
+            modified_ns: 0,
+            chunks,
+        };
+        let files = vec![file("entries", self.add(&list[..])?), file("data", data)];
+        let root = tree::encode(&files, |chunk, data| self.put(chunk, data))?;
+        self.flush()?;
+        self.context
+            .holds
+            .keep(&self.store, &self.tenant, &self.pin, self.context.clock.boot_ms());
+        Ok(Ok(Shard {
+            rank: 0,
+            root,
+            bytes,
+            holders: vec![self.context.node],
+        }))
+    }
+}
+
+/// A bundle that is being read from its holders.
+pub struct Reader {
+    fetcher: Fetcher,
+    shard: Shard,
+    /// What it contains. Remove entries to skip their data.
+    pub entries: Vec<FileEntry>,
+}
+
+impl Reader {
+    /// Returns the entries, and their contents back to back.
+    pub fn into_data(self) -> (Vec<FileEntry>, BoxStream<'static, Result<Bytes>>) {
+        let chunks = self.entries.iter().flat_map(|entry| &entry.chunks).copied();
+        let batches = batches(chunks, READ_BYTES, |chunk| chunk.bytes).into_iter();
+        self.fetcher
+            .report(|transfer| transfer.total_bytes = self.entries.iter().map(FileEntry::bytes).sum());
+        let start = (self.fetcher, self.shard.holders, batches);
+        let data = stream::try_unfold(start, |(fetcher, holders, mut batches)| async move {
+            let Some(batch) = batches.next() else { return Ok(None) };
+            let data = fetcher.data(&holders, batch).await?;
+            if batches.len() == 0 {
+                fetcher.finish(Ok(()))?;
+            }
+            Ok(Some((data, (fetcher, holders, batches))))
+        });
+        (self.entries, data.boxed())
+    }
+}
+
+impl Engine {
+    /// Opens a tenant's store for a bundle. Blocks.
+    pub fn write_bundle(&self, tenant: &TenantId) -> Result<Writer> {
+        let store = self.context.open_store(tenant)?;
+        Ok(Writer {
+            context: self.context.clone(),
+            tenant: tenant.clone(),
+            pin: store.pin(),
+            pack: PackWriter::new(&store),
+            store,
+            pack_bytes: 0,
+        })
+    }
+
+    /// Copies a bundle to another node, in another zone if there is one. A cluster of one node keeps one copy.
+    pub async fn replicate_bundle(&self, lease: Option<LeaseId>, tenant: &TenantId, mut shard: Shard) -> Result<Shard> {
+        let (lease, state) = (lease.unwrap_or(NO_LEASE), self.context.state());
+        let mut targets = replicate::targets(&state, lease, shard.rank, &shard.holders);
+        // With no other node up, one copy beats none; maintenance adds the second later.
+        targets.retain(|node| crate::context::is_ready(&state, *node));
+        drop(state);
+        if !targets.is_empty() {
+            let request = Request::Hold {
+                lease,
+                tenant: tenant.clone(),
+                shard: shard.clone(),
+            };
+            shard
+                .holders
+                .push(replicate::to_any(&self.context, targets, request).await?);
+            shard.holders.sort_unstable();
+        }
+        Ok(shard)
+    }
+
+    /// Records a rank's outputs. False if the attempt has been superseded.
+    pub async fn commit_output(&self, lease: LeaseId, fence: Fence, shard: Shard) -> bool {
+        self.context
+            .change(lease, CheckpointChange::Output { fence, shard })
+            .await
+    }
+
+    /// Reads the list of a bundle from its holders.
+    pub async fn read_bundle(&self, lease: LeaseId, tenant: &TenantId, shard: Shard) -> Result<Reader> {
+        let fetcher = Fetcher::new(&self.context, lease, tenant, "download").await?;
+        let (files, ..) = fetcher.tree(&shard).await?;
+        let list = files
+            .into_iter()
+            .find(|file| file.path == "entries" && total(&file.chunks) <= LIST_BYTES_MAX);
+        let mut json = Vec::new();
+        for chunk in list.ok_or_else(|| Error::Tree("not an upload".to_owned()))?.chunks {
+            json.extend_from_slice(&fetcher.read(&shard.holders, vec![chunk]).await?);
+        }
+        let entries: Vec<FileEntry> = serde_json::from_slice(&json).map_err(|error| Error::Tree(error.to_string()))?;
+        if entries
+            .iter()
+            .flat_map(|entry| &entry.chunks)
+            .any(|chunk| chunk.bytes as usize > CHUNK_BYTES)
+        {
+            return Err(Error::Tree("oversized chunk".to_owned()));
+        }
+        Ok(Reader {
+            fetcher,
+            shard,
+            entries,
+        })
+    }
+}
+
+/// Enough for the most files with long paths, and 500 GiB of chunks.
+const LIST_BYTES_MAX: u64 = 128 << 20;

@@ -1,0 +1,128 @@
+//! Requests that carry bulk data: uploads, and WebSocket connections to a running lease.
+
+use std::time::Duration;
+
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt, StreamExt};
+use holdfast_proto::id::LeaseId;
+use reqwest::Method;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::Role;
+
+use crate::stream::SILENCE_MAX;
+use crate::wire::job::{Control, Frame};
+use crate::{Call, Client, ClientError, Timed};
+
+type Socket = WebSocketStream<reqwest::Upgraded>;
+
+/// The sending half of a connection.
+pub struct Sender(SplitSink<Socket, Message>);
+
+/// The receiving half of a connection.
+pub struct Receiver {
+    socket: SplitStream<Socket>,
+    address: String,
+}
+
+impl Sender {
+    /// Returns false once the connection is closed; the receiver learns why.
+    pub async fn send(&mut self, frame: Frame) -> bool {
+        self.0.send(frame.encode()).await.is_ok()
+    }
+}
+
+impl Receiver {
+    /// The next message. After `exit` or `error` there is none.
+    ///
+    /// # Errors
+    /// When the connection breaks, or the node's pings stop.
+    pub async fn next(&mut self) -> Result<Frame, ClientError> {
+        loop {
+            let frame = match tokio::time::timeout(SILENCE_MAX, self.socket.next()).await {
+                Ok(Some(Ok(Message::Binary(data)))) => Frame::decode(data, false),
+                Ok(Some(Ok(Message::Text(text)))) => Frame::decode(text.into(), true),
+                Ok(Some(Ok(_))) => None,
+                _ => {
+                    return Err(ClientError::Unreachable {
+                        addresses: vec![self.address.clone()],
+                        source: None,
+                    });
+                }
+            };
+            if let Some(frame) = frame {
+                return Ok(frame);
+            }
+        }
+    }
+}
+
+impl Client {
+    /// Tries one node; `None` if its headers do not arrive in time.
+    pub(crate) async fn attempt_within(
+        &self,
+        address: &str,
+        call: &Call<'_>,
+        limit: Duration,
+        timed: Timed,
+    ) -> Option<crate::Try> {
+        match timed {
+            Timed::Whole => Some(self.attempt(address, call, Some(limit), timed).await),
+            Timed::Bulk => Some(self.attempt(address, call, Some(BULK_TIMEOUT), timed).await),
+            Timed::Headers | Timed::Upgrade => tokio::time::timeout(limit, self.attempt(address, call, None, timed))
+                .await
+                .ok(),
+        }
+    }
+
+    /// Connects to one rank of a running lease through any node, and sends the first message.
+    ///
+    /// # Errors
+    /// Any [`ClientError`] but `Unknown`.
+    pub async fn connect(&self, lease: LeaseId, rank: u32, first: Control) -> Result<(Sender, Receiver), ClientError> {
+        let path = format!("/v1/leases/{lease}/connect?rank={rank}");
+        let call = Call {
+            method: Method::GET,
+            path: &path,
+            body: None,
+            request: None,
+        };
+        let (address, response) = self.send_timed(&call, Timed::Upgrade).await?;
+        let upgraded = response.upgrade().await.map_err(|error| ClientError::Garbled {
+            address: address.clone(),
+            reason: error.to_string(),
+        })?;
+        let (sink, socket) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None)
+            .await
+            .split();
+        let mut sender = Sender(sink);
+        sender.send(Frame::Control(first)).await;
+        Ok((sender, Receiver { socket, address }))
+    }
+
+    /// Sends a large body that changes nothing in the log, and so may be repeated.
+    ///
+    /// # Errors
+    /// Any [`ClientError`] but `Unknown`.
+    pub async fn upload<T: serde::de::DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<T, ClientError> {
+        let call = Call {
+            method,
+            path,
+            body: Some(body),
+            request: None,
+        };
+        let (address, response) = self.send_timed(&call, Timed::Bulk).await?;
+        response.json().await.map_err(|error| ClientError::Garbled {
+            address,
+            reason: error.to_string(),
+        })
+    }
+}
+
+/// Time for one node to take a large body: a little more than the server allows by default.
+const BULK_TIMEOUT: Duration = Duration::from_secs(35);

@@ -1,0 +1,25 @@
+//! `fields-set` events as text.
+
+use holdfast_proto::fields::{Entity, FieldsSet};
+
+/// `node` is the name of the entity, if that is a node.
+pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
+    let fields = &set.fields;
+    match &set.entity {
+        Entity::Tenant(tenant) if fields.sandboxed == Some(true) => format!("tenant {tenant} is sandboxed"),
+        Entity::Tenant(tenant) => format!("tenant {tenant} is trusted"),
+        Entity::Secret(tenant, name) if fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty()) => {
+            format!("secret {name} of {tenant} was removed")
+        }
+        Entity::Secret(tenant, name) => format!("secret {name} of {tenant} was set"),
+        Entity::Image(name) => format!("catalog image {name} was changed"),
+        _ if fields.checkpoints.as_ref().is_some_and(|set| set.list.is_empty()) => {
+            "the lease's stored files changed".to_owned()
+        }
+        _ if fields.progress.as_deref() == Some("") => "the workload's files are ready".to_owned(),
+        _ => fields.progress.clone().unwrap_or_else(|| {
+            let names: Vec<&str> = fields.present().map(|(name, _)| name).collect();
+            format!("{} set {}", node.as_deref().unwrap_or("the lease"), names.join(", "))
+        }),
+    }
+}

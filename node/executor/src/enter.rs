@@ -1,0 +1,208 @@
+//! Reaches into a running workload from outside: runs a command beside it, writes its input, connects to its ports, or kills it.
+
+use std::ffi::OsString;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::{SigSet, Signal, killpg};
+use nix::unistd::Pid;
+
+use crate::cgroup::delegation;
+use crate::procfs;
+use crate::supervisor::record::{self, Identity, Namespace};
+use crate::supervisor::setup::{BUNDLE_DIR, CONTAINER_NAME, NETWORK_FILE, NOTICE_FILE, SETUP_FILE, STDIN_LINK, Setup};
+use crate::supervisor::spec::Spec;
+use crate::supervisor::{container, process, rlimits};
+
+/// Loopback answers at once, unless the server's backlog is full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The identity of a run whose supervisor and guard are alive.
+fn running(folder: &Path) -> io::Result<Identity> {
+    let alive = |pid, start_ticks| procfs::stat(pid).is_some_and(|stat| stat.start_ticks == start_ticks);
+    let identity = record::read::<Identity>(folder, record::IDENTITY_FILE)?.filter(|run| {
+        run.boot_id == procfs::boot_id()
+            && alive(run.pid, run.start_ticks)
+            && alive(run.guard_pid, run.guard_start_ticks)
+    });
+    identity.ok_or_else(|| io::Error::other("the workload is not running"))
+}
+
+/// Whether a run's processes exist.
+pub fn is_running(folder: &Path) -> bool {
+    running(folder).is_ok()
+}
+
+/// The pids in a run's cgroup.
+pub fn pids(folder: &Path) -> Vec<i32> {
+    running(folder).map(|run| run.group.pids()).unwrap_or_default()
+}
+
+/// Returns a command that runs `argv` in the workload's namespaces and cgroup, with its environment. With `terminal`, its standard
+/// input becomes the controlling terminal. It passes SIGHUP on, and exits as `argv` does.
+pub fn command(program: &Path, folder: &Path, terminal: Option<&str>, argv: &[String]) -> io::Result<Command> {
+    let mut command = Command::new(program);
+    command
+        .args(["supervise", "--enter"])
+        .arg(folder)
+        .arg(if terminal.is_some() { "tty" } else { "pipe" });
+    command
+        .args(argv)
+        .env_clear()
+        .envs(terminal.map(|name| ("TERM", name)))
+        .current_dir("/");
+    delegation::assign(&mut command)?;
+    Ok(command)
+}
+
+/// Takes the workload's standard input, as a non-blocking pipe. Only one caller gets it.
+pub fn stdin(folder: &Path) -> io::Result<File> {
+    let (link, supervisor) = (folder.join(STDIN_LINK), running(folder)?);
+    let pipe = OpenOptions::new()
+        .write(true)
+        .custom_flags(nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY)
+        .open(&link);
+    let pipe = pipe
+        .ok()
+        .filter(|pipe| pipe.metadata().is_ok_and(|found| found.file_type().is_fifo()));
+    let pipe = pipe.filter(|_| fs::remove_file(&link).is_ok());
+    // Wakes the supervisor to close its own end.
+    procfs::signal(supervisor.pid, supervisor.start_ticks, rustix::process::Signal::HUP);
+    pipe.ok_or_else(|| io::Error::other("the workload's standard input is closed or taken"))
+}
+
+/// Connects to a port on the workload's loopback interface. Blocks.
+pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
+    let setup: Setup = record::read(folder, SETUP_FILE)?.unwrap_or_default();
+    let file = folder.join(BUNDLE_DIR).join(NETWORK_FILE);
+    let path = format!("/proc/{}/root{}", running(folder)?.guard_pid, file.display());
+    let network = setup
+        .container
+        .and_then(|container| container.slirp)
+        .map(|_| File::open(path))
+        .transpose()?;
+    // A thread of its own, because it stays in the namespace.
+    let connecting = std::thread::spawn(move || {
+        network
+            .map(|network| setns(network, CloneFlags::CLONE_NEWNET))
+            .transpose()?;
+        let to = |ip: IpAddr| TcpStream::connect_timeout(&SocketAddr::new(ip, port), CONNECT_TIMEOUT);
+        to(Ipv4Addr::LOCALHOST.into()).or_else(|error| to(Ipv6Addr::LOCALHOST.into()).map_err(|_| error))
+    });
+    connecting
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Kills a workload as the kernel would at its memory limit, and tells the tenant why.
+pub fn kill(folder: &Path, reason: &str) -> io::Result<()> {
+    let run = running(folder)?;
+    // The disk may be full; the kill matters more.
+    let _ = fs::write(folder.join(NOTICE_FILE), format!("holdfast: {reason}\n"));
+    run.group.kill();
+    for (pid, stat) in procfs::descendants(run.guard_pid)? {
+        procfs::signal(pid, stat.start_ticks, rustix::process::Signal::KILL);
+    }
+    Ok(())
+}
+
+/// The process that [`command`] starts.
+pub(crate) fn run(folder: &Path, terminal: bool, argv: &[OsString]) -> ExitCode {
+    ExitCode::from(enter(folder, terminal, argv).unwrap_or_else(|error| {
+        eprintln!(
+            "holdfast: cannot run {}: {error}",
+            argv.first().cloned().unwrap_or_default().display()
+        );
+        if error.kind() == io::ErrorKind::NotFound {
+            127
+        } else {
+            126
+        }
+    }))
+}
+
+fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
+    let run = running(folder)?;
+    let mut spec: Spec = record::read(folder, record::SPEC_FILE)?.ok_or(io::ErrorKind::InvalidData)?;
+    let (setup, term) = (Setup::load(folder, &mut spec)?, std::env::var("TERM").ok());
+    let log = folder.join(BUNDLE_DIR).join(format!("exec-{}.log", std::process::id()));
+    let (mut command, entrances) = match &setup.container {
+        Some(container) => {
+            let mut runc = Command::new(&container.runc);
+            runc.arg("--log")
+                .arg(&log)
+                .args(["--root", "state", "exec"])
+                .args(terminal.then_some("--tty"));
+            runc.args(term.map(|name| format!("--env=TERM={name}")))
+                .args(["--", CONTAINER_NAME])
+                .args(argv);
+            runc.env_clear().current_dir(folder.join(BUNDLE_DIR));
+            (runc, Vec::new())
+        }
+        None => {
+            let mut plain = Command::new(argv.first().ok_or(io::ErrorKind::InvalidInput)?);
+            plain
+                .args(&argv[1..])
+                .env_clear()
+                .envs(&spec.env)
+                .envs(term.map(|name| ("TERM", name)));
+            plain.current_dir(process::work_dir(&spec, folder));
+            (plain, run.group.entrances()?)
+        }
+    };
+    rlimits::raise();
+    let parent = join_namespaces(&run)?;
+    let signals: SigSet = [Signal::SIGCHLD, Signal::SIGHUP].into_iter().collect();
+    signals.thread_block()?;
+    // SAFETY: this process has one thread, and the closure only makes system calls.
+    unsafe {
+        command.pre_exec(move || {
+            process::become_work(&entrances, parent)?;
+            Ok(terminal
+                .then(|| rustix::process::ioctl_tiocsctty(io::stdin()))
+                .transpose()
+                .map(drop)?)
+        });
+    }
+    let mut child = command.spawn()?;
+    loop {
+        if let Some(status) = child.try_wait()? {
+            // runc exits with 255 if the command did not start; report that as a shell does.
+            let logged = fs::read_to_string(&log).unwrap_or_default();
+            let _ = fs::remove_file(&log);
+            if status.code() == Some(255) && logged.contains("exec failed") {
+                return Ok(if container::is_missing(&logged) { 127 } else { 126 });
+            }
+            return Ok(status
+                .code()
+                .or(status.signal().map(|signal| 128 + signal))
+                .unwrap_or(1) as u8);
+        }
+        if signals.wait()? == Signal::SIGHUP {
+            // It may have just exited.
+            let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGHUP);
+        }
+    }
+}
+
+/// Returns this process's pid as its children will see it.
+fn join_namespaces(run: &Identity) -> io::Result<Pid> {
+    let kinds = match run.namespace {
+        Namespace::None => return Ok(nix::unistd::getpid()),
+        Namespace::Pid => CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,
+        Namespace::UserPid => CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,
+    };
+    let guard = procfs::open(run.guard_pid, run.guard_start_ticks);
+    setns(
+        guard.ok_or_else(|| io::Error::other("the workload is not running"))?,
+        kinds,
+    )?;
+    Ok(Pid::from_raw(0))
+}

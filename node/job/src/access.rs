@@ -1,0 +1,266 @@
+//! Serves a connection to a running workload: a command, its standard input, a port, or an archive to unpack.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream;
+use holdfast_client::wire::job::{Control, Frame, Size};
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::enter;
+use holdfast_proto::id::LeaseId;
+use rustix::pty::OpenptFlags;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::unix::pipe;
+use tokio::sync::mpsc::{Receiver, Sender};
+use tokio::sync::{oneshot, watch};
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use crate::context::Parts;
+use crate::tree::Kind;
+use crate::{failed, files, lock};
+
+/// Commands beside one workload. Each needs processes outside its cgroup.
+const COMMANDS_MAX: usize = 64;
+const READ_BYTES: usize = 64 << 10;
+/// After a command has exited, output is read until it pauses this long: a background process may keep the pipe open.
+const LINGER: Duration = Duration::from_millis(200);
+/// Time for a client's first message.
+const OPEN_WITHIN: Duration = Duration::from_secs(10);
+
+/// Counts each lease's commands by the clones of an `Arc`.
+#[derive(Default)]
+pub(crate) struct Commands(Mutex<BTreeMap<LeaseId, Arc<()>>>);
+
+impl Commands {
+    fn admit(&self, lease: LeaseId) -> io::Result<Arc<()>> {
+        let mut all = lock(&self.0);
+        all.retain(|_, count| Arc::strong_count(count) > 1);
+        let slot = all.entry(lease).or_default().clone();
+        match Arc::strong_count(&slot) - 1 {
+            ..=COMMANDS_MAX => Ok(slot),
+            _ => Err(io::Error::other(format!(
+                "{lease} already runs {COMMANDS_MAX} commands"
+            ))),
+        }
+    }
+}
+
+pub(crate) async fn connect(
+    parts: &Arc<Parts>,
+    commands: &Commands,
+    lease: LeaseId,
+    mut input: Receiver<Frame>,
+    output: Sender<Frame>,
+) -> io::Result<u8> {
+    let first = tokio::time::timeout(OPEN_WITHIN, input.recv()).await.ok().flatten();
+    let run = parts.blocking(move |parts| files::last_run(parts, lease)).await?;
+    let directory = parts.directory(run);
+    match first {
+        Some(Frame::Control(Control::Stdin)) => match enter::stdin(&directory) {
+            Ok(pipe) => {
+                feed(input, pipe::Sender::from_file(pipe)?, None).await;
+                Ok(0)
+            }
+            Err(error) if enter::is_running(&directory) => Err(error),
+            // It has finished without waiting for any input.
+            Err(_) => Ok(0),
+        },
+        _ if !enter::is_running(&directory) => Err(io::Error::other(format!("the workload of {lease} has ended"))),
+        Some(Frame::Control(Control::Exec { command, terminal })) if !command.is_empty() => {
+            let (slot, name) = (commands.admit(lease)?, terminal.as_ref().map(|(name, _)| name.clone()));
+            let command = parts
+                .blocking(move |parts| enter::command(&parts.program, &directory, name.as_deref(), &command))
+                .await?;
+            exec(command, terminal.map(|(_, size)| size), slot, input, &output).await
+        }
+        Some(Frame::Control(Control::Port(port))) => {
+            let connected = parts.blocking(move |_| enter::connect(&directory, port)).await;
+            forward(
+                connected.map_err(|error| failed(format!("cannot connect to port {port} of {lease}"), &error))?,
+                input,
+                &output,
+            )
+            .await
+        }
+        Some(Frame::Control(Control::Put(path))) => parts
+            .blocking(move |parts| put(parts, run, &path, input))
+            .await
+            .map(|()| 0),
+        _ => Err(io::Error::other(
+            "the first message must be `exec` with a command, `stdin`, `port` or `put`",
+        )),
+    }
+}
+
+/// Writes the client's input until it ends, or the reader has gone.
+async fn feed(mut input: Receiver<Frame>, mut to: impl AsyncWrite + Unpin, terminal: Option<&OwnedFd>) {
+    while let Some(frame) = input.recv().await {
+        let written = match (frame, terminal) {
+            // A terminal cannot be half closed, but Ctrl-D ends a read.
+            (Frame::Stdin(data), Some(_)) if data.is_empty() => to.write_all(b"\x04").await,
+            (Frame::Stdin(data), None) if data.is_empty() => return drop(to.shutdown().await),
+            (Frame::Stdin(data), _) => to.write_all(&data).await,
+            (Frame::Control(Control::Resize(size)), Some(terminal)) => resize(terminal, size),
+            _ => Ok(()),
+        };
+        if written.is_err() {
+            return;
+        }
+    }
+}
+
+/// Sends what `from` has until it ends, or until it pauses after `exited` is set.
+async fn drain(
+    mut from: impl AsyncRead + Unpin,
+    output: &Sender<Frame>,
+    frame: fn(Bytes) -> Frame,
+    mut exited: watch::Receiver<Option<u8>>,
+) {
+    let mut buffer = BytesMut::new();
+    loop {
+        buffer.reserve(READ_BYTES);
+        let paused = async {
+            drop(exited.wait_for(Option::is_some).await);
+            tokio::time::sleep(LINGER).await;
+        };
+        tokio::select! {
+            biased;
+            // A terminal reports its end as an error.
+            read = from.read_buf(&mut buffer) => if !matches!(read, Ok(1..)) { return },
+            () = paused => return,
+        }
+        if output.send(frame(buffer.split().freeze())).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn resize(terminal: &OwnedFd, Size { rows, columns }: Size) -> io::Result<()> {
+    Ok(rustix::termios::tcsetwinsize(
+        terminal,
+        rustix::termios::Winsize {
+            ws_row: rows,
+            ws_col: columns,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        },
+    )?)
+}
+
+/// Returns the two ends of a new terminal.
+fn open_terminal(size: Size) -> io::Result<(OwnedFd, OwnedFd)> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let ours = rustix::pty::openpt(flags)?;
+    rustix::pty::unlockpt(&ours)?;
+    resize(&ours, size)?;
+    let theirs = rustix::pty::ioctl_tiocgptpeer(&ours, flags)?;
+    rustix::fs::fcntl_setfl(&ours, rustix::fs::OFlags::NONBLOCK)?;
+    Ok((ours, theirs))
+}
+
+async fn exec(
+    mut command: std::process::Command,
+    size: Option<Size>,
+    slot: Arc<()>,
+    input: Receiver<Frame>,
+    output: &Sender<Frame>,
+) -> io::Result<u8> {
+    let (terminal, theirs) = size.map(open_terminal).transpose()?.unzip();
+    let stdio = || {
+        theirs
+            .as_ref()
+            .map_or(Ok(Stdio::piped()), |theirs| theirs.try_clone().map(Stdio::from))
+    };
+    command.stdin(stdio()?).stdout(stdio()?).stderr(stdio()?);
+    let mut child = tokio::process::Command::from(command).spawn()?;
+    drop(theirs);
+    let (stdin, stdout): (Box<dyn AsyncWrite + Unpin + Send>, Box<dyn AsyncRead + Unpin + Send>) = match &terminal {
+        Some(ours) => (
+            Box::new(pipe::Sender::from_owned_fd_unchecked(ours.try_clone()?)?),
+            Box::new(pipe::Receiver::from_owned_fd_unchecked(ours.try_clone()?)?),
+        ),
+        None => child
+            .stdin
+            .take()
+            .zip(child.stdout.take())
+            .map(|(stdin, stdout)| (Box::new(stdin) as _, Box::new(stdout) as _))
+            .ok_or(io::ErrorKind::BrokenPipe)?,
+    };
+    let stderr = child.stderr.take();
+    let ((set_exit, mut exit), (_connected, hung_up)) = (watch::channel(None), oneshot::channel::<()>());
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = child.wait() => {}
+            _ = hung_up => if let Some(pid) = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid.cast_signed())) {
+                // It is not reaped yet, so the pid is still its own.
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::HUP);
+            },
+        }
+        set_exit.send_replace(Some(
+            child
+                .wait()
+                .await
+                .ok()
+                .and_then(|status| status.code())
+                .map_or(137, |code| code as u8),
+        ));
+        drop(slot);
+    });
+    let errors = futures_util::future::OptionFuture::from(
+        stderr.map(|stderr| drain(stderr, output, Frame::Stderr, exit.clone())),
+    );
+    let outputs = futures_util::future::join(drain(stdout, output, Frame::Stdout, exit.clone()), errors);
+    let finished = async {
+        outputs.await;
+        exit.wait_for(Option::is_some)
+            .await
+            .map(|code| code.unwrap_or(1))
+            .map_err(io::Error::other)
+    };
+    tokio::select! {
+        finished = finished => finished,
+        never = async { feed(input, stdin, terminal.as_ref()).await; std::future::pending().await } => never,
+    }
+}
+
+async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &Sender<Frame>) -> io::Result<u8> {
+    socket.set_nonblocking(true).and_then(|()| socket.set_nodelay(true))?;
+    let (from, to) = tokio::net::TcpStream::from_std(socket)?.into_split();
+    let (_running, never_exits) = watch::channel(None);
+    let responses = async {
+        drain(from, output, Frame::Stdout, never_exits).await;
+        drop(output.send(Frame::Stdout(Bytes::new())).await);
+    };
+    tokio::join!(feed(input, to, None), responses);
+    Ok(0)
+}
+
+/// Unpacks into `path` if that is a directory, and otherwise as `path`. Blocks.
+fn put(parts: &Parts, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io::Result<()> {
+    let (root, rest) = files::locate(parts, run, path)?;
+    let data = stream::poll_fn(move |context| {
+        input.poll_recv(context).map(|frame| match frame {
+            Some(Frame::Stdin(data)) => (!data.is_empty()).then_some(Ok(data)),
+            _ => Some(Err(io::Error::other("the upload was cut short"))),
+        })
+    });
+    let archive = SyncIoBridge::new_with_handle(StreamReader::new(data), parts.runtime.clone());
+    let (into, top): (_, Option<&Path>) = match root.descend(&rest) {
+        Ok(existing) => (existing, None),
+        Err(_) if path.ends_with('/') => (root.create(&rest)?, None),
+        Err(_) => (root, Some(&rest)),
+    };
+    into.unpack(archive, top, |entry| {
+        if let Kind::File(bytes) = entry.kind {
+            parts.check_room(bytes)
+        } else {
+            Ok(())
+        }
+    })
+}

@@ -1,0 +1,207 @@
+//! Reads Container Device Interface specs, which say what a container needs to use a GPU or an RDMA adapter.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Spec {
+    kind: String,
+    devices: Vec<Device>,
+    #[serde(default)]
+    container_edits: Edits,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Device {
+    name: String,
+    container_edits: Edits,
+}
+
+/// What to add to a container.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Edits {
+    pub(crate) env: Vec<String>,
+    pub(crate) device_nodes: Vec<Node>,
+    pub(crate) hooks: Vec<Hook>,
+    pub(crate) mounts: Vec<Mount>,
+    pub(crate) additional_gids: Vec<u32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Node {
+    path: PathBuf,
+    host_path: Option<PathBuf>,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    major: Option<u32>,
+    minor: Option<u32>,
+    permissions: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Hook {
+    pub(crate) hook_name: String,
+    /// The fields of an OCI hook.
+    #[serde(flatten)]
+    pub(crate) rest: BTreeMap<String, Value>,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Mount {
+    pub(crate) host_path: PathBuf,
+    pub(crate) container_path: PathBuf,
+    #[serde(rename = "type")]
+    pub(crate) kind: Option<String>,
+    #[serde(default)]
+    pub(crate) options: Vec<String>,
+}
+
+impl Edits {
+    fn add(&mut self, more: &Self) {
+        fn unite<T: PartialEq + Clone>(all: &mut Vec<T>, more: &[T]) {
+            for item in more {
+                if !all.contains(item) {
+                    all.push(item.clone());
+                }
+            }
+        }
+        unite(&mut self.env, &more.env);
+        unite(&mut self.device_nodes, &more.device_nodes);
+        unite(&mut self.hooks, &more.hooks);
+        unite(&mut self.mounts, &more.mounts);
+        unite(&mut self.additional_gids, &more.additional_gids);
+    }
+}
+
+impl Node {
+    /// The OCI device, owned by `uid`, and the cgroup rule that allows it.
+    pub(crate) fn to_oci(&self, uid: u32) -> io::Result<(Value, Value)> {
+        let (kind, major, minor) = match self.major {
+            Some(major) => (self.kind.as_deref().unwrap_or("c"), major, self.minor.unwrap_or(0)),
+            None => {
+                let host = self.host_path.as_ref().unwrap_or(&self.path);
+                let found = host.metadata().map_err(|error| crate::failed(host.display(), &error))?;
+                let kind = if found.file_type().is_block_device() { "b" } else { "c" };
+                (kind, rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()))
+            }
+        };
+        let access = self
+            .permissions
+            .as_deref()
+            .filter(|access| !access.is_empty())
+            .unwrap_or("rwm");
+        Ok((
+            json!({ "path": self.path, "type": kind, "major": major, "minor": minor, "fileMode": 0o660, "uid": uid, "gid": uid }),
+            json!({ "allow": true, "type": kind, "major": major, "minor": minor, "access": access }),
+        ))
+    }
+}
+
+/// A node's specs, the one that wins first.
+pub(crate) struct Specs(Vec<Spec>);
+
+impl Specs {
+    /// A file that cannot be parsed is skipped, so that one vendor's spec cannot disable another's.
+    pub(crate) fn load(directories: &[PathBuf]) -> Self {
+        let read = |file: &Path| {
+            let parsed = std::fs::read(file).and_then(|text| serde_norway::from_slice(&text).map_err(io::Error::other));
+            parsed
+                .inspect_err(|error| tracing::warn!(file = %file.display(), %error, "cannot read a CDI spec"))
+                .ok()
+        };
+        let in_directory = |directory: &PathBuf| {
+            let files = std::fs::read_dir(directory)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path());
+            let mut files: Vec<_> = files
+                .filter(|file| file.extension().is_some_and(|end| end == "json" || end == "yaml"))
+                .collect();
+            files.sort_unstable();
+            files
+        };
+        Self(
+            directories
+                .iter()
+                .rev()
+                .flat_map(in_directory)
+                .filter_map(|file| read(&file))
+                .collect(),
+        )
+    }
+
+    /// Adds the edits of a device, named as `kind=name` or by its name alone. False if no spec has it.
+    pub(crate) fn add(&self, name: &str, edits: &mut Edits) -> bool {
+        let mut devices = self
+            .0
+            .iter()
+            .flat_map(|spec| spec.devices.iter().map(move |device| (spec, device)));
+        let found = devices
+            .find(|(spec, device)| device.name == name || name.split_once('=') == Some((&spec.kind, &device.name)));
+        found
+            .inspect(|(spec, device)| {
+                [&spec.container_edits, &device.container_edits]
+                    .into_iter()
+                    .for_each(|more| edits.add(more))
+            })
+            .is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SPEC: &str = "
+cdiVersion: 0.5.0
+kind: nvidia.com/gpu
+containerEdits:
+  deviceNodes: [{path: /dev/nvidiactl, major: 195, minor: 255}]
+  hooks: [{hookName: createContainer, path: /usr/bin/hook, args: [hook, update-ldcache]}]
+devices:
+  - {name: '0', containerEdits: {deviceNodes: [{path: /dev/nvidia0, major: 195}]}}
+  - {name: GPU-b, containerEdits: {deviceNodes: [{path: /dev/nvidia1, hostPath: /dev/null}]}}
+  - {name: GPU-c, containerEdits: {deviceNodes: [{path: /dev/nvidia2, major: 195, minor: 2}]}}
+";
+
+    #[test]
+    fn only_the_named_devices_are_added_and_shared_edits_once() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("nvidia.yaml"), SPEC).unwrap();
+        std::fs::write(directory.path().join("broken.json"), "{").unwrap();
+        let (specs, mut edits) = (Specs::load(&[directory.path().to_owned()]), Edits::default());
+        assert!(specs.add("nvidia.com/gpu=0", &mut edits) && specs.add("GPU-b", &mut edits));
+        assert!(!specs.add("other.example/fpga=0", &mut edits));
+        let rules = edits.device_nodes.iter().map(|node| node.to_oci(0).unwrap().1);
+        let numbers: Vec<_> = rules
+            .map(|rule| format!("{}:{}", rule["major"], rule["minor"]))
+            .collect();
+        assert_eq!(numbers, ["195:255", "195:0", "1:3"]);
+        assert_eq!(edits.hooks.len(), 1);
+    }
+
+    #[test]
+    fn the_spec_that_nvidia_ctk_writes_is_understood() {
+        let Some(directory) = holdfast_base::testing::data("hardware/cdi") else {
+            return;
+        };
+        let (specs, mut edits) = (Specs::load(&[directory]), Edits::default());
+        assert!(specs.add("0", &mut edits));
+        assert!(
+            !edits.device_nodes.is_empty() && !edits.mounts.is_empty() && !edits.hooks.is_empty(),
+            "{edits:?}"
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! The configuration, and what all parts of this crate share on one node.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use holdfast_api::delivery::egress::Reach;
+use holdfast_base::env::{Clock, Entropy};
+use holdfast_checkpoint::Engine;
+use holdfast_checkpoint::platform::{Linux, Platform};
+use holdfast_consensus::Propose;
+use holdfast_executor::assignment::RunKey;
+use holdfast_net::Transport;
+use holdfast_proto::command::Command;
+use holdfast_proto::command::by_node;
+use holdfast_proto::host::SharedDirectory;
+use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::limits::TEXT_BYTES_MAX;
+use holdfast_proto::setting::Setting;
+use holdfast_storage::machine::State;
+use serde::Deserialize;
+use tokio::runtime::Handle;
+
+/// The `[workloads]` table of the node's configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    /// Disk space that one run may use; half of the disk when absent.
+    pub scratch_mib: Option<u64>,
+    /// Where CDI specs are; later directories win.
+    pub cdi_directories: Vec<PathBuf>,
+    /// Registries, as `host:port`, that any tenant may use without TLS verification.
+    pub insecure_registries: Vec<String>,
+    /// The allow-list for `--volume`.
+    pub volumes: Vec<SharedDirectory>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            scratch_mib: None,
+            cdi_directories: vec!["/etc/cdi".into(), "/var/run/cdi".into()],
+            insecure_registries: Vec::new(),
+            volumes: Vec::new(),
+        }
+    }
+}
+
+/// What [`crate::Jobs`] runs on.
+pub struct Parts {
+    /// This node.
+    pub node: NodeId,
+    /// This start of its daemon.
+    pub incarnation: Incarnation,
+    /// Its configuration.
+    pub config: Config,
+    /// The applied state.
+    pub state: Arc<dyn Fn() -> Arc<State> + Send + Sync>,
+    /// Whether the node lease is valid, and the state at least as new as its last renewal.
+    pub permitted: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The log.
+    pub propose: Arc<dyn Propose>,
+    /// The other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// Stores uploads and outputs.
+    pub engine: Arc<Engine>,
+    /// Where tenants' URLs may lead.
+    pub egress: Arc<Reach>,
+    /// The clocks.
+    pub clock: Arc<dyn Clock>,
+    /// Draws nonces.
+    pub entropy: Arc<dyn Entropy>,
+    /// Where tasks run.
+    pub runtime: Handle,
+    /// The `holdfast` binary.
+    pub program: PathBuf,
+    /// The data directory, absolute.
+    pub data: PathBuf,
+    /// The executor's directory, absolute.
+    pub runs: PathBuf,
+}
+
+/// Unpacked images, beside the runs.
+pub(crate) const IMAGES_DIR: &str = "images";
+/// The tenants' caches, beside the runs.
+pub(crate) const CACHES_DIR: &str = "caches";
+/// In a run: symlinks to the image and the cache that it uses, which protect them from eviction.
+pub(crate) const USED_LINKS: [&str; 2] = ["image", "cache"];
+/// In a run: its `/tmp`.
+pub(crate) const TMP_DIR: &str = "tmp";
+/// In a run: the read-only `/holdfast` of its container.
+pub(crate) const PUBLIC_DIR: &str = "public";
+
+/// Held while an image or a cache is claimed or evicted.
+pub(crate) static EVICTION: Mutex<()> = Mutex::new(());
+
+impl Parts {
+    pub(crate) fn directory(&self, run: RunKey) -> PathBuf {
+        self.runs.join(format!("lease-{run}"))
+    }
+
+    /// Every run that has a directory, oldest lease first.
+    pub(crate) fn runs_on_disk(&self) -> Vec<RunKey> {
+        let names = holdfast_executor::attach::recorded(&self.runs).unwrap_or_default();
+        let mut runs: Vec<RunKey> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        runs.sort_unstable();
+        runs
+    }
+
+    /// Fails if writing this much would use the space that is reserved for the Raft log.
+    pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
+        match Linux.room(&self.runs) {
+            room if room > bytes => Ok(()),
+            room => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                format!("the node's disk has only {} left", size(room)),
+            )),
+        }
+    }
+
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let parts = self.clone();
+        match self.runtime.spawn_blocking(move || work(&parts)).await {
+            Ok(done) => done,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The runtime is shutting down and will drop this task.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Tells the tenant through the log. Blocks.
+    pub(crate) fn report(&self, run: RunKey, text: &str) {
+        let text = printable(text);
+        let setting = Box::new(Setting::Progress {
+            lease: run.lease,
+            epoch: run.epoch,
+            text,
+        });
+        let outcome = self
+            .runtime
+            .block_on(self.propose.propose(by_node(self.node, Command::Set { setting })));
+        tracing::debug!(?outcome, "progress report");
+    }
+}
+
+/// Makes text fit for the log.
+pub(crate) fn printable(text: &str) -> String {
+    let mut text = text.trim().replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+    text
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes >> 20 {
+        mib @ ..1_024 => format!("{mib} MiB"),
+        mib => format!("{}.{} GiB", mib >> 10, (mib % 1_024) * 10 / 1_024),
+    }
+}

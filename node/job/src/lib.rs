@@ -1,0 +1,44 @@
+//! Everything that a workload needs around its command: code, an image, a sandbox, secrets, data and a way in.
+//!
+//! Before the executor launches a run, `prepare` unpacks its upload, pulls its `image`, downloads from its `bucket`, fetches its
+//! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
+//! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
+//!
+//! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
+//!
+//! The public items serve sibling crates and may change.
+
+mod access;
+mod archive;
+mod bucket;
+mod cdi;
+mod context;
+mod files;
+mod image;
+mod oci;
+mod output;
+mod preparation;
+mod prepare;
+mod probe;
+mod registry;
+mod scratch;
+mod secret;
+mod service;
+mod tool;
+pub mod tree;
+mod upload;
+pub mod voter;
+
+pub use context::{Config, Parts};
+pub use service::Jobs;
+pub use upload::stored_as;
+
+/// Every critical section here leaves its data consistent, so a poisoned lock is still usable.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+/// An error whose text, with its causes, is for the tenant.
+fn failed(what: impl std::fmt::Display, error: &dyn std::error::Error) -> std::io::Error {
+    std::io::Error::other(format!("{what}: {}", holdfast_base::error::chain(error)))
+}

@@ -1,0 +1,67 @@
+//! What a sandbox without an image sees of the host.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::Bind;
+use crate::context::Parts;
+
+/// Top-level directories that are private to the sandbox, or absent from it.
+const WITHHELD: [&str; 11] = [
+    "boot",
+    "dev",
+    "holdfast",
+    "home",
+    "lost+found",
+    "proc",
+    "root",
+    "run",
+    "sys",
+    "tmp",
+    "workspace",
+];
+/// The uids of people, as opposed to services whose "home" is `/usr/sbin` or the like.
+const PEOPLE: std::ops::Range<u32> = 1_000..65_534;
+
+/// The host's top-level directories, read-only.
+fn directories() -> io::Result<Vec<Bind>> {
+    let withheld = |path: &Path| WITHHELD.iter().any(|name| path.starts_with(Path::new("/").join(name)));
+    let entries = std::fs::read_dir("/")?.flatten().map(|entry| entry.path());
+    let resolved = entries.filter_map(|path| Some(Bind::new(path.canonicalize().ok()?, path, false)));
+    Ok(resolved
+        .filter(|bind| bind.source.is_dir() && !withheld(&bind.source) && !withheld(&bind.target))
+        .collect())
+}
+
+/// Returns the host's directories to mount, and the paths in them to cover with empty directories.
+pub(super) fn view(parts: &Parts) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
+    let (mut visible, private) = (directories()?, private(parts));
+    visible.retain(|bind| !private.iter().any(|path| bind.source.starts_with(path)));
+    // A top-level symlink shows the same directory under a second name.
+    let aliases = |path: &PathBuf| -> Vec<PathBuf> {
+        let seen_as = |bind: &Bind| Some(bind.target.join(path.strip_prefix(&bind.source).ok()?));
+        visible.iter().filter_map(seen_as).collect()
+    };
+    let mut hidden: Vec<PathBuf> = private.iter().flat_map(aliases).collect();
+    hidden.sort_unstable();
+    hidden.dedup_by(|inner, outer| inner.starts_with(outer));
+    Ok((visible, hidden))
+}
+
+/// The node's data, homes outside `/home`, and volumes.
+fn private(parts: &Parts) -> Vec<PathBuf> {
+    let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let homes = passwd
+        .lines()
+        .filter_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
+            [_, _, uid, _, _, home, ..] if uid.parse().is_ok_and(|uid| PEOPLE.contains(&uid)) => {
+                Some(PathBuf::from(home))
+            }
+            _ => None,
+        });
+    let volumes = parts.config.volumes.iter().map(|shared| PathBuf::from(&shared.path));
+    let all = homes.chain(volumes).chain([parts.data.clone(), parts.runs.clone()]);
+    all.filter_map(|path| path.canonicalize().ok())
+        .filter(|path| path.parent().is_some() && path.is_dir())
+        .collect()
+}

@@ -1,0 +1,371 @@
+//! Saves a run's results: to buckets periodically and at its end, and to another zone at its end.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use holdfast_base::error::chain;
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::supervisor::record;
+use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
+use holdfast_proto::checkpoint::KEPT;
+use holdfast_proto::event::LeaseRequested;
+use holdfast_proto::id::Fence;
+use holdfast_proto::job::{FILES_MAX, Job, Output, relative_parts};
+use holdfast_proto::time::Span;
+use holdfast_storage::machine::State;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use crate::bucket::Bucket;
+use crate::context::{PUBLIC_DIR, Parts};
+use crate::secret::Values;
+use crate::tree::{Kind, Visit};
+use crate::{failed, files, lock, prepare, stored_as, voter};
+
+const SYNC_INTERVAL_DEFAULT: Span = Span(60_000);
+/// Longest time for the last upload, during which the lease keeps its GPUs.
+const FINISH_MS_MAX: u64 = 30 * 60_000;
+const FINISH_TRIES: u64 = 6;
+const TICK: Duration = Duration::from_millis(200);
+/// The checkpoint engine's record of what is committed, which `holdfast checkpoint commit` waits for.
+const CHECKPOINT_RECORD: &str = "checkpoints.json";
+
+/// Changes whenever a file's content may have.
+type Stamp = (u64, u64, i64, i64);
+
+fn stamp(found: &fs::Metadata) -> Stamp {
+    (found.ino(), found.len(), found.ctime(), found.ctime_nsec())
+}
+
+#[derive(Default)]
+struct Uploaded {
+    /// By URL and path.
+    files: BTreeMap<(String, PathBuf), Stamp>,
+    checkpoint: u64,
+}
+
+/// One rank of an attempt that may still write results.
+pub(crate) struct Member {
+    parts: Arc<Parts>,
+    run: RunKey,
+    fence: Fence,
+    rank: u32,
+    requested: Arc<LeaseRequested>,
+    job: Job,
+    uploaded: Mutex<Uploaded>,
+    /// When the last upload must be done.
+    deadline_ms: OnceLock<u64>,
+    saved: tokio::sync::OnceCell<bool>,
+}
+
+impl Member {
+    /// `None` if the attempt is over, or is a plain process without results.
+    pub(crate) fn start(parts: &Arc<Parts>, state: &State, run: RunKey) -> Option<Arc<Self>> {
+        let lease = state.leases.get(&run.lease)?;
+        let fence = lease
+            .checkpoint_fence()
+            .filter(|fence| (fence.epoch, fence.attempt) == (run.epoch, run.attempt))?;
+        let job = state
+            .job_of(run.lease)
+            .cloned()
+            .or_else(|| state.is_contained(state.needs_of(lease)).then(Job::default))?;
+        let member = Arc::new(Self {
+            parts: parts.clone(),
+            run,
+            fence,
+            rank: lease.placement.as_ref()?.member(parts.node)?.allocation.rank,
+            requested: lease.requested.clone(),
+            job,
+            uploaded: Mutex::default(),
+            deadline_ms: OnceLock::new(),
+            saved: tokio::sync::OnceCell::new(),
+        });
+        parts
+            .runtime
+            .spawn(Self::publish_record(Arc::downgrade(&member), parts.directory(run)));
+        parts.runtime.spawn(Self::repeat(
+            Arc::downgrade(&member),
+            member.job.sync_interval.unwrap_or(SYNC_INTERVAL_DEFAULT),
+        ));
+        Some(member)
+    }
+
+    pub(crate) fn is_current(&self, state: &State) -> bool {
+        state
+            .leases
+            .get(&self.run.lease)
+            .and_then(|lease| lease.checkpoint_fence())
+            == Some(self.fence)
+    }
+
+    /// Shows a container the record, which lies outside its mounts.
+    async fn publish_record(member: Weak<Self>, directory: PathBuf) {
+        let (record, public, mut published) = (directory.join(CHECKPOINT_RECORD), directory.join(PUBLIC_DIR), None);
+        while member.strong_count() > 0 && public.exists() {
+            let now = record.metadata().ok().map(|found| stamp(&found));
+            // A reader that sees half of it tries again.
+            if now != published && tokio::fs::copy(&record, public.join(CHECKPOINT_RECORD)).await.is_ok() {
+                published = fs::set_permissions(public.join(CHECKPOINT_RECORD), PermissionsExt::from_mode(0o644))
+                    .ok()
+                    .and(now);
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    async fn repeat(member: Weak<Self>, interval: Span) {
+        let mut failing = false;
+        loop {
+            tokio::time::sleep(Duration::from_millis(interval.0)).await;
+            let Some(member) = member.upgrade().filter(|member| member.deadline_ms.get().is_none()) else {
+                return;
+            };
+            failing = member.parts.clone().blocking(move |_| member.round(failing)).await;
+        }
+    }
+
+    /// Uploads, and tells the tenant when that begins or ceases to fail. Returns whether it is failing.
+    fn round(&self, was_failing: bool) -> bool {
+        let error = self.upload().err().filter(|_| self.permit().is_ok());
+        match (&error, was_failing) {
+            (Some(error), false) => self.parts.report(self.run, &format!("Warning: {error}")),
+            (None, true) => self.parts.report(self.run, "Uploads to the bucket work again"),
+            _ => {}
+        }
+        error.is_some()
+    }
+
+    /// Fails unless this attempt is provably still the only one.
+    fn permit(&self) -> io::Result<()> {
+        // In this order, so that the state is at least as new as the node lease.
+        if !(self.parts.permitted)() || !self.is_current(&(self.parts.state)()) {
+            return Err(io::Error::other("this attempt may have been superseded"));
+        }
+        match self.deadline_ms.get() {
+            Some(deadline_ms) if self.parts.clock.boot_ms() > *deadline_ms => Err(io::Error::other(format!(
+                "not done after {} minutes",
+                FINISH_MS_MAX / 60_000
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Saves everything, once. False if that failed, which the tenant has been told.
+    pub(crate) async fn finish(self: Arc<Self>) -> bool {
+        let member = self.clone();
+        *self
+            .saved
+            .get_or_init(|| self.parts.blocking(move |_| member.save()))
+            .await
+    }
+
+    fn save(&self) -> bool {
+        let deadline_ms = *self
+            .deadline_ms
+            .get_or_init(|| self.parts.clock.boot_ms() + FINISH_MS_MAX);
+        let setup = record::read::<Setup>(&self.parts.directory(self.run), SETUP_FILE);
+        if !matches!(setup, Ok(Some(Setup { failure: None, .. }))) {
+            return true;
+        }
+        let persist = |step: fn(&Self) -> io::Result<()>| {
+            let mut tries = 0;
+            loop {
+                // Without a quorum nothing can be saved, which is no reason to give up.
+                let is_cut_off = !(self.parts.permitted)() && self.is_current(&(self.parts.state)());
+                tries += u64::from(!is_cut_off || self.parts.clock.boot_ms() > deadline_ms);
+                match step(self) {
+                    Err(_) if tries < FINISH_TRIES => std::thread::sleep(Duration::from_secs(tries.max(1))),
+                    result => return result,
+                }
+            }
+        };
+        if let Err(error) = persist(Self::replicate).and(persist(Self::upload)) {
+            self.parts.report(
+                self.run,
+                &format!("Error: {error}; `holdfast cp` can still fetch the files"),
+            );
+            return false;
+        }
+        let is_missing = |output: &&Output| {
+            self.walk(output, &mut |_, _| Err(io::ErrorKind::Interrupted.into()))
+                .is_ok()
+        };
+        if let Some(output) = self.job.outputs.iter().filter(|_| self.rank == 0).find(is_missing) {
+            self.parts
+                .report(self.run, &format!("Warning: output {} does not exist", output.path));
+        }
+        true
+    }
+
+    /// Visits an output with paths relative to the working directory. One that does not exist has no entries.
+    fn walk(&self, output: &Output, visit: &mut Visit<'_>) -> io::Result<()> {
+        let (root, rest) = files::locate(&self.parts, self.run, &output.path)?;
+        match root.walk(&rest, &base(output), visit) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            walked => walked,
+        }
+    }
+
+    fn replicate(&self) -> io::Result<()> {
+        let outputs: Vec<_> = self.job.outputs.iter().filter(|output| output.url.is_none()).collect();
+        if outputs.is_empty() {
+            return Ok(());
+        }
+        let (parts, tenant, mut entries) = (&self.parts, &self.requested.tenant, Vec::new());
+        let cannot = |error: holdfast_checkpoint::Error| failed("cannot replicate the outputs", &error);
+        let mut writer = parts.engine.write_bundle(tenant).map_err(cannot)?;
+        for output in outputs {
+            self.walk(output, &mut |entry, file| {
+                if entries.len() == FILES_MAX {
+                    return Err(io::Error::other(format!(
+                        "cannot replicate the outputs: more than {FILES_MAX} files"
+                    )));
+                }
+                let chunks = file
+                    .map(|file| writer.add(Permitted(file, self)))
+                    .transpose()
+                    .map_err(cannot)?;
+                entries.extend(
+                    entry
+                        .path
+                        .file_name()
+                        .map(|_| stored_as(&entry, chunks.unwrap_or_default())),
+                );
+                Ok(())
+            })?;
+        }
+        // An attempt that wrote nothing leaves an earlier one's outputs in place.
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let mut shard = writer
+            .finish(&entries)
+            .map_err(cannot)?
+            .map_err(|_| io::Error::other("the outputs were damaged in the store"))?;
+        shard.rank = self.rank;
+        let shard = parts
+            .runtime
+            .block_on(parts.engine.replicate_bundle(Some(self.run.lease), tenant, shard))
+            .map_err(cannot)?;
+        let committed = parts
+            .runtime
+            .block_on(parts.engine.commit_output(self.run.lease, self.fence, shard));
+        committed
+            .then_some(())
+            .ok_or_else(|| io::Error::other("this attempt has been superseded"))
+    }
+
+    /// Uploads what has changed since the last round.
+    fn upload(&self) -> io::Result<()> {
+        if self.job.urls().count() == self.job.inputs.len() {
+            return Ok(());
+        }
+        let mut uploaded = lock(&self.uploaded);
+        let secrets = voter::reveal(&self.parts, self.run.lease).map_err(io::Error::other)?;
+        let variables = prepare::credentials(secrets, &self.requested.workload.environment);
+        let mut result = Ok(());
+        for (output, url) in self
+            .job
+            .outputs
+            .iter()
+            .filter_map(|output| Some((output, output.url.as_ref()?)))
+        {
+            let done = self.upload_output(output, url, &variables, &mut uploaded);
+            result =
+                result.and(done.map_err(|error| failed(format!("cannot upload {} to {url}", output.path), &error)));
+        }
+        if let Some(url) = self.job.checkpoint_mirror.as_ref().filter(|_| self.rank == 0) {
+            let done = self.mirror(url, &variables, &mut uploaded);
+            result = result.and(done.map_err(|error| failed(format!("cannot mirror the checkpoint to {url}"), &error)));
+        }
+        result
+    }
+
+    fn upload_output(&self, output: &Output, url: &str, variables: &Values, uploaded: &mut Uploaded) -> io::Result<()> {
+        let (bucket, base) = (Bucket::open(&self.parts, url, variables)?, base(output));
+        self.walk(output, &mut |entry, file| {
+            let (Kind::File(bytes), Some(file)) = (entry.kind, file) else {
+                return Ok(());
+            };
+            let (before, name) = (stamp(&file.metadata()?), (url.to_owned(), entry.path));
+            if uploaded.files.get(&name) == Some(&before) {
+                return Ok(());
+            }
+            let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
+                Some(rest) => bucket.below(&rest.to_string_lossy())?,
+                None if bucket.is_prefix => bucket.below(&crate::tree::top_name(&base).to_string_lossy())?,
+                None => bucket.key.clone(),
+            };
+            let changed = || {
+                file.metadata()
+                    .is_ok_and(|now| stamp(&now) != before || now.len() != bytes)
+            };
+            let permit = || {
+                if changed() {
+                    Err(io::ErrorKind::Interrupted.into())
+                } else {
+                    self.permit()
+                }
+            };
+            match bucket.put(&key, &mut &file, bytes, &permit) {
+                // A torn copy must not replace a whole one. The next round takes it.
+                Err(_) if changed() => Ok(()),
+                put => put.map(|()| uploaded.files.extend([(name, before)])),
+            }
+        })
+    }
+
+    /// Copies the newest checkpoint to `URL/LEASE/ID/`, then names it in `URL/LEASE/latest`.
+    fn mirror(&self, url: &str, variables: &Values, uploaded: &mut Uploaded) -> io::Result<()> {
+        let (parts, lease) = (&self.parts, self.run.lease);
+        let newest = (parts.state)()
+            .checkpoints_of(lease)
+            .and_then(|set| set.list.last().cloned());
+        let Some(checkpoint) = newest.filter(|checkpoint| checkpoint.id != uploaded.checkpoint) else {
+            return Ok(());
+        };
+        let (bucket, id, permit) = (Bucket::open(parts, url, variables)?, checkpoint.id, || self.permit());
+        let unreadable = |error: holdfast_checkpoint::Error| io::Error::other(chain(&error));
+        let archive = parts.runtime.block_on(
+            parts
+                .engine
+                .archive(lease, self.requested.tenant.clone(), checkpoint, 0),
+        );
+        let archive = StreamReader::new(archive.map_err(unreadable)?.map_err(unreadable));
+        for file in tar::Archive::new(SyncIoBridge::new_with_handle(archive, parts.runtime.clone())).entries()? {
+            let mut file = file?;
+            let (key, bytes) = (
+                bucket.below(&format!("{lease}/{id}/{}", file.path()?.display()))?,
+                file.size(),
+            );
+            bucket.put(&key, &mut file, bytes, &permit)?;
+        }
+        let latest = format!("{id}\n");
+        bucket.put(
+            &bucket.below(&format!("{lease}/latest"))?,
+            &mut latest.as_bytes(),
+            latest.len() as u64,
+            &permit,
+        )?;
+        uploaded.checkpoint = id;
+        bucket.prune(&bucket.below(&lease.to_string())?, KEPT)
+    }
+}
+
+fn base(output: &Output) -> PathBuf {
+    relative_parts(&output.path).unwrap_or_default().into_iter().collect()
+}
+
+/// A file whose reading stops with the member's permit, because a sparse one can be of any size.
+struct Permitted<'a>(File, &'a Member);
+
+impl io::Read for Permitted<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.1.permit().and_then(|()| self.0.read(buffer))
+    }
+}

@@ -1,0 +1,77 @@
+//! A preparation in progress: when it must stop, and what the tenant hears of it.
+
+use std::cell::Cell;
+use std::io;
+
+use holdfast_executor::assignment::RunKey;
+
+use crate::context::Parts;
+use crate::scratch;
+
+/// Longest preparation. It holds GPUs and is not billed.
+const PREPARE_MS_MAX: u64 = 60 * 60_000;
+/// Time between two progress reports of one lease, each of which is a log entry.
+const REPORT_EVERY_MS: u64 = 5_000;
+
+/// Its calls block.
+pub(crate) struct Preparation<'a> {
+    pub(crate) parts: &'a Parts,
+    pub(crate) run: RunKey,
+    rank: u32,
+    pub(crate) began_ms: u64,
+    next_report_ms: Cell<u64>,
+    /// The last check failed because this node's disk is full.
+    pub(crate) is_disk_full: Cell<bool>,
+}
+
+impl<'a> Preparation<'a> {
+    pub(crate) fn new(parts: &'a Parts, run: RunKey, rank: u32) -> Self {
+        Self {
+            parts,
+            run,
+            rank,
+            began_ms: parts.clock.boot_ms(),
+            next_report_ms: Cell::new(0),
+            is_disk_full: Cell::new(false),
+        }
+    }
+
+    /// Fails once the run is no longer wanted, has taken too long, or lacks disk space for this much more.
+    pub(crate) fn check(&self, bytes: u64) -> io::Result<()> {
+        let state = (self.parts.state)();
+        let lease = state
+            .leases
+            .get(&self.run.lease)
+            .filter(|lease| lease.end_reason().is_none());
+        let placement = lease.and_then(|lease| lease.placement.as_ref());
+        if !placement.is_some_and(|placement| placement.epoch == self.run.epoch && !placement.given_up) {
+            return Err(io::Error::other("the lease has ended or moved"));
+        }
+        if self.parts.clock.boot_ms() > self.began_ms + PREPARE_MS_MAX {
+            return Err(io::Error::other(format!(
+                "not ready after {} minutes",
+                PREPARE_MS_MAX / 60_000
+            )));
+        }
+        let room = scratch::make_room(self.parts, bytes);
+        self.is_disk_full.set(
+            room.as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull),
+        );
+        room
+    }
+
+    /// Reports, unless a report is recent. Rank 0 speaks for a gang.
+    pub(crate) fn progress(&self, text: impl FnOnce() -> String) {
+        let now_ms = self.parts.clock.boot_ms();
+        if self.rank == 0 && now_ms >= self.next_report_ms.get() {
+            self.next_report_ms.set(now_ms + REPORT_EVERY_MS);
+            self.parts.report(self.run, &text());
+        }
+    }
+
+    /// Whether progress has been reported.
+    pub(crate) fn has_reported(&self) -> bool {
+        self.next_report_ms.get() > 0
+    }
+}

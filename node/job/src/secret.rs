@@ -1,0 +1,140 @@
+//! Encrypts secrets with a key that is derived from the CA key, which only voters have and no backup contains.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use holdfast_api::backend::JobError;
+use holdfast_base::identity::ca::NodeKey;
+use holdfast_base::identity::secret::Secret;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::job::Job;
+use holdfast_proto::setting::Sealed;
+use holdfast_storage::machine::State;
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+
+/// Credentials for private registries, used but never shown to the workload.
+pub(crate) const REGISTRY_AUTH: &str = "REGISTRY_AUTH";
+/// The same for buckets.
+pub(crate) const BUCKET_VARIABLES: [&str; 7] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+];
+
+/// The current CA key, and that of the cluster whose backup was restored, if the operator has put it there.
+const KEY_FILES: [&str; 2] = ["ca.key", "previous-ca.key"];
+
+pub(crate) type Values = BTreeMap<String, String>;
+
+struct Key {
+    id: String,
+    cipher: LessSafeKey,
+}
+
+impl Key {
+    fn derive(material: &[u8]) -> Option<Self> {
+        let key = blake3::derive_key("holdfast 2026 key that encrypts tenants' secrets", material);
+        Some(Self {
+            id: hex::encode(&blake3::derive_key("holdfast 2026 name of the key for secrets", material)[..8]),
+            cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).ok()?),
+        })
+    }
+}
+
+/// A voter's keys, the current one first.
+pub(crate) struct Keys(Vec<Key>);
+
+/// Binds a ciphertext to its place, so that it cannot be copied to another tenant.
+fn place(tenant: &TenantId, name: &str) -> Aad<String> {
+    Aad::from(format!("{tenant}/{name}"))
+}
+
+impl Keys {
+    pub(crate) fn load(data: &Path) -> Result<Self, JobError> {
+        let read = |name: &&str| {
+            let pem = Secret::new(std::fs::read_to_string(data.join("identity").join(name)).ok()?);
+            Key::derive(NodeKey::from_pem(&pem).ok()?.to_pkcs8().expose())
+        };
+        let current = read(&KEY_FILES[0])
+            .ok_or_else(|| JobError::Unavailable("this node does not have the CA key".to_owned()))?;
+        Ok(Self(
+            [current]
+                .into_iter()
+                .chain(KEY_FILES[1..].iter().filter_map(read))
+                .collect(),
+        ))
+    }
+
+    pub(crate) fn seal(&self, tenant: &TenantId, name: &str, value: String, nonce: [u8; NONCE_LEN]) -> Sealed {
+        let (key, mut data) = (&self.0[0], value.into_bytes());
+        let sealed =
+            key.cipher
+                .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), place(tenant, name), &mut data);
+        sealed.expect("a secret is far below the cipher's size limit");
+        Sealed {
+            key: key.id.clone(),
+            data: BASE64_STANDARD.encode([&nonce[..], &data].concat()),
+        }
+    }
+
+    pub(crate) fn open(&self, tenant: &TenantId, name: &str, sealed: &Sealed) -> Result<String, JobError> {
+        let invalid = |why| JobError::Invalid(format!("secret {name} {why}; set it again with `holdfast secret set`"));
+        let key = self.0.iter().find(|key| key.id == sealed.key);
+        let key = key.ok_or_else(|| invalid("was encrypted by the cluster that this one was restored from"))?;
+        let opened = BASE64_STANDARD.decode(&sealed.data).ok().and_then(|mut data| {
+            let (nonce, rest) = data.split_first_chunk_mut()?;
+            let plain = key
+                .cipher
+                .open_in_place(Nonce::assume_unique_for_key(*nonce), place(tenant, name), rest)
+                .ok()?;
+            String::from_utf8(plain.to_vec())
+                .ok()
+                .filter(|text| !text.contains('\0'))
+        });
+        opened.ok_or_else(|| invalid("cannot be decrypted"))
+    }
+}
+
+/// The secrets that a job's nodes need: those that it names, and the credentials for its image and its buckets.
+pub(crate) fn needed<'a>(state: &State, tenant: &TenantId, job: &'a Job) -> Vec<&'a str> {
+    let registry = job
+        .image
+        .iter()
+        .filter(|image| image.pinned.is_some())
+        .map(|_| REGISTRY_AUTH);
+    let buckets = BUCKET_VARIABLES.into_iter().filter(|_| job.urls().next().is_some());
+    let optional = registry
+        .chain(buckets)
+        .filter(|name| state.secret(tenant, name).is_some());
+    job.secrets.iter().map(String::as_str).chain(optional).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_opens_only_in_its_place_and_with_its_key() {
+        let keys = |materials: &[&[u8]]| Keys(materials.iter().filter_map(|material| Key::derive(material)).collect());
+        let (blue, red): (TenantId, TenantId) = ("blue".parse().unwrap(), "red".parse().unwrap());
+        let sealed = keys(&[b"old"]).seal(&blue, "TOKEN", "hunter2".to_owned(), [7; NONCE_LEN]);
+        assert!(
+            !BASE64_STANDARD
+                .decode(&sealed.data)
+                .unwrap()
+                .windows(7)
+                .any(|window| window == b"hunter2")
+        );
+        let restored = keys(&[b"new", b"old"]);
+        assert_eq!(restored.open(&blue, "TOKEN", &sealed).unwrap(), "hunter2");
+        assert!(restored.open(&red, "TOKEN", &sealed).is_err());
+        assert!(restored.open(&blue, "OTHER", &sealed).is_err());
+        let lost = keys(&[b"new"]).open(&blue, "TOKEN", &sealed).unwrap_err();
+        assert!(lost.to_string().contains("restored"), "{lost}");
+    }
+}

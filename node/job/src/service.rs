@@ -1,0 +1,160 @@
+//! This crate as the executor and the API use it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_api::backend::{self, Archive, JobError, JobFuture};
+use holdfast_client::wire::job::{Frame, UploadStatus};
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::core::PrepareOrder;
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::command::Command;
+use holdfast_proto::host::HostReport;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::job::FileEntry;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::setting::Sealed;
+use holdfast_storage::machine::State;
+use tokio::sync::mpsc::{Receiver, Sender};
+use tokio::sync::watch;
+
+use crate::access::{self, Commands};
+use crate::context::Parts;
+use crate::output::Member;
+use crate::prepare::Wanted;
+use crate::upload::{self, Uploads};
+use crate::voter::{self, Request, Server};
+use crate::{files, lock, probe, scratch};
+
+/// The exit code of a workload that succeeded but whose outputs could not be saved: `EX_IOERR`.
+const EXIT_OUTPUTS_LOST: i32 = 74;
+
+/// Prepares, serves and cleans up after the workloads of one node.
+pub struct Jobs {
+    parts: Arc<Parts>,
+    members: Mutex<BTreeMap<RunKey, Arc<Member>>>,
+    uploads: Uploads,
+    commands: Commands,
+}
+
+impl Jobs {
+    /// Starts the background work. `server` answers other nodes from now on, and `host` gets the node's support for containers.
+    pub fn start(parts: Parts, server: &Server, host: watch::Sender<HostReport>) -> io::Result<Arc<Self>> {
+        scratch::open(&parts)?;
+        let parts = server.0.get_or_init(|| Arc::new(parts)).clone();
+        for (name, task) in [
+            ("scratch-collect", scratch::collect as fn(&_)),
+            ("scratch-watch", scratch::watch),
+        ] {
+            let parts = Arc::downgrade(&parts);
+            std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || task(&parts))?;
+        }
+        parts.runtime.spawn(probe::run(parts.clone(), host));
+        Ok(Arc::new(Self {
+            parts,
+            members: Mutex::default(),
+            uploads: Uploads::default(),
+            commands: Commands::default(),
+        }))
+    }
+
+    /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
+    pub async fn prepare(&self, order: &PrepareOrder) -> Result<(), String> {
+        let wanted = Wanted::of(&(self.parts.state)(), order);
+        let prepared = match wanted {
+            Ok(Some(wanted)) => self.parts.blocking(move |parts| wanted.prepare(parts)).await,
+            other => other.map(drop),
+        };
+        prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
+    }
+
+    /// Follows the runs that exist on this node.
+    pub fn follow(&self, state: &State, runs: &[RunKey]) {
+        let mut members = lock(&self.members);
+        members.retain(|_, member| member.is_current(state));
+        for run in runs {
+            if !members.contains_key(run) {
+                members.extend(Member::start(&self.parts, state, *run).map(|member| (*run, member)));
+            }
+        }
+    }
+
+    /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs are saved.
+    pub fn hold(&self, mut report: Command) -> BoxFuture<'static, Command> {
+        let member = match &report {
+            Command::ReportExited {
+                lease,
+                epoch,
+                attempt,
+                exit,
+                ..
+            } if exit.needs_a_start() || *exit == Exit::Stopped => lock(&self.members)
+                .get(&RunKey {
+                    lease: *lease,
+                    epoch: *epoch,
+                    attempt: *attempt,
+                })
+                .cloned(),
+            _ => None,
+        };
+        Box::pin(async move {
+            if let (Some(member), Command::ReportExited { exit, .. }) = (member, &mut report)
+                && !member.finish().await
+                && exit.is_success()
+            {
+                *exit = Exit::Code(EXIT_OUTPUTS_LOST);
+            }
+            report
+        })
+    }
+}
+
+impl backend::Jobs for Jobs {
+    fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed> {
+        let request = Request::Seal { tenant, name, value };
+        Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
+    }
+
+    fn resolve(
+        self: Arc<Self>,
+        tenant: TenantId,
+        reference: String,
+        from_catalog: bool,
+    ) -> JobFuture<(String, Vec<String>)> {
+        let request = Request::Resolve {
+            tenant,
+            reference,
+            from_catalog,
+        };
+        Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
+    }
+
+    fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus> {
+        Box::pin(async move { self.uploads.stage(&self.parts, tenant, entries).await })
+    }
+
+    fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()> {
+        let store = move |parts: &Parts| parts.engine.write_bundle(&tenant)?.receive(&chunks);
+        Box::pin(async move { self.parts.blocking(store).await.map_err(upload::unavailable) })
+    }
+
+    fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8> {
+        Box::pin(async move {
+            let served = access::connect(&self.parts, &self.commands, lease, input, output).await;
+            served.map_err(|error| JobError::Invalid(error.to_string()))
+        })
+    }
+
+    fn scratch(self: Arc<Self>, lease: LeaseId, path: String) -> JobFuture<Archive> {
+        Box::pin(files::scratch(self.parts.clone(), lease, path))
+    }
+
+    fn output(self: Arc<Self>, lease: LeaseId, tenant: TenantId, shard: Shard, path: String) -> JobFuture<Archive> {
+        Box::pin(files::output(self.parts.clone(), lease, tenant, shard, path))
+    }
+}

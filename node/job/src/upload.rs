@@ -1,0 +1,167 @@
+//! Uploads on the node that receives them, and bundles as directory trees.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::{FutureExt, TryStreamExt};
+use holdfast_api::backend::JobError;
+use holdfast_base::error::chain;
+use holdfast_checkpoint::bundle::Reader;
+use holdfast_client::wire::job::UploadStatus;
+use holdfast_proto::checkpoint::{Chunk, Shard};
+use holdfast_proto::id::TenantId;
+use holdfast_proto::job::FileEntry;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use crate::context::Parts;
+use crate::preparation::Preparation;
+use crate::tree::{Dir, Entry, Kind};
+use crate::{failed, lock};
+
+/// How long one request waits for replication.
+const POLL: Duration = Duration::from_secs(2);
+
+type Replication = Shared<BoxFuture<'static, Result<Shard, JobError>>>;
+
+/// Replications in progress, by tenant and root.
+#[derive(Default)]
+pub(crate) struct Uploads(Mutex<BTreeMap<(TenantId, Chunk), Replication>>);
+
+pub(crate) fn unavailable(error: holdfast_checkpoint::Error) -> JobError {
+    JobError::Unavailable(format!("cannot store the upload: {}", chain(&error)))
+}
+
+impl Uploads {
+    pub(crate) async fn stage(
+        &self,
+        parts: &Arc<Parts>,
+        tenant: TenantId,
+        entries: Vec<FileEntry>,
+    ) -> Result<UploadStatus, JobError> {
+        let owner = tenant.clone();
+        let stored = parts
+            .blocking(move |parts| parts.engine.write_bundle(&owner)?.finish(&entries))
+            .await;
+        let shard = match stored.map_err(unavailable)? {
+            Ok(shard) => shard,
+            Err(missing) => {
+                let room = parts.check_room(missing.iter().map(|chunk| u64::from(chunk.bytes)).sum());
+                room.map_err(|error| JobError::Unavailable(format!("cannot store the upload: {error}")))?;
+                return Ok(UploadStatus { missing, upload: None });
+            }
+        };
+        let (key, engine) = ((tenant.clone(), shard.root), parts.engine.clone());
+        let start = || {
+            let replication = async move { engine.replicate_bundle(None, &tenant, shard).await.map_err(unavailable) }
+                .boxed()
+                .shared();
+            parts.runtime.spawn(replication.clone());
+            replication
+        };
+        let replication = {
+            let mut running = lock(&self.0);
+            // A result that nobody collected goes stale when the replica's hold expires.
+            running.retain(|_, replication| replication.peek().is_none());
+            running.entry(key).or_insert_with(start).clone()
+        };
+        let upload = tokio::time::timeout(POLL, replication).await.ok().transpose()?;
+        Ok(UploadStatus {
+            missing: Vec::new(),
+            upload,
+        })
+    }
+}
+
+/// Describes a bundle's entry as part of a tree.
+pub(crate) fn entry_of(stored: &FileEntry) -> Entry {
+    let kind = match &stored.link {
+        Some(target) => Kind::Link(target.into()),
+        None if stored.path.ends_with('/') => Kind::Directory,
+        None => Kind::File(stored.bytes()),
+    };
+    Entry {
+        path: stored.path.trim_end_matches('/').into(),
+        mode: stored.mode,
+        modified_s: stored.modified_s,
+        kind,
+    }
+}
+
+/// Describes part of a tree as a bundle's entry.
+pub fn stored_as(entry: &Entry, chunks: Vec<Chunk>) -> FileEntry {
+    let slash = if entry.kind == Kind::Directory { "/" } else { "" };
+    let link = if let Kind::Link(target) = &entry.kind {
+        Some(target.to_string_lossy().into_owned())
+    } else {
+        None
+    };
+    FileEntry {
+        path: format!("{}{slash}", entry.path.display()),
+        mode: entry.mode,
+        modified_s: entry.modified_s,
+        link,
+        chunks,
+    }
+}
+
+/// Passes each entry of a bundle to `take`, with its content. Blocks.
+pub(crate) fn read(
+    parts: &Parts,
+    bundle: Reader,
+    mut take: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
+) -> io::Result<()> {
+    let (entries, data) = bundle.into_data();
+    let data = StreamReader::new(data.map_err(|error| io::Error::other(chain(&error))));
+    let mut data = SyncIoBridge::new_with_handle(data, parts.runtime.clone());
+    entries.iter().try_for_each(|stored| {
+        let mut content = (&mut data).take(stored.bytes());
+        take(entry_of(stored), &mut content)?;
+        io::copy(&mut content, &mut io::sink()).map(drop)
+    })
+}
+
+/// Opens one of a lease's uploads at its current holders.
+fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io::Result<Reader> {
+    let (parts, lease) = (preparation.parts, preparation.run.lease);
+    let known = (parts.state)()
+        .checkpoints_of(lease)
+        .and_then(|set| set.uploads.iter().find(|known| known.root == upload.root).cloned());
+    let shard = known.ok_or_else(|| io::Error::other("every replica of the upload is lost"))?;
+    let bundle = parts.runtime.block_on(parts.engine.read_bundle(lease, tenant, shard));
+    let bundle = bundle.map_err(|error| failed("cannot read the upload", &error))?;
+    preparation
+        .check(bundle.entries.iter().map(FileEntry::bytes).sum())
+        .map(|()| bundle)
+}
+
+/// Unpacks a lease's code. Blocks.
+pub(crate) fn fetch_tree(
+    preparation: &Preparation<'_>,
+    tenant: &TenantId,
+    upload: &Shard,
+    into: &Dir,
+) -> io::Result<()> {
+    read(
+        preparation.parts,
+        open(preparation, tenant, upload)?,
+        |entry, content| into.write(&entry, content),
+    )
+}
+
+/// Writes the one file of an upload. Blocks.
+pub(crate) fn fetch_file(
+    preparation: &Preparation<'_>,
+    tenant: &TenantId,
+    upload: &Shard,
+    to: &Path,
+) -> io::Result<()> {
+    let mut file = File::create(to)?;
+    read(preparation.parts, open(preparation, tenant, upload)?, |_, content| {
+        io::copy(content, &mut file).map(drop)
+    })
+}

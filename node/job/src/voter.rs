@@ -1,0 +1,156 @@
+//! Requests that need the key for secrets. A node answers them itself if it can, and otherwise asks the voters.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_api::backend::JobError;
+use holdfast_net::{Class, Refusal, Service};
+use holdfast_proto::frame;
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::machine::State;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::context::Parts;
+use crate::registry::Registry;
+use crate::secret::{self, Keys, REGISTRY_AUTH, Values};
+
+/// The frame kind of these requests, in the control class.
+pub const KIND: u16 = frame::kind::NODE + 0xa0;
+/// Time for one voter, which may be asking a registry.
+const ANSWER_WITHIN: Duration = Duration::from_secs(14);
+/// How long a voter waits to apply what the asking node has.
+const CATCH_UP_MS: u64 = 1_000;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Returns a `Sealed`.
+    Seal {
+        tenant: TenantId,
+        name: String,
+        value: String,
+    },
+    /// Returns the `Values` that a lease needs, to a node that it is placed on.
+    Reveal(LeaseId),
+    /// Returns the pinned reference and its architectures.
+    Resolve {
+        tenant: TenantId,
+        reference: String,
+        from_catalog: bool,
+    },
+}
+
+/// Answers other nodes, once the node has started.
+#[derive(Default)]
+pub struct Server(pub(crate) OnceLock<Arc<Parts>>);
+
+impl Service for Server {
+    fn call(self: Arc<Self>, from: NodeId, message: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+        Box::pin(async move {
+            let parts = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;
+            let parsed = frame::open(&message)
+                .ok()
+                .and_then(|(_, payload)| serde_json::from_slice(payload).ok());
+            let (index, request) = parsed.ok_or_else(|| Refusal("malformed request".to_owned()))?;
+            let result = match parts.blocking(move |parts| answer(parts, from, index, request)).await {
+                Err(JobError::Unavailable(why)) => return Err(Refusal(why)),
+                result => result.map_err(|error| error.to_string()),
+            };
+            Ok(json!(result).to_string().into())
+        })
+    }
+}
+
+fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<Value, JobError> {
+    let deadline_ms = parts.clock.boot_ms() + CATCH_UP_MS;
+    while (parts.state)().applied.index < index {
+        if parts.clock.boot_ms() > deadline_ms {
+            return Err(JobError::Unavailable("this node is behind".to_owned()));
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    let state = (parts.state)();
+    match request {
+        Request::Seal { tenant, name, value } => {
+            let mut nonce = [0; _];
+            parts.entropy.fill(&mut nonce);
+            Ok(json!(Keys::load(&parts.data)?.seal(&tenant, &name, value, nonce)))
+        }
+        Request::Reveal(lease) => {
+            let placed = state
+                .leases
+                .get(&lease)
+                .filter(|found| !found.status.is_ended() && found.nodes().any(|node| node == from));
+            let (found, job) = placed
+                .zip(state.job_of(lease))
+                .ok_or_else(|| JobError::Invalid(format!("{lease} is not placed on this node")))?;
+            let tenant = &found.requested.tenant;
+            Ok(json!(open(
+                parts,
+                &state,
+                tenant,
+                &secret::needed(&state, tenant, job)
+            )?))
+        }
+        Request::Resolve {
+            tenant,
+            reference,
+            from_catalog,
+        } => {
+            let names = Vec::from_iter(state.secret(&tenant, REGISTRY_AUTH).map(|_| REGISTRY_AUTH));
+            let restricted = !from_catalog && state.sandbox_uid(&tenant).is_some();
+            let registry = Registry::new(parts, &reference, &open(parts, &state, &tenant, &names)?, restricted)?;
+            drop(state);
+            Ok(json!(registry.resolve()?))
+        }
+    }
+}
+
+fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[&str]) -> Result<Values, JobError> {
+    if names.is_empty() {
+        return Ok(Values::new());
+    }
+    let keys = Keys::load(&parts.data)?;
+    let open = |name: &&str| {
+        let sealed = state
+            .secret(tenant, name)
+            .ok_or_else(|| JobError::Invalid(format!("secret {name} has been removed")))?;
+        Ok(((*name).to_owned(), keys.open(tenant, name, sealed)?))
+    };
+    names.iter().map(open).collect()
+}
+
+/// Blocks.
+pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Result<T, JobError> {
+    let state = (parts.state)();
+    let (index, mut voters) = (state.applied.index, state.cluster.voters.clone());
+    voters.retain(|voter| *voter != parts.node && state.status_of(*voter) == NodeStatus::Ready);
+    drop(state);
+    let mut result = answer(parts, parts.node, index, request.clone());
+    for voter in voters {
+        if !matches!(result, Err(JobError::Unavailable(_))) {
+            break;
+        }
+        let message = frame::encode_payload(KIND, json!((index, request)).to_string().as_bytes());
+        let call =
+            async { tokio::time::timeout(ANSWER_WITHIN, parts.transport.call(voter, Class::Control, message)).await };
+        result = match parts.runtime.block_on(call) {
+            Ok(Ok(response)) => serde_json::from_slice::<Result<Value, String>>(&response).map_or_else(
+                |error| Err(JobError::Unavailable(error.to_string())),
+                |result| result.map_err(JobError::Invalid),
+            ),
+            Ok(Err(error)) => Err(JobError::Unavailable(error.to_string())),
+            Err(_) => Err(JobError::Unavailable(format!("node {voter} did not respond"))),
+        };
+    }
+    serde_json::from_value(result?).map_err(|_| JobError::Unavailable("malformed response from a voter".to_owned()))
+}
+
+/// Fetches the secrets that a lease on this node needs. Blocks.
+pub(crate) fn reveal(parts: &Parts, lease: LeaseId) -> Result<Values, JobError> {
+    ask(parts, &Request::Reveal(lease))
+}

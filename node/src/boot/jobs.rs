@@ -1,0 +1,48 @@
+//! Connects uploads, images, secrets and sandboxes with the rest of the node.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use holdfast_api::delivery::egress::Reach;
+use holdfast_checkpoint::Engine;
+use holdfast_control::context::{NodeKeeper, Shared};
+use holdfast_job::voter::Server;
+use holdfast_job::{Jobs, Parts};
+
+use super::bootstrap::Beginning;
+
+pub(super) fn start(
+    shared: &Shared,
+    beginning: &Beginning,
+    runs: &Path,
+    keeper: &Arc<NodeKeeper>,
+    engine: Arc<Engine>,
+    server: &Server,
+) -> io::Result<Arc<Jobs>> {
+    let (keeper, clock) = (Arc::downgrade(keeper), shared.clock.clone());
+    let permitted = move || {
+        let permit = keeper.upgrade().and_then(|keeper| keeper.permit());
+        permit.is_some_and(|permit| clock.boot_ms() < permit.until_ms)
+    };
+    let parts = Parts {
+        node: shared.me,
+        incarnation: shared.incarnation,
+        config: beginning.config.workloads.clone(),
+        state: shared.state.clone(),
+        permitted: Box::new(permitted),
+        propose: shared.propose.clone(),
+        transport: shared.transport.clone(),
+        engine,
+        egress: Arc::new(Reach {
+            networks: beginning.config.webhooks.networks.clone(),
+        }),
+        clock: shared.clock.clone(),
+        entropy: shared.entropy.clone(),
+        runtime: tokio::runtime::Handle::current(),
+        program: std::env::current_exe()?,
+        data: beginning.folder.root().canonicalize()?,
+        runs: runs.to_owned(),
+    };
+    Jobs::start(parts, server, shared.host.clone())
+}

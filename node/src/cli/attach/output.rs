@@ -1,0 +1,129 @@
+//! The output of an attached lease: one merged log, or standard output and standard error apart.
+
+use futures_util::FutureExt;
+use futures_util::future::select_all;
+use holdfast_client::stream::Log;
+use holdfast_client::wire::lease::LogLine;
+use holdfast_client::wire::log::{LogOptions, Stream};
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::id::LeaseId;
+
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::log::Printer;
+
+struct Source<'a> {
+    log: Log<'a>,
+    printer: Printer,
+    silent: bool,
+}
+
+/// What happened at one of the sources.
+pub(super) enum Next {
+    Line(LogLine),
+    End,
+    /// A partial line has held other ranks back for too long.
+    Overdue,
+}
+
+pub(super) struct Output<'a> {
+    sources: Vec<Source<'a>>,
+    gap: bool,
+}
+
+impl<'a> Output<'a> {
+    pub(super) fn new(lease: LeaseId, split: bool, client: &'a Client, json: bool) -> Self {
+        let source = |stream, printer| Source {
+            log: client.log(lease, true).with_options(LogOptions {
+                raw: !json,
+                stream,
+                ..LogOptions::default()
+            }),
+            printer,
+            silent: false,
+        };
+        let first = source(split.then_some(Stream::Stdout), Printer::new(lease));
+        let errors = split.then(|| source(Some(Stream::Stderr), Printer::of_errors(lease)));
+        Self {
+            sources: [first].into_iter().chain(errors).collect(),
+            gap: false,
+        }
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.sources.iter().all(|source| source.silent)
+    }
+
+    /// Whether part of a separately recorded stream was discarded before it could be read.
+    pub(super) fn has_gap(&self) -> bool {
+        self.gap && self.sources.len() > 1
+    }
+
+    /// Reads what was written after the output seemed to end.
+    pub(super) fn reopen(&mut self) {
+        for source in self.sources.iter_mut().filter(|source| source.silent) {
+            source.log.reopen();
+            source.silent = false;
+        }
+    }
+
+    /// Cancel-safe. Some source must not be silent.
+    pub(super) async fn next(&mut self) -> Result<(usize, Next), ClientError> {
+        let open = self.sources.iter_mut().enumerate().filter(|(_, source)| !source.silent);
+        let waits = open.map(|(at, Source { log, printer, .. })| {
+            let next = async move {
+                tokio::select! {
+                    biased;
+                    line = log.next() => Ok((at, line?.map_or(Next::End, Next::Line))),
+                    () = printer.overdue() => Ok((at, Next::Overdue)),
+                }
+            };
+            next.boxed_local()
+        });
+        select_all(waits).await.0
+    }
+
+    pub(super) async fn print(
+        &mut self,
+        (at, next): (usize, Next),
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        let source = &mut self.sources[at];
+        match next {
+            Next::Line(line) => {
+                let is_gap = line
+                    .note
+                    .as_ref()
+                    .is_some_and(|note| note.contains("bytes are missing"));
+                self.gap |= is_gap;
+                // Both streams carry the same notes about epochs and nodes.
+                match at == 0 || line.note.is_none() || is_gap {
+                    true => source.printer.print(&line, client, console).await,
+                    false => Ok(()),
+                }
+            }
+            Next::End => {
+                source.silent = true;
+                source.printer.flush(console)
+            }
+            Next::Overdue => source.printer.flush(console),
+        }
+    }
+
+    /// Prints a status line.
+    pub(super) fn tell(&mut self, text: &str, console: &mut Console<'_>) {
+        // An open line of standard output shares the screen with it only on a terminal.
+        let (first, last) = (console.is_terminal || self.sources.len() == 1, self.sources.len() - 1);
+        if first {
+            self.sources[0].printer.end_screen_line(console);
+        }
+        self.sources[last].printer.tell(text, console);
+    }
+
+    pub(super) fn finish(&mut self, console: &mut Console<'_>) -> Result<(), CliError> {
+        self.sources
+            .iter_mut()
+            .try_for_each(|source| source.printer.finish(console))
+    }
+}

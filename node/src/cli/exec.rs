@@ -1,0 +1,277 @@
+//! `holdfast exec`, interactive sessions, and this process's standard input as a workload's.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use holdfast_client::connection::{Receiver, Sender};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::job::{Control, Frame, NOT_STARTED, Size};
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::id::LeaseId;
+use reqwest::Method;
+use rustix::termios::{self, OptionalActions, Termios};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use super::console::Console;
+use super::error::CliError;
+use super::interrupt::{Interrupts, interrupted};
+use super::which::{self, Which};
+
+const DEFAULT_SHELL: [&str; 3] = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"];
+const READ_BYTES: usize = 64 << 10;
+/// Longest pause between two tries to connect to a lease that has not started.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A command to run in a lease.
+#[derive(Debug, Args)]
+pub struct ExecArgs {
+    /// Lease ID or name.
+    #[arg(value_parser = which::parse)]
+    lease: Which,
+    /// Node rank.
+    #[arg(long, default_value_t = 0)]
+    rank: u32,
+    /// Use a terminal; the default when stdin and stdout are terminals.
+    #[arg(long, short)]
+    tty: bool,
+    /// Use no terminal.
+    #[arg(long, short = 'T', conflicts_with = "tty")]
+    no_tty: bool,
+    /// Forward stdin, as is the default; overrides --no-stdin.
+    #[arg(long = "stdin", short = 'i', alias = "interactive", overrides_with = "no_stdin")]
+    _stdin: bool,
+    /// Do not read stdin.
+    #[arg(long, short)]
+    no_stdin: bool,
+    /// Program and arguments [default: a shell].
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+/// Whether standard input may have data, and can be read without stopping a background job.
+pub(super) fn has_input() -> bool {
+    let stdin = io::stdin();
+    if stdin.is_terminal() {
+        return termios::tcgetpgrp(&stdin).is_ok_and(|group| group == rustix::process::getpgrp());
+    }
+    let found = stdin
+        .as_fd()
+        .try_clone_to_owned()
+        .and_then(|fd| File::from(fd).metadata());
+    found.is_ok_and(|found| {
+        !found.file_type().is_char_device() || std::os::unix::fs::MetadataExt::rdev(&found) != rustix::fs::makedev(1, 3)
+    })
+}
+
+/// Sends what `from` has, and then the end of input, from a thread: a blocking read cannot be cancelled.
+pub(super) fn pump(mut from: impl Read + Send + 'static, to: mpsc::Sender<Frame>) {
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; READ_BYTES];
+        loop {
+            let count = from.read(&mut buffer).unwrap_or(0);
+            if to
+                .blocking_send(Frame::Stdin(Bytes::copy_from_slice(&buffer[..count])))
+                .is_err()
+                || count == 0
+            {
+                return;
+            }
+        }
+    });
+}
+
+/// Standard input, without the buffer that the console has locked.
+pub(super) fn raw_stdin() -> Result<File, CliError> {
+    io::stdin()
+        .as_fd()
+        .try_clone_to_owned()
+        .map(File::from)
+        .map_err(CliError::Io)
+}
+
+/// Sends `input` and passes each frame to `take`, until the server ends the connection or `take` returns false.
+pub(super) async fn relay(
+    (mut sender, mut receiver): (Sender, Receiver),
+    mut input: mpsc::Receiver<Frame>,
+    mut take: impl AsyncFnMut(Frame) -> Result<bool, CliError>,
+) -> Result<u8, CliError> {
+    let send = async {
+        while let Some(frame) = input.recv().await
+            && sender.send(frame).await
+        {}
+        std::future::pending().await
+    };
+    let receive = async {
+        loop {
+            match receiver.next().await? {
+                Frame::Control(Control::Exit(code)) => return Ok(code),
+                Frame::Control(Control::Error(text)) => return Err(CliError::NotTaken(text)),
+                frame => match take(frame).await? {
+                    true => {}
+                    false => return Ok(0),
+                },
+            }
+        }
+    };
+    tokio::select! { never = send => never, ended = receive => ended }
+}
+
+/// Connects as soon as the lease runs, and passes on why it does not yet.
+pub(super) async fn connect(
+    client: &Client,
+    lease: LeaseId,
+    rank: u32,
+    first: Control,
+    mut waiting: impl FnMut(&str),
+) -> Result<(Sender, Receiver), ClientError> {
+    let (mut pause, mut told) = (WAIT_MAX / 32, String::new());
+    loop {
+        match client.connect(lease, rank, first.clone()).await {
+            Err(error) if error.problem().is_some_and(|problem| problem.code == NOT_STARTED) => {}
+            connected => return connected,
+        }
+        if pause == WAIT_MAX {
+            let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await?.body;
+            let reason = view
+                .waits_because
+                .or(view.progress)
+                .filter(|reason| !reason.is_empty())
+                .unwrap_or(view.status);
+            if reason != told {
+                waiting(&format!("Waiting for {lease}: {reason}"));
+                told = reason;
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = WAIT_MAX.min(pause * 2);
+    }
+}
+
+/// Forwards standard input to a lease. False if the workload may have seen only part of it.
+pub(super) async fn forward_stdin(lease: LeaseId, client: &Client) -> bool {
+    let connection = match connect(client, lease, 0, Control::Stdin, |_| {}).await {
+        Ok(connection) => connection,
+        Err(error) => return error.problem().is_some_and(|problem| problem.code == "lease-ended"),
+    };
+    let (to, input) = mpsc::channel(4);
+    let Ok(stdin) = raw_stdin() else { return false };
+    pump(stdin, to);
+    // Typed input has no end that could be missed.
+    relay(connection, input, async |_| Ok(true)).await.is_ok() || io::stdin().is_terminal()
+}
+
+/// Puts the terminal into raw mode until it is dropped.
+struct RawMode(Termios);
+
+impl RawMode {
+    fn enter() -> Option<Self> {
+        let before = termios::tcgetattr(io::stdin()).ok()?;
+        let mut raw = before.clone();
+        raw.make_raw();
+        termios::tcsetattr(io::stdin(), OptionalActions::Drain, &raw)
+            .ok()
+            .map(|()| Self(before))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        // The terminal may be gone.
+        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Drain, &self.0);
+    }
+}
+
+fn size() -> Size {
+    let found = termios::tcgetwinsize(io::stdin()).ok().filter(|size| size.ws_col > 0);
+    found.map_or(Size { rows: 24, columns: 80 }, |size| Size {
+        rows: size.ws_row,
+        columns: size.ws_col,
+    })
+}
+
+async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let tty = args.tty || (!args.no_tty && !args.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal());
+    let command = if args.command.is_empty() {
+        DEFAULT_SHELL.map(str::to_owned).into()
+    } else {
+        args.command
+    };
+    let terminal = tty.then(|| ((console.env)("TERM").unwrap_or_else(|| "xterm".to_owned()), size()));
+    let mut resized = signal(SignalKind::window_change()).map_err(CliError::Io)?;
+    let connection = connect(client, lease, args.rank, Control::Exec { command, terminal }, |text| {
+        console.tell(text)
+    })
+    .await?;
+    let (_raw, (to, input)) = (tty.then(RawMode::enter), mpsc::channel(4));
+    match args.no_stdin {
+        true => pump(io::empty(), to.clone()),
+        false => pump(raw_stdin()?, to.clone()),
+    }
+    tokio::spawn(async move {
+        while resized.recv().await.is_some() && to.send(Frame::Control(Control::Resize(size()))).await.is_ok() {}
+    });
+    relay(connection, input, async |frame| {
+        match frame {
+            Frame::Stdout(data) => console.print_bytes(&data)?,
+            Frame::Stderr(data) => console.err.write_all(&data).map_err(CliError::Io)?,
+            _ => {}
+        }
+        Ok(true)
+    })
+    .await
+}
+
+pub(super) async fn exec(args: ExecArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let (lease, mut interrupts) = (args.lease.find(client).await?, Interrupts::listen());
+    tokio::select! {
+        code = run(lease, args, client, console) => code,
+        code = interrupts.next() => Err(interrupted(code, format!("the command was hung up; {lease} is unaffected"))),
+    }
+}
+
+/// Runs a session's command and then releases its lease. `None` if the lease ended before it could start.
+pub(super) async fn session(
+    lease: LeaseId,
+    command: Vec<String>,
+    client: &Client,
+    console: &mut Console<'_>,
+    interrupts: &mut Interrupts,
+) -> Result<Option<u8>, CliError> {
+    let stays =
+        format!("{lease} is still active: `holdfast exec {lease}` opens a shell, `holdfast release {lease}` ends it");
+    console.tell(&format!("Submitted {lease}; it is released when the session exits"));
+    let args = ExecArgs {
+        lease: Which::Id(lease),
+        rank: 0,
+        tty: false,
+        no_tty: false,
+        _stdin: true,
+        no_stdin: false,
+        command,
+    };
+    let ended = tokio::select! {
+        ended = run(lease, args, client, console) => ended,
+        code = interrupts.next() => return Err(interrupted(code, stays)),
+    };
+    let view: LeaseView = client
+        .get(&format!("/v1/leases/{lease}"))
+        .await
+        .inspect_err(|_| console.tell(&stays))?
+        .body;
+    if view.end_reason.is_some() {
+        return Ok(None);
+    }
+    let code = ended.inspect_err(|_| console.tell(&stays))?;
+    client
+        .command::<Applied>(Method::DELETE, &format!("/v1/leases/{lease}"), &serde_json::json!({}))
+        .await?;
+    console.tell(&format!("Released {lease}"));
+    Ok(Some(code))
+}

@@ -1,0 +1,242 @@
+//! The flags for a lease's image, secrets and data.
+
+pub(super) mod text;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_proto::image::Image;
+use holdfast_proto::job::{Input, Job, Output, Volume, relative_parts, split_url};
+use holdfast_proto::setting::is_variable_name;
+use holdfast_proto::time::Span;
+
+use super::console::Console;
+use super::error::CliError;
+
+/// Image, secrets and data.
+#[derive(Debug, Args)]
+pub struct JobArgs {
+    /// Run in a container: a catalog name (see `holdfast image list`), a registry reference, or a local .tar archive.
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    image: Option<String>,
+    /// Set this secret as an environment variable (see `holdfast secret set`); repeatable.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    secret: Vec<String>,
+    /// Read environment variables from a file of NAME=VALUE lines; repeatable.
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Download an object or a prefix before the start; repeatable.
+    #[arg(long, value_name = "s3://BUCKET/KEY:PATH", value_parser = input)]
+    input: Vec<Input>,
+    /// Keep a path: in another zone at the end, or in a bucket periodically and at the end; repeatable.
+    #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output)]
+    output: Vec<Output>,
+    /// Copy each checkpoint to a bucket too; implies --checkpoints.
+    #[arg(long, value_name = "s3://BUCKET/PREFIX", value_parser = url)]
+    checkpoint_mirror: Option<String>,
+    /// Time between two uploads to buckets [default: 1m].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    sync_interval: Option<Span>,
+    /// Mount a host directory that the operator shares; repeatable.
+    #[arg(long, short, value_name = "HOST[:PATH][:ro|rw]", value_parser = volume)]
+    volume: Vec<Volume>,
+}
+
+fn url(text: &str) -> Result<String, String> {
+    let text = text
+        .strip_prefix("S3://")
+        .map_or_else(|| text.to_owned(), |rest| format!("s3://{rest}"));
+    split_url(&text).ok_or("expected a URL such as s3://bucket/prefix")?;
+    Ok(text)
+}
+
+fn path(text: &str) -> Result<String, String> {
+    let text = text.strip_prefix("/workspace/").unwrap_or(text);
+    let valid = !text.is_empty() && relative_parts(text).is_some();
+    valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| "the path must be relative to the working directory, without `..`".to_owned())
+}
+
+fn input(text: &str) -> Result<Input, String> {
+    // The last colon, because a key may contain some.
+    let (source, target) = text
+        .rsplit_once(':')
+        .filter(|(source, _)| source.contains("://"))
+        .unwrap_or((text, ""));
+    let url = url(source)?;
+    let name = url.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    Ok(Input {
+        path: path(if target.is_empty() { name } else { target })?,
+        url,
+    })
+}
+
+fn output(text: &str) -> Result<Output, String> {
+    match text.find("://").map(|scheme_end| text[..scheme_end].rfind(':')) {
+        None => Ok(Output {
+            path: path(text)?,
+            url: None,
+        }),
+        Some(Some(at)) => Ok(Output {
+            path: path(&text[..at])?,
+            url: Some(url(&text[at + 1..])?),
+        }),
+        Some(None) => Err("expected the path first: PATH:s3://BUCKET/KEY".to_owned()),
+    }
+}
+
+fn volume(text: &str) -> Result<Volume, String> {
+    let mut parts: Vec<_> = text.split(':').collect();
+    let writable = parts
+        .pop_if(|mode| ["ro", "rw"].contains(mode))
+        .map(|mode| mode == "rw");
+    match parts[..] {
+        [source @ target] | [source, target] if source.starts_with('/') && target.starts_with('/') => Ok(Volume {
+            source: source.to_owned(),
+            target: target.to_owned(),
+            writable,
+        }),
+        _ => Err("expected absolute paths, such as /mnt/datasets:/data:ro".to_owned()),
+    }
+}
+
+impl JobArgs {
+    /// The local file that `--image` names, if it names one.
+    pub(super) fn archive(&self) -> Option<PathBuf> {
+        let image = self.image.as_deref()?;
+        let prefixed = ["oci-archive:", "docker-archive:"]
+            .iter()
+            .find_map(|prefix| image.strip_prefix(prefix));
+        let is_file =
+            image.starts_with(['/', '.']) || [".tar", ".tar.gz", ".tgz"].iter().any(|end| image.ends_with(end));
+        prefixed.or(is_file.then_some(image)).map(PathBuf::from)
+    }
+
+    /// The variables of the `--env-file`s.
+    pub(super) fn environment(&self, console: &Console<'_>) -> Result<Vec<(String, String)>, CliError> {
+        let read = |file: &PathBuf| {
+            text::variables(&text::read(file)?, console.env)
+                .map_err(|why| CliError::Usage(format!("{}: {why}", file.display())))
+        };
+        Ok(self.env_file.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat())
+    }
+
+    pub(super) fn job(self) -> Result<Job, CliError> {
+        // The parser's own error would repeat a value that was pasted here by mistake.
+        if !self.secret.iter().all(|name| is_variable_name(name)) {
+            return Err(CliError::Usage(
+                "--secret takes a name; store its value with `holdfast secret set NAME`".to_owned(),
+            ));
+        }
+        let file_name = self
+            .archive()
+            .and_then(|file| Some(file.file_name()?.to_string_lossy().into_owned()));
+        let job = Job {
+            image: file_name.or(self.image).map(|name| Image {
+                name,
+                ..Image::default()
+            }),
+            secrets: self.secret,
+            inputs: self.input,
+            outputs: self.output,
+            checkpoint_mirror: self.checkpoint_mirror,
+            sync_interval: self.sync_interval,
+            volumes: self.volume,
+            ..Job::default()
+        };
+        if job.sync_interval.is_some() && job.urls().count() == job.inputs.len() {
+            return Err(CliError::Usage(
+                "--sync-interval needs --output PATH:s3://… or --checkpoint-mirror".to_owned(),
+            ));
+        }
+        Ok(job)
+    }
+}
+
+/// The rows of `holdfast show`.
+pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 7] {
+    let job = lease.job.clone().unwrap_or_default();
+    let list = |items: Vec<String>| items.join(", ");
+    let output = |output: &Output| {
+        output
+            .url
+            .as_ref()
+            .map_or_else(|| output.path.clone(), |url| format!("{}:{url}", output.path))
+    };
+    let image = |image: &Image| {
+        image
+            .pinned
+            .as_ref()
+            .map_or_else(|| image.name.clone(), |pinned| format!("{} ({pinned})", image.name))
+    };
+    [
+        ("image", job.image.as_ref().map(image).unwrap_or_default()),
+        ("secrets", job.secrets.join(", ")),
+        (
+            "inputs",
+            list(
+                job.inputs
+                    .iter()
+                    .map(|input| format!("{}:{}", input.url, input.path))
+                    .collect(),
+            ),
+        ),
+        ("outputs", list(job.outputs.iter().map(output).collect())),
+        ("checkpoint mirror", job.checkpoint_mirror.clone().unwrap_or_default()),
+        (
+            "volumes",
+            list(
+                job.volumes
+                    .iter()
+                    .map(|volume| format!("{}:{}", volume.source, volume.target))
+                    .collect(),
+            ),
+        ),
+        ("progress", lease.progress.clone().unwrap_or_default()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inputs_outputs_and_volumes_split_at_the_right_colon() {
+        for (text, url, path) in [
+            ("s3://b/data/:in", "s3://b/data/", "in"),
+            ("s3://b/12:00/a.csv:./a.csv", "s3://b/12:00/a.csv", "./a.csv"),
+            ("S3://b/sets/train/", "s3://b/sets/train/", "train"),
+        ] {
+            assert_eq!(
+                input(text).unwrap(),
+                Input {
+                    url: url.to_owned(),
+                    path: path.to_owned()
+                }
+            );
+        }
+        let to_bucket = output("/workspace/a:b:s3://b/12:00").unwrap();
+        assert_eq!(
+            (&*to_bucket.path, to_bucket.url.as_deref()),
+            ("a:b", Some("s3://b/12:00"))
+        );
+        assert_eq!(output("out/").unwrap().url, None);
+        let shared = volume("/mnt/data:ro").unwrap();
+        assert_eq!((&*shared.target, shared.writable), ("/mnt/data", Some(false)));
+        assert_eq!(volume("/mnt/data:/data").unwrap().target, "/data");
+        assert!(
+            ["s3://b/k:../x", "gs://b/k:x", "s3://b/../k:x", "s3://a@b/k:x"]
+                .iter()
+                .all(|text| input(text).is_err())
+        );
+        assert!(
+            ["/etc", "../x", "s3://b/k", ""]
+                .iter()
+                .all(|text| output(text).is_err())
+        );
+        assert!(volume("data:/data").is_err());
+    }
+}

@@ -1,0 +1,217 @@
+//! `holdfast run`: a lease that starts in a copy of the current directory, and its job file.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command};
+use holdfast_client::Client;
+use toml::de::{DeTable, DeValue as Value};
+
+use super::console::Console;
+use super::error::CliError;
+use super::job::text;
+use super::lease::{self, LeaseArgs, Run};
+
+pub(super) const RUN_HELP: &str = "\
+Uploads the files that .gitignore and .holdfastignore do not exclude, then behaves as `holdfast lease`, except that the \
+workload's stdout and stderr stay separate and stdin is forwarded to rank 0.
+
+A job file has the long flags as keys, and `gpus` and `command`; flags on the command line win:
+  gpus = \"8xh100\"
+  for = \"2h\"
+  secret = [\"HF_TOKEN\"]
+  command = [\"torchrun\", \"train.py\"]";
+
+/// What to upload, lease and run.
+#[derive(Debug, Args)]
+pub struct RunArgs {
+    /// Read options from a TOML job file.
+    #[arg(long, short)]
+    file: Option<PathBuf>,
+    /// Start in an empty directory; implied by --folder.
+    #[arg(long)]
+    no_upload: bool,
+    /// Print no status lines, so that stderr is the workload's alone.
+    #[arg(long, short)]
+    quiet: bool,
+    #[command(flatten)]
+    lease: LeaseArgs,
+}
+
+pub(super) async fn run(args: RunArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let project = (!args.no_upload && args.lease.folder.is_none()).then(std::env::current_dir);
+    let run = Run {
+        project: project.transpose().map_err(CliError::Io)?,
+        quiet: args.quiet,
+    };
+    lease::submit(args.lease, Some(run), client, console).await
+}
+
+/// Adds the options of `run --file` to the command line, so that one parser checks both. Other commands pass unchanged.
+pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
+    if !arguments.iter().any(|word| word == "run") {
+        return Ok(arguments);
+    }
+    let root = root.mut_subcommand("run", |run| run.mut_args(|arg| arg.required(false)));
+    let matches = root.clone().try_get_matches_from(&arguments).ok();
+    let given = matches.as_ref().and_then(|matches| matches.subcommand_matches("run"));
+    let (Some(given), Some(run)) = (given, root.find_subcommand("run")) else {
+        return Ok(arguments);
+    };
+    let Some(file) = given.get_one::<PathBuf>("file") else {
+        return Ok(arguments);
+    };
+    let invalid = |why: String| CliError::Usage(format!("{}: {why}", file.display()));
+    let source = text::read(file)?;
+    let table = DeTable::parse(&source).map_err(|error| {
+        let line = source[..error.span().map_or(0, |span| span.start)]
+            .matches('\n')
+            .count()
+            + 1;
+        invalid(format!("line {line}: {}", error.message()))
+    })?;
+    let (mut options, mut command) = (Vec::new(), Vec::new());
+    for (key, value) in table.get_ref() {
+        let (key, value) = (key.get_ref(), value.get_ref());
+        let arg = find(run, key).ok_or_else(|| invalid(format!("unknown key `{key}`; see `holdfast run --help`")))?;
+        let words = words(run, arg, value, given).map_err(|why| invalid(format!("`{key}`: {why}")))?;
+        if arg.is_last_set() { &mut command } else { &mut options }.extend(words.into_iter().map(OsString::from));
+    }
+    // The file's repeatable options come first, so that the command line's override them.
+    let after_run = arguments
+        .iter()
+        .skip(1)
+        .position(|word| word == "run")
+        .map_or(arguments.len(), |at| at + 2);
+    arguments.splice(after_run..after_run, options);
+    if !command.is_empty() {
+        arguments.pop_if(|last| last == "--");
+        arguments.extend([OsString::from("--")].into_iter().chain(command));
+    }
+    Ok(arguments)
+}
+
+/// Finds a flag by a key in any case, with dashes or underscores, singular or plural.
+fn find<'a>(run: &'a Command, key: &str) -> Option<&'a Arg> {
+    let key = key.to_lowercase().replace('_', "-");
+    let key = match &*key {
+        "gpus" | "gpu" => "devices",
+        "duration" => "for",
+        "environment" => "env",
+        key => key,
+    };
+    let named = |name: &str| {
+        let is = |arg: &&Arg| {
+            arg.get_long().unwrap_or(arg.get_id().as_str()) == name
+                || arg.get_all_aliases().is_some_and(|all| all.contains(&name))
+        };
+        run.get_arguments().find(is).filter(|arg| arg.get_id() != "file")
+    };
+    named(key).or_else(|| named(key.strip_suffix('s')?))
+}
+
+fn scalar(value: &Value<'_>) -> Result<String, String> {
+    match value {
+        Value::String(text) => Ok(text.to_string()),
+        Value::Integer(number) => Ok(number.to_string()),
+        // As written, so that a version such as 3.10 keeps its zero.
+        Value::Float(number) => Ok(number.as_str().to_owned()),
+        Value::Boolean(switch) => Ok(switch.to_string()),
+        Value::Datetime(time) => Ok(time.to_string()),
+        Value::Array(_) | Value::Table(_) => Err("expected a single value".to_owned()),
+    }
+}
+
+/// The command-line words for one key.
+fn words(run: &Command, arg: &Arg, value: &Value<'_>, given: &ArgMatches) -> Result<Vec<String>, String> {
+    let repeats = matches!(arg.get_action(), ArgAction::Append);
+    if (!repeats || arg.is_last_set()) && given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine) {
+        return Ok(Vec::new());
+    }
+    let flag = arg.get_long().map(|long| format!("--{long}"));
+    let values = match value {
+        Value::Boolean(on) if !arg.get_action().takes_values() => return Ok(Vec::from_iter(flag.filter(|_| *on))),
+        _ if !arg.get_action().takes_values() => return Err("expected true or false".to_owned()),
+        Value::String(script) if arg.is_last_set() => vec!["sh".to_owned(), "-c".to_owned(), script.to_string()],
+        Value::Array(items) if repeats => items
+            .iter()
+            .map(|item| scalar(item.get_ref()))
+            .collect::<Result<_, _>>()?,
+        Value::Table(pairs) if repeats && !arg.is_last_set() => pairs
+            .iter()
+            .map(|(name, value)| Ok(format!("{}={}", name.get_ref(), scalar(value.get_ref())?)))
+            .collect::<Result<_, String>>()?,
+        single => vec![scalar(single)?],
+    };
+    let words: Vec<_> = values
+        .iter()
+        .map(|value| {
+            flag.as_ref()
+                .map_or_else(|| value.clone(), |flag| format!("{flag}={value}"))
+        })
+        .collect();
+    // Checked here too, so that the error names the file and the key.
+    let alone = ["run".to_owned()]
+        .into_iter()
+        .chain(arg.is_last_set().then(|| "--".to_owned()))
+        .chain(words.clone());
+    match run.clone().try_get_matches_from(alone) {
+        Ok(_) => Ok(words),
+        Err(error) => Err(error
+            .to_string()
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .trim_start_matches("error: ")
+            .to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn expanded(file: &str, typed: &str) -> Result<String, String> {
+        let job = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&job, file).unwrap();
+        let name = job.path().display().to_string();
+        let arguments = format!("holdfast --json run -f {name} {typed}")
+            .split_whitespace()
+            .map(OsString::from)
+            .collect();
+        let words = expand_file(crate::cli::help::command(), arguments).map_err(|error| error.to_string())?;
+        crate::cli::help::command().try_get_matches_from(&words).unwrap();
+        Ok(words[3..]
+            .join("|".as_ref())
+            .to_string_lossy()
+            .replace(&format!("-f|{name}|"), ""))
+    }
+
+    #[test]
+    fn a_job_file_adds_what_the_command_line_leaves_open() {
+        let file = "gpus = '8xh100'\nfor = '2h'\nSecrets = ['A', 'B']\ncheckpoints = true\nrdma = false\ncommand = 'a && b'\n[env]\nLR = 0.10";
+        assert_eq!(
+            expanded(file, "").unwrap(),
+            "--secret=A|--secret=B|--checkpoints|--env=LR=0.10|--for=2h|8xh100|--|sh|-c|a && b"
+        );
+        assert_eq!(
+            expanded(file, "1xt4 --for 5m -e LR=1 -- ls").unwrap(),
+            "--secret=A|--secret=B|--checkpoints|--env=LR=0.10|1xt4|--for|5m|-e|LR=1|--|ls"
+        );
+    }
+
+    #[test]
+    fn a_mistake_in_a_job_file_is_located() {
+        for (file, error) in [
+            ("gpus = '1xt4'\nfor = 2h", "line 2"),
+            ("imgae = 'pytorch'", "unknown key `imgae`"),
+            ("for = 'soon'", "`for`: invalid value 'soon'"),
+            ("checkpoints = 'yes'", "`checkpoints`: expected true or false"),
+            ("image = ['a', 'b']", "`image`: expected a single value"),
+        ] {
+            let told = expanded(file, "").unwrap_err();
+            assert!(told.contains(error), "{told}");
+        }
+    }
+}

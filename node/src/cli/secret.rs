@@ -1,0 +1,119 @@
+//! `holdfast secret`: sets, lists and removes a tenant's secrets.
+
+use std::io::{self, Read};
+
+use clap::{Args, Subcommand};
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::job::{SecretList, SecretOrder};
+use holdfast_proto::id::Name;
+use holdfast_proto::setting::{SECRET_BYTES_MAX, is_variable_name};
+use reqwest::Method;
+use rustix::termios::{self, LocalModes, OptionalActions};
+
+use super::console::Console;
+use super::error::CliError;
+use super::job::text;
+
+/// What to do with secrets.
+#[derive(Debug, Subcommand)]
+pub enum SecretCommand {
+    /// Store a secret; `--secret NAME` sets it as an environment variable.
+    #[command(alias = "create")]
+    Set {
+        /// Variable name, such as HF_TOKEN, or NAME=VALUE.
+        name: String,
+        /// Its value, up to 32 KiB [default: read from stdin, which keeps it out of the shell's history].
+        #[arg(allow_hyphen_values = true)]
+        value: Option<String>,
+        /// Whose secret.
+        #[command(flatten)]
+        of: Owner,
+    },
+    /// List the names of secrets.
+    #[command(alias = "ls")]
+    List(Owner),
+    /// Remove a secret.
+    #[command(aliases = ["rm", "delete"])]
+    Remove {
+        /// Its name.
+        name: String,
+        /// Whose secret.
+        #[command(flatten)]
+        of: Owner,
+    },
+}
+
+/// Whose secrets.
+#[derive(Debug, Args)]
+pub struct Owner {
+    /// Tenant, for an operator [default: the token's, or `default`].
+    #[arg(long)]
+    tenant: Option<Name>,
+}
+
+impl Owner {
+    fn path(&self, name: Option<&str>) -> Result<String, CliError> {
+        if name.is_some_and(|name| !is_variable_name(name)) {
+            return Err(CliError::Usage(
+                "a secret's name must be a variable name, such as HF_TOKEN".to_owned(),
+            ));
+        }
+        let query = self.tenant.as_ref().map(|tenant| format!("?tenant={tenant}"));
+        Ok(format!(
+            "/v1/secrets{}{}",
+            name.map(|name| format!("/{name}")).unwrap_or_default(),
+            query.unwrap_or_default()
+        ))
+    }
+}
+
+/// Reads one line without echo from a terminal, or everything from a pipe, less its last line end.
+fn read_value(name: &str, console: &mut Console<'_>) -> Result<String, CliError> {
+    let (mut bytes, limit) = (Vec::new(), 2 * SECRET_BYTES_MAX as u64 + 8);
+    let read = match termios::tcgetattr(io::stdin()).ok().filter(|_| console.is_terminal) {
+        Some(before) => {
+            let mut silent = before.clone();
+            silent.local_modes = (silent.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+            let set = |modes| termios::tcsetattr(io::stdin(), OptionalActions::Now, modes).map_err(io::Error::from);
+            let read = set(&silent)
+                .and_then(|()| write!(console.err, "{name}: "))
+                .and_then(|()| console.input.read_until(b'\n', &mut bytes));
+            set(&before).and(read)
+        }
+        None => (&mut console.input).take(limit).read_to_end(&mut bytes),
+    };
+    read.map_err(CliError::Io)?;
+    let text = text::decode(&bytes)
+        .ok_or_else(|| CliError::Usage("a secret must be text; encode binary data with base64".to_owned()))?;
+    match text.strip_suffix("\r\n").or(text.strip_suffix('\n')).unwrap_or(&text) {
+        "" => Err(CliError::Usage(format!("stdin had no value for {name}"))),
+        value => Ok(value.to_owned()),
+    }
+}
+
+pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    match command {
+        SecretCommand::Set { name, value, of } => {
+            let joined = name.split_once('=').filter(|_| value.is_none());
+            let (name, value) = joined.map_or((&*name, value.as_deref()), |(name, value)| (name, Some(value)));
+            let path = of.path(Some(name))?;
+            let value = value
+                .filter(|value| *value != "-")
+                .map_or_else(|| read_value(name, console), |value| Ok(value.to_owned()))?;
+            let done: Applied = client.command(Method::PUT, &path, &SecretOrder { value }).await?.body;
+            console.show(&done, |_, _| format!("secret {name} set"))
+        }
+        SecretCommand::List(of) => {
+            let list: SecretList = client.get(&of.path(None)?).await?.body;
+            console.show(&list, |_, list| list.secrets.join("\n"))
+        }
+        SecretCommand::Remove { name, of } => {
+            let done: Applied = client
+                .command(Method::DELETE, &of.path(Some(&name))?, &serde_json::json!({}))
+                .await?
+                .body;
+            console.show(&done, |_, _| format!("secret {name} removed"))
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Sends a project directory or an image archive: only the chunks that the node lacks.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use holdfast_client::Client;
+use holdfast_client::wire::job::{CHUNKS_BYTES_MAX, UploadOrder, UploadStatus};
+use holdfast_job::stored_as;
+use holdfast_job::tree::{Entry, Kind};
+use holdfast_proto::checkpoint::{Chunk, Shard};
+use holdfast_proto::id::Name;
+use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, UPLOAD_BYTES_MAX};
+use holdfast_transfer::manifest::digest_of;
+use reqwest::Method;
+
+use super::console::Console;
+use super::error::CliError;
+use super::render;
+
+/// The file and offset of each chunk.
+type Places<'a> = BTreeMap<Chunk, (&'a Path, u64)>;
+
+const IGNORE_FILE: &str = ".holdfastignore";
+/// Bytes in one request: enough to amortize its fsync, and few enough for a slow uplink to send them in time.
+const BATCH_BYTES: usize = CHUNKS_BYTES_MAX / 4;
+/// The node holds chunks for ten minutes after it was last told of them.
+const ROUND_MS: u64 = 5 * 60_000;
+
+pub(super) struct Upload {
+    /// Each entry with its local path.
+    files: Vec<(PathBuf, Entry)>,
+}
+
+fn describe(local: &Path, path: PathBuf, found: &fs::Metadata) -> io::Result<Option<(PathBuf, Entry)>> {
+    let kind = match found.file_type() {
+        kind if kind.is_file() => Kind::File(found.len()),
+        kind if kind.is_dir() => Kind::Directory,
+        kind if kind.is_symlink() => Kind::Link(local.read_link()?),
+        _ => return Ok(None),
+    };
+    if path.to_str().is_none() {
+        return Err(io::Error::other(format!(
+            "the name is not UTF-8; rename it, or list it in {IGNORE_FILE}"
+        )));
+    }
+    let modified_s = u64::try_from(found.mtime()).unwrap_or(0);
+    Ok(Some((
+        local.to_owned(),
+        Entry {
+            path,
+            mode: found.mode() & 0o777,
+            modified_s,
+            kind,
+        },
+    )))
+}
+
+fn bytes_of(entry: &Entry) -> u64 {
+    if let Kind::File(bytes) = entry.kind { bytes } else { 0 }
+}
+
+impl Upload {
+    pub(super) fn of_project(directory: &Path, console: &Console<'_>) -> Result<Self, CliError> {
+        let home = (console.env)("HOME").and_then(|home| Path::new(&home).canonicalize().ok());
+        if directory.parent().is_none() || Some(directory) == home.as_deref() {
+            let advice = "run this in a project directory, or pass --no-upload";
+            return Err(CliError::Usage(format!(
+                "not uploading {}, which may hold your keys; {advice}",
+                directory.display()
+            )));
+        }
+        // Outside a repository, the directories above have no say.
+        let in_repository = directory.ancestors().any(|above| above.join(".git").exists());
+        let mut walk = ignore::WalkBuilder::new(directory);
+        walk.hidden(false)
+            .ignore(false)
+            .git_global(false)
+            .parents(in_repository)
+            .require_git(in_repository);
+        walk.add_custom_ignore_filename(IGNORE_FILE)
+            .filter_entry(|entry| entry.file_name() != ".git")
+            .sort_by_file_name(Ord::cmp);
+        let mut upload = Self { files: Vec::new() };
+        for entry in walk.build().take(FILES_MAX + 2) {
+            let entry = entry.map_err(|error| CliError::Io(io::Error::other(error)))?;
+            // An ignore file that is half understood would upload what it was meant to exclude.
+            if let Some(error) = entry.error() {
+                return Err(CliError::Usage(error.to_string()));
+            }
+            let local = entry.path();
+            let path = local.strip_prefix(directory).unwrap_or(local).to_owned();
+            let described = local.symlink_metadata().and_then(|found| describe(local, path, &found));
+            upload
+                .files
+                .extend(described.map_err(CliError::at(local))?.filter(|_| entry.depth() > 0));
+        }
+        upload.within_limits(&format!(
+            "exclude files in {IGNORE_FILE}, and pass data with --input or --volume"
+        ))
+    }
+
+    pub(super) fn of_file(file: &Path) -> Result<Self, CliError> {
+        let found = file.metadata().map_err(CliError::at(file))?;
+        if !found.is_file() {
+            return Err(CliError::Usage(format!("{} is not an image archive", file.display())));
+        }
+        // Only the content counts, so that a copy of the archive finds the cached image.
+        let entry = Entry {
+            path: "image.tar".into(),
+            mode: 0o644,
+            modified_s: 0,
+            kind: Kind::File(found.len()),
+        };
+        Self {
+            files: vec![(file.to_owned(), entry)],
+        }
+        .within_limits("push the image to a registry")
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, entry)| bytes_of(entry)).sum()
+    }
+
+    fn within_limits(self, advice: &str) -> Result<Self, CliError> {
+        let (bytes, limit) = (render::size(self.bytes()), render::size(UPLOAD_BYTES_MAX));
+        let problem = match self.files.iter().max_by_key(|(_, entry)| bytes_of(entry)) {
+            _ if self.files.len() > FILES_MAX => format!("has more than {FILES_MAX} files"),
+            Some((largest, _)) if self.bytes() > UPLOAD_BYTES_MAX => format!(
+                "is {bytes}, and the limit is {limit} (largest file: {})",
+                largest.display()
+            ),
+            _ => return Ok(self),
+        };
+        Err(CliError::Usage(format!("the upload {problem}; {advice}")))
+    }
+
+    /// Returns the list for the node, and where each chunk is.
+    fn hash(&self, console: &mut Console<'_>) -> Result<(UploadOrder, Places<'_>), CliError> {
+        let (mut order, mut places, mut data) = (UploadOrder::default(), BTreeMap::new(), Vec::new());
+        let (total, mut done) = (self.bytes() / CHUNK_BYTES as u64, 0);
+        for (local, entry) in &self.files {
+            let file = (bytes_of(entry) > 0)
+                .then(|| File::open(local))
+                .transpose()
+                .map_err(CliError::at(local))?;
+            let mut chunks = Vec::new();
+            for (file, offset) in file.iter().cycle().zip((0..bytes_of(entry)).step_by(CHUNK_BYTES)) {
+                data.clear();
+                file.take(CHUNK_BYTES as u64)
+                    .read_to_end(&mut data)
+                    .map_err(CliError::at(local))?;
+                let chunk = Chunk {
+                    digest: digest_of(&data),
+                    bytes: data.len() as u32,
+                };
+                chunks.extend(Some(chunk).filter(|chunk| chunk.bytes > 0));
+                places.insert(chunk, (local.as_path(), offset));
+                if data.len() == CHUNK_BYTES {
+                    done += 1;
+                    console.progress("Scanning", done, total as usize);
+                }
+            }
+            order.entries.push(stored_as(entry, chunks));
+        }
+        console.progress("Scanning", 1, 1);
+        Ok((order, places))
+    }
+
+    /// Returns the upload once it has been replicated.
+    pub(super) async fn send(
+        &self,
+        tenant: Option<&Name>,
+        quiet: bool,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<Shard, CliError> {
+        let (order, places) = self.hash(console)?;
+        let list = serde_json::to_vec(&order).map_err(|error| CliError::Io(error.into()))?;
+        let query = tenant.map(|tenant| format!("?tenant={tenant}")).unwrap_or_default();
+        let mut sent = 0;
+        loop {
+            let status: UploadStatus = client
+                .upload(Method::POST, &format!("/v1/uploads{query}"), list.clone())
+                .await?;
+            if let Some(upload) = status.upload {
+                let count = self
+                    .files
+                    .iter()
+                    .filter(|(_, entry)| entry.kind != Kind::Directory)
+                    .count();
+                let files = if count == 1 {
+                    "1 file".to_owned()
+                } else {
+                    format!("{count} files")
+                };
+                if !quiet {
+                    console.tell(&format!(
+                        "Uploaded {files} ({}, {} new)",
+                        render::size(self.bytes()),
+                        render::size(sent as u64)
+                    ));
+                }
+                return Ok(upload);
+            }
+            let mut missing: Vec<_> = status
+                .missing
+                .iter()
+                .filter_map(|chunk| Some((*places.get(chunk)?, *chunk)))
+                .collect();
+            missing.sort_unstable();
+            let total = sent + missing.iter().map(|(_, chunk)| chunk.bytes as usize).sum::<usize>();
+            let (mut batch, until_ms) = (Vec::new(), console.clock.boot_ms() + ROUND_MS);
+            for (index, ((local, offset), chunk)) in missing.iter().enumerate() {
+                batch.extend(chunk.bytes.to_be_bytes());
+                batch.extend(reread(local, *offset, *chunk).map_err(CliError::at(local))?);
+                sent += chunk.bytes as usize;
+                if batch.len() >= BATCH_BYTES || index + 1 == missing.len() {
+                    client
+                        .upload::<UploadStatus>(
+                            Method::PUT,
+                            &format!("/v1/uploads/chunks{query}"),
+                            std::mem::take(&mut batch),
+                        )
+                        .await?;
+                    console.progress("Uploading", sent, total);
+                    if console.clock.boot_ms() > until_ms {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn reread(local: &Path, offset: u64, chunk: Chunk) -> io::Result<Vec<u8>> {
+    let mut data = vec![0; chunk.bytes as usize];
+    let read = File::open(local)?.read_exact_at(&mut data, offset);
+    match read.is_ok() && digest_of(&data) == chunk.digest {
+        true => Ok(data),
+        false => Err(io::Error::other(format!(
+            "it changed during the upload; try again, or list it in {IGNORE_FILE}"
+        ))),
+    }
+}

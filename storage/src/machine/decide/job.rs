@@ -1,0 +1,165 @@
+//! Decides a lease's job options, secrets, catalog images and progress reports.
+
+use holdfast_proto::command::CreateLease;
+use holdfast_proto::fields::{Entity, Fields};
+use holdfast_proto::id::{Epoch, LeaseId, Name, TenantId};
+use holdfast_proto::image::{CATALOG_MAX, VARIANTS_MAX, Variant};
+use holdfast_proto::job::{Job, PATHS_MAX, is_mount_point, relative_parts, split_url};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX, Sealed, Setting, is_variable_name};
+use holdfast_proto::tenant::Principal;
+use holdfast_proto::time::Span;
+use holdfast_proto::version;
+
+use super::super::State;
+use super::super::draft::Draft;
+use super::attempt::{in_epoch, wrong_state};
+use super::{checkpoint, fields, shape};
+
+/// Above the ranges that `useradd` and systemd give to users and containers, and below 2^31.
+const FIRST_UID: u32 = 1_900_000_000;
+
+/// Tenants are never removed, so the next number is unused.
+pub(super) fn next_uid(state: &State) -> u32 {
+    let tenants = state
+        .tenants
+        .keys()
+        .map(|tenant| state.fields_of(&Entity::Tenant(tenant.clone())));
+    tenants
+        .filter_map(|fields| fields.uid)
+        .max()
+        .map_or(FIRST_UID, |uid| uid.saturating_add(1))
+}
+
+fn require(valid: bool, field: &str, given: &str, allowed: &str) -> Result<(), Rejection> {
+    shape::text(field, given)?;
+    valid
+        .then_some(())
+        .ok_or_else(|| shape::out_of_range(field, given, allowed))
+}
+
+pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<(), Rejection> {
+    shape::within("number of inputs", job.inputs.len(), 0..=PATHS_MAX)?;
+    shape::within("number of outputs", job.outputs.len(), 0..=PATHS_MAX)?;
+    shape::within("number of volumes", job.volumes.len(), 0..=PATHS_MAX)?;
+    shape::within("number of secrets", job.secrets.len(), 0..=SECRETS_MAX)?;
+    if let Some(interval) = job.sync_interval {
+        shape::within("sync interval", interval, Span::seconds(1)..=Span::seconds(86_400))?;
+    }
+    for name in &job.secrets {
+        let known = draft.state().secret(&create.tenant, name).is_some();
+        require(known, "secret", name, "set first, with `holdfast secret set`")?;
+    }
+    let inputs = job.inputs.iter().map(|input| &input.path);
+    for path in inputs.chain(job.outputs.iter().map(|output| &output.path)) {
+        let valid = !path.is_empty() && relative_parts(path).is_some();
+        require(valid, "path", path, "relative to the working directory, without `..`")?;
+    }
+    for url in job.urls() {
+        require(split_url(url).is_some(), "URL", url, "s3://BUCKET/KEY")?;
+    }
+    for volume in &job.volumes {
+        shape::text("volume", &volume.source)?;
+        require(
+            is_mount_point(&volume.target),
+            "volume target",
+            &volume.target,
+            "an absolute path outside /proc, /sys, /dev and /holdfast",
+        )?;
+    }
+    if let Some(image) = &job.image {
+        shape::text("image", &image.name)?;
+        require(
+            image.pinned.is_some() != image.archive.is_some(),
+            "image",
+            &image.name,
+            "pinned or uploaded",
+        )?;
+    }
+    if let Some(folder) = create
+        .workload
+        .folder
+        .as_ref()
+        .filter(|_| job.upload.is_some() || !job.inputs.is_empty())
+    {
+        return Err(shape::out_of_range("folder", folder, "absent with an upload or inputs"));
+    }
+    job.uploads()
+        .try_for_each(|shard| checkpoint::check_holders(draft, shard))
+}
+
+pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Result<(), Rejection> {
+    shape::level(draft.state().cluster.level, version::JOBS, "this setting")?;
+    let mut changed = Fields::default();
+    let entity = match setting {
+        Setting::Secret { tenant, name, sealed } => {
+            check_secret(draft, tenant, name, sealed.as_ref())?;
+            changed.secret = Some(Box::new(sealed.clone().unwrap_or_default()));
+            Entity::Secret(tenant.clone(), name.clone())
+        }
+        Setting::Image { name, variants } => {
+            check_image(draft.state(), name, variants)?;
+            changed.variants = Some(variants.clone());
+            Entity::Image(name.clone())
+        }
+        Setting::Progress { lease, epoch, text } => {
+            check_progress(draft, who, *lease, *epoch)?;
+            shape::text("progress", text)?;
+            changed.progress = Some(text.clone());
+            Entity::Lease(*lease)
+        }
+    };
+    fields::set(draft, entity, changed);
+    Ok(())
+}
+
+fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Sealed>) -> Result<(), Rejection> {
+    draft.tenant(tenant)?;
+    require(
+        is_variable_name(name),
+        "secret",
+        name,
+        "a variable name such as HF_TOKEN",
+    )?;
+    let exists = draft.state().secret(tenant, name).is_some();
+    let Some(sealed) = sealed else {
+        return require(exists, "secret", name, "one of `holdfast secret list`");
+    };
+    shape::text("key", &sealed.key)?;
+    shape::within(
+        "bytes of the encrypted secret",
+        sealed.data.len(),
+        1..=2 * SECRET_BYTES_MAX,
+    )?;
+    let count = draft.state().secrets_of(tenant).len() + usize::from(!exists);
+    shape::within("number of secrets", count, 0..=SECRETS_MAX)
+}
+
+fn check_image(state: &State, name: &Name, variants: &[Variant]) -> Result<(), Rejection> {
+    shape::name("image", name)?;
+    shape::within("number of variants", variants.len(), 0..=VARIANTS_MAX)?;
+    for variant in variants {
+        let ordered = variant.compute_min.unwrap_or(0) <= variant.compute_max.unwrap_or(u16::MAX);
+        require(ordered, "variant", &variant.requirements(), "an ascending range")?;
+        require(
+            !variant.reference.is_empty(),
+            "variant",
+            &variant.reference,
+            "an image reference",
+        )?;
+    }
+    let others = state.images().filter(|(other, _)| *other != name).count();
+    shape::within("number of images", others + 1, 0..=CATALOG_MAX)
+}
+
+fn check_progress(draft: &Draft, who: &Principal, id: LeaseId, epoch: Epoch) -> Result<(), Rejection> {
+    let lease = draft.lease(id)?;
+    in_epoch(&lease, epoch)?;
+    match who {
+        Principal::Node(node) if lease.nodes().all(|member| member != *node) => {
+            Err(Rejection::NotAMember { lease: id, node: *node })
+        }
+        _ if lease.status.is_ended() => Err(wrong_state(&lease, "an ended lease makes no progress")),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,172 @@
+//! Queries over sandboxes, secrets and the image catalog, and which nodes can run a lease.
+
+use std::fmt;
+
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
+use holdfast_proto::image::Variant;
+use holdfast_proto::job::Job;
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::setting::Sealed;
+
+use super::State;
+use super::state::Lease;
+
+/// What a lease needs of each of its nodes, beyond devices.
+#[derive(Debug, Clone, Copy)]
+pub struct HostNeeds<'a> {
+    /// Whose lease.
+    pub tenant: &'a TenantId,
+    /// Its devices.
+    pub request: &'a ResourceRequest,
+    /// Its image and volumes.
+    pub job: Option<&'a Job>,
+}
+
+/// Why a node cannot run a lease. The text continues "the node …".
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Unfit {
+    /// It has not reported whether it can run containers.
+    Unknown,
+    /// It cannot sandbox, and why.
+    Sandbox(String),
+    /// It cannot run images, and why.
+    Images(String),
+    /// The image does not exist for this CPU architecture.
+    Architecture(String),
+    /// The image does not support its GPUs or driver.
+    Variant,
+    /// This volume is not on its allow-list for the tenant.
+    Volume(String),
+}
+
+impl fmt::Display for Unfit {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown => write!(out, "has not reported that it can sandbox workloads"),
+            Self::Sandbox(why) => write!(out, "cannot sandbox workloads: {why}"),
+            Self::Images(why) => write!(out, "cannot run images: {why}"),
+            Self::Architecture(own) => write!(out, "is {own}, which the image does not support"),
+            Self::Variant => write!(out, "has a GPU or driver that the image does not support"),
+            Self::Volume(path) => write!(out, "does not share {path} with this tenant in this mode"),
+        }
+    }
+}
+
+impl State {
+    /// Returns the uid of a tenant's sandboxes, or `None` if the tenant is trusted.
+    #[must_use]
+    pub fn sandbox_uid(&self, tenant: &TenantId) -> Option<u32> {
+        let fields = self.fields_of(&Entity::Tenant(tenant.clone()));
+        fields.uid.filter(|_| fields.sandboxed == Some(true))
+    }
+
+    /// Returns a lease's code, image, secrets and data.
+    #[must_use]
+    pub fn job_of(&self, lease: LeaseId) -> Option<&Job> {
+        self.lease_fields(lease).job.as_deref()
+    }
+
+    /// Returns one of a tenant's secrets.
+    #[must_use]
+    pub fn secret(&self, tenant: &TenantId, name: &str) -> Option<&Sealed> {
+        self.fields_of(&Entity::Secret(tenant.clone(), name.to_owned()))
+            .secret
+            .as_deref()
+    }
+
+    /// Returns a tenant's secrets in name order.
+    #[must_use]
+    pub fn secrets_of(&self, tenant: &TenantId) -> Vec<(&str, &Sealed)> {
+        let first = Entity::Secret(tenant.clone(), String::new());
+        let own = self
+            .fields
+            .iter_from(&first)
+            .map_while(|(entity, fields)| match entity {
+                Entity::Secret(owner, name) if owner == tenant => Some((name.as_str(), fields.secret.as_deref()?)),
+                _ => None,
+            });
+        own.collect()
+    }
+
+    /// Returns the catalog entries that operators have set.
+    pub fn images(&self) -> impl Iterator<Item = (&Name, &[Variant])> {
+        self.fields.iter().filter_map(|(entity, fields)| match entity {
+            Entity::Image(name) => Some((name, fields.variants.as_deref()?)),
+            _ => None,
+        })
+    }
+
+    /// Returns what a lease needs of its nodes.
+    #[must_use]
+    pub fn needs_of<'a>(&'a self, lease: &'a Lease) -> HostNeeds<'a> {
+        HostNeeds {
+            tenant: &lease.requested.tenant,
+            request: &lease.requested.request,
+            job: self.job_of(lease.id()),
+        }
+    }
+
+    /// Whether a lease runs in a container.
+    #[must_use]
+    pub fn is_contained(&self, needs: HostNeeds<'_>) -> bool {
+        self.sandbox_uid(needs.tenant).is_some()
+            || needs
+                .job
+                .is_some_and(|job| job.image.is_some() || !job.volumes.is_empty())
+    }
+
+    /// Returns why a node cannot run a lease, if it cannot.
+    #[must_use]
+    pub fn unfit(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
+        if !self.is_contained(needs) {
+            return None;
+        }
+        let Some((host, containers)) = self
+            .host_of(node)
+            .and_then(|host| Some((host, host.containers.as_ref()?)))
+        else {
+            return Some(Unfit::Unknown);
+        };
+        let image = needs.job.and_then(|job| job.image.as_ref());
+        if let Some(why) = &containers.sandbox_problem
+            && (image.is_none() || self.sandbox_uid(needs.tenant).is_some())
+        {
+            return Some(Unfit::Sandbox(why.clone()));
+        }
+        let mut volumes = needs.job.into_iter().flat_map(|job| &job.volumes);
+        if let Some(volume) = volumes.find(|volume| containers.shares(needs.tenant, volume).is_none()) {
+            return Some(Unfit::Volume(volume.source.clone()));
+        }
+        let image = image?;
+        if let Some(why) = &containers.image_problem {
+            return Some(Unfit::Images(why.clone()));
+        }
+        if !image.architectures.is_empty() && !image.architectures.contains(&containers.architecture) {
+            return Some(Unfit::Architecture(containers.architecture.clone()));
+        }
+        let (variant, models) = (image.variant.as_ref()?, &needs.request.models);
+        let devices = self
+            .nodes
+            .get(&node)?
+            .inventory
+            .iter()
+            .flat_map(|inventory| &inventory.devices);
+        let mut accepted = devices.filter(|device| models.is_empty() || models.contains(&device.model));
+        let fits = variant.fits_driver(host.cuda_version.as_deref())
+            && accepted.all(|device| variant.fits_gpu(device.compute_capability));
+        (!fits).then_some(Unfit::Variant)
+    }
+
+    /// Returns the nodes that cannot run a lease, in ID order.
+    #[must_use]
+    pub fn unfit_nodes(&self, needs: HostNeeds<'_>) -> Vec<(NodeId, Unfit)> {
+        if !self.is_contained(needs) {
+            return Vec::new();
+        }
+        let nodes = self.present_nodes().map(|node| node.spec.node);
+        nodes
+            .filter_map(|node| Some((node, self.unfit(node, needs)?)))
+            .collect()
+    }
+}
