@@ -10,7 +10,9 @@ use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::event::RequestKey;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{LeaseId, NodeId, RequestId};
+use holdfast_proto::job::Job;
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan, ResourceRequest, Spread, Terms};
+use holdfast_proto::setting::{Sealed, Setting};
 use holdfast_proto::tenant::{Principal, Quota, Role};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::workload::Workload;
@@ -55,6 +57,8 @@ const LONG_LEASES: usize = 5;
 /// Most devices of a gang that fits a large cluster.
 const GANG_MAX: u64 = 1_000;
 
+const SECRET: &str = "TOKEN";
+
 /// See the module.
 #[derive(Debug)]
 pub struct Client {
@@ -62,6 +66,8 @@ pub struct Client {
     habit: Habit,
     /// How many times as large as usual the nodes are.
     scale: u64,
+    /// It uses secrets and switches the tenant between trusted and sandboxed.
+    sandboxes: bool,
     draws: Stream,
     serial: u64,
     leases: BTreeMap<LeaseId, ()>,
@@ -93,10 +99,15 @@ impl Client {
             number,
             habit,
             scale,
+            sandboxes: false,
             draws,
             serial: 0,
             leases: BTreeMap::new(),
         }
+    }
+
+    pub(crate) fn with_sandboxes(self, sandboxes: bool) -> Self {
+        Self { sandboxes, ..self }
     }
 
     fn principal(&self) -> Principal {
@@ -214,7 +225,9 @@ impl Client {
                 let devices_max = self.draws.between(24, 90) * self.scale;
                 let devices_max = u32::try_from(devices_max).unwrap_or(u32::MAX);
                 let (tenant, quota) = (setup::name(setup::TENANT), Quota { devices_max });
-                Command::SetTenant { tenant, quota }
+                let mut fields = Fields::default();
+                fields.sandboxed = self.sandboxes.then_some(!devices_max.is_multiple_of(4));
+                Command::SetTenant { tenant, quota }.with_fields(fields)
             }
             3 => Command::DrainNode {
                 node,
@@ -226,9 +239,12 @@ impl Client {
                 cordoned: self.draws.chance(150),
                 reason,
             },
-            _ => Command::Annotate {
-                subject: setup::name("chaos"),
-                text: format!("{}", self.draws.below(1_000)),
+            _ => match self.draws.below(1_000) {
+                number if self.sandboxes && number < 600 => set_secret(number),
+                number => Command::Annotate {
+                    subject: setup::name("chaos"),
+                    text: format!("{number}"),
+                },
             },
         }
     }
@@ -305,8 +321,29 @@ impl Client {
         fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
         fields.retries = (work_ms % 4 == 1).then_some(1);
         fields.keep_checkpoints = (saves && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
+        fields.job = (self.sandboxes && work_ms % 8 == 3).then(|| {
+            Box::new(Job {
+                secrets: vec![SECRET.to_owned()],
+                ..Job::default()
+            })
+        });
         fields.resume_from = self.leases.keys().next().copied().filter(|_| saves && work_ms % 7 == 1);
         fields
+    }
+}
+
+/// Sets the tenant's secret, or removes it one time in four.
+fn set_secret(number: u64) -> Command {
+    let sealed = Sealed {
+        key: "chaos".to_owned(),
+        data: number.to_string(),
+    };
+    Command::Set {
+        setting: Box::new(Setting::Secret {
+            tenant: setup::name(setup::TENANT),
+            name: SECRET.to_owned(),
+            sealed: (!number.is_multiple_of(4)).then_some(sealed),
+        }),
     }
 }
 
@@ -360,7 +397,7 @@ mod tests {
     use super::*;
 
     fn client(number: u64) -> Client {
-        Client::new(number, setup::DEVICES_PER_NODE, Stream::seeded(number))
+        Client::new(number, setup::DEVICES_PER_NODE, Stream::seeded(number)).with_sandboxes(number == 1)
     }
 
     #[test]
@@ -385,7 +422,7 @@ mod tests {
         }
         assert_eq!(
             tags.into_iter().collect::<Vec<_>>(),
-            [8, 15, 17, 23, 24, 34, 35, 36, 70, 72]
+            [8, 15, 17, 23, 24, 34, 35, 36, 70, 72, 73]
         );
     }
 

@@ -24,6 +24,9 @@ const DEVICES_PER_LARGE_NODE: u16 = 340;
 /// How many of 1,000 worlds are large.
 const LARGE_PER_1000: u64 = 10;
 
+/// How many of 1,000 worlds have sandboxes.
+const SANDBOXES_PER_1000: u64 = 150;
+
 /// The one tenant.
 pub const TENANT: &str = "blue";
 
@@ -80,6 +83,11 @@ pub fn devices_per_node() -> u16 {
         true => DEVICES_PER_LARGE_NODE,
         false => DEVICES_PER_NODE,
     }
+}
+
+/// Whether the nodes of this world can sandbox, and its operators switch the tenant between trusted and sandboxed.
+pub(crate) fn has_sandboxes() -> bool {
+    runtime::stream("sandboxes", &[]).chance(SANDBOXES_PER_1000)
 }
 
 /// The cards of a node: those that the product simulates.

@@ -14,8 +14,11 @@ use holdfast_device::DeviceProbe as _;
 use holdfast_device::sim::SimDevices;
 use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
 use holdfast_device::telemetry::task::{SharedTelemetry, look};
+use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
-use holdfast_proto::id::Incarnation;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::host::Containers;
+use holdfast_proto::id::{Incarnation, NodeId};
 use tokio::sync::watch;
 
 use super::assembly::Live;
@@ -37,6 +40,10 @@ pub(super) fn start(machine: &Machine, incarnation: Incarnation, live: &Live, pr
     let applied = Arc::new(move |device| source.state().devices.get(&device).map(|slot| slot.grade));
     runtime::spawn_on(host, report::<Simulated>(me, telemetry, applied, propose.clone()));
 
+    if setup::has_sandboxes() {
+        runtime::spawn_on(host, report_containers(me, incarnation, live.clone(), propose.clone()));
+    }
+
     let source = live.source.clone();
     let task = InventoryTask {
         me,
@@ -53,5 +60,22 @@ async fn sample(mut cards: SimDevices, telemetry: SharedTelemetry, found: watch:
     for round in 1.. {
         look(&mut cards, &telemetry, &found, round);
         runtime::sleep(Duration::from_millis(SAMPLE_PERIOD_MS)).await;
+    }
+}
+
+/// Reports that the node can sandbox. Until that commits, it gets no lease of a sandboxed tenant.
+async fn report_containers(node: NodeId, incarnation: Incarnation, live: Live, propose: Arc<dyn Propose>) {
+    let mut fields = Fields::default();
+    fields.host.get_or_insert_default().containers = Some(Containers::default());
+    let labels = Vec::new();
+    let report = Command::ReportLabels {
+        node,
+        incarnation,
+        labels,
+    }
+    .with_fields(fields);
+    while live.source.state().host_of(node).is_none() {
+        runtime::sleep(Duration::from_millis(500)).await;
+        propose.propose(by_node(node, report.clone())).await;
     }
 }

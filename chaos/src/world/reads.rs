@@ -30,7 +30,7 @@ fn of_lease(lease: LeaseId) -> u64 {
 
 /// What a command writes when it takes effect.
 fn writes(command: &Command) -> Vec<(Register, u64)> {
-    match command {
+    match command.split().0 {
         Command::CordonNode { node, cordoned, reason } => {
             let value = if *cordoned { of_text(reason) } else { 0 };
             vec![(Register::Cordon(*node), value)]
