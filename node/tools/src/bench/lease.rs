@@ -2,12 +2,14 @@
 //!
 //! The clock starts before the request is sent, and stops when the client's event stream shows the start.
 
+mod container;
+
 use std::path::Path;
 use std::time::Duration;
 
 use holdfast_base::env::OsClock;
 use holdfast_client::event::Item;
-use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
+use holdfast_client::wire::lease::LeaseAccepted;
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId};
@@ -29,6 +31,15 @@ pub(super) struct LeaseFlags {
     /// Seconds to measure the idle cluster first.
     #[arg(long, default_value_t = 10)]
     idle_s: u64,
+    /// Lease as a sandboxed tenant; needs root.
+    #[arg(long)]
+    sandboxed: bool,
+    /// Run in this image from a registry, after one uncounted pull; also times podman, if it is installed.
+    #[arg(long)]
+    image: Option<String>,
+    /// Also measure what an unchanged project of this many files adds to `holdfast run`.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    files: Option<u32>,
 }
 
 /// Longest wait for one lease.
@@ -44,10 +55,11 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
     let watcher = cluster.client().map_err(BenchError::Void)?;
     let watching = tokio::spawn(async move { watch(&watcher, seen).await });
     let clock = OsClock;
+    let cgroups = container::cgroups();
+    let order = container::order(&cluster, flags.sandboxed, flags.image.as_deref()).await?;
     let mut took_us = Vec::new();
     for _ in 0..flags.count {
         let began_us = clock.boot_us();
-        let order = LeaseOrder::new(1, 600_000, vec!["true".to_owned()]);
         let lease = client
             .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
             .await?
@@ -58,6 +70,13 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
         next(&mut starts, lease, Seen::Ended).await?;
     }
     watching.abort();
+    let mut figures = json!({ "idle": idle, "left": container::leftovers(&cluster, &cgroups).await });
+    if let Some(files) = flags.files {
+        figures["project"] = container::project(&cluster, &order, files).await?;
+    }
+    if let Some(image) = &flags.image {
+        figures["podman_p50_ms"] = json!(container::podman_us(image).await.map(ms));
+    }
     cluster.stop().await;
     took_us.sort_unstable();
     let (p50, p99) = (percentile(&took_us, 500), percentile(&took_us, 990));
@@ -69,10 +88,11 @@ pub(super) async fn measure(program: &Path, flags: &LeaseFlags, json: bool) -> R
             ms(p99)
         ));
     }
-    Ok(
-        json!({ "p50_ms": ms(p50), "p99_ms": ms(p99), "max_ms": ms(percentile(&took_us, 1000)),
-               "leases": took_us.len(), "idle": idle }),
-    )
+    for (key, us) in [("p50_ms", p50), ("p99_ms", p99), ("max_ms", percentile(&took_us, 1000))] {
+        figures[key] = json!(ms(us));
+    }
+    figures["leases"] = json!(took_us.len());
+    Ok(figures)
 }
 
 /// Memory and CPU of each node while nothing is asked.
