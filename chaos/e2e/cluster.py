@@ -86,7 +86,7 @@ class Background:
 
 
 class Node:
-    """One daemon. Changes to `binary` and `env` apply at its next start."""
+    """One daemon. Changes to `binary`, `env` and `serve_flags` apply at its next start."""
 
     daemon: Background
 
@@ -95,13 +95,14 @@ class Node:
         self.name = name
         self.env = dict(env)
         self.binary = cluster.binary
+        self.serve_flags: list[Arg] = []
         self.data = cluster.root / name
         self.ports = {flag: next(cluster.ports) for flag in ("--port", "--lease-port", "--bulk-port")}
         self.address = f"{HOST}:{self.ports['--port']}"
 
     def start(self, *command: Arg) -> None:
         """Runs `command` (`serve` by default) and waits until the node is serving."""
-        args = [*(command or ["serve"]), "--data", self.data, "--bind", HOST, "--host", HOST]
+        args = [*(command or ["serve", *self.serve_flags]), "--data", self.data, "--bind", HOST, "--host", HOST]
         args += [f"{flag}={port}" for flag, port in self.ports.items()]
         self.daemon = self.cluster.spawn(*args, env=self.env, binary=self.binary)
         self.daemon.expect("serves at")

@@ -1,8 +1,12 @@
-"""Fails a skipped test when HOLDFAST_NO_SKIP is set, unless it only lacks the optional data sets."""
+"""Fixtures for containers. Also fails a skipped test when HOLDFAST_NO_SKIP is set, unless it only lacks data."""
 
 import os
+import uuid
 
 import pytest
+
+import services
+from tenancy import Tenant, rental_cluster
 
 
 @pytest.hookimpl(wrapper=True)
@@ -13,3 +17,28 @@ def pytest_runtest_makereport():
         if "HOLDFAST_DATA" in os.environ or "HOLDFAST_DATA" not in reason:
             report.outcome, report.longrepr = "failed", reason
     return report
+
+
+@pytest.fixture(scope="session")
+def rental():
+    with rental_cluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def tenant(rental):
+    """A new, sandboxed tenant of a healthy cluster. No test may get a node cordoned."""
+    rental.reset()
+    yield Tenant(rental, f"t{uuid.uuid4().hex[:8]}")
+    assert [node["launch_failures"] for node in rental.view().values()] == [0, 0, 0]
+
+
+@pytest.fixture(scope="session")
+def public(tmp_path_factory):
+    with services.registry(tmp_path_factory.mktemp("registry"), private=False) as registry:
+        yield registry
+
+
+@pytest.fixture(scope="session")
+def image(public, tmp_path_factory):
+    return public.push(services.build_image(tmp_path_factory.mktemp("image"), "base"), "team/base:1")

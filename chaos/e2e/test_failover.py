@@ -194,7 +194,7 @@ def test_a_padded_manifest_commits_and_one_that_lies_is_reported(cluster):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small disk needs root")
 def test_a_full_receiver_is_reported_and_keeps_the_previous_checkpoint(cluster):
-    cluster.ok("tenant", "set", "full", "--devices", 8)
+    cluster.ok("tenant", "set", "full", "--devices", 8, "--trusted")
     disks = [node.data / "checkpoints/chunks/full" for node in cluster.nodes[1:]]
     try:
         for disk in disks:

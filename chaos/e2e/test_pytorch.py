@@ -3,6 +3,9 @@
 import json
 import os
 import re
+import shutil
+import subprocess
+import sys
 from importlib.metadata import distributions, version
 from pathlib import Path
 
@@ -11,6 +14,7 @@ from huggingface_hub import snapshot_download
 
 from cluster import Cluster, lease_args, wait
 from fake_driver import FakeDriver
+from tenancy import Tenant, await_sandboxes
 
 ROOT = Path(__file__).parents[2]
 TRAINING_TIMEOUT = 900
@@ -49,10 +53,39 @@ def assert_billed(cluster, lease, exit_code):
     assert bill["total_micros"] == 2 * billed_ms
 
 
-def test_two_jobs_train_across_nodes_at_once(cluster):
+def download_model():
     snapshot_download(
         "distilbert/distilgpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"], ignore_patterns="*/*"
     )
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="sandboxes need root")
+def test_a_sandboxed_tenant_uploads_trains_across_nodes_and_fetches_the_model():
+    download_model()
+    shared = sorted({sys.prefix, sys.base_prefix, os.environ["HF_HOME"]} - {"/usr"})
+    with Cluster() as cluster:
+        config = cluster.root / "holdfast.toml"
+        config.write_text("".join(f"[[workloads.volumes]]\npath = '{path}'\n" for path in shared))
+        for _ in range(2):
+            cluster.add("--config", config, "--simulate", "2xh100")
+        await_sandboxes(cluster)
+        tenant = Tenant(cluster, "blue")
+        shutil.copy(ROOT / "docs/examples/finetune.py", tenant.project)
+        (tenant.project / "corpus.txt").write_text(" ".join((ROOT / "LICENSE").read_text().split()[:110]))
+        flags = [*(f"--env={variable}" for variable in WORKLOAD_ENV), *(f"--volume={path}" for path in shared)]
+        lease = ["run", "2xh100", "--nodes", 2, "--for", "1h", "--yes", "--name", "tune", "--output", "model", *flags]
+        command = [f"{sys.prefix}/bin/torchrun", "finetune.py", "corpus.txt", "--block-size", 32, "--batch-size", 2]
+        argv = tenant.argv(*lease, "--", *command)
+        options = {"env": tenant.env, "cwd": tenant.project, "input": "", "timeout": TRAINING_TIMEOUT}
+        done = subprocess.run(argv, capture_output=True, text=True, check=False, **options)
+        assert done.returncode == 0, done.stderr
+        assert "rank 1 of 2" in done.stdout
+        tenant.ok("cp", "tune:model", ".")
+        assert (tenant.project / "model/model.safetensors").stat().st_size > 300e6
+
+
+def test_two_jobs_train_across_nodes_at_once(cluster):
+    download_model()
     text = cluster.root / "corpus.txt"
     text.write_text(" ".join((ROOT / "LICENSE").read_text().split()[:110]))
     jobs = {}

@@ -33,3 +33,29 @@ need_venv() {
     ) 9>"$venv.lock"
     export PATH=$venv/bin:$PATH
 }
+
+# need_conda PROGRAM PACKAGE: unless PROGRAM is on PATH, installs PACKAGE from conda-forge into $CACHE and adds it to PATH.
+need_conda() {
+    local prefix=$CACHE/conda-$2
+    ! command -v "$1" >/dev/null || return 0
+    if [[ ! -x $prefix/bin/$1 ]]; then
+        command -v micromamba >/dev/null || { echo "install $2, or micromamba to fetch it" >&2; return 1; }
+        echo "installing: $2"
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$2"
+    fi
+    export PATH=$PATH:$prefix/bin
+}
+
+# need_programs PACKAGE...: unpacks Debian packages into $CACHE without installing them, and adds their programs to PATH.
+need_programs() {
+    local package directory
+    for package in "$@"; do
+        directory=$CACHE/deb-$package
+        if [[ ! -d $directory/usr ]]; then
+            echo "unpacking: $package"
+            mkdir -p "$directory"
+            (cd "$directory" && apt-get -qq download "$package" && dpkg-deb --extract ./*.deb .)
+        fi
+        export PATH=$PATH:$directory/usr/bin:$directory/usr/sbin
+    done
+}

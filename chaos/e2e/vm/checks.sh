@@ -114,6 +114,43 @@ check_service() {
     eventually is 1 scopes
 }
 
+# A sandboxed tenant on cgroup v2, where the device filter is an eBPF program.
+check_sandbox() {
+    mkdir -p /etc/cdi /srv/nodes
+    mknod -m 666 /srv/nodes/gpu0 c 120 0
+    mknod -m 666 /srv/nodes/gpu1 c 120 1
+    jq -n '{cdiVersion: "0.5.0", kind: "holdfast.local/simulated", devices: [range(2) | {name: tostring,
+        containerEdits: {deviceNodes: [{path: "/dev/gpu\(.)", hostPath: "/srv/nodes/gpu\(.)"}]}}]}' >/etc/cdi/simulated.json
+    printf '[[workloads.volumes]]\npath = "%s"\nwritable = true\n' /srv/nodes /var/tmp/job >/etc/holdfast.toml
+    modprobe tun
+    systemctl stop holdfast || true
+    start_service 's|serve|& --config /etc/holdfast.toml|'
+    holdfast tenant set stranger >/dev/null
+    eventually is true node '.host.containers | . != null and .sandbox_problem == null'
+
+    # The nodes have no driver, so an allowed one gives ENXIO.
+    # shellcheck disable=SC2016
+    is $'1\nNo such device or address\nOperation not permitted' run --tenant stranger --volume /srv/nodes -- sh -c \
+        'ls /dev/gpu* | wc -l; for node in /srv/nodes/*; do cat $node 2>&1 | sed "s/.*: //"; done | sort'
+
+    rm -f /var/tmp/job/*
+    lease=$(run --detach --tenant stranger --volume /var/tmp/job --memory 64MiB --cpu 2 -- workload)
+    job_advances
+    group=$(jq -r .group.seats.freezer.dir "$data/executor/lease-0-${lease#lease-}"-*/supervisor.json)
+    limits_are_set
+    is "0::${group#/sys/fs/cgroup}" holdfast exec "$lease" -n cat /proc/self/cgroup
+    systemctl kill --kill-who=main --signal=STOP holdfast
+    eventually grep 'frozen 1' "$group/cgroup.events"
+    systemctl kill --kill-who=main --signal=CONT holdfast
+    job_was_not_restarted
+    systemctl daemon-reload
+    systemctl restart holdfast
+    job_was_not_restarted
+    release_job
+    test ! -e "$group"
+    systemctl stop holdfast
+}
+
 check_scope_stopped() {
     start_service
     start_job workload
@@ -152,7 +189,7 @@ if [[ ! -e $pending ]]; then
     useradd -m bob
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
-    all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit service scope_stopped reboot'
+    all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped reboot'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi
 cd /

@@ -1,0 +1,171 @@
+"""Inputs, outputs and checkpoint mirrors, against a real S3 server."""
+
+import os
+import socket
+import socketserver
+import threading
+import uuid
+from contextlib import contextmanager, suppress
+
+import boto3
+import pytest
+
+import services
+from cluster import HOST, TIMEOUT, Cluster, wait
+from services import S3_KEY, S3_SECRET
+from tenancy import Tenant, await_sandboxes, configure, run_args
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory):
+    with services.s3(tmp_path_factory.mktemp("s3")) as url:
+        yield url
+
+
+class Bucket:
+    def __init__(self, endpoint):
+        keys = {"aws_access_key_id": S3_KEY, "aws_secret_access_key": S3_SECRET}
+        self.client = boto3.client("s3", endpoint_url=endpoint, region_name="us-east-1", **keys)
+        self.name = f"b{uuid.uuid4().hex}"
+        self.url = f"s3://{self.name}"
+        self.client.create_bucket(Bucket=self.name)
+
+    def put(self, key, data):
+        self.client.put_object(Bucket=self.name, Key=key, Body=data)
+
+    def keys(self):
+        return [found["Key"] for found in self.client.list_objects_v2(Bucket=self.name).get("Contents", [])]
+
+    def get(self, key):
+        with suppress(self.client.exceptions.NoSuchKey):
+            return self.client.get_object(Bucket=self.name, Key=key)["Body"].read()
+
+
+def sign_in(tenant, endpoint):
+    secrets = {"AWS_ACCESS_KEY_ID": S3_KEY, "AWS_SECRET_ACCESS_KEY": S3_SECRET, "AWS_ENDPOINT_URL": endpoint}
+    for name, value in secrets.items():
+        tenant.ok("secret", "set", name, value)
+
+
+@pytest.fixture
+def bucket(tenant, endpoint):
+    sign_in(tenant, endpoint)
+    return Bucket(endpoint)
+
+
+def test_inputs_arrive_before_the_start_and_outputs_leave_during_and_after(tenant, rental, bucket):
+    bucket.put("data/a b.csv", b"1")
+    bucket.put("data/deep/big", big := os.urandom(20 << 20))
+    bucket.put("data/", b"")
+    bucket.put("data/deep/", b"")
+    bucket.put("database", b"not below the prefix")
+    script = """
+        find in one -type f | sort | xargs; echo "[$AWS_SECRET_ACCESS_KEY]"; touch in/deep/writable
+        mkdir out; echo early >out/log; ln -s /etc/passwd out/link
+        until [ -e finish ]; do sleep 0.1; done
+        echo late >out/log; cp in/deep/big out; echo 9 >score
+    """
+    flags = [f"--input={bucket.url}/data:in", f"--input={bucket.url}/database:one", "--sync-interval=1s"]
+    lease = tenant.start(script, *flags, f"--output=out:{bucket.url}/run", f"--output=score:{bucket.url}/")
+    wait(lambda: bucket.get("run/log") == b"early\n", "the periodic upload")
+    tenant.ok("exec", lease, "touch", "finish")
+    assert rental.reaches(lease, "ended")["exit_code"] == 0
+    assert tenant.ok("logs", lease) == "in/a b.csv in/deep/big one\n[]\n"
+    assert [bucket.get(key) for key in ("run/log", "score", "run/link")] == [b"late\n", b"9\n", None]
+    assert bucket.get("run/big") == big
+
+
+def test_checkpoints_are_mirrored(tenant, rental, bucket):
+    script = "for n in 1 2; do mkdir step-$n; echo $n >step-$n/w; holdfast checkpoint commit step-$n; done"
+    lease = tenant.start(script, "--checkpoint-mirror", f"{bucket.url}/mirror")
+    assert rental.reaches(lease, "ended")["exit_code"] == 0
+    latest = int(bucket.get(f"mirror/{lease}/latest"))
+    assert latest == rental.checkpoints(lease)[0]["id"]
+    assert tenant.run("cat last/step-2/w", "--input", f"{bucket.url}/mirror/{lease}/{latest}/:last") == "2\n"
+
+
+def test_a_bad_bucket_fails_before_any_charge_and_a_lost_one_fails_the_job(tenant, rental, bucket):
+    code, error = tenant.fails(*run_args("echo ran", "--input", f"{bucket.url}/absent:in"))
+    assert code == 126 and "no such object" in error and "$0.00" in error
+    code, error = tenant.fails(*run_args("echo ran", "--output", "out:s3://no-such-bucket/x"))
+    assert code == 126 and "NoSuchBucket" in error
+
+    lease = tenant.start("echo 1 >out; until [ -e finish ]; do sleep 0.1; done", "--output", f"out:{bucket.url}/out")
+    rental.reaches(lease, "active")
+    tenant.ok("secret", "set", "AWS_SECRET_ACCESS_KEY", "wrong")
+    tenant.ok("exec", lease, "touch", "finish")
+    shown = rental.reaches(lease, "ended")
+    assert shown["exit_code"] == 74 and "cannot upload out" in shown["progress"]
+    tenant.ok("cp", f"{lease}:out", ".")
+    assert (tenant.project / "out").read_text() == "1\n"
+
+
+@contextmanager
+def stalling_proxy(endpoint, marker):
+    """Yields an endpoint that holds back the first request containing `marker`, and the events held, go and done."""
+    held, go, done = (threading.Event() for _ in range(3))
+
+    class Proxy(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.stalled = False
+            with socket.create_connection((HOST, int(endpoint.rsplit(":", 1)[1]))) as upstream, suppress(OSError):
+                threading.Thread(target=self.respond, args=[upstream], daemon=True).start()
+                while data := self.request.recv(1 << 16):
+                    if marker(data) and not held.is_set():
+                        held.set()
+                        self.stalled = go.wait(TIMEOUT)
+                    upstream.sendall(data)
+                if self.stalled:
+                    done.wait(TIMEOUT)
+
+        def respond(self, upstream):
+            with suppress(OSError):
+                while data := upstream.recv(1 << 16):
+                    if self.stalled:
+                        done.set()
+                    self.request.sendall(data)
+
+    with socketserver.ThreadingTCPServer((HOST, 0), Proxy) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://{HOST}:{server.server_address[1]}", held, go, done
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize("padding", ["0", "17M"], ids=["single", "multipart"])
+def test_a_superseded_attempt_cannot_overwrite_newer_output(tenant, rental, bucket, endpoint, padding):
+    def is_final_write(data):
+        line = data.split(b"\r\n")[0]
+        return line.startswith(b"PUT /") if padding == "0" else line.startswith(b"POST /") and b"uploadId" in line
+
+    with stalling_proxy(endpoint, is_final_write) as (proxy, held, go, done):
+        script = f"(echo $HOLDFAST_EPOCH; head -c {padding} /dev/zero) >new; mv new out; exec sleep 3600"
+        flags = [f"--output=out:{bucket.url}/out", "--sync-interval=1s", f"--env=AWS_ENDPOINT_URL={proxy}"]
+        lease = tenant.start(script, *flags)
+        assert held.wait(TIMEOUT)
+        rental.node_of(lease).power_off()
+        wait(lambda: (bucket.get("out") or b"")[:2] == b"2\n", "the output of the next attempt")
+        go.set()
+        assert done.wait(TIMEOUT)
+        assert bucket.get("out")[:2] == b"2\n"
+
+
+def test_the_nodes_credentials_and_network_are_not_the_tenants(endpoint, image):
+    bucket = Bucket(endpoint)
+    bucket.put("key", b"private")
+    ambient = {"AWS_ACCESS_KEY_ID": S3_KEY, "AWS_SECRET_ACCESS_KEY": S3_SECRET, "AWS_ENDPOINT_URL": endpoint}
+    fetch = run_args("cat key", "--input", f"{bucket.url}/key", "--env", f"AWS_ENDPOINT_URL={endpoint}")
+    for egress, expected in [(True, "403"), (False, "egress policy")]:
+        with Cluster() as cluster:
+            cluster.add(*configure(cluster, egress), env=ambient)
+            await_sandboxes(cluster)
+            tenant = Tenant(cluster, "stranger")
+            if not egress:
+                sign_in(tenant, endpoint)
+                assert "is not public" in tenant.fails(*run_args("true", "--image", image))[1]
+                by_name = f"AWS_ENDPOINT_URL={endpoint.replace(f'http://{HOST}', 'https://localhost')}"
+                assert "may reach" in tenant.fails(*run_args("true", "--input", f"{bucket.url}/key", "-e", by_name))[1]
+            code, error = tenant.fails(*fetch)
+            assert code == 126 and expected in error
