@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use holdfast_base::env::OsClock;
 use holdfast_client::wire::lease::LeaseOrder;
-use holdfast_proto::image::Image;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::bench::{BenchError, ms, percentile};
 use crate::local::LocalCluster;
 
-const TENANT: &str = "bench";
+/// Of the tenant and of the catalog image.
+const NAME: &str = "bench";
 /// Runs of a command behind one median.
 const RUNS: usize = 11;
 /// The size of a typical source file.
@@ -33,13 +33,14 @@ pub(super) async fn order(
 ) -> Result<LeaseOrder, BenchError> {
     let mut order = LeaseOrder::new(1, 600_000, vec!["true".to_owned()]);
     if sandboxed {
-        cluster.json(&["tenant", "set", TENANT]).await?;
-        order.tenant = Some(TENANT.parse().map_err(failed)?);
+        cluster.json(&["tenant", "set", NAME, "--trusted=false"]).await?;
+        order.tenant = Some(NAME.parse().map_err(failed)?);
     }
-    order.job.image = image.map(|name| Image {
-        name: name.to_owned(),
-        ..Image::default()
-    });
+    if let Some(reference) = image {
+        // Through the catalog, because a sandboxed tenant may not name a private address itself.
+        cluster.json(&["image", "set", NAME, reference]).await?;
+        order.job.image.get_or_insert_default().name = NAME.to_owned();
+    }
     for node in cluster.nodes().iter().filter(|_| sandboxed || image.is_some()) {
         time_us(&mut run(cluster, &order, &["--no-upload", "--zone", &node.spec.zone])).await?;
     }
@@ -47,7 +48,7 @@ pub(super) async fn order(
 }
 
 fn run(cluster: &LocalCluster, order: &LeaseOrder, flags: &[&str]) -> Command {
-    let mut command = cluster.command(&["run", "1xh100", "--for", "10m", "--quiet"]);
+    let mut command = cluster.command(&["run", "1xany", "--for", "10m", "--yes", "--quiet"]);
     command.args(order.tenant.iter().map(|tenant| format!("--tenant={tenant}")));
     command.args(order.job.image.iter().map(|image| format!("--image={}", image.name)));
     command.args(flags).args(["--", "true"]);
