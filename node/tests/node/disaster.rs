@@ -213,7 +213,7 @@ async fn a_backup_is_verified_and_restored_into_a_new_cluster_of_a_higher_era() 
     let _slot = cluster_slot().await;
     let cluster = cluster().await;
     cluster
-        .json(&["tenant", "set", "blue", "--devices", "7"])
+        .json(&["tenant", "set", "blue", "--devices", "7", "--trusted"])
         .await
         .unwrap();
     let lease = cluster
