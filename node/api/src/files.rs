@@ -21,6 +21,7 @@ use crate::read::Reading;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct FileQuery {
+    #[serde(default)]
     path: String,
     #[serde(default)]
     rank: u32,
@@ -29,7 +30,7 @@ pub(crate) struct FileQuery {
 /// Downloads a file or directory as a tar archive whose one top-level entry it is. Symlinks are archived, never followed.
 #[utoipa::path(get, path = "/v1/leases/{lease}/files", tag = "leases", operation_id = "download_files",
     params(("lease" = String, Path, description = "Lease ID"),
-        ("path" = String, Query, description = "Relative to the working directory"),
+        ("path" = Option<String>, Query, description = "Relative to the working directory (default: all of it)"),
         ("rank" = Option<u32>, Query, description = "Node rank (default 0)")),
     responses((status = 200, description = "A tar archive", content_type = "application/x-tar", body = Vec<u8>)))]
 pub(crate) async fn download(

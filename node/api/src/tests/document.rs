@@ -262,7 +262,7 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
                     // It runs no workloads and has no key for secrets; the containers suite covers these.
                     | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
-                    | ("post", "/v1/uploads" | "/v1/uploads/chunks") | ("put", "/v1/secrets/{name}")
+                    | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
             );
             assert_eq!(
                 status.is_success(),
