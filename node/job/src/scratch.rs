@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use holdfast_executor::assignment::RunKey;
@@ -28,6 +28,8 @@ const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Time between two rounds of housekeeping, and the longest between two measurements of the runs.
 const TIDY_EVERY_MS: u64 = 5_000;
 const MEASURE_EVERY_MS: u64 = 60_000;
+/// Time for eviction to free a full disk before a workload is killed without evidence against it.
+const LAST_RESORT_MS: u64 = 15_000;
 
 #[derive(Debug, Clone, Copy)]
 struct Disk {
@@ -360,13 +362,16 @@ struct Meter {
     /// No run can be over its limit while more than this is free.
     safe_above: u64,
     next_ms: u64,
+    /// Since when the disk has been far below the floor, without a kill.
+    critical_since_ms: Option<u64>,
 }
 
 impl Meter {
-    fn look(&mut self, parts: &Parts) {
+    fn look(&mut self, parts: &Arc<Parts>) {
         let (disk, now_ms) = (Disk::of(parts), parts.clock.boot_ms());
         // Space that a deletion frees is there for a run to take.
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
+        self.critical_since_ms.take_if(|_| disk.free >= disk.floor() / 4);
         if disk.free > self.safe_above && now_ms < self.next_ms {
             return;
         }
@@ -402,13 +407,17 @@ impl Meter {
                     .map_or(0, |cache| disk.usage(&cache)),
             );
         }
+        if disk.free < disk.floor() / 4 {
+            self.critical_since_ms.get_or_insert(now_ms);
+        }
         let culprit = self.culprit(parts, disk, &measured);
         if let Some((run, why)) = culprit {
-            kill(
-                run,
-                &parts.directory(run),
-                &format!("killed: the node's disk is nearly full, and {why}"),
-            );
+            let reason = format!("killed: the node's disk is nearly full, and {why}");
+            // Also through the log, because the disk may have no room for the workload's output. The kill must not wait for it.
+            let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
+            parts.runtime.spawn_blocking(move || reporter.report(run, &text));
+            kill(run, &parts.directory(run), &reason);
+            self.critical_since_ms = None;
         }
         if culprit.is_some() || disk.free >= disk.floor() {
             self.baseline = measured;
@@ -436,7 +445,9 @@ impl Meter {
             let lease = state.leases.get(&run.lease);
             lease.is_some_and(|lease| state.sandbox_uid(&lease.requested.tenant).is_some())
         };
-        let is_critical = disk.free < disk.floor() / 4 && disk.free <= self.safe_above;
+        let is_critical = self
+            .critical_since_ms
+            .is_some_and(|since_ms| parts.clock.boot_ms() > since_ms + LAST_RESORT_MS);
         let culprit = culprit.map(|(_, run)| (run, "this workload was filling it"));
         let newest = || measured.keys().copied().rfind(is_sandboxed).filter(|_| is_critical);
         culprit.or_else(|| Some((newest()?, "this was its newest sandbox")))
