@@ -6,11 +6,13 @@ mod doctor;
 mod edges;
 mod jobs;
 mod leaders;
+mod lists;
 mod nvml;
 mod output;
 mod placing;
 mod returning;
 mod streams;
+mod typing;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,1 @@
+//! Long lists: paging, filters and name lookup.

@@ -1,0 +1,1 @@
+//! Values as people type them, through the CLI and the API.
