@@ -5,4 +5,5 @@
 //! answers.
 
 pub mod client;
+mod fleet;
 pub mod setup;

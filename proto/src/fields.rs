@@ -10,13 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::CheckpointSet;
 use crate::host::HostReport;
-use crate::id::{LeaseId, Name, NodeId, TenantId};
+use crate::id::{LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::setting::Sealed;
+use crate::subscription::SubscriptionKey;
 use crate::time::Span;
 use crate::version;
+use crate::webhook::RetiredSecret;
 
 /// Declares [`Fields`]: each member with the cluster version that introduced it.
 macro_rules! fields {
@@ -86,6 +88,14 @@ fields! {
     secret: Box<Sealed> = version::JOBS;
     /// Image: its variants, best first. An empty list hides a built-in image.
     variants: Vec<Variant> = version::JOBS;
+    /// Join token: how many nodes it admits.
+    uses: u32 = version::FLEETS;
+    /// Join token: how many nodes it has admitted.
+    used: u32 = version::FLEETS;
+    /// Webhook: how long replaced secrets keep signing, as of its last rotation.
+    overlap: Span = version::FLEETS;
+    /// Webhook: the replaced secrets, newest first.
+    retired_secrets: Vec<RetiredSecret> = version::FLEETS;
 }
 
 /// What a set of fields belongs to.
@@ -106,6 +116,10 @@ pub enum Entity {
     Secret(TenantId, String),
     /// A catalog image.
     Image(Name),
+    /// A join token.
+    Token(TokenId),
+    /// A webhook.
+    Webhook(SubscriptionKey),
 }
 
 /// Fields of an entity were set. Those not named keep their values.

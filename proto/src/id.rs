@@ -3,12 +3,12 @@
 //! An id is never reused and never derived from a name that a person can change. Ids made by the log carry its index,
 //! so two replicas cannot name one thing differently.
 
+mod name;
+
 use std::fmt;
 use std::str::FromStr;
 
-use compact_str::CompactString;
-
-use crate::limits;
+pub use self::name::Name;
 
 /// A text that is not the id it was taken for.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -322,62 +322,6 @@ impl FromStr for RequestId {
 }
 text_serde!(RequestId);
 
-/// A label that people choose: lower-case letters, digits and inner hyphens, 1 to 63 of them.
-///
-/// The alphabet keeps control bytes, path separators and look-alike characters out of screens, paths and metrics. Up to 24 bytes take no
-/// memory of their own: names are copied with every command and event.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-#[rkyv(derive(Debug, PartialEq, Eq, PartialOrd, Ord))]
-pub struct Name(CompactString);
-
-impl Name {
-    /// Returns the text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// Reports whether the name keeps the alphabet and the length; false only for forged bytes.
-    #[must_use]
-    pub fn is_valid(&self) -> bool {
-        Self::allows(&self.0)
-    }
-
-    fn allows(text: &str) -> bool {
-        let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        !text.is_empty()
-            && text.len() <= limits::NAME_BYTES_MAX
-            && text.bytes().all(inner)
-            && !text.starts_with('-')
-            && !text.ends_with('-')
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.0)
-    }
-}
-
-impl FromStr for Name {
-    type Err = ParseIdError;
-
-    fn from_str(text: &str) -> Result<Self, ParseIdError> {
-        match Self::allows(text) {
-            true => Ok(Self(text.into())),
-            false => Err(ParseIdError {
-                what: "a name: 1 to 63 of a-z, 0-9 and inner hyphens",
-                text: text
-                    .chars()
-                    .take(64)
-                    .map(|c| if c.is_control() { '\u{fffd}' } else { c })
-                    .collect(),
-            }),
-        }
-    }
-}
-text_serde!(Name);
-
 /// Who pays and owns quota.
 pub type TenantId = Name;
 /// Part of a tenant, with a quota and a cap of its own.
@@ -409,28 +353,6 @@ mod tests {
             random: 6,
         };
         assert_eq!(request.to_string().parse(), Ok(request));
-    }
-
-    #[test]
-    fn names_that_could_hurt_a_screen_or_a_path_are_refused() {
-        for bad in [
-            "",
-            "-a",
-            "a-",
-            "A",
-            "a/b",
-            "a\nb",
-            "a\0b",
-            "\u{1b}[2J",
-            "ä",
-            "a b",
-            &"x".repeat(64),
-        ] {
-            assert!(bad.parse::<Name>().is_err(), "{bad:?}");
-        }
-        for good in ["a", "0", "team-blue", &"x".repeat(63)] {
-            assert!(good.parse::<Name>().is_ok(), "{good:?}");
-        }
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl FromStr for Label {
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let plain = |c: char| if c.is_control() { '\u{fffd}' } else { c };
         let wrong = || ParseIdError {
-            what: "a label such as cooling=liquid: two names of a-z, 0-9 and inner hyphens",
+            what: "a label such as cooling=liquid: two names of letters, digits, `_`, `-` and `.`",
             text: text.chars().take(64).map(plain).collect(),
         };
         let (key, value) = text.split_once('=').ok_or_else(wrong)?;
@@ -62,15 +62,10 @@ mod tests {
         let label: Label = "cooling=liquid".parse().expect("a label");
         assert_eq!((label.key.as_str(), label.value.as_str()), ("cooling", "liquid"));
         assert_eq!(label.to_string(), "cooling=liquid");
-        for text in [
-            "",
-            "cooling",
-            "cooling=",
-            "=liquid",
-            "cooling=a=b",
-            "Cooling=liquid",
-            "a=b c",
-        ] {
+        for text in ["cuda=12.4", "rack=R7", "机房=北京"] {
+            assert_eq!(text.parse::<Label>().expect("a label").to_string(), text);
+        }
+        for text in ["", "cooling", "cooling=", "=liquid", "cooling=a=b", "a=b c"] {
             assert!(text.parse::<Label>().is_err(), "{text}");
         }
     }

@@ -1,6 +1,6 @@
 //! Every bound that more than one crate must agree on, with what happens when it is reached.
 
-/// Longest [`crate::id::Name`]; a longer one is not a name. 63 is also a DNS label's limit, so names can be host names.
+/// Longest [`crate::id::Name`]; a longer one is not a name. 63 is also a DNS label's limit, so host names fit.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Largest encoded command. A bigger one is refused before it is proposed, so one entry cannot stall replication.
@@ -86,6 +86,12 @@ pub const FREEZE_MS_MAX: u64 = 600_000;
 
 /// Longest life of a join token, 24 h.
 pub const JOIN_TOKEN_MS_MAX: u64 = 24 * 3_600_000;
+
+/// Longest life of a join token that states its number of uses, 90 days.
+pub const FLEET_TOKEN_MS_MAX: u64 = 90 * 24 * 3_600_000;
+
+/// Most nodes that one join token admits.
+pub const JOIN_TOKEN_USES_MAX: u32 = 10_000;
 
 /// Life of a join token when none is named, 15 min.
 pub const JOIN_TOKEN_MS_DEFAULT: u64 = 15 * 60_000;

@@ -155,6 +155,8 @@ pub enum Role {
     Subscriber,
     /// Reads, of one tenant or of all.
     ReadOnly,
+    /// `/metrics` and nothing else; from cluster version [`crate::version::FLEETS`].
+    Metrics,
 }
 
 /// Who issued a command, as authenticated at the edge.
@@ -198,7 +200,7 @@ pub struct AccessToken {
     pub expires: Option<Timestamp>,
 }
 
-/// A join token as the log knows it: admits one node, once.
+/// A join token as the log knows it: admits one node, unless it has the field `uses`.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
     Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,

@@ -27,8 +27,10 @@ pub const FIELDS: u32 = 9;
 pub const SHARDS: u32 = 10;
 /// Sandboxed tenants, uploads, images, secrets and outputs.
 pub const JOBS: u32 = 11;
+/// Names in any script, join tokens for many nodes, the metrics role and overlapping webhook secrets.
+pub const FLEETS: u32 = 12;
 /// The newest version that this build supports.
-pub const LATEST: u32 = JOBS;
+pub const LATEST: u32 = FLEETS;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

@@ -6,6 +6,7 @@
 
 use crate::id::{Cursor, Digest, TokenId};
 use crate::subscription::{Subscription, SubscriptionKey};
+use crate::time::{Span, Timestamp};
 
 /// Level of the machine's rules from which on there are webhooks.
 pub const LEVEL: u32 = crate::version::RESERVATIONS;
@@ -15,6 +16,24 @@ pub const URL_BYTES_MAX: usize = 2048;
 
 /// Most dead letters of one webhook. With so many no event is given up any more: delivery waits at it.
 pub const LETTERS_MAX: usize = 100;
+
+/// Longest time for which a replaced secret keeps signing.
+pub const OVERLAP_MAX: Span = Span::seconds(30 * 86_400);
+
+/// Most replaced secrets that sign at once; each adds a signature to every request.
+pub const RETIRED_SECRETS_MAX: usize = 4;
+
+/// A replaced signing secret, which keeps signing until its receiver has had time to switch.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct RetiredSecret {
+    /// What it is derived with, beside the cluster's key.
+    pub salt: Digest,
+    /// Digest of the secret.
+    pub secret: Digest,
+    /// When it stops signing.
+    pub until: Timestamp,
+}
 
 /// An order for a webhook.
 #[derive(

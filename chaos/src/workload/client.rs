@@ -241,6 +241,7 @@ impl Client {
             },
             _ => match self.draws.below(1_000) {
                 number if self.sandboxes && number < 600 => set_secret(number),
+                number if self.sandboxes && number < 950 => super::fleet::command(number),
                 number => Command::Annotate {
                     subject: setup::name("chaos"),
                     text: format!("{number}"),

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::command::{Command, Envelope};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::version::FLEETS;
 use holdfast_storage::machine::State;
 
 use super::cluster::Cluster;
@@ -58,7 +60,16 @@ fn take_over(cluster: &Cluster, place: usize) -> bool {
         // Whatever comes of a command is seen in the state.
         while !shows(&cluster, |state| state.nodes.contains_key(&new)) {
             for number in 0..2 {
-                ask(&cluster, |member| setup::admission(member, new)[number].clone()).await;
+                let mut fields = Fields::default();
+                // Every other spare joins with a token for several nodes, once the cluster version allows it.
+                let fleet = new.0.is_multiple_of(2) && shows(&cluster, |state| state.cluster.level >= FLEETS);
+                fields.uses = (fleet && number == 0).then_some(2);
+                ask(&cluster, |member| {
+                    let mut envelope = setup::admission(member, new)[number].clone();
+                    envelope.command = envelope.command.with_fields(fields.clone());
+                    envelope
+                })
+                .await;
             }
         }
         let removed = |state: &State| {

@@ -9,11 +9,12 @@ use holdfast_base::bearer::Bearer;
 use holdfast_base::join::{JoinToken, role_word};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
-use holdfast_client::wire::token::{TokenList, TokenMade, TokenOrder, TokenView};
+use holdfast_client::wire::token::{TokenList, TokenMade, TokenOrder, TokenRequest, TokenView};
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TokenId;
-use holdfast_proto::limits::JOIN_TOKEN_MS_DEFAULT;
+use holdfast_proto::limits::{JOIN_TOKEN_MS_DEFAULT, JOIN_TOKEN_MS_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_proto::time::{Span, Timestamp};
@@ -27,26 +28,28 @@ use crate::problem::Failure;
 use crate::read::Reading;
 
 /// Creates a token. Its secret appears only in this response.
-#[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = TokenOrder,
+#[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = TokenRequest,
     responses((status = 201, description = "The token, with its secret", body = TokenMade)))]
 pub async fn create(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Posted(order): Posted<TokenOrder>,
+    Posted(TokenRequest { order, uses }): Posted<TokenRequest>,
 ) -> Result<Response, Failure> {
     let parts = api.parts();
     match order {
         TokenOrder::Join { role, life_ms } => {
             let token = JoinToken::draw(role, parts.authority, parts.entropy.as_ref());
-            let life = Span(life_ms.unwrap_or(JOIN_TOKEN_MS_DEFAULT));
+            let life = Span(life_ms.unwrap_or(uses.map_or(JOIN_TOKEN_MS_DEFAULT, |_| JOIN_TOKEN_MS_MAX)));
+            let mut fields = Fields::default();
+            fields.uses = uses;
             let command = Command::CreateJoinToken {
                 token: token.id,
                 secret: token.digest(),
                 role,
                 life,
             };
-            let done = issue(&api, &caller, request, command).await?;
+            let done = issue(&api, &caller, request, command.with_fields(fields)).await?;
             let expires_ms = made(&done, token.id)?;
             let join_line = Some(join_line(&parts.committed.state(), parts.node, &token));
             let answer = TokenMade {
@@ -57,6 +60,7 @@ pub async fn create(
             };
             Ok(done.answer(StatusCode::CREATED, &answer))
         }
+        TokenOrder::Access { .. } if uses.is_some() => Err(Failure::bad_request("uses: applies only to join tokens")),
         TokenOrder::Access {
             role,
             tenant,
@@ -123,7 +127,7 @@ pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, 
     let now = api.parts().clock.wall_ms();
     let state = &reading.state;
     let mut tokens: Vec<TokenView> = state.access_tokens.values().map(|token| access(token, now)).collect();
-    tokens.extend(state.join_tokens.values().map(|token| join(token, now)));
+    tokens.extend(state.join_tokens.values().map(|token| join(state, token, now)));
     tokens.sort_by_key(|token| (std::cmp::Reverse(token.created_ms), token.id));
     Ok(reading.answer(&TokenList { tokens }))
 }
@@ -149,6 +153,7 @@ pub fn access_role_word(role: Role) -> &'static str {
         Role::Tenant => "tenant",
         Role::Subscriber => "subscriber",
         Role::ReadOnly => "read-only",
+        Role::Metrics => "metrics",
     }
 }
 
@@ -165,10 +170,13 @@ fn access(access: &Access, now: u64) -> TokenView {
         expires_ms: token.expires.map(|at| at.0),
         state: standing(access.revoked, false, token.expires.map(|at| at.0), now),
         used_by: None,
+        uses_left: None,
     }
 }
 
-fn join(join: &Join, now: u64) -> TokenView {
+fn join(state: &Machine, join: &Join, now: u64) -> TokenView {
+    let uses_left = state.fleet_token(join.token.token).map(|(used, uses)| uses - used);
+    let used = uses_left.map_or(join.used_by.is_some(), |left| left == 0);
     let role: NodeRole = join.token.role;
     TokenView {
         id: join.token.token,
@@ -179,8 +187,9 @@ fn join(join: &Join, now: u64) -> TokenView {
         note: String::new(),
         created_ms: join.created.0,
         expires_ms: Some(join.token.expires.0),
-        state: standing(join.revoked, join.used_by.is_some(), Some(join.token.expires.0), now),
+        state: standing(join.revoked, used, Some(join.token.expires.0), now),
         used_by: join.used_by,
+        uses_left,
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::fields::Fields;
+use holdfast_proto::id::Name;
 use holdfast_proto::label::Label;
 use holdfast_proto::version;
 
@@ -26,15 +27,24 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut report = host.borrow_and_update().clone();
             report.fabric.take_if(|_| !supports(version::SHARDS));
             report.containers.take_if(|_| !supports(version::JOBS));
+            if !supports(version::FLEETS) {
+                report.containers.take_if(|containers| {
+                    let mut tenants = containers.volumes.iter().flat_map(|volume| &volume.tenants);
+                    !tenants.all(Name::is_dns_label)
+                });
+            }
+            // A label that the cluster version does not allow yet would have the whole report rejected.
+            let allowed =
+                |label: &&Label| supports(version::FLEETS) || (label.key.is_dns_label() && label.value.is_dns_label());
+            let labels: Vec<Label> = labels.iter().filter(allowed).cloned().collect();
             let stale = now.host_of(node).cloned().unwrap_or_default() != report;
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::JOBS);
+            let settled = supports(version::FLEETS);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {
-                let labels = labels.clone();
                 let command = Command::ReportLabels {
                     node,
                     incarnation,

@@ -3,9 +3,10 @@
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_base::duration;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::token::{TokenList, TokenMade, TokenOrder};
+use holdfast_client::wire::token::{TokenList, TokenMade, TokenOrder, TokenRequest};
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::{Name, TokenId};
+use holdfast_proto::limits::JOIN_TOKEN_USES_MAX;
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
@@ -20,7 +21,9 @@ use super::render;
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Create a single-use join token (default), or an access token with --role operator, tenant, subscriber or read-only.
+    /// Create a join token (default), or an access token with --role operator, tenant, subscriber, read-only or metrics.
+    ///
+    /// Prints only the token, or for a join token the join command, on standard output.
     Create(CreateArgs),
     /// List tokens.
     List,
@@ -34,7 +37,7 @@ pub enum TokenCommand {
 /// What a token is made with.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Role: replica, worker or witness for a join token; operator, tenant, subscriber or read-only for an access token.
+    /// Role: replica, worker or witness for a join token; operator, tenant, subscriber, read-only or metrics for an access token.
     #[arg(long, value_enum, default_value = "replica")]
     pub role: RoleWord,
     /// Tenant to scope the token to.
@@ -46,9 +49,12 @@ pub struct CreateArgs {
     /// Description (access tokens only).
     #[arg(long, short = 'm', default_value = "")]
     pub note: String,
-    /// Lifetime, such as 30m [default: 15m for join tokens, unlimited for access tokens].
+    /// Lifetime, such as 30m [default: 15m for join tokens, 24h with --uses, unlimited for access tokens].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub life: Option<Span>,
+    /// Number of machines that a join token admits; allows a lifetime of up to 90d [default: 1].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(JOIN_TOKEN_USES_MAX)))]
+    pub uses: Option<u32>,
 }
 
 /// Every role that a token can have.
@@ -68,6 +74,8 @@ pub enum RoleWord {
     Subscriber,
     /// Read-only access.
     ReadOnly,
+    /// Access to /metrics only, for Prometheus.
+    Metrics,
 }
 
 impl CreateArgs {
@@ -78,11 +86,15 @@ impl CreateArgs {
             RoleWord::Tenant => Some(Role::Tenant),
             RoleWord::Subscriber => Some(Role::Subscriber),
             RoleWord::ReadOnly => Some(Role::ReadOnly),
+            RoleWord::Metrics => Some(Role::Metrics),
             _ => None,
         };
         if let Some(role) = access(self.role) {
             if role == Role::Tenant && self.tenant.is_none() {
                 return Err(CliError::Usage("a tenant token requires --tenant".to_owned()));
+            }
+            if self.uses.is_some() {
+                return Err(CliError::Usage("--uses applies only to join tokens".to_owned()));
             }
             return Ok(TokenOrder::Access {
                 role,
@@ -111,28 +123,29 @@ impl CreateArgs {
     }
 }
 
+async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (uses, order) = (args.uses, args.order()?);
+    let request = TokenRequest { order, uses };
+    let made: TokenMade = client.command(Method::POST, "/v1/tokens", &request).await?.body;
+    console.show(&made, |_, made| made.join_line.as_ref().unwrap_or(&made.token).clone())?;
+    let until = made.expires_ms.map_or("until revoked".to_owned(), |at| {
+        format!("until {}", render::when(at, &console.zone))
+    });
+    console.tell(&match (&made.join_line, uses) {
+        (None, _) => format!("# token {}, valid {until}; it is not shown again", made.id),
+        (_, None | Some(1)) => format!("# admits one machine, valid {until}; {JOIN_HINT}"),
+        (_, Some(uses)) => format!("# admits {uses} machines, valid {until}; {JOIN_HINT}"),
+    });
+    Ok(())
+}
+
 /// Does it.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn token(command: TokenCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
-        TokenCommand::Create(args) => {
-            let order = args.order()?;
-            let made: TokenMade = client.command(Method::POST, "/v1/tokens", &order).await?.body;
-            console.show(&made, |console, made| {
-                let until = made.expires_ms.map_or("until revoked".to_owned(), |at| {
-                    format!("until {}", render::when(at, &console.zone))
-                });
-                match &made.join_line {
-                    Some(line) => format!("{line}\n# admits one machine, valid {until}; {JOIN_HINT}\n"),
-                    None => format!(
-                        "{}\n# token {}, valid {until}; it is not shown again\n",
-                        made.token, made.id
-                    ),
-                }
-            })
-        }
+        TokenCommand::Create(args) => create(args, client, console).await,
         TokenCommand::List => {
             let list: TokenList = client.get("/v1/tokens").await?.body;
             console.show(&list, |console, list| {
@@ -142,7 +155,10 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                         token.kind.clone(),
                         token.role.clone(),
                         token.tenant.as_ref().map(ToString::to_string).unwrap_or_default(),
-                        token.state.clone(),
+                        match token.uses_left {
+                            Some(left) if token.state == "valid" => format!("valid, {left} left"),
+                            _ => token.state.clone(),
+                        },
                         token
                             .expires_ms
                             .map(|at| render::when(at, &console.zone))

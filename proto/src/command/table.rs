@@ -3,9 +3,11 @@
 use super::Command;
 use crate::checkpoint::CheckpointChange;
 use crate::condition::Condition;
+use crate::id::Name;
 use crate::lease::EndReason;
-use crate::tenant::Limit;
-use crate::version::{INITIAL, JOBS, LABELS};
+use crate::setting::Setting;
+use crate::tenant::{Limit, Role};
+use crate::version::{FLEETS, INITIAL, JOBS, LABELS};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -106,7 +108,10 @@ impl Command {
         let content = match self {
             Self::Extended(extended) => {
                 let fields = extended.fields.present().map(|(_, version)| version);
-                fields.chain([extended.base.level()]).max()
+                let containers = extended.fields.host.iter().flat_map(|host| &host.containers);
+                let volumes = containers.flat_map(|containers| &containers.volumes);
+                let names = volumes.flat_map(|volume| &volume.tenants).filter_map(of_json_name);
+                fields.chain(names).chain([extended.base.level()]).max()
             }
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
             Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
@@ -115,8 +120,18 @@ impl Command {
                 matches!(**change, CheckpointChange::Output { .. }).then_some(JOBS)
             }
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
+            Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
+            Self::Set { setting } => match &**setting {
+                Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
+                Setting::Progress { .. } => None,
+            },
             _ => None,
         };
         self.introduced().max(content.unwrap_or(INITIAL))
     }
+}
+
+/// A name stored as JSON is parsed while its command is decoded. Any other name decodes, and the state machine judges it.
+fn of_json_name(name: &Name) -> Option<u32> {
+    (!name.is_dns_label()).then_some(FLEETS)
 }

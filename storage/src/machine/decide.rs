@@ -40,7 +40,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
 }
 
 fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<(), Rejection> {
-    let who = &envelope.principal;
+    let (who, (_, fields)) = (&envelope.principal, envelope.command.split());
     match command {
         Command::Extended(_) => unreachable!("nested extended commands do not decode"),
         Command::InitCluster(_)
@@ -74,7 +74,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         | Command::RevokeToken { .. }
         | Command::SetTenant { .. }
         | Command::SetLimits { .. }
-        | Command::SetTariff(_) => tenant::decide(draft, command),
+        | Command::SetTariff(_) => tenant::decide(draft, command, fields),
         Command::CreateLease(create) => lease::create(draft, envelope.project.as_ref(), create),
         Command::CreateLeaseWith(create) => lease::create_with(draft, envelope.project.as_ref(), create),
         Command::ReserveDevices(_)
@@ -94,7 +94,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         | Command::RotateWebhook(_)
         | Command::ReportDelivery { .. }
         | Command::TestWebhook { .. }
-        | Command::RetryDeliveries { .. } => webhook::decide(draft, who, command),
+        | Command::RetryDeliveries { .. } => webhook::decide(draft, who, command, fields),
         Command::ReleaseLease { .. }
         | Command::RenewLease { .. }
         | Command::EndLease { .. }

@@ -98,6 +98,11 @@ impl<'a> Draft<'a> {
         self.state
     }
 
+    /// The cluster version in force.
+    pub(super) fn level(&self) -> u32 {
+        self.state.cluster.level
+    }
+
     /// Log index of the entry.
     pub(super) fn index(&self) -> u64 {
         self.index

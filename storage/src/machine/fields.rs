@@ -6,7 +6,7 @@ use holdfast_proto::condition::{Condition, share_of};
 use holdfast_proto::device::Device;
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::host::{Fabric, GpuDetails, HostReport};
-use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId, TokenId};
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::{Allocation, master_port};
 use holdfast_proto::rejection::Rejection;
@@ -33,8 +33,17 @@ impl State {
             Entity::Checkpoints(lease) => self.leases.contains_key(lease) || self.fields.contains_key(entity),
             Entity::Tenant(tenant) | Entity::Secret(tenant, _) => self.tenants.contains_key(tenant),
             Entity::Image(_) => true,
+            Entity::Token(token) => self.join_tokens.contains_key(token),
+            Entity::Webhook(key) => self.webhooks.contains_key(key),
             _ => false,
         }
+    }
+
+    /// Returns how many nodes a join token has admitted and may admit, if it was created with a number of uses.
+    #[must_use]
+    pub fn fleet_token(&self, token: TokenId) -> Option<(u32, u32)> {
+        let fields = self.fields_of(&Entity::Token(token));
+        fields.uses.map(|uses| (fields.used.unwrap_or(0), uses))
     }
 
     /// Returns what a node last reported about its host.

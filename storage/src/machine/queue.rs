@@ -127,6 +127,17 @@ impl State {
         order.place.unwrap_or(order.leases.len())
     }
 
+    /// Reports whether at least `count` of a tenant's leases wait. Takes constant time while the whole queue is shorter.
+    #[must_use]
+    pub fn has_queued(&self, tenant: &TenantId, count: usize) -> bool {
+        let own = |class: u16| {
+            let from = (class, tenant.clone(), LeaseId { cell: 0, index: 0 });
+            let keys = self.index.queues.iter_from(&from);
+            keys.take_while(|(key, ())| key.0 == class && key.1 == *tenant).count()
+        };
+        self.index.queues.len() >= count && self.classes(None).into_keys().map(own).sum::<usize>() >= count
+    }
+
     /// Returns what a tenant has had.
     #[must_use]
     pub fn usage_of(&self, tenant: &TenantId) -> Usage {

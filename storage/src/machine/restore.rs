@@ -46,6 +46,9 @@ impl State {
         for node in self.nodes.keys() {
             state.fields.remove(&Entity::Node(*node));
         }
+        for token in self.join_tokens.keys() {
+            state.fields.remove(&Entity::Token(*token));
+        }
         for lease in self.leases.values().filter(|lease| !lease.status.is_ended()) {
             state.set_down(lease);
         }

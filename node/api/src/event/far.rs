@@ -20,6 +20,8 @@ const REVOKED: u16 = 14;
 
 /// The tag of a lease request, whose environment may need redacting.
 const REQUESTED: u16 = 17;
+/// The tag of a new access token, whose role may be newer than the reader.
+const TOKEN_CREATED: u16 = 13;
 /// The tag of a rejected request, whose code may be newer than the reader.
 const REJECTED: u16 = 42;
 /// The tag of optional fields, which may be newer than the reader too.
@@ -59,7 +61,8 @@ pub(super) fn take(
             break;
         }
         if wanted.contains(&tag)
-            && !(matches!(tag, REJECTED | FIELDS_SET) && too_new(&EventRecord::decode(&event.frame)?.event))
+            && !(matches!(tag, TOKEN_CREATED | REJECTED | FIELDS_SET)
+                && too_new(&EventRecord::decode(&event.frame)?.event))
         {
             let requested = (tag == REQUESTED)
                 .then(|| EventRecord::decode(&event.frame))

@@ -13,6 +13,14 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
         }
         Entity::Secret(tenant, name) => format!("secret {name} of {tenant} was set"),
         Entity::Image(name) => format!("catalog image {name} was changed"),
+        Entity::Token(token) => match fields.used {
+            Some(used) => format!("join token {token} has been used {used} times"),
+            None => format!("join token {token} admits {} nodes", fields.uses.unwrap_or(1)),
+        },
+        Entity::Webhook(key) => {
+            let count = fields.retired_secrets.as_ref().map_or(0, Vec::len);
+            format!("webhook {} also signs with {count} replaced secrets", key.subscription)
+        }
         _ if fields.checkpoints.as_ref().is_some_and(|set| set.list.is_empty()) => {
             "the lease's stored files changed".to_owned()
         }

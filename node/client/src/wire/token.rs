@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum TokenOrder {
-    /// Admits one node, once.
+    /// Admits nodes: one, unless the request has `uses`.
     Join {
         /// `replica`, `worker` or `witness`.
         #[schema(value_type = String)]
@@ -24,7 +24,7 @@ pub enum TokenOrder {
     },
     /// Speaks for a person or a program.
     Access {
-        /// `operator`, `tenant`, `subscriber` or `read-only`.
+        /// `operator`, `tenant`, `subscriber`, `read-only` or `metrics`.
         #[schema(value_type = String)]
         role: Role,
         /// The tenant that it is bound to.
@@ -42,6 +42,18 @@ pub enum TokenOrder {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         life_ms: Option<u64>,
     },
+}
+
+/// The body of `POST /v1/tokens`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TokenRequest {
+    /// The token.
+    #[serde(flatten)]
+    pub order: TokenOrder,
+    /// Join tokens only: how many nodes it admits. Such a token lasts 24 hours by default and at most 90 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 10_000)]
+    pub uses: Option<u32>,
 }
 
 /// A token that was made. Its text is shown this once.
@@ -89,9 +101,12 @@ pub struct TokenView {
     pub expires_ms: Option<u64>,
     /// `valid`, `expired`, `revoked` or `used`.
     pub state: String,
-    /// The node that it admitted.
+    /// The node that it admitted last.
     #[schema(value_type = Option<String>)]
     pub used_by: Option<NodeId>,
+    /// How many more nodes a join token created with `uses` admits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses_left: Option<u32>,
 }
 
 /// A list of tokens.

@@ -34,7 +34,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             Ok(())
         }
         Command::Annotate { subject, text } => {
-            shape::name("subject", subject)?;
+            shape::dns_label("subject", subject)?;
             shape::text("text", text)?;
             draft.emit(Event::Annotated {
                 subject: subject.clone(),
@@ -59,7 +59,8 @@ fn init_cluster(draft: &mut Draft, init: &InitCluster) -> Result<(), Rejection> 
         draft.emit(Event::AccessTokenCreated(init.operator.clone()));
         return Ok(());
     }
-    node::check_spec(&init.node)?;
+    // The first node is the only replica, and its cluster version rises before another can join.
+    node::check_spec(holdfast_proto::version::FLEETS, &init.node)?;
     operator_token(&init.operator)?;
     tenant::check_tariff(&init.tariff)?;
     draft.emit(Event::ClusterInitialized {
@@ -93,7 +94,10 @@ fn operator_token(token: &AccessToken) -> Result<(), Rejection> {
             "an operator's, with a random id",
         ));
     }
-    token.tenant.iter().try_for_each(|tenant| shape::name("tenant", tenant))
+    token
+        .tenant
+        .iter()
+        .try_for_each(|tenant| shape::dns_label("tenant", tenant))
 }
 
 fn record_voters(draft: &mut Draft, voters: &[NodeId]) -> Result<(), Rejection> {

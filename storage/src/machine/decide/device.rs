@@ -64,7 +64,7 @@ fn slot(draft: &Draft, node: NodeId, device: DeviceId) -> Result<Arc<Slot>, Reje
 fn labelled(draft: &mut Draft, node: NodeId, incarnation: Incarnation, labels: &[Label]) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, LEVEL, "labels")?;
     is_present(&*draft.node(node)?, incarnation)?;
-    shape::labels(labels)?;
+    shape::labels(draft.level(), labels)?;
     if draft.state().labels_of(node) != labels {
         let labels = labels.to_vec();
         draft.emit(Event::NodeLabelled { node, labels });
@@ -136,7 +136,7 @@ fn check_inventory(draft: &Draft, node: &Node, inventory: &Inventory) -> Result<
 }
 
 fn check_device(draft: &Draft, node: NodeId, device: &Device) -> Result<(), Rejection> {
-    shape::name("model", &device.model)?;
+    shape::dns_label("model", &device.model)?;
     let Some(slot) = draft.state().devices.get(&device.id).filter(|slot| slot.node != node) else {
         return Ok(());
     };

@@ -47,6 +47,8 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
         }
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
         Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), &["sandboxed"])),
+        Command::CreateJoinToken { token, .. } => Some((Entity::Token(*token), &["uses"])),
+        Command::RotateWebhook(asked) => Some((Entity::Webhook(asked.key.clone()), &["overlap"])),
         _ => None,
     }
 }
@@ -69,7 +71,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         _ => return fields.host.as_deref().map_or(Ok(()), check_host),
     };
     let request = &create.request;
-    shape::request(request)?;
+    shape::request(draft.level(), request)?;
     check_failover(draft, &create.tenant, fields)?;
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;

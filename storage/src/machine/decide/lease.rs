@@ -84,14 +84,14 @@ fn request(
     conditions: &[Condition],
 ) -> Result<(), Rejection> {
     draft.tenant(&create.tenant)?;
-    shape::request(&create.request)?;
+    shape::request(draft.level(), &create.request)?;
     shape::terms(&create.terms)?;
     shape::workload(&create.workload)?;
     if let Some(label) = &create.label {
-        shape::name("label", label)?;
+        shape::name(draft.level(), "label", label)?;
     }
     if let Some(project) = project {
-        shape::name("project", project)?;
+        shape::name(draft.level(), "project", project)?;
     }
     priority(draft, create)?;
     quota(draft, create, conditions)?;

@@ -2,17 +2,19 @@
 
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, NodeWork};
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Digest, Generation, Incarnation, Name, NodeId, TokenId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::{BootProof, NodeAddress, NodeRole, NodeSpec, NodeStatus};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::FLEETS;
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Node};
 use super::settle::{migrate, settle};
-use super::shape;
+use super::{fields, shape};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
     match command {
@@ -66,9 +68,9 @@ pub(super) fn is_present(node: &Node, given: Incarnation) -> Result<(), Rejectio
 }
 
 /// Checks a node's description on its own. The id is part of the key's digest, so nobody can take another's.
-pub(super) fn check_spec(spec: &NodeSpec) -> Result<(), Rejection> {
-    shape::name("label", &spec.label)?;
-    shape::name("zone", &spec.zone)?;
+pub(super) fn check_spec(level: u32, spec: &NodeSpec) -> Result<(), Rejection> {
+    shape::name(level, "label", &spec.label)?;
+    shape::name(level, "zone", &spec.zone)?;
     shape::address(&spec.address)?;
     let of_key = spec.key.0.first_chunk().map(|head| u64::from_be_bytes(*head));
     match of_key == Some(spec.node.0) {
@@ -98,11 +100,24 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
     if join.revoked {
         return Err(Rejection::TokenRevoked { token });
     }
-    match join.used_by {
-        // A joining node that did not hear the answer asks again.
-        Some(by) if by == spec.node => return Ok(()),
-        Some(by) => return Err(Rejection::TokenUsed { token, by }),
-        None => {}
+    let fleet = draft.state().fleet_token(token);
+    // A joining node that did not hear the answer asks again.
+    let repeats = match draft.level() {
+        ..FLEETS => join.used_by == Some(spec.node),
+        _ => is_admitted(draft, spec) && (join.used_by == Some(spec.node) || join.token.expires > draft.at()),
+    };
+    match (join.used_by, fleet) {
+        _ if repeats => return Ok(()),
+        (Some(by), None) => return Err(Rejection::TokenUsed { token, by }),
+        (_, Some((used, uses))) if used >= uses => {
+            let allowed = format!("at most {uses}; create another token with `holdfast token create`");
+            return Err(shape::out_of_range(
+                "number of nodes joined with this token",
+                used + 1,
+                &allowed,
+            ));
+        }
+        _ => {}
     }
     let expired = join.token.expires;
     if expired <= draft.at() {
@@ -115,7 +130,7 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
             asked: role_name(spec.role).to_owned(),
         });
     }
-    check_spec(spec)?;
+    check_spec(draft.level(), spec)?;
     match draft.node(spec.node) {
         Ok(_) => return Err(Rejection::NodeExists { node: spec.node }),
         Err(Rejection::NodeUnknown { .. }) => {}
@@ -126,7 +141,24 @@ fn admit(draft: &mut Draft, token: TokenId, secret: Digest, spec: &NodeSpec) -> 
         spec: spec.clone(),
         token: Some(token),
     });
+    if let Some((used, _)) = fleet {
+        let mut count = Fields::default();
+        count.used = Some(used + 1);
+        fields::set(draft, Entity::Token(token), count);
+    }
     Ok(())
+}
+
+/// Whether this very node is a member. Its address may differ, because it reports that at every start.
+fn is_admitted(draft: &Draft, spec: &NodeSpec) -> bool {
+    draft.node(spec.node).is_ok_and(|node| {
+        let address = spec.address.clone();
+        *spec
+            == NodeSpec {
+                address,
+                ..node.spec.clone()
+            }
+    })
 }
 
 fn label_is_free(draft: &Draft, label: &Name) -> Result<(), Rejection> {

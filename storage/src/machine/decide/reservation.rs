@@ -82,11 +82,11 @@ fn reserve(
 ) -> Result<(), Rejection> {
     let ReserveDevices { tenant, request, .. } = asked;
     draft.tenant(tenant)?;
-    shape::request(request)?;
+    shape::request(draft.level(), request)?;
     let exact = request.devices_min..=request.devices_min;
     shape::within("devices at most in a reservation", request.devices_max, exact)?;
     for (field, name) in [("label", asked.label.as_ref()), ("project", project)] {
-        name.map_or(Ok(()), |name| shape::name(field, name))?;
+        name.map_or(Ok(()), |name| shape::name(draft.level(), field, name))?;
     }
     let window = window(draft, asked)?;
     let own: Vec<Arc<Reserved>> = draft.state().reservations_of(tenant).cloned().collect();

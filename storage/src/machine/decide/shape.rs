@@ -13,6 +13,7 @@ use holdfast_proto::limits::{
 use holdfast_proto::node::NodeAddress;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::{FLEETS, INITIAL};
 use holdfast_proto::workload::Workload;
 
 /// Characters of a refused value that are shown back.
@@ -76,22 +77,30 @@ pub(super) fn text(field: &str, given: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Checks a name. Names made by the edge are right; a forged frame's are not.
-pub(super) fn name(field: &str, given: &Name) -> Result<(), Rejection> {
-    match given.is_valid() {
+/// Checks a name that programs compare with their own spelling, such as a GPU model.
+pub(super) fn dns_label(field: &str, given: &Name) -> Result<(), Rejection> {
+    match given.is_dns_label() {
         true => Ok(()),
         false => Err(out_of_range(field, given, "1 to 63 of a-z, 0-9 and inner hyphens")),
     }
 }
 
+/// Checks a name that a person chose, by the rules of cluster version `level`.
+pub(super) fn name(level: u32, field: &str, given: &Name) -> Result<(), Rejection> {
+    match level >= FLEETS && given.is_valid() {
+        true => Ok(()),
+        false => dns_label(field, given),
+    }
+}
+
 /// Checks a list of names: short, each right, none twice.
-fn names(field: &str, given: &[Name]) -> Result<(), Rejection> {
+fn names(level: u32, field: &str, given: &[Name]) -> Result<(), Rejection> {
     if given.len() > REQUEST_MODELS_MAX {
         let allowed = format!("at most {REQUEST_MODELS_MAX} names");
         return Err(out_of_range(field, given.len(), &allowed));
     }
     for (place, one) in given.iter().enumerate() {
-        name(field, one)?;
+        name(level, field, one)?;
         if given[..place].contains(one) {
             return Err(out_of_range(field, one, "named once"));
         }
@@ -119,7 +128,7 @@ pub(super) fn address(address: &NodeAddress) -> Result<(), Rejection> {
 }
 
 /// Checks a resource request on its own, before the cluster is looked at.
-pub(super) fn request(request: &ResourceRequest) -> Result<(), Rejection> {
+pub(super) fn request(level: u32, request: &ResourceRequest) -> Result<(), Rejection> {
     within("devices", request.devices_min, 1..=LEASE_DEVICES_MAX)?;
     within(
         "devices at most",
@@ -133,8 +142,9 @@ pub(super) fn request(request: &ResourceRequest) -> Result<(), Rejection> {
     )?;
     let memory = request.memory_mib_per_device;
     within("memory for each device", memory, 0..=MEMORY_MIB_PER_DEVICE_MAX)?;
-    names("models", &request.models)?;
-    names("zones", &request.zones)
+    // Models keep the first alphabet.
+    names(INITIAL, "models", &request.models)?;
+    names(level, "zones", &request.zones)
 }
 
 /// Checks that the rules that something needs are in force.
@@ -165,8 +175,8 @@ pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Co
                 within("devices of which a share is asked", request.devices_max, 1..=1)?;
             }
             Condition::Prefer(prefer) => {
-                weights("model", &prefer.models, &request.models)?;
-                weights("zone", &prefer.zones, &request.zones)?;
+                weights(INITIAL, "model", &prefer.models, &request.models)?;
+                weights(level, "zone", &prefer.zones, &request.zones)?;
                 let named = prefer.models.len() + prefer.zones.len();
                 within("number of preferences", named, 1..=2 * PREFERRED_MAX)?;
             }
@@ -177,7 +187,7 @@ pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Co
             Condition::Only(only) => self::only(only, request)?,
             Condition::Labelled(labelled) => {
                 within("number of labels", labelled.labels.len(), 1..=LABELS_MAX)?;
-                labels(&labelled.labels)?;
+                labels(level, &labelled.labels)?;
             }
         }
     }
@@ -185,11 +195,11 @@ pub(super) fn conditions(level: u32, request: &ResourceRequest, conditions: &[Co
 }
 
 /// Checks labels: few, each right, and one value for each key.
-pub(super) fn labels(labels: &[Label]) -> Result<(), Rejection> {
+pub(super) fn labels(level: u32, labels: &[Label]) -> Result<(), Rejection> {
     within("number of labels", labels.len(), 0..=LABELS_MAX)?;
     for (place, label) in labels.iter().enumerate() {
-        name("key of a label", &label.key)?;
-        name(&format!("label {}", label.key), &label.value)?;
+        name(level, "key of a label", &label.key)?;
+        name(level, &format!("label {}", label.key), &label.value)?;
         if let Some(other) = labels[..place].iter().find(|other| other.key == label.key) {
             let both = format!("{} and {}", other.value, label.value);
             return Err(out_of_range(&format!("label {}", label.key), both, "one value"));
@@ -215,14 +225,14 @@ fn only(only: &Only, request: &ResourceRequest) -> Result<(), Rejection> {
 }
 
 /// Checks what is preferred: each once, within bounds, and nothing that the request rules out.
-fn weights(what: &str, weights: &[Weight], accepted: &[Name]) -> Result<(), Rejection> {
+fn weights(level: u32, what: &str, weights: &[Weight], accepted: &[Name]) -> Result<(), Rejection> {
     within(
         &format!("number of preferred {what}s"),
         weights.len(),
         0..=PREFERRED_MAX,
     )?;
     for (place, weight) in weights.iter().enumerate() {
-        name(&format!("preferred {what}"), &weight.name)?;
+        name(level, &format!("preferred {what}"), &weight.name)?;
         within(
             &format!("weight of {what} {}", weight.name),
             weight.weight,

@@ -31,11 +31,11 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
 
 pub(super) fn create(draft: &mut Draft, asked: &Subscription) -> Result<(), Rejection> {
     let Subscription { key, filter, after } = asked;
-    shape::name("subscription", &key.subscription)?;
+    shape::name(draft.level(), "subscription", &key.subscription)?;
     if let Some(tenant) = &key.tenant {
         draft.tenant(tenant)?;
     }
-    check(filter)?;
+    check(draft, filter)?;
     happened(draft, *after)?;
     let state = draft.state();
     if state.subscriptions.contains_key(key) {
@@ -89,7 +89,7 @@ pub(super) fn happened(draft: &Draft, position: Cursor) -> Result<(), Rejection>
 }
 
 /// Checks a filter on its own. Whether there is such a type, lease or node is not asked: there may be one later.
-fn check(filter: &EventFilter) -> Result<(), Rejection> {
+fn check(draft: &Draft, filter: &EventFilter) -> Result<(), Rejection> {
     if !filter.topics.is_sorted_by(|a, b| a < b) {
         return Err(shape::out_of_range(
             "topics",
@@ -98,12 +98,15 @@ fn check(filter: &EventFilter) -> Result<(), Rejection> {
         ));
     }
     shape::within("number of types", filter.types.len(), 0..=TYPES_MAX)?;
-    filter.types.iter().try_for_each(|kind| shape::name("type", kind))?;
+    filter
+        .types
+        .iter()
+        .try_for_each(|kind| shape::dns_label("type", kind))?;
     if !filter.types.is_sorted_by(|a, b| a < b) {
         return Err(shape::out_of_range("types", filter.types.len(), "in order, each once"));
     }
     filter
         .tenant
         .iter()
-        .try_for_each(|tenant| shape::name("tenant", tenant))
+        .try_for_each(|tenant| shape::name(draft.level(), "tenant", tenant))
 }

@@ -3,13 +3,17 @@
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Digest, Name, TenantId, TokenId};
-use holdfast_proto::limits::{CAP_MICROS_MAX, JOIN_TOKEN_MS_MAX, TENANT_LIMITS_MAX};
+use holdfast_proto::limits::{
+    CAP_MICROS_MAX, FLEET_TOKEN_MS_MAX, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, TENANT_LIMITS_MAX,
+};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::{AccessToken, JoinToken, Limit, Role};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::FLEETS;
 
 use super::super::draft::Draft;
 use super::shape;
@@ -21,18 +25,18 @@ const PRICES_MAX: usize = 1024;
 /// amount below 2^64.
 const PRICE_MICROS_MAX: u64 = 1_000_000 * 1_000_000;
 
-pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> Result<(), Rejection> {
     match command {
         Command::CreateJoinToken {
             token,
             secret,
             role,
             life,
-        } => create_join_token(draft, *token, *secret, *role, *life),
+        } => create_join_token(draft, *token, *secret, *role, *life, fields.uses),
         Command::CreateAccessToken(token) => create_access_token(draft, token),
         Command::RevokeToken { token } => revoke(draft, *token),
         Command::SetTenant { tenant, quota } => {
-            shape::name("tenant", tenant)?;
+            shape::name(draft.level(), "tenant", tenant)?;
             draft.emit(Event::TenantSet {
                 tenant: tenant.clone(),
                 quota: *quota,
@@ -62,7 +66,7 @@ fn set_limits(draft: &mut Draft, tenant: &TenantId, limits: &[Limit]) -> Result<
             return Err(shape::out_of_range("limits", "the same one twice", "each named once"));
         }
         match limit {
-            Limit::Model(limit) => shape::name("model", &limit.model)?,
+            Limit::Model(limit) => shape::dns_label("model", &limit.model)?,
             Limit::Spend(limit) => {
                 let most = limit.micros_per_hour_max.unwrap_or(0);
                 shape::within("micro-units for one hour", most, 0..=CAP_MICROS_MAX)?;
@@ -105,9 +109,13 @@ fn create_join_token(
     secret: Digest,
     role: NodeRole,
     life: Span,
+    uses: Option<u32>,
 ) -> Result<(), Rejection> {
     is_new(draft, token)?;
-    if life == Span(0) || life > Span(JOIN_TOKEN_MS_MAX) {
+    if let Some(uses) = uses {
+        shape::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
+        shape::within("life", life, Span(1)..=Span(FLEET_TOKEN_MS_MAX))?;
+    } else if life == Span(0) || life > Span(JOIN_TOKEN_MS_MAX) {
         return Err(shape::out_of_range("life", life, "more than 0s and at most 24h"));
     }
     draft.emit(Event::JoinTokenCreated(JoinToken {
@@ -123,9 +131,15 @@ fn create_access_token(draft: &mut Draft, token: &AccessToken) -> Result<(), Rej
     is_new(draft, token.token)?;
     shape::text("note", &token.note)?;
     if let Some(project) = &token.project {
-        shape::name("project", project)?;
+        shape::name(draft.level(), "project", project)?;
+    }
+    if token.role == Role::Metrics {
+        shape::level(draft.level(), FLEETS, "the metrics role")?;
     }
     match &token.tenant {
+        Some(tenant) if token.role == Role::Metrics => {
+            return Err(shape::out_of_range("tenant", tenant, "absent for a metrics token"));
+        }
         Some(tenant) => draft.tenant(tenant)?,
         None if token.role == Role::Tenant => {
             return Err(shape::out_of_range("tenant", "absent", "named for a tenant's token"));
@@ -167,7 +181,7 @@ pub(super) fn check_tariff(tariff: &Tariff) -> Result<(), Rejection> {
     shape::within("version", tariff.version, 1..=u32::MAX)?;
     shape::within("number of prices", tariff.prices.len(), 0..=PRICES_MAX)?;
     for price in &tariff.prices {
-        shape::name("model", &price.model)?;
+        shape::dns_label("model", &price.model)?;
         shape::within(
             "price in micro-units",
             price.micros_per_device_hour,

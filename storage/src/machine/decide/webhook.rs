@@ -7,23 +7,26 @@ use std::sync::Arc;
 
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Cursor, TokenId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::tenant::Principal;
+use holdfast_proto::time::Span;
 use holdfast_proto::webhook::{
-    CreateWebhook, Delivery, LETTERS_MAX, LEVEL, RotateWebhook, URL_BYTES_MAX, Undelivered, Webhook,
+    CreateWebhook, Delivery, LETTERS_MAX, LEVEL, OVERLAP_MAX, RETIRED_SECRETS_MAX, RetiredSecret, RotateWebhook,
+    URL_BYTES_MAX, Undelivered, Webhook,
 };
 
 use super::super::draft::Draft;
 use super::super::state::Hooked;
-use super::{shape, subscription};
+use super::{fields, shape, subscription};
 
-pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, who: &Principal, command: &Command, fields: &Fields) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, LEVEL, "webhooks")?;
     match command {
         Command::CreateWebhook(asked) => create(draft, who, asked),
-        Command::RotateWebhook(asked) => rotate(draft, who, asked),
+        Command::RotateWebhook(asked) => rotate(draft, who, asked, fields.overlap),
         Command::ReportDelivery { key, delivery } => report(draft, key, delivery),
         Command::TestWebhook { key } => {
             found(draft, key)?;
@@ -60,15 +63,33 @@ fn create(draft: &mut Draft, who: &Principal, asked: &CreateWebhook) -> Result<(
     Ok(())
 }
 
-fn rotate(draft: &mut Draft, who: &Principal, asked: &RotateWebhook) -> Result<(), Rejection> {
-    let url = found(draft, &asked.key)?.url.clone();
+fn rotate(draft: &mut Draft, who: &Principal, asked: &RotateWebhook, overlap: Option<Span>) -> Result<(), Rejection> {
+    let old = found(draft, &asked.key)?;
+    let span = overlap.unwrap_or(Span(0));
+    shape::within("overlap", span, Span(0)..=OVERLAP_MAX)?;
     draft.emit(Event::WebhookRotated(Box::new(Webhook {
         key: asked.key.clone(),
-        url,
+        url: old.url.clone(),
         salt: asked.salt,
         secret: asked.secret,
         token: token(who),
     })));
+    let entity = Entity::Webhook(asked.key.clone());
+    let earlier = draft.state().fields_of(&entity).retired_secrets.as_ref();
+    if overlap.is_some() || earlier.is_some() {
+        let (salt, secret, until) = (old.salt, old.secret, draft.at().plus(span));
+        // A short overlap also cuts earlier ones short: it is how a leaked secret is withdrawn.
+        let capped = earlier.into_iter().flatten().map(|retired| RetiredSecret {
+            until: retired.until.min(until),
+            ..retired.clone()
+        });
+        let all = [RetiredSecret { salt, secret, until }].into_iter().chain(capped);
+        let signing = all.filter(|retired| retired.until > draft.at());
+        let mut update = Fields::default();
+        update.overlap = overlap;
+        update.retired_secrets = Some(signing.take(RETIRED_SECRETS_MAX).collect());
+        fields::set(draft, entity, update);
+    }
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::TokenId;
 use holdfast_proto::limits::JOIN_TOKEN_MS_MAX;
 use holdfast_proto::tariff::Tariff;
@@ -91,6 +92,7 @@ fn join_token(state: &mut State, token: &JoinToken, at: Timestamp) {
         .collect();
     for token in gone {
         state.join_tokens.remove(&token);
+        state.fields.remove(&Entity::Token(token));
     }
     let join = Join {
         token: token.clone(),

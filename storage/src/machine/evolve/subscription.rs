@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 
 use super::super::state::{State, Subscribed};
 
@@ -27,6 +28,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::SubscriptionRemoved { key } => {
             state.subscriptions.remove(key);
             state.webhooks.remove(key);
+            state.fields.remove(&Entity::Webhook(key.clone()));
         }
         _ => {}
     }

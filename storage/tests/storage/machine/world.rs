@@ -949,6 +949,7 @@ fn tenant_command(words: &Words) -> Made<Command> {
                 "tenant" => Role::Tenant,
                 "operator" => Role::Operator,
                 "subscriber" => Role::Subscriber,
+                "metrics" => Role::Metrics,
                 _ => Role::ReadOnly,
             },
             tenant: words.opt("tenant").map(name).transpose()?,

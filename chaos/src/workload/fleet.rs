@@ -1,0 +1,66 @@
+//! Commands of cluster version 12: tokens for many nodes, the metrics role, and webhook secrets that overlap.
+
+use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{Cursor, Digest, TokenId};
+use holdfast_proto::node::NodeRole;
+use holdfast_proto::subscription::{EventFilter, Subscription, SubscriptionKey};
+use holdfast_proto::tenant::{AccessToken, Role};
+use holdfast_proto::time::Span;
+use holdfast_proto::webhook::{CreateWebhook, RotateWebhook};
+
+use super::setup;
+
+/// Far from the ids that the setup and its nodes use.
+const TOKENS_FROM: u64 = 1 << 50;
+
+/// Returns the command that a drawn number stands for.
+pub(super) fn command(number: u64) -> Command {
+    let (token, secret) = (TokenId(TOKENS_FROM + number), Digest([number.to_le_bytes()[0]; 32]));
+    let key = SubscriptionKey {
+        tenant: Some(setup::name(setup::TENANT)),
+        subscription: setup::name("账单_v1.0"),
+    };
+    let mut fields = Fields::default();
+    let command = match number % 8 {
+        0 => {
+            fields.uses = Some(3);
+            let (role, life) = (NodeRole::Worker, Span::seconds(number));
+            Command::CreateJoinToken {
+                token,
+                secret,
+                role,
+                life,
+            }
+        }
+        1 => Command::CreateAccessToken(AccessToken {
+            token,
+            secret,
+            role: Role::Metrics,
+            tenant: None,
+            project: None,
+            note: String::new(),
+            expires: None,
+        }),
+        2 => Command::RemoveSubscription { key },
+        3 | 4 => Command::CreateWebhook(Box::new(CreateWebhook {
+            subscription: Subscription {
+                key,
+                filter: EventFilter::default(),
+                after: Cursor::default(),
+            },
+            url: "https://hooks.example/in".to_owned(),
+            salt: secret,
+            secret,
+        })),
+        _ => {
+            fields.overlap = (!number.is_multiple_of(5)).then_some(Span(number * 10));
+            Command::RotateWebhook(Box::new(RotateWebhook {
+                key,
+                salt: secret,
+                secret,
+            }))
+        }
+    };
+    command.with_fields(fields)
+}
