@@ -10,6 +10,7 @@
 //! once, when the webhook is made; the log has its digest. After a restore under a new authority the digest does not match any more:
 //! nothing is posted, and the webhook says so.
 
+pub(crate) mod advice;
 pub mod egress;
 pub mod lifecycle;
 pub mod outlet;

@@ -12,6 +12,7 @@ use holdfast_client::wire::event::{CloudEventRef, source};
 use holdfast_consensus::Outcome;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, Digest};
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::tenant::Role;
@@ -214,6 +215,18 @@ impl Round<'_> {
         filter.passes(state, record)
     }
 
+    /// Signs with the current secret, then with each replaced one whose overlap has not ended.
+    fn signatures(&self, id: &str, at_s: u64, body: &[u8]) -> String {
+        let (state, now) = (self.parts.committed.state(), self.parts.standing.time());
+        let fields = state.fields_of(&Entity::Webhook(self.key.clone()));
+        let retired = fields.retired_secrets.iter().flatten().filter_map(|retired| {
+            let secret = self.parts.signing.secret(&retired.salt)?;
+            (retired.until > now && secret.digest() == retired.secret).then_some(secret)
+        });
+        let secrets = [self.secret.clone()].into_iter().chain(retired);
+        Vec::from_iter(secrets.map(|secret| secret.sign(id, at_s, body))).join(" ")
+    }
+
     async fn post(&self, event: Cursor, hook: &Hooked) -> Result<(), String> {
         let found = self.parts.committed.events(before(event), 1).await;
         let found = found.map_err(|error| error.to_string())?;
@@ -228,7 +241,7 @@ impl Round<'_> {
             serde_json::to_vec(&CloudEventRef::of(&source(cluster), record)).map_err(|error| error.to_string())?;
         let (id, at_s) = (message_id(cluster, event), self.parts.clock.wall_ms() / 1_000);
         let message = Message {
-            signature: self.secret.sign(&id, at_s, &body),
+            signature: self.signatures(&id, at_s, &body),
             id,
             at_s,
             body: body.into(),

@@ -8,11 +8,16 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
-use holdfast_client::wire::webhook::{UndeliveredView, WebhookList, WebhookMade, WebhookOrder, WebhookView};
+use holdfast_client::wire::webhook::{
+    UndeliveredView, WebhookList, WebhookMade, WebhookOrder, WebhookRotated, WebhookView,
+};
 use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Digest, Name, RequestId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::subscription::SubscriptionKey;
+use holdfast_proto::time::Span;
+use holdfast_proto::version;
 use holdfast_proto::webhook::{CreateWebhook, RotateWebhook};
 use holdfast_storage::machine::state::{Hooked, Refused, State as Machine};
 
@@ -21,7 +26,7 @@ use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::{Done, issue};
 use crate::delivery::SigningSecret;
-use crate::delivery::lifecycle::next_try;
+use crate::delivery::lifecycle::{is_paused, next_try};
 use crate::dispatcher::{Hindrance, hindrance};
 use crate::event::durable::Owner;
 use crate::middleware::voters;
@@ -32,7 +37,8 @@ use crate::subscription::{Meant, Order, behind, ordered};
 /// Creates a webhook. Events are posted to its URL in order, at least once, each with a stable `webhook-id`.
 ///
 /// Each request is one CloudEvent, signed per the Standard Webhooks specification. A 2xx response within 15 seconds
-/// acknowledges it; otherwise it is retried for a day, blocking later events, and then dead-lettered.
+/// acknowledges it; otherwise it is retried for a day, blocking later events, and then dead-lettered. `Retry-After` is
+/// honoured, and 410 pauses delivery until the webhook is tested or retried.
 #[utoipa::path(post, path = "/v1/webhooks", tag = "events", request_body = WebhookOrder,
     params(("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 201, description = "Webhook created", body = WebhookMade)))]
@@ -120,15 +126,32 @@ pub async fn remove(order: Order) -> Result<Response, Failure> {
     Ok(done.applied())
 }
 
+/// How long a replaced secret keeps signing unless the request says otherwise.
+const OVERLAP_DEFAULT: Span = Span::seconds(86_400);
+
+/// The query of a rotation.
+#[derive(Debug, serde::Deserialize)]
+pub struct Rotation {
+    overlap_ms: Option<u64>,
+}
+
 /// Rotates a webhook's signing secret, keeping its position, filter and backlog.
 ///
-/// The new secret applies immediately. Rejected deliveries are retried for a day, so none is lost while the receiver is updated.
+/// The new secret applies immediately. During the overlap each request also carries a signature made with the old one.
 /// Delivery continues while this request's token is valid, so rotation also clears `token-ended` and `secret-lost`.
 #[utoipa::path(post, path = "/v1/webhooks/{webhook}/rotate", tag = "events",
     params(("webhook" = String, Path, description = "Webhook name"),
-        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
-    responses((status = 200, description = "Secret rotated; the old one is no longer used", body = WebhookMade)))]
-pub async fn rotate(order: Order) -> Result<Response, Failure> {
+        ("owner" = Option<String>, Query, description = "Owning tenant (for operators)"),
+        ("overlap_ms" = Option<u64>, Query, maximum = 2_592_000_000_u64, description = "How long old secrets keep signing (default: a day)")),
+    responses((status = 200, description = "Secret rotated", body = WebhookRotated)))]
+pub async fn rotate(Query(rotation): Query<Rotation>, order: Order) -> Result<Response, Failure> {
+    let overlaps = order.api.parts().committed.state().cluster.level >= version::FLEETS;
+    let mut fields = Fields::default();
+    // Without the field there is no overlap, at any cluster version.
+    let overlap_ms = rotation
+        .overlap_ms
+        .unwrap_or(if overlaps { OVERLAP_DEFAULT.0 } else { 0 });
+    fields.overlap = (overlap_ms > 0).then_some(Span(overlap_ms));
     let (salt, secret) = drawn(&order.api, &order.caller, order.request)?;
     let name = order.key.subscription.clone();
     let digest = secret.digest();
@@ -138,9 +161,11 @@ pub async fn rotate(order: Order) -> Result<Response, Failure> {
             salt,
             secret: digest,
         }))
+        .with_fields(fields)
     };
     let done = order.issue(command).await?;
-    Ok(done.answer(StatusCode::OK, &made(&done, name, &secret)))
+    let made = made(&done, name, &secret);
+    Ok(done.answer(StatusCode::OK, &WebhookRotated { made, overlap_ms }))
 }
 
 /// Queues a `webhook-tested` event after the backlog and runs any pending retry immediately. The webhook's
@@ -176,11 +201,12 @@ fn view(api: &Api, state: &Machine, key: &SubscriptionKey, hook: &Hooked) -> Opt
     let status = match hindrance(api.parts(), state, hook) {
         Some(Hindrance::TokenEnded) => "token-ended",
         Some(Hindrance::SecretLost) => "secret-lost",
+        None if hook.failing.as_ref().is_some_and(is_paused) => "gone",
         None if hook.failing.is_some() => "retrying",
         None => "delivering",
     };
     let waiting = hook.failing.as_ref().map(|failing| UndeliveredView {
-        next_ms: next_try(failing).map(|at| at.0),
+        next_ms: next_try(failing).filter(|_| !is_paused(failing)).map(|at| at.0),
         ..undelivered(failing)
     });
     Some(WebhookView {

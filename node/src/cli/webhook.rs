@@ -6,10 +6,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use holdfast_base::duration;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::webhook::{UndeliveredView, WebhookList, WebhookMade, WebhookOrder, WebhookView};
+use holdfast_client::wire::webhook::{
+    UndeliveredView, WebhookList, WebhookMade, WebhookOrder, WebhookRotated, WebhookView,
+};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
+use holdfast_proto::time::Span;
 use reqwest::{Method, Url};
 use tokio::time::{sleep, timeout};
 
@@ -36,7 +40,7 @@ pub enum WebhookCommand {
     /// Delete a webhook.
     Remove(WhichArgs),
     /// Rotate the signing secret and print it once; the delivery position is kept.
-    Rotate(WhichArgs),
+    Rotate(RotateArgs),
     /// Send a test event and report whether the receiver accepts it.
     Test(WhichArgs),
     /// Retry dead letters and pending deliveries now.
@@ -72,6 +76,16 @@ pub struct WhichArgs {
     pub owner: Option<Name>,
 }
 
+/// A rotation.
+#[derive(Debug, Args)]
+pub struct RotateArgs {
+    #[command(flatten)]
+    which: WhichArgs,
+    /// How long the old secret keeps signing too; use 0s if it has leaked [default: 24h].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    overlap: Option<Span>,
+}
+
 impl WhichArgs {
     fn path(&self, rest: &str) -> String {
         format!(
@@ -102,16 +116,7 @@ pub async fn webhook(command: WebhookCommand, client: &Client, console: &mut Con
             let done: Applied = client.command(Method::DELETE, &which.path(""), &nothing).await?.body;
             console.show(&done, |_, _| format!("webhook {} removed\n", which.name))
         }
-        WebhookCommand::Rotate(which) => {
-            let path = which.path("/rotate");
-            let made: WebhookMade = client.command(Method::POST, &path, &nothing).await?.body;
-            console.show(&made, |_, made| {
-                format!(
-                    "{}\n# webhook {}: new signing secret, effective now; it is not shown again\n",
-                    made.secret, made.name
-                )
-            })
-        }
+        WebhookCommand::Rotate(args) => rotate(args, client, console).await,
         WebhookCommand::Test(which) => test(&which, client, console).await,
         WebhookCommand::Retry(which) => {
             let done: Applied = client
@@ -140,12 +145,13 @@ async fn add(args: AddArgs, client: &Client, console: &mut Console<'_>) -> Resul
     };
     let path = format!("/v1/webhooks{}", of(args.owner.as_ref()));
     let made: WebhookMade = client.command(Method::POST, &path, &made).await?.body;
-    console.show(&made, |_, made| {
-        format!(
-            "{}\n# webhook {}: signing secret; it is not shown again\n# `holdfast webhook test {1}` sends a test event\n",
-            made.secret, made.name
-        )
-    })
+    console.show(&made, |_, made| made.secret.clone())?;
+    console.tell(&format!(
+        "# webhook {}: signing secret; it is not shown again",
+        made.name
+    ));
+    console.tell(&format!("# `holdfast webhook test {}` sends a test event", made.name));
+    Ok(())
 }
 
 /// A name made of a URL's host: `hooks.example:8443` becomes `hooks-example`.
@@ -161,6 +167,24 @@ fn name_of(url: &str) -> Result<Name, CliError> {
     let name: String = host.unwrap_or_default().chars().map(plain).take(63).collect();
     let unnamed = |_| CliError::Usage("cannot derive a name from the URL's host; pass --name".to_owned());
     name.trim_matches('-').parse().map_err(unnamed)
+}
+
+async fn rotate(args: RotateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let mut path = args.which.path("/rotate");
+    if let Some(overlap) = args.overlap {
+        path += &format!("{}overlap_ms={}", if path.contains('?') { '&' } else { '?' }, overlap.0);
+    }
+    let rotated: WebhookRotated = client.command(Method::POST, &path, &serde_json::json!({})).await?.body;
+    console.show(&rotated, |_, rotated| rotated.made.secret.clone())?;
+    let old = match rotated.overlap_ms {
+        0 => "no longer signs".to_owned(),
+        ms => format!("also signs for {}", Span(ms)),
+    };
+    let name = &rotated.made.name;
+    console.tell(&format!(
+        "# webhook {name}: new signing secret, not shown again; the old one {old}"
+    ));
+    Ok(())
 }
 
 async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
@@ -199,6 +223,7 @@ async fn test(which: &WhichArgs, client: &Client, console: &mut Console<'_>) -> 
 /// What a status means that is not the receiver's doing.
 fn hindered(status: &str) -> &'static str {
     match status {
+        "gone" => "delivery suspended: the receiver answered 410 Gone; `holdfast webhook retry` resumes it",
         "token-ended" => {
             "delivery suspended: the webhook's token was revoked or has expired; `holdfast webhook rotate` binds it to yours"
         }

@@ -9,6 +9,8 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::webhook::{Delivery, LETTERS_MAX, Undelivered};
 use holdfast_storage::machine::state::{Hooked, Refused, Subscribed};
 
+use super::advice;
+
 /// Tries of one event, a day's worth: 1 s after the first, twice as long after each further one, at most an hour.
 pub const ATTEMPTS_MAX: u32 = 36;
 const BACKOFF_MAX: Span = Span::seconds(3_600);
@@ -68,6 +70,13 @@ impl Course {
         }
         if let Some(letter) = hook.letters.iter().find(|letter| letter.due) {
             return Step::Post(letter.event);
+        }
+        if hook
+            .failing
+            .as_ref()
+            .is_some_and(|failing| failing.event > self.done && is_paused(failing))
+        {
+            return Step::Wait(self.tell_at);
         }
         match self.next {
             Next::Unknown => Step::Find(self.done),
@@ -132,7 +141,8 @@ impl Course {
                     reason: shortened(&reason),
                 });
                 // Without a place for another dead letter the event goes on being tried.
-                let gives_up = is_letter || (attempts >= ATTEMPTS_MAX && hook.letters.len() < LETTERS_MAX);
+                let exhausted = attempts >= ATTEMPTS_MAX && !advice::is_gone(&reason);
+                let gives_up = is_letter || (exhausted && hook.letters.len() < LETTERS_MAX);
                 self.untold = Some(match gives_up {
                     true => Delivery::GivenUp(undelivered),
                     false => Delivery::Failed(undelivered),
@@ -155,12 +165,18 @@ fn tried(hook: &Hooked, event: Cursor) -> Option<&Refused> {
     all.find(|refused| refused.event == event)
 }
 
+/// Whether the receiver answered 410 Gone, and nobody has asked for another attempt since.
+pub(crate) fn is_paused(refused: &Refused) -> bool {
+    advice::is_gone(&refused.reason) && !refused.due
+}
+
 /// When an event that was not taken is tried again; `None` for now.
 pub fn next_try(refused: &Refused) -> Option<Timestamp> {
     let doubled = 1_u64
         .checked_shl(refused.attempts.saturating_sub(1))
         .unwrap_or(u64::MAX);
     let backoff = Span::seconds(doubled).min(BACKOFF_MAX);
+    let backoff = backoff.max(advice::retry_after(&refused.reason).unwrap_or(Span(0)));
     (!refused.due).then(|| refused.at.plus(backoff))
 }
 
@@ -313,6 +329,30 @@ mod tests {
             [11],
             "tried when it was asked for"
         );
+    }
+
+    #[test]
+    fn a_receiver_can_postpone_or_stop_delivery() {
+        let mut log = Log::new();
+        let fail = |log: &mut Log, status: u16, retry_after| {
+            let (mut course, status) = (Course::default(), status.try_into().unwrap());
+            course.posted(at(11), Err(advice::reason(status, retry_after, 0)), &log.hook, log.now);
+            assert_eq!(log.run(&mut course, &[11], false, |_| true), [0; 0]);
+        };
+        fail(&mut log, 503, Some("7200"));
+        let began = log.now;
+        assert_eq!(
+            next_try(log.hook.failing.as_ref().unwrap()),
+            Some(began.plus(Span::seconds(7_200)))
+        );
+
+        log.hook.failing.as_mut().unwrap().attempts = ATTEMPTS_MAX;
+        fail(&mut log, 410, None);
+        log.now = began.plus(Span::seconds(30 * 86_400));
+        assert_eq!(log.run(&mut Course::default(), &[11, 12], true, |_| true), [0; 0]);
+        assert!(log.hook.letters.is_empty());
+        log.hook.failing.as_mut().unwrap().due = true;
+        assert_eq!(log.run(&mut Course::default(), &[11, 12], false, |_| true), [11, 12]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Posts one event to one receiver.
 //!
 //! Owns the seam [`Outlet`] and its real form over HTTP. Called by [`crate::dispatcher`]. The one rule: nothing that a receiver says is
-//! followed, kept or shown but its status: it may be a service inside that a tenant wants to read through us.
+//! followed, kept or shown but its status and `Retry-After`: it may be a service inside that a tenant wants to read through us.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -13,9 +13,10 @@ use holdfast_base::error::chain;
 use holdfast_net::tls::web_client;
 use reqwest::Client;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::redirect::Policy;
 
+use super::advice;
 use super::egress::Reach;
 
 /// Time to connect to a receiver.
@@ -125,13 +126,10 @@ impl Outlet for HttpOutlet {
                 };
                 left = rest;
             }
+            let retry_after = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             match status.is_success() {
                 true => Ok(()),
-                false if status.is_redirection() => Err(format!(
-                    "it answered with status {}, and redirects are not followed",
-                    status.as_u16()
-                )),
-                false => Err(format!("it answered with status {}", status.as_u16())),
+                false => Err(advice::reason(status, retry_after, message.at_s)),
             }
         })
     }

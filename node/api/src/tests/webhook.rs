@@ -176,8 +176,44 @@ async fn another_secret_signs_what_follows_and_the_receiver_keeps_its_place() {
         posted = receiver.next().await;
     }
     let sign = |text: &str| signing(text).sign(&posted.id, posted.at_s, &posted.body);
-    assert_eq!(posted.signature, sign(&new));
-    assert_ne!(posted.signature, sign(&old));
+    assert_eq!(posted.signature, format!("{} {}", sign(&new), sign(&old)));
+
+    // Without an overlap, no earlier secret signs.
+    let path = "/v1/webhooks/notes/rotate?overlap_ms=0";
+    let last = client.command::<WebhookMade>(Method::POST, path, &nothing).await;
+    note(&world, "signed once");
+    while !matches!(posted.event(), Event::Annotated { text, .. } if text == "signed once") {
+        posted = receiver.next().await;
+    }
+    let secret = signing(&last.unwrap().body.secret);
+    assert_eq!(posted.signature, secret.sign(&posted.id, posted.at_s, &posted.body));
+}
+
+#[tokio::test]
+async fn a_receiver_that_is_gone_gets_nothing_until_a_retry() {
+    let (world, client) = world().await;
+    let mut receiver = Receiver::listen().await;
+    receiver.status.store(410, Ordering::SeqCst);
+    let subscription = json!({ "name": "notes", "type": "annotated" });
+    make(&client, &receiver.url, subscription).await.unwrap();
+    note(&world, "kept");
+    let refused = receiver.next().await;
+    let paused = async {
+        loop {
+            let view: WebhookView = client.get("/v1/webhooks/notes").await.unwrap().body;
+            if view.status != "delivering" {
+                return view;
+            }
+        }
+    };
+    let view = timeout(WITHIN, paused).await.unwrap();
+    assert_eq!((view.status.as_str(), view.waiting.unwrap().next_ms), ("gone", None));
+    receiver.status.store(204, Ordering::SeqCst);
+    let retry = client
+        .command::<Applied>(Method::POST, "/v1/webhooks/notes/retry", &())
+        .await;
+    retry.unwrap();
+    assert_eq!(receiver.next().await.id, refused.id);
 }
 
 /// The secret behind the text that a receiver is given.

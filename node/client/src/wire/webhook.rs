@@ -29,6 +29,17 @@ pub struct WebhookMade {
     pub secret: String,
 }
 
+/// A webhook's new secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct WebhookRotated {
+    /// The webhook and its secret.
+    #[serde(flatten)]
+    pub made: WebhookMade,
+    /// How long the replaced secret keeps signing.
+    #[serde(default)]
+    pub overlap_ms: u64,
+}
+
 /// A webhook, and how far its receiver is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WebhookView {
@@ -45,7 +56,8 @@ pub struct WebhookView {
     #[schema(value_type = Object)]
     pub filter: EventFilter,
     /// `delivering`, `retrying` (the next event was not taken yet), `token-ended` (the token that made it works no more) or `secret-lost` (it
-    /// was made before the cluster was restored). `POST …/rotate` mends both.
+    /// was made before the cluster was restored). `POST …/rotate` mends both. `gone`: the receiver answered 410, and delivery waits for
+    /// `POST …/retry`.
     pub status: String,
     /// The receiver is done with all events up to this one.
     #[schema(value_type = String)]
