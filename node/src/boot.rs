@@ -13,6 +13,7 @@ mod executor;
 mod genesis;
 mod isolation;
 mod jobs;
+mod join;
 mod link;
 mod logging;
 mod node;
@@ -35,7 +36,7 @@ use holdfast_tools::bench::BenchFlags;
 use holdfast_tools::demo::DemoFlags;
 use holdfast_tools::{bench, demo};
 
-use crate::cli::daemon::{Daemon, DaemonError, Ready, Recovery};
+use crate::cli::daemon::{Daemon, DaemonError, Origin, Ready, Recovery, Serving};
 use crate::cli::error::CliError;
 use crate::config::Config;
 
@@ -50,13 +51,32 @@ impl Daemon for RealDaemon {
     }
 
     fn join(&self, config: Config, address: &str, token: JoinToken, ready: Ready<'_>) -> Result<(), DaemonError> {
-        let joining = bootstrap::join(&config, address, &token)?;
+        let joining = join::join(&config, address, &token)?;
         node::run(joining, ready)
     }
 
     fn serve(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError> {
         let resuming = bootstrap::resume(&config)?;
         node::run(resuming, ready)
+    }
+
+    fn prepare(&self, config: Config, origin: Origin<'_>) -> Result<Serving, DaemonError> {
+        let beginning = match origin {
+            Origin::Init => bootstrap::found(&config)?,
+            Origin::Join(address, token) => join::join(&config, address, token)?,
+            Origin::Existing => bootstrap::resume(&config)?,
+        };
+        beginning.keep()?;
+        Ok(Serving {
+            cluster: beginning.identity.cluster,
+            node: beginning.identity.node,
+            authority: beginning.identity.authority().clone(),
+            address: beginning.sockets.address.to_string(),
+            role: beginning.role,
+            devices: 0,
+            operator: beginning.founds.then(|| beginning.operator()).transpose()?,
+            join_line: None,
+        })
     }
 
     fn restore(&self, config: Config, backup: Backup, adopt: bool, ready: Ready<'_>) -> Result<(), DaemonError> {

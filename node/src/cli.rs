@@ -40,6 +40,7 @@ pub mod resource;
 mod run;
 mod secret;
 pub mod serve;
+mod service;
 pub mod shape;
 pub mod show;
 pub mod subscribe;
@@ -120,6 +121,8 @@ pub enum Command {
     /// Create a cluster and run its first node.
     Init(init::InitArgs),
     /// Join a cluster and run this machine's node.
+    ///
+    /// Safe to repeat: on a machine that has already joined, it starts the node if that is not running.
     Join(join::JoinArgs),
     /// Start this machine's existing node.
     Serve(serve::ServeArgs),

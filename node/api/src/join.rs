@@ -4,12 +4,14 @@
 //! the machine a node is behind [`crate::backend::Admit`]. A node without the authority's key passes the request on to a voter, over TLS
 //! that is checked against the cluster's authority; the one rule: a request that was passed on once is not passed on again.
 
+mod probe;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use holdfast_base::join::JoinRequest;
+use holdfast_base::join::{JoinRequest, PROBE_HEADER};
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::problem::code;
 
@@ -18,7 +20,7 @@ use crate::body::{Named, Posted};
 use crate::problem::Failure;
 use crate::{Api, forward};
 
-/// Joins a node with a single-use join token.
+/// Joins a node with a join token.
 #[utoipa::path(post, path = "/v1/join", tag = "nodes", request_body = Object,
     responses((status = 200, description = "Node certificate and initial peers", body = Object)))]
 pub async fn join(
@@ -27,6 +29,9 @@ pub async fn join(
     headers: HeaderMap,
     Posted(order): Posted<JoinRequest>,
 ) -> Result<Response, Failure> {
+    if headers.contains_key(PROBE_HEADER) {
+        probe::check(&api, &order).await?;
+    }
     match api.parts().admit.admit(order.clone()).await {
         Ok(answer) => Ok(Json(answer).into_response()),
         Err(AdmitError::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),

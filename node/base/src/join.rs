@@ -162,6 +162,16 @@ fn digest(secret: &[u8]) -> Digest {
     Digest(*blake3::hash(secret).as_bytes())
 }
 
+/// Header of a join request whose sender echoes [`probe`] on its UDP ports.
+#[doc(hidden)]
+pub const PROBE_HEADER: &str = "holdfast-probe";
+
+/// The datagram with which a cluster node checks that it can reach a joining one.
+#[doc(hidden)]
+pub fn probe(node: NodeId) -> String {
+    format!("holdfast probe {node}")
+}
+
 /// What a joining machine sends to `POST /v1/join`, over a connection whose authority it has checked.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

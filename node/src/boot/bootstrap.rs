@@ -1,33 +1,24 @@
-//! How a node comes to its identity: founding a cluster, being admitted to one, or finding both in its data folder.
+//! How a node comes to its identity: by founding a cluster, or from its data directory.
 //!
 //! Nothing runs yet when these return. The rule: a folder becomes a node in one write, the last one, so a crash before
 //! it leaves a folder that can be used again.
 
-use std::error::Error as _;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use holdfast_base::bearer::Bearer;
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
-use holdfast_base::error::chain;
-use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::data_dir::{DataFolder, FolderError, NodeFile, write_durably};
 use holdfast_base::identity::{Identity, IdentityError};
-use holdfast_base::join::{JoinAnswer, JoinRequest, JoinToken, Peer, TokenError};
-use holdfast_client::wire::problem::Problem;
+use holdfast_base::join::Peer;
 use holdfast_device::script::Script;
 use holdfast_device::sim::SimSpec;
-use holdfast_net::tls::{is_another_authority, joining_client};
 use holdfast_proto::id::{ClusterId, Name, NodeId, ParseIdError};
 use holdfast_proto::node::{NodeAddress, NodeRole};
-use holdfast_proto::rejection::Rejection;
-use holdfast_proto::time::{Span, Timestamp};
 
 use super::settings::{Kept, unwritten};
 use super::sockets::{Sockets, open_sockets, usage};
 use crate::cli::daemon::DaemonError;
-use crate::cli::error::code;
 use crate::config::{Config, ZONE};
 
 /// A node that knows who it is.
@@ -123,38 +114,6 @@ fn unfinished(config: &Config) -> Option<Result<Beginning, DaemonError>> {
     founds.then(|| resume(config))
 }
 
-/// Has this machine admitted to the cluster behind `address`.
-pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<Beginning, DaemonError> {
-    let (label, zone, simulate, script) = names(config)?;
-    let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
-    let sockets = open_sockets(config, toward)?;
-    let folder = DataFolder::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
-    let key = NodeKey::generate().map_err(|error| DaemonError::failed(&error))?;
-    let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());
-    let answer = super::briefly(ask(address, token, &request))??;
-    let (certificate, authority) = answer
-        .verify(token, &key, OsClock.wall_ms())
-        .map_err(|error| DaemonError::refused(&error))?;
-    let kept = kept(config, &sockets, zone.clone(), token.role, false, answer.nodes.clone());
-    kept.write(&folder)?;
-    let (identity, file) = Identity::settle(&folder, label.as_str(), &key, certificate, authority)
-        .map_err(|error| DaemonError::failed(&error))?;
-    Ok(Beginning {
-        folder,
-        file,
-        identity: Arc::new(identity),
-        label,
-        zone,
-        role: token.role,
-        sockets,
-        founds: false,
-        peers: answer.nodes,
-        simulate,
-        script,
-        config: config.clone(),
-    })
-}
-
 /// Finds the node in its data folder. What was said when it was made holds until something else is said.
 pub(super) fn resume(config: &Config) -> Result<Beginning, DaemonError> {
     let (folder, file) = DataFolder::open(&config.data).map_err(|error| DaemonError::refused(&error))?;
@@ -226,7 +185,14 @@ impl Beginning {
     }
 }
 
-fn kept(config: &Config, sockets: &Sockets, zone: Name, role: NodeRole, founds: bool, peers: Vec<Peer>) -> Kept {
+pub(super) fn kept(
+    config: &Config,
+    sockets: &Sockets,
+    zone: Name,
+    role: NodeRole,
+    founds: bool,
+    peers: Vec<Peer>,
+) -> Kept {
     Kept {
         zone,
         labels: config.node.labels.clone().unwrap_or_default(),
@@ -241,7 +207,7 @@ fn kept(config: &Config, sockets: &Sockets, zone: Name, role: NodeRole, founds: 
 }
 
 /// The label, the zone and the devices that the configuration names, checked.
-fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
+pub(super) fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), DaemonError> {
     let host = || {
         let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
         let name = name.unwrap_or_default().to_lowercase().replace('.', "-");
@@ -269,113 +235,4 @@ fn names(config: &Config) -> Result<(Name, Name, Option<SimSpec>, Script), Daemo
             .map_err(|error| usage(format!("--simulate-script {}: {error}", path.display())))?,
     };
     Ok((label, zone, simulate, script))
-}
-
-/// Why nobody was asked: most often the token is of another cluster, and then the error says so.
-fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
-    if is_another_authority(error) {
-        return DaemonError::refused(&TokenError::Foreign {
-            address: address.to_owned(),
-        });
-    }
-    DaemonError {
-        reason: format!(
-            "cannot reach a node at {address}; check that it is running and its TCP port is open ({})",
-            chain(error.source().unwrap_or(error))
-        ),
-        exit_code: code::UNAVAILABLE,
-    }
-}
-
-/// Asks a node of the cluster to admit this machine. The authority is checked before the secret is sent.
-async fn ask(address: &str, token: &JoinToken, request: &JoinRequest) -> Result<JoinAnswer, DaemonError> {
-    let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .https_only(true)
-        .no_proxy();
-    let client = client
-        .timeout(JOIN_WITHIN)
-        .build()
-        .map_err(|error| DaemonError::failed(&error))?;
-    let sent = client
-        .post(format!("https://{address}/v1/join"))
-        .json(request)
-        .send()
-        .await;
-    let response = sent.map_err(|error| unanswered(address, &error))?;
-    if response.status().is_success() {
-        return response.json().await.map_err(|error| DaemonError::failed(&error));
-    }
-    let status = response.status();
-    match response.json::<Problem>().await {
-        Ok(problem) => Err(DaemonError {
-            reason: aged(problem, OsClock.wall_ms()),
-            exit_code: code::REFUSED,
-        }),
-        Err(_) => Err(DaemonError {
-            reason: format!("the node at {address} returned {status}"),
-            exit_code: code::UNAVAILABLE,
-        }),
-    }
-}
-
-/// What a node said, and how long ago a token that is too old has expired.
-fn aged(problem: Problem, now_ms: u64) -> String {
-    match problem.rejection {
-        Some(Rejection::TokenExpired { expired, .. }) => {
-            let ago = Span::seconds(Timestamp(now_ms).since(expired).0 / 1_000);
-            format!("{} ({ago} ago)", problem.detail)
-        }
-        _ => problem.detail,
-    }
-}
-
-/// Longest wait for an admission: a log entry and a signature.
-const JOIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use std::net::TcpListener;
-
-    use holdfast_base::identity::ca::{Authority, fingerprint};
-    use holdfast_net::tls::https_server;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_token_of_another_cluster_is_told_as_such() {
-        let cluster = ClusterId([3; 16]);
-        let now_ms = OsClock.wall_ms();
-        let (ours, theirs) = (
-            Authority::found(cluster, now_ms).unwrap(),
-            Authority::found(cluster, now_ms).unwrap(),
-        );
-        let key = NodeKey::generate().unwrap();
-        let certificate = theirs.issue(&key.spki(), cluster, &[], now_ms).unwrap();
-        let server = Identity::assemble(&key, certificate, theirs.certificate().clone()).unwrap();
-
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let session = rustls::ServerConnection::new(Arc::new(https_server(&server).unwrap())).unwrap();
-        let serving = std::thread::spawn(move || {
-            let (mut socket, _) = listener.accept().unwrap();
-            let mut session = session;
-            // Ends with the client's refusal.
-            let _ = session.complete_io(&mut socket);
-        });
-
-        let token = JoinToken::draw(NodeRole::Replica, fingerprint(ours.certificate()).unwrap(), &OsEntropy);
-        let place = NodeAddress {
-            host: "h".into(),
-            main_port: 1,
-            lease_port: 2,
-            bulk_port: 3,
-        };
-        let request = JoinRequest::new(&token, &key, "a".parse().unwrap(), "z".parse().unwrap(), place);
-        let refused = ask(&address, &token, &request).await.unwrap_err();
-        assert!(refused.reason.contains("does not match the cluster at"), "{refused}");
-        serving.join().unwrap();
-    }
 }

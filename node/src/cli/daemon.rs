@@ -92,6 +92,18 @@ pub struct Recovery {
     pub done: bool,
 }
 
+/// Where a node comes from.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub enum Origin<'a> {
+    /// It founds a cluster.
+    Init,
+    /// It joins through the node at this address.
+    Join(&'a str, &'a JoinToken),
+    /// Its data directory holds it already.
+    Existing,
+}
+
 /// Called once the node serves.
 pub type Ready<'a> = &'a mut dyn FnMut(&Serving) -> Result<(), CliError>;
 
@@ -114,6 +126,18 @@ pub trait Daemon {
     /// # Errors
     /// When there is none, or it fails.
     fn serve(&self, config: Config, ready: Ready<'_>) -> Result<(), DaemonError>;
+
+    /// Sets up the data directory without running the node, so that a service can.
+    ///
+    /// # Errors
+    /// Those of `init`, `join` or `serve` before the node starts.
+    #[doc(hidden)]
+    fn prepare(&self, _config: Config, _origin: Origin<'_>) -> Result<Serving, DaemonError> {
+        Err(DaemonError {
+            reason: "this program cannot set up a service".to_owned(),
+            exit_code: code::USAGE,
+        })
+    }
 
     /// Founds a cluster from a backup in the configured data folder, and runs its first node.
     ///

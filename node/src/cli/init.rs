@@ -12,8 +12,9 @@ use holdfast_scheduler::power;
 use serde_json::json;
 
 use super::console::Console;
-use super::daemon::{Daemon, Serving};
+use super::daemon::{Daemon, Origin, Serving};
 use super::error::CliError;
+use super::service;
 use crate::config::Config;
 
 /// What a join line leaves open, because only whoever types it knows.
@@ -26,6 +27,9 @@ pub struct InitArgs {
     /// Node options.
     #[command(flatten)]
     pub node: NodeFlags,
+    /// Run the node as a systemd service that starts at boot, and return once it serves; needs root.
+    #[arg(long)]
+    pub service: bool,
 }
 
 /// How a node is set up; each flag overrides the configuration.
@@ -127,6 +131,9 @@ impl NodeFlags {
 /// # Errors
 /// When it cannot be founded, or the node fails.
 pub fn init(args: InitArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
+    if args.service {
+        return service::install(args.node, |_| Origin::Init, daemon, console);
+    }
     let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     Ok(daemon.init(config, &mut |serving| announce(serving, console))?)
 }
@@ -136,6 +143,15 @@ pub fn init(args: InitArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
 /// # Errors
 /// When the credentials cannot be written.
 pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
+    save_credentials(serving, console)?;
+    if serving.devices == 0 && serving.role != NodeRole::Witness {
+        console.tell("this node has no devices; run `holdfast doctor`, or restart it with --simulate 8xh100");
+    }
+    print_summary(serving, console)
+}
+
+/// Adds the node to the credentials, setting those of another cluster aside.
+pub(super) fn save_credentials(serving: &Serving, console: &mut Console<'_>) -> Result<Credentials, CliError> {
     let path = console.credentials_path()?;
     let known = Credentials::read(&path).ok().flatten();
     let same = known.as_ref().filter(|known| known.cluster == serving.cluster);
@@ -160,6 +176,11 @@ pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliE
         cluster: serving.cluster,
     };
     credentials.write(&path)?;
+    Ok(credentials)
+}
+
+pub(super) fn print_summary(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
+    let path = console.credentials_path()?;
     let said = json!({
         "cluster": serving.cluster,
         "node": serving.node,
@@ -167,9 +188,6 @@ pub fn announce(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliE
         "credentials": path.display().to_string(),
         "join": serving.join_line,
     });
-    if serving.devices == 0 && serving.role != NodeRole::Witness {
-        console.tell("this node has no devices; run `holdfast doctor`, or restart it with --simulate 8xh100");
-    }
     console.show(&said, |_, _| {
         let mut text = format!("cluster {} serves at {}\n", serving.cluster, serving.address);
         if let Some(line) = &serving.join_line {

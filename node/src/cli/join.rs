@@ -1,10 +1,15 @@
 //! `holdfast join`: this machine becomes a node of a cluster.
 
+use std::path::Path;
+
 use clap::Args;
+use holdfast_base::identity::data_dir::{DataFolder, FolderError};
 use holdfast_base::join::JoinToken;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use super::console::Console;
-use super::daemon::Daemon;
+use super::daemon::{Daemon, Origin};
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use crate::config::MAIN_PORT;
@@ -21,9 +26,13 @@ pub struct JoinArgs {
     /// Node options.
     #[command(flatten)]
     pub node: NodeFlags,
+    /// Run the node as a systemd service that starts at boot, and return once it serves; needs root.
+    #[arg(long)]
+    pub service: bool,
 }
 
-/// Joins and runs the node until it is stopped.
+/// Joins and runs the node until it is stopped. A machine that has already joined this cluster starts its node, if that is not
+/// running.
 ///
 /// # Errors
 /// When it is not admitted, or the node fails.
@@ -40,9 +49,40 @@ pub fn join(args: JoinArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> R
     let token: JoinToken = text
         .parse()
         .map_err(|error: holdfast_base::join::TokenError| CliError::Usage(error.to_string()))?;
-    let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     let at = with_port(&args.at);
-    Ok(daemon.join(config, &at, token, &mut |serving| announce(serving, console))?)
+    if args.service {
+        let origin = |data: &Path| match has_joined(data, &token) {
+            true => Origin::Existing,
+            false => Origin::Join(&at, &token),
+        };
+        return super::service::install(args.node, origin, daemon, console);
+    }
+    let config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
+    if !has_joined(&config.data, &token) {
+        return Ok(daemon.join(config, &at, token, &mut |serving| announce(serving, console))?);
+    }
+    if is_running(&config.data) {
+        return already_running(&config.data, console);
+    }
+    Ok(daemon.serve(config, &mut |serving| announce(serving, console))?)
+}
+
+/// Whether the directory holds a node of the token's cluster. The token itself may have expired since.
+fn has_joined(data: &Path, token: &JoinToken) -> bool {
+    let ca = CertificateDer::from_pem_file(data.join("identity/ca.crt"));
+    data.join("node.toml").exists() && ca.is_ok_and(|ca| token.expects(&ca).unwrap_or(false))
+}
+
+/// Whether a daemon has locked the directory.
+pub(super) fn is_running(data: &Path) -> bool {
+    matches!(DataFolder::open(data), Err(FolderError::InUse { .. }))
+}
+
+pub(super) fn already_running(data: &Path, console: &mut Console<'_>) -> Result<(), CliError> {
+    let data = data.display().to_string();
+    console.show(&serde_json::json!({ "data": data, "running": true }), |_, _| {
+        format!("the node in {data} is already running; nothing changed")
+    })
 }
 
 /// The address with the usual port when it has none.

@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::console::Console;
-use super::daemon::{Daemon, Serving};
+use super::daemon::{Daemon, Origin, Serving};
 use super::error::CliError;
 use super::init::{NodeFlags, announce};
 use super::join::with_port;
@@ -21,6 +21,9 @@ pub struct ServeArgs {
     /// Pin the cluster version to allow rollback; restart without this flag to finish the upgrade.
     #[arg(long)]
     pub hold_upgrade: bool,
+    /// Run the node as a systemd service that starts at boot, and return once it serves; needs root.
+    #[arg(long, conflicts_with_all = ["peers", "hold_upgrade"])]
+    pub service: bool,
 }
 
 /// Runs the node until it is stopped.
@@ -28,6 +31,9 @@ pub struct ServeArgs {
 /// # Errors
 /// When there is none, or it fails.
 pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<(), CliError> {
+    if args.service {
+        return super::service::install(args.node, |_| Origin::Existing, daemon, console);
+    }
     let mut config = args.node.config(console.env, nix::unistd::geteuid().is_root())?;
     config.node.peers.extend(args.peers.iter().map(|peer| with_port(peer)));
     config.node.hold_upgrade |= args.hold_upgrade;
@@ -43,7 +49,10 @@ pub fn serve(args: ServeArgs, daemon: &dyn Daemon, console: &mut Console<'_>) ->
 fn tell(serving: &Serving, console: &mut Console<'_>) -> Result<(), CliError> {
     if serving.operator.is_some() {
         // The founding was cut short before anybody had the operator's token.
-        return announce(serving, console);
+        let mut serving = serving.clone();
+        // More people can read the journal than may add a voter.
+        serving.join_line.take_if(|_| (console.env)("JOURNAL_STREAM").is_some());
+        return announce(&serving, console);
     }
     let said = json!({ "cluster": serving.cluster, "node": serving.node, "address": serving.address });
     console.show(&said, |_, _| {

@@ -1,0 +1,257 @@
+//! How a machine is admitted to a cluster. It can be repeated after a failure at any step.
+
+use std::error::Error as _;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::future::select_ok;
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_base::error::chain;
+use holdfast_base::identity::Identity;
+use holdfast_base::identity::ca::NodeKey;
+use holdfast_base::identity::certificate::cluster_of_authority;
+use holdfast_base::identity::data_dir::{DataFolder, write_durably};
+use holdfast_base::identity::secret::Secret;
+use holdfast_base::join::{JoinAnswer, JoinRequest, JoinToken, PROBE_HEADER, Peer, TokenError, probe};
+use holdfast_client::wire::problem::Problem;
+use holdfast_net::quic::Listen;
+use holdfast_net::quic::client::ClientSocket;
+use holdfast_net::tls::{is_another_authority, joining_client, lane_client};
+use holdfast_proto::id::NodeId;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::{Span, Timestamp};
+use rustls::pki_types::CertificateDer;
+
+use super::bootstrap::{Beginning, kept, names};
+use super::settings::unwritten;
+use super::sockets::open_sockets;
+use crate::cli::daemon::DaemonError;
+use crate::cli::error::code;
+use crate::config::Config;
+
+/// Has this machine admitted to the cluster behind `address`.
+pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<Beginning, DaemonError> {
+    let (label, zone, simulate, script) = names(config)?;
+    let toward = address.parse::<SocketAddr>().ok().map(|address| address.ip());
+    let sockets = open_sockets(config, toward)?;
+    let folder = DataFolder::create(&config.data, None).map_err(|error| DaemonError::refused(&error))?;
+    let key_path = folder.part("identity").join("node.key");
+    let key = pending_key(&key_path)?;
+    let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());
+    let answer = super::briefly(async {
+        echo_probes(&sockets.listen, key.node_id()).await?;
+        ask(address, token, &request, &key_path).await
+    })??;
+    let (certificate, authority) = answer
+        .verify(token, &key, OsClock.wall_ms())
+        .map_err(|error| DaemonError::refused(&error))?;
+    super::briefly(reach_cluster(&authority, &answer.nodes, key.node_id()))??;
+    let kept = kept(config, &sockets, zone.clone(), token.role, false, answer.nodes.clone());
+    kept.write(&folder)?;
+    let (identity, file) = Identity::settle(&folder, label.as_str(), &key, certificate, authority)
+        .map_err(|error| DaemonError::failed(&error))?;
+    Ok(Beginning {
+        folder,
+        file,
+        identity: Arc::new(identity),
+        label,
+        zone,
+        role: token.role,
+        sockets,
+        founds: false,
+        peers: answer.nodes,
+        simulate,
+        script,
+        config: config.clone(),
+    })
+}
+
+/// Returns the node's key, stored before it is used. If the cluster admits the node and the response is lost, the next attempt
+/// is the same node, and needs neither another token nor another name.
+fn pending_key(path: &Path) -> Result<NodeKey, DaemonError> {
+    let stored = std::fs::read_to_string(path).ok();
+    if let Some(key) = stored.and_then(|pem| NodeKey::from_pem(&Secret::new(pem)).ok()) {
+        return Ok(key);
+    }
+    let key = NodeKey::generate().map_err(|error| DaemonError::failed(&error))?;
+    write_durably(path, key.to_pem().expose().as_bytes(), 0o600).map_err(|error| unwritten(path, &error))?;
+    Ok(key)
+}
+
+/// Echoes the cluster's reachability probes on the node's UDP ports, until the runtime ends.
+async fn echo_probes(listen: &Listen, node: NodeId) -> Result<(), DaemonError> {
+    for port in [listen.main_port, listen.lease_port, listen.bulk_port] {
+        let socket = tokio::net::UdpSocket::bind((listen.ip, port)).await;
+        let socket = socket.map_err(|error| DaemonError::failed(&error))?;
+        tokio::spawn(async move {
+            let expected = probe(node).into_bytes();
+            let mut datagram = vec![0; expected.len()];
+            while let Ok((length, from)) = socket.recv_from(&mut datagram).await {
+                if datagram[..length] == expected {
+                    // A lost reply is asked for again.
+                    drop(socket.send_to(&expected, from).await);
+                }
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Checks the other direction: some node responds over UDP at the address that it advertises.
+async fn reach_cluster(ca: &CertificateDer<'static>, nodes: &[Peer], me: NodeId) -> Result<(), DaemonError> {
+    let cluster = cluster_of_authority(ca).map_err(|error| DaemonError::failed(&error))?;
+    let tls = lane_client(ca, cluster).map_err(|error| DaemonError::failed(&error))?;
+    let socket = &ClientSocket::open(tls).map_err(|error| DaemonError::failed(&error))?;
+    let others = nodes.iter().filter(|peer| peer.node != me);
+    let dial = |peer: &Peer| {
+        let address = peer.address.to_string();
+        Box::pin(async move { socket.dial(&address).await })
+    };
+    let dials: Vec<_> = others.map(dial).collect();
+    if dials.is_empty() {
+        return Ok(());
+    }
+    select_ok(dials).await.map(drop).map_err(|why| DaemonError {
+        reason: format!(
+            "this machine was admitted but cannot reach the cluster: {why}; then run the same command again"
+        ),
+        exit_code: code::UNAVAILABLE,
+    })
+}
+
+/// Why nobody was asked: most often the token is of another cluster, and then the error says so.
+fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
+    if is_another_authority(error) {
+        return DaemonError::refused(&TokenError::Foreign {
+            address: address.to_owned(),
+        });
+    }
+    DaemonError {
+        reason: format!(
+            "cannot reach a node at {address}; check that it is running and its TCP port is open ({})",
+            chain(error.source().unwrap_or(error))
+        ),
+        exit_code: code::UNAVAILABLE,
+    }
+}
+
+/// Asks a node of the cluster to admit this machine. The authority is checked before the secret is sent.
+async fn ask(
+    address: &str,
+    token: &JoinToken,
+    request: &JoinRequest,
+    key_path: &Path,
+) -> Result<JoinAnswer, DaemonError> {
+    let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
+    let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .https_only(true)
+        .no_proxy();
+    let client = client
+        .timeout(JOIN_WITHIN)
+        .build()
+        .map_err(|error| DaemonError::failed(&error))?;
+    let sent = client
+        .post(format!("https://{address}/v1/join"))
+        .header(PROBE_HEADER, "1")
+        .json(request)
+        .send()
+        .await;
+    let response = sent.map_err(|error| unanswered(address, &error))?;
+    if response.status().is_success() {
+        return response.json().await.map_err(|error| DaemonError::failed(&error));
+    }
+    let status = response.status();
+    match response.json::<Problem>().await {
+        Ok(Problem {
+            rejection: Some(Rejection::NodeExists { node } | Rejection::NodeRemoved { node }),
+            ..
+        }) => {
+            std::fs::remove_file(key_path).map_err(|error| unwritten(key_path, &error))?;
+            Err(DaemonError {
+                reason: format!(
+                    "an unfinished join made this machine node {node}, which was removed or has another name, zone or \
+                     role; run `holdfast node remove {node}` if it is still listed, then join again"
+                ),
+                exit_code: code::REFUSED,
+            })
+        }
+        Ok(problem) => Err(DaemonError {
+            reason: aged(problem, OsClock.wall_ms()),
+            // Without a leader, or under load: the same command may succeed later.
+            exit_code: if status.is_server_error() || status == 429 {
+                code::UNAVAILABLE
+            } else {
+                code::REFUSED
+            },
+        }),
+        Err(_) => Err(DaemonError {
+            reason: format!("the node at {address} returned {status}"),
+            exit_code: code::UNAVAILABLE,
+        }),
+    }
+}
+
+/// What a node said, and how long ago a token that is too old has expired.
+fn aged(problem: Problem, now_ms: u64) -> String {
+    match problem.rejection {
+        Some(Rejection::TokenExpired { expired, .. }) => {
+            let ago = Span::seconds(Timestamp(now_ms).since(expired).0 / 1_000);
+            format!("{} ({ago} ago)", problem.detail)
+        }
+        _ => problem.detail,
+    }
+}
+
+/// Longest wait for an admission: a log entry and a signature.
+const JOIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::net::TcpListener;
+
+    use holdfast_base::env::OsEntropy;
+    use holdfast_base::identity::ca::{Authority, fingerprint};
+    use holdfast_net::tls::https_server;
+    use holdfast_proto::id::ClusterId;
+    use holdfast_proto::node::{NodeAddress, NodeRole};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_of_another_cluster_is_told_as_such() {
+        let cluster = ClusterId([3; 16]);
+        let now_ms = OsClock.wall_ms();
+        let (ours, theirs) = (
+            Authority::found(cluster, now_ms).unwrap(),
+            Authority::found(cluster, now_ms).unwrap(),
+        );
+        let key = NodeKey::generate().unwrap();
+        let certificate = theirs.issue(&key.spki(), cluster, &[], now_ms).unwrap();
+        let server = Identity::assemble(&key, certificate, theirs.certificate().clone()).unwrap();
+
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let session = rustls::ServerConnection::new(Arc::new(https_server(&server).unwrap())).unwrap();
+        let serving = std::thread::spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            let mut session = session;
+            // Ends with the client's refusal.
+            let _ = session.complete_io(&mut socket);
+        });
+
+        let token = JoinToken::draw(NodeRole::Replica, fingerprint(ours.certificate()).unwrap(), &OsEntropy);
+        let place = NodeAddress {
+            host: "h".into(),
+            main_port: 1,
+            lease_port: 2,
+            bulk_port: 3,
+        };
+        let request = JoinRequest::new(&token, &key, "a".parse().unwrap(), "z".parse().unwrap(), place);
+        let refused = ask(&address, &token, &request, Path::new("")).await.unwrap_err();
+        assert!(refused.reason.contains("does not match the cluster at"), "{refused}");
+        serving.join().unwrap();
+    }
+}

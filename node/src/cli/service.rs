@@ -1,0 +1,206 @@
+//! `--service`: sets a node up and hands it to systemd.
+//!
+//! The node first runs as the service. Running it here and restarting it there could cost a small cluster its quorum.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use holdfast_client::Client;
+use holdfast_client::credentials::Credentials;
+use holdfast_client::wire::token::{TokenMade, TokenOrder};
+use holdfast_proto::node::NodeRole;
+use reqwest::Method;
+
+use super::console::Console;
+use super::daemon::{Daemon, DaemonError, Origin};
+use super::error::{CliError, code};
+use super::init::{NodeFlags, print_summary, save_credentials};
+use super::join::{already_running, is_running};
+
+const SERVICE: &str = "holdfast.service";
+/// Installed when no package has provided it.
+const UNIT: &str = include_str!("../../../deploy/holdfast.service");
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
+/// The service's configuration, if it exists and `--config` names no other.
+const CONFIG: &str = "/etc/holdfast/holdfast.toml";
+/// Longer than a new node waits to be registered.
+const READY_WITHIN: Duration = Duration::from_secs(150);
+const POLL_EVERY: Duration = Duration::from_millis(250);
+
+/// Prepares the node that `origin` finds for the data directory, starts the service and waits until it serves.
+pub(super) fn install<'a>(
+    mut flags: NodeFlags,
+    origin: impl FnOnce(&Path) -> Origin<'a>,
+    daemon: &dyn Daemon,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(CliError::Usage("--service needs root; run it with sudo".to_owned()));
+    }
+    if !Path::new("/run/systemd/system").is_dir() {
+        let wrong = "--service needs systemd, which is not running here; without it the node runs in the foreground";
+        return Err(CliError::Usage(wrong.to_owned()));
+    }
+    let file = flags
+        .config
+        .take()
+        .or_else(|| Some(PathBuf::from(CONFIG)).filter(|path| path.exists()));
+    flags.config.clone_from(&file);
+    let script = flags.simulate_script.clone();
+    let config = flags.config(console.env, true)?;
+    let origin = origin(&config.data);
+    if systemctl(&["is-active", SERVICE]).is_ok() {
+        if !matches!(origin, Origin::Existing) || !is_running(&config.data) {
+            let reason = format!("{SERVICE} already runs a node on this machine; see `systemctl status holdfast`");
+            return Err(failure(code::REFUSED, reason));
+        }
+        systemctl(&["enable", SERVICE])?;
+        return already_running(&config.data, console);
+    }
+    let paths = [("--config", file), ("--simulate-script", script)];
+    let drop_in = drop_in(&config.data, &paths, &console.credentials_path()?)?;
+    let mut serving = daemon.prepare(config, origin)?;
+    let credentials = save_credentials(&serving, console)?;
+    start(&drop_in)?;
+    let client = client(credentials, &serving.address, console)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let waiting = wait_ready(&client, origin, serving.operator.is_some());
+    serving.join_line = runtime.map_err(CliError::Io)?.block_on(waiting)?;
+    print_summary(&serving, console)?;
+    console.tell(&format!(
+        "{SERVICE} runs the node and starts at boot; `journalctl -u holdfast` shows its log"
+    ));
+    Ok(())
+}
+
+/// Returns the drop-in that points the unit at this program and this node.
+fn drop_in(data: &Path, paths: &[(&str, Option<PathBuf>)], credentials: &Path) -> Result<String, CliError> {
+    let program = quoted("", &std::env::current_exe().map_err(CliError::Io)?)?;
+    let data = quoted("", data)?;
+    let mut command = format!("{program} serve --data {data}");
+    for (flag, path) in paths {
+        if let Some(path) = path {
+            command += &format!(" {flag} {}", quoted("", path)?);
+        }
+    }
+    // After a recovery the service issues a new operator token, and saves it here.
+    let environment = quoted("HOLDFAST_CONFIG=", credentials.parent().unwrap_or(credentials))?;
+    // The `:` prefix turns off the expansion of `$`.
+    Ok(format!(
+        "# Written by `holdfast --service`. Put your own settings in `systemctl edit holdfast`.\n\
+         [Unit]\nRequiresMountsFor={data}\n\n\
+         [Service]\nEnvironment={environment}\nExecStart=\nExecStart=\":{}\n",
+        &command[1..]
+    ))
+}
+
+/// Quotes an absolute path as one word of a unit file.
+fn quoted(prefix: &str, path: &Path) -> Result<String, CliError> {
+    let path = std::path::absolute(path).map_err(CliError::at(path))?;
+    // systemd's settings disagree on how these are escaped.
+    let plain = |text: &&str| !text.contains(|c: char| c.is_control() || matches!(c, '"' | '\\'));
+    match path.to_str().filter(plain) {
+        Some(text) => Ok(format!("\"{prefix}{}\"", text.replace('%', "%%"))),
+        None => Err(CliError::Usage(format!("a systemd unit cannot name the path {path:?}"))),
+    }
+}
+
+fn start(drop_in: &str) -> Result<(), CliError> {
+    let unit = Path::new(UNIT_DIRECTORY).join(SERVICE);
+    systemctl(&["daemon-reload"])?;
+    if systemctl(&["cat", SERVICE]).is_err() {
+        std::fs::write(&unit, UNIT).map_err(CliError::at(&unit))?;
+    }
+    let directory = unit.with_extension("service.d");
+    std::fs::create_dir_all(&directory)
+        .and_then(|()| std::fs::write(directory.join("10-node.conf"), drop_in))
+        .map_err(CliError::at(&directory))?;
+    // Clears the restart limit of an earlier attempt; it fails when the unit has never run.
+    drop(systemctl(&["reset-failed", SERVICE]));
+    systemctl(&["daemon-reload"])?;
+    systemctl(&["enable", "--now", SERVICE]).map(drop)
+}
+
+fn client(credentials: Credentials, address: &str, console: &Console<'_>) -> Result<Client, CliError> {
+    let (clock, entropy) = (console.clock.clone(), console.entropy.clone());
+    let (tls, bearer) = (credentials.tls()?, credentials.bearer.as_ref());
+    let client = Client::new(vec![address.to_owned()], tls, bearer, clock, entropy)?;
+    Ok(client.with_these_alone().with_patience(POLL_EVERY))
+}
+
+/// Waits for the service. Returns the join command of a new cluster.
+async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result<Option<String>, CliError> {
+    let began = Instant::now();
+    let (role, life_ms) = (NodeRole::Replica, None);
+    let order = TokenOrder::Join { role, life_ms };
+    loop {
+        let ready = match origin {
+            _ if founds => {
+                let made = client.command::<TokenMade>(Method::POST, "/v1/tokens", &order).await;
+                made.map(|made| made.body.join_line)
+            }
+            // Its cluster may still be down.
+            Origin::Existing => client.text("/healthz").await.map(|_| None),
+            _ => client.text("/readyz").await.map(|_| None),
+        };
+        let Err(error) = ready else { return Ok(ready?) };
+        let restarted = systemctl(&["show", "--value", "--property=NRestarts", SERVICE])?.trim() != "0";
+        if restarted || began.elapsed() > READY_WITHIN {
+            let log = Command::new("journalctl")
+                .args(["-u", SERVICE, "-t", "holdfast", "-n1", "-o", "cat"])
+                .output();
+            let log = log.map(|log| String::from_utf8_lossy(&log.stdout).trim().to_owned());
+            let why = log
+                .ok()
+                .filter(|log| restarted && !log.is_empty())
+                .unwrap_or_else(|| error.to_string());
+            let reason = format!("{SERVICE} is installed but does not serve: {why}; see `journalctl -u holdfast`");
+            return Err(failure(code::FAILED, reason));
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+}
+
+fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
+    let output = Command::new("systemctl").args(arguments).output();
+    let output = output.map_err(CliError::at(Path::new("systemctl")))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let (command, why) = (arguments.join(" "), String::from_utf8_lossy(&output.stderr));
+    Err(failure(
+        code::FAILED,
+        format!("`systemctl {command}` failed: {}", why.trim()),
+    ))
+}
+
+fn failure(exit_code: u8, reason: String) -> CliError {
+    DaemonError { reason, exit_code }.into()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn paths_stay_paths_in_the_unit() {
+        let paths = [("--config", Some("/etc/$a b.toml".into())), ("--simulate-script", None)];
+        let text = drop_in(
+            Path::new("/srv/100% 数据"),
+            &paths,
+            Path::new("/root/c/credentials.toml"),
+        )
+        .unwrap();
+        assert!(text.contains("\nExecStart=\":/"), "{text}");
+        assert!(
+            text.ends_with("\" serve --data \"/srv/100%% 数据\" --config \"/etc/$a b.toml\"\n"),
+            "{text}"
+        );
+        assert!(text.contains("Environment=\"HOLDFAST_CONFIG=/root/c\"\n"), "{text}");
+        for path in ["/a\nExecStartPre=/bin/sh", "/a\"b", "/a\\b"] {
+            assert!(quoted("", Path::new(path)).is_err(), "{path}");
+        }
+    }
+}
