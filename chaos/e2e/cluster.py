@@ -175,9 +175,6 @@ class Cluster:
         node = Node(self, f"n{index}", env or {})
         self.nodes.append(node)
         node.start(*command, "--name", node.name, "--zone", chr(ord("a") + index), *flags)
-        if role == "worker":
-            # A worker serves no API, yet `join` has put it first in the shared credentials.
-            self.env["HOLDFAST_ADDRESS"] = self.nodes[0].address
         if gpus:
             wait(lambda: self.view().get(node.name, {}).get("devices"), f"the GPUs of {node.name}")
         return node

@@ -42,6 +42,8 @@ pub struct Config {
     pub rdma: RdmaConfig,
     /// The HTTP interface.
     pub api: ApiConfig,
+    /// What each tenant may use of it.
+    pub tenant_limits: holdfast_api::TenantLimits,
     /// The event log.
     pub events: EventConfig,
     /// Webhooks.
@@ -198,6 +200,7 @@ impl Default for Config {
             workloads: holdfast_job::Config::default(),
             rdma: RdmaConfig::default(),
             api: ApiConfig::default(),
+            tenant_limits: holdfast_api::TenantLimits::default(),
             events: EventConfig::default(),
             webhooks: WebhookConfig::default(),
             log: LogConfig::default(),

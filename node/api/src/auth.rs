@@ -19,16 +19,17 @@ use holdfast_proto::tenant::{Principal, Role};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::state::{Access, Lease, State as Machine};
 
-use crate::Api;
+use crate::admission::Party;
 use crate::problem::Failure;
 use crate::unauthenticated::Stranger;
+use crate::{Api, worker};
 
 /// Whose token an endpoint takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
     /// No token: health, the document, and joining, which shows a token of its own.
     Nothing,
-    /// Any valid token.
+    /// Any valid token but a metrics token.
     AnyToken,
     /// A token that may read: all but a subscriber's.
     Reads,
@@ -38,7 +39,7 @@ pub enum Needs {
     Subscribes,
     /// An operator's.
     Operator,
-    /// One that sees all tenants: an operator's, or a reader's or subscriber's that is bound to none.
+    /// For `/metrics`: a metrics token, an operator's, or a reader's or subscriber's that is bound to no tenant.
     Everything,
 }
 
@@ -67,7 +68,7 @@ impl Caller {
 
     /// Whether the bearer sees every tenant.
     pub fn sees_all(&self) -> bool {
-        self.role == Role::Operator || (self.tenant.is_none() && self.role != Role::Tenant)
+        self.role == Role::Operator || (self.tenant.is_none() && matches!(self.role, Role::Subscriber | Role::ReadOnly))
     }
 
     /// Whether the bearer sees what belongs to `tenant`.
@@ -86,8 +87,20 @@ impl Caller {
             .ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))
     }
 
+    pub(crate) fn check(&self, needs: Needs) -> Result<(), Failure> {
+        match self.satisfies(needs) {
+            true => Ok(()),
+            false => Err(Failure::not_allowed(match needs {
+                Needs::Operator => "permission denied: requires an operator token",
+                Needs::Everything => "permission denied: requires a token that is not bound to a tenant",
+                _ => "permission denied for this token's role",
+            })),
+        }
+    }
+
     fn satisfies(&self, needs: Needs) -> bool {
         match needs {
+            _ if self.role == Role::Metrics => needs == Needs::Everything,
             Needs::Nothing | Needs::AnyToken => true,
             Needs::Reads => self.role != Role::Subscriber,
             Needs::Leases => matches!(self.role, Role::Operator | Role::Tenant),
@@ -106,26 +119,29 @@ impl FromRequestParts<Api> for Caller {
     }
 }
 
-/// Lets a request through when its token satisfies what the endpoint needs.
+/// Lets a request through when its token satisfies what the endpoint needs, and its tenant is within its limits.
 pub async fn require(
     State((api, needs)): State<(Api, Needs)>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
+    let mut party = match request.uri().path() {
+        "/healthz" | "/readyz" => Party::Probe,
+        _ => Party::Anonymous,
+    };
     if needs != Needs::Nothing {
         let bearer = shown(request.headers())?;
         let caller = identify(&api, &bearer).await?;
-        if !caller.satisfies(needs) {
-            return Err(Failure::not_allowed(match needs {
-                Needs::Operator => "permission denied: requires an operator token",
-                Needs::Everything => "permission denied: requires a token that is not bound to a tenant",
-                _ => "permission denied for this token's role",
-            }));
-        }
+        caller.check(needs)?;
         if let Some(stranger) = request.extensions().get::<Stranger>() {
             stranger.is_known();
         }
+        party = Party::of(&caller);
         request.extensions_mut().insert(caller);
+    }
+    let _slot = api.admit_requests(&party, 1)?;
+    if needs != Needs::Nothing && worker::must_relay(&api, &request) {
+        return worker::relay(&api, request).await;
     }
     Ok(next.run(request).await)
 }

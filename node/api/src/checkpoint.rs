@@ -130,14 +130,7 @@ pub(crate) async fn download(
         .iter()
         .rfind(|one| query.id.is_none_or(|id| id == one.id))
         .ok_or_else(unknown)?;
-    let busy = |_| {
-        Failure::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            code::BUSY,
-            "too many downloads on this node",
-        )
-    };
-    let slot = api.downloads.clone().try_acquire_owned().map_err(busy)?;
+    let slot = api.admit_download(&caller)?;
     let opened = api.checkpoints.as_ref().ok_or_else(unknown)?.archive(
         lease,
         set.tenant.clone(),

@@ -122,6 +122,9 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
     if !origin::permits(&envelope.command, &envelope.principal, envelope.origin, |_| false) {
         return Err(Failure::not_allowed("this token may not issue this command"));
     }
+    if let Some(request) = request {
+        api.admit_lease(caller, request, &envelope.command)?;
+    }
     // A replica of a build that does not know the command would have to stop at it.
     let (needed, present) = (envelope.command.level(), api.parts().committed.state().cluster.level);
     if needed > present {

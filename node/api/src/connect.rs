@@ -16,12 +16,12 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 
 use crate::Api;
+use crate::admission::Slot;
 use crate::auth::{Caller, holds_for};
 use crate::forward::{node_of, relay};
-use crate::middleware::busy;
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -74,7 +74,7 @@ pub(crate) async fn connect(
     let lease = caller.lease(&reading.state, &id)?;
     check_running(lease)?;
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
-    let slot = api.streams.clone().try_acquire_owned().map_err(|_| busy())?;
+    let slot = api.admit_stream(&caller)?;
     if node != api.parts().node {
         return proxy(&api, node, request, slot).await;
     }
@@ -90,7 +90,7 @@ pub(crate) async fn connect(
 }
 
 /// Splices the client's connection to the workload's node, which checks the token itself.
-async fn proxy(api: &Api, node: NodeId, mut request: Request, slot: OwnedSemaphorePermit) -> Result<Response, Failure> {
+async fn proxy(api: &Api, node: NodeId, mut request: Request, slot: Slot) -> Result<Response, Failure> {
     let (client, (head, _)) = (hyper::upgrade::on(&mut request), request.into_parts());
     let peer = relay(api, node, &head.uri, &head.headers).await?;
     let mut response = peer.status().into_response();

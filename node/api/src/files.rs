@@ -15,7 +15,6 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::backend::{Archive, JobError};
 use crate::forward::{node_of, relay};
-use crate::middleware::busy;
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -42,7 +41,7 @@ pub(crate) async fn download(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let slot = api.downloads.clone().try_acquire_owned().map_err(|_| busy())?;
+    let slot = api.admit_download(&caller)?;
     let lease = id.parse()?;
     let from_node = async {
         match node_of(caller.lease(&state, &id)?, query.rank)? {

@@ -20,9 +20,10 @@ use holdfast_net::router::{Door, SendAway};
 use holdfast_net::{Channel, FrameSink, FrameSource};
 use holdfast_proto::frame;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 
-use crate::auth::{Caller, identify};
+use crate::admission::Party;
+use crate::auth::{Caller, Needs, identify};
 use crate::command::{Done, issue_many};
 use crate::middleware::{busy, voters};
 use crate::problem::Failure;
@@ -62,7 +63,8 @@ impl LaneService {
             Ok(None) | Err(_) => return,
         };
         // Who has shown no valid token takes no place from those who have.
-        let caller = match identify(&self.api, &greeting.bearer).await {
+        let caller = identify(&self.api, &greeting.bearer).await;
+        let caller = match caller.and_then(|caller| caller.check(Needs::AnyToken).map(|()| caller)) {
             Err(failure) => return turn_away(&mut channel, &failure).await,
             Ok(caller) => caller,
         };
@@ -73,8 +75,9 @@ impl LaneService {
                 drop(self.runtime.clone().spawn(self.subscribe(caller, query, channel)).await);
             }
             None => {
-                let Ok(_place) = self.api.streams.clone().try_acquire_owned() else {
-                    return turn_away(&mut channel, &busy()).await;
+                let _slot = match self.api.admit_stream(&caller) {
+                    Ok(slot) => slot,
+                    Err(failure) => return turn_away(&mut channel, &failure).await,
                 };
                 if channel.sink.send(self.welcome()).await.is_ok() {
                     self.converse(greeting.bearer, channel).await;
@@ -164,16 +167,21 @@ impl LaneService {
         asks: Vec<Ask>,
         bytes: usize,
     ) -> impl Future<Output = Vec<End>> + Send {
-        let permit = self.permit(asks.len());
+        let admitted = caller.and_then(|caller| {
+            let slot = self.api.admit_requests(&Party::of(&caller), asks.len())?;
+            Ok((caller, slot))
+        });
         async move {
             let events = asks.iter().any(|ask| ask.events);
             let (numbers, mut orders): (Vec<_>, Vec<_>) = asks
                 .into_iter()
                 .map(|ask| ((ask.number, ask.events), (ask.request, ask.command)))
                 .unzip();
-            orders.truncate(permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
-            let mut ends = match caller {
-                Ok(caller) => issue_many(&self.api, &caller, orders, bytes, events).await,
+            let mut ends = match admitted {
+                Ok((caller, slot)) => {
+                    orders.truncate(slot.count());
+                    issue_many(&self.api, &caller, orders, bytes, events).await
+                }
                 Err(failure) => vec![Err(failure); numbers.len()],
             };
             ends.resize_with(numbers.len(), || Err(busy()));
@@ -185,13 +193,6 @@ impl LaneService {
             })
             .collect()
         }
-    }
-
-    /// Room for as many commands as may be served now, at most `wanted`; the rest is told that the node is busy.
-    fn permit(&self, wanted: usize) -> Option<OwnedSemaphorePermit> {
-        let in_flight = &self.api.in_flight;
-        let free = u32::try_from(in_flight.available_permits().min(wanted)).unwrap_or(u32::MAX);
-        in_flight.clone().try_acquire_many_owned(free).ok()
     }
 
     fn count(&self, ends: &[Result<Done, Failure>]) {

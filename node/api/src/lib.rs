@@ -5,6 +5,7 @@
 //! [`holdfast_consensus::Linearize`]. Every endpoint is a row of [`route::table`], which also sets its permission and generates the
 //! OpenAPI document.
 
+mod admission;
 pub mod archive;
 pub mod auth;
 pub mod backend;
@@ -52,6 +53,7 @@ pub mod token;
 mod unauthenticated;
 mod upload;
 pub mod webhook;
+mod worker;
 
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
@@ -70,6 +72,8 @@ use holdfast_net::connection_limit::Places;
 use holdfast_proto::id::NodeId;
 use tokio::sync::Semaphore;
 
+use self::admission::Accounts;
+pub use self::admission::TenantLimits;
 use self::backend::{Admit, Checkpoints, Committed, Footprint, JobError, Jobs, Logs, MetricSource, Signing, Standing};
 use self::event::beat::Beat;
 use self::event::ring::Ring;
@@ -178,12 +182,14 @@ pub struct Api {
     in_flight: Arc<Semaphore>,
     streams: Arc<Semaphore>,
     strangers: Arc<Places>,
+    accounts: Arc<Accounts>,
     /// Places of large pieces of events, for readers that are far behind.
     pieces: Arc<Semaphore>,
     ring: Arc<Ring>,
     beat: Arc<Beat>,
     past: Arc<Past>,
     requests: Arc<Requests>,
+    histograms: Arc<metrics::histograms::Histograms>,
     compressors: Arc<Compressors>,
     downloads: Arc<Semaphore>,
     uploads: Arc<Semaphore>,
@@ -205,6 +211,8 @@ impl Api {
             beat: Arc::default(),
             past: Arc::default(),
             requests: Arc::default(),
+            histograms: Arc::default(),
+            accounts: Arc::default(),
             compressors: Arc::default(),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             uploads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
@@ -212,6 +220,15 @@ impl Api {
             jobs: None,
             log_stream: None,
             parts: Arc::new(parts),
+        }
+    }
+
+    /// Replaces the default limits of tenants.
+    #[must_use]
+    pub fn with_tenant_limits(self, limits: TenantLimits) -> Self {
+        Self {
+            accounts: Arc::new(Accounts::new(limits)),
+            ..self
         }
     }
 

@@ -3,6 +3,8 @@
 //! Owns the series of the interface and of the state that this replica has applied; devices and the rest come from
 //! [`crate::backend::MetricSource`]s. The one rule: a series is documented where it is written, and no label holds a secret or a free text.
 
+pub(crate) mod histograms;
+
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -35,9 +37,7 @@ impl Requests {
         if answers == 0 {
             return;
         }
-        let known = [Method::GET, Method::POST, Method::PUT, Method::DELETE].contains(method);
-        let method = if known { method.as_str() } else { "other" };
-        let key = (method.to_owned(), path.to_owned(), status.as_u16());
+        let key = (method_label(method).to_owned(), path.to_owned(), status.as_u16());
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry(key).or_default();
         *count = count.saturating_add(answers);
@@ -59,6 +59,18 @@ impl Requests {
             out.sample(&labels, *count);
         }
     }
+}
+
+/// Clients can invent methods, so only ours get a series.
+fn method_label(method: &Method) -> &str {
+    let known = [Method::GET, Method::POST, Method::PUT, Method::DELETE].contains(method);
+    if known { method.as_str() } else { "other" }
+}
+
+/// Starts observing queue wait and failover time.
+#[doc(hidden)]
+pub fn start(api: &Api) {
+    tokio::spawn(histograms::follow(api.clone()));
 }
 
 /// Returns this node's Prometheus metrics.
@@ -92,6 +104,7 @@ pub async fn metrics(State(api): State<Api>) -> Response {
     );
     write_state(&mut out, &parts.committed.state());
     let mut out = out.into_text();
+    api.histograms.write(&mut out);
     for source in &parts.metrics {
         source.write(&mut out);
     }

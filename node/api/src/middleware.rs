@@ -1,6 +1,4 @@
-//! What every request passes before its endpoint: how many at once, how long, and the headers that every answer has.
-//!
-//! The one rule: nothing that a client does, or leaves undone, holds more of this node than the limits say.
+//! What every request passes before its endpoint: its timeout, its metrics, and the headers that every response has.
 
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
@@ -25,7 +23,9 @@ pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Resp
         .map_or("none", MatchedPath::as_str)
         .to_owned();
     let method = request.method().clone();
+    let began = std::time::Instant::now();
     let mut response = serve(&api, request, next).await;
+    api.histograms.observe_request(&method, &path, began.elapsed());
     api.requests.count(&method, &path, response.status());
 
     let parts = api.parts();
@@ -43,9 +43,6 @@ pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Resp
 }
 
 async fn serve(api: &Api, request: Request, next: Next) -> Response {
-    let Ok(_permit) = api.in_flight.try_acquire() else {
-        return busy().into_response();
-    };
     let writes = request.method() != Method::GET;
     match tokio::time::timeout(api.limits().request_timeout, next.run(request)).await {
         Ok(response) => response,

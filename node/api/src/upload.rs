@@ -10,9 +10,9 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, FileEntry, UPLOAD_BYTES_MAX, relative_parts};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version;
-use tokio::sync::SemaphorePermit;
 
 use crate::Api;
+use crate::admission::Slot;
 use crate::auth::Caller;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
@@ -25,13 +25,13 @@ fn too_large(detail: String) -> Failure {
 }
 
 /// Returns the tenant, the body, and the slot that accounts for the body's memory.
-async fn read<'a>(
-    api: &'a Api,
+async fn read(
+    api: &Api,
     caller: &Caller,
     of: OfTenant,
     body: Body,
     limit: usize,
-) -> Result<(TenantId, Bytes, SemaphorePermit<'a>), Failure> {
+) -> Result<(TenantId, Bytes, Slot), Failure> {
     let (tenant, state) = (tenant_of(caller, of.tenant)?, api.parts().committed.state());
     if state.cluster.level < version::JOBS {
         let detail = format!(
@@ -44,7 +44,7 @@ async fn read<'a>(
         return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
     }
     drop(state);
-    let slot = api.uploads.acquire().await.map_err(|_| crate::middleware::busy())?;
+    let slot = api.admit_upload(caller).await?;
     let body = axum::body::to_bytes(body, limit).await;
     let body = body.map_err(|_| too_large(format!("request body is truncated or exceeds {} MiB", limit >> 20)))?;
     Ok((tenant, body, slot))

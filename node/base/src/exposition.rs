@@ -68,6 +68,17 @@ impl Exposition {
         self.sample(&[], value);
     }
 
+    /// Adds labels to the samples so far of the families that start with `prefix`, looked up by the value of their label `key`.
+    #[doc(hidden)]
+    pub fn join_labels(&mut self, prefix: &str, key: &str, lookup: impl Fn(&str) -> Vec<(String, String)>) {
+        let families = self.families.iter_mut();
+        let families = families.filter(|family| family.name.starts_with(prefix));
+        for (labels, _) in families.flat_map(|family| &mut family.samples) {
+            let value = labels.iter().find(|(name, _)| name == key);
+            labels.extend(value.map(|(_, value)| lookup(value)).unwrap_or_default());
+        }
+    }
+
     /// The whole text.
     pub fn into_text(self) -> String {
         let (mut registry, mut out) = (Registry::default(), String::new());

@@ -450,7 +450,8 @@ impl Client {
                 && self.clock.boot_ms().saturating_sub(begun) >= NOTICE_MS
                 && let Some(notice) = notice.take()
             {
-                notice(WAITS);
+                let limited = later.as_ref().filter(|problem| problem.code == code::BUSY);
+                notice(limited.map_or(WAITS, |problem| &problem.detail));
             }
             tokio::time::sleep(PAUSE).await;
             limit = TRY_TIMEOUT;

@@ -1,5 +1,6 @@
 //! Connects the interface with the replica, the work's output, the authority and the metrics.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -31,6 +32,7 @@ use holdfast_proto::command::by_node;
 use holdfast_proto::id::{Digest, Epoch, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_storage::index::Index;
+use holdfast_storage::machine::State;
 use holdfast_storage::raft_log::RaftLog;
 use holdfast_storage::source::ReadState;
 use openraft_rt_tokio::TokioRuntime;
@@ -63,9 +65,11 @@ pub(super) fn start(
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
     let built = build(config, beginning, shared, storage, devices)?
         .with_checkpoints(Arc::new(checkpoints))
-        .with_jobs(jobs);
+        .with_jobs(jobs)
+        .with_tenant_limits(config.tenant_limits);
     router.open_door(Arc::new(LaneService::new(&built)));
     dispatcher::start(&built);
+    holdfast_api::metrics::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
     let tls = https_server(&beginning.identity).map_err(|error| failed(&error))?;
     let (stop, mut stopping) = watch::channel(false);
@@ -99,6 +103,7 @@ fn build(
         Arc::new(DeviceMetrics {
             telemetry: devices.telemetry(),
             host: beginning.label.to_string(),
+            state: shared.state.clone(),
         }),
         Arc::new(JournalMetrics {
             log: storage.log.clone(),
@@ -362,14 +367,31 @@ impl Admit for AdmitHere {
 struct DeviceMetrics {
     telemetry: holdfast_device::telemetry::task::SharedTelemetry,
     host: String,
+    state: ReadState,
 }
 
 impl MetricSource for DeviceMetrics {
     fn write(&self, out: &mut String) {
         let mut text = Exposition::default();
         self.telemetry.write_metrics(&self.host, &mut text);
+        let state = (self.state)();
+        text.join_labels("DCGM_", "UUID", |uuid| holder_labels(&state, uuid));
         out.push_str(&text.into_text());
     }
+}
+
+/// The `tenant` and `lease` labels of a GPU in use. A shared GPU lists its holders with commas, so that sums count it once.
+fn holder_labels(state: &State, uuid: &str) -> Vec<(String, String)> {
+    let holders = uuid.parse().map(|device| state.holders(device)).unwrap_or_default();
+    let leases = holders.iter().filter_map(|holder| state.leases.get(&holder.lease));
+    let (tenants, ids): (BTreeSet<_>, BTreeSet<_>) = leases
+        .map(|lease| (lease.requested.tenant.to_string(), lease.id().to_string()))
+        .unzip();
+    [("tenant", tenants), ("lease", ids)]
+        .into_iter()
+        .filter(|(_, values)| !values.is_empty())
+        .map(|(name, values)| (name.to_owned(), Vec::from_iter(values).join(",")))
+        .collect()
 }
 
 /// The Raft log's series.

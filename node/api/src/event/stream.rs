@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
@@ -18,7 +17,6 @@ use holdfast_base::env::Clock;
 use holdfast_client::wire::deliver;
 use holdfast_client::wire::deliver::{Note, Noted};
 use holdfast_client::wire::event::StreamNote;
-use holdfast_client::wire::problem::code;
 use holdfast_proto::event::Event;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
@@ -84,10 +82,7 @@ pub fn open(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Resp
 
 /// Begins to read strictly after a position, for one subscriber; the pieces come in the order in which they are to be written.
 pub fn feed(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Receiver<Piece>, Failure> {
-    let permit = api.streams.clone().try_acquire_owned().map_err(|_| {
-        let detail = "too many open streams on this node; try another node";
-        Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
-    })?;
+    let permit = api.admit_stream(filter.caller())?;
     // One place more than the queue is kept free for the last word.
     let (sender, receiver) = channel(api.limits().queue_batches.saturating_add(1));
     let feed = Feed {
@@ -116,7 +111,7 @@ struct Feed {
     /// The last reading did not reach the end of the log.
     far: bool,
     sender: Sender<Piece>,
-    _permit: OwnedSemaphorePermit,
+    _permit: crate::admission::Slot,
 }
 
 /// Why a feed stops.

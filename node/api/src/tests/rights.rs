@@ -356,3 +356,18 @@ async fn connections_without_a_token_take_no_place_from_those_that_have_one() {
     assert!(strangers <= 10, "{strangers} of 500 hold a place");
     drop(crowd);
 }
+
+#[tokio::test]
+async fn a_metrics_token_reads_metrics_and_nothing_else() {
+    let world = World::start().await;
+    for level in 2..=holdfast_proto::version::LATEST {
+        world.say(Command::RaiseMachineLevel { level });
+    }
+    let (token, http) = (shown(&world.token(Role::Metrics, None, None)), world.http());
+    for route in table().into_iter().filter(|route| route.needs != Needs::Nothing) {
+        let request = http.request(method(&route.method), world.url(&filled(&route.path)));
+        let response = request.header("authorization", &token).send().await.unwrap();
+        let expected = if route.path == "/metrics" { 200 } else { 403 };
+        assert_eq!(response.status(), expected, "{}", route.path);
+    }
+}

@@ -1,0 +1,251 @@
+//! Admission control: how much of a node's API each tenant may use.
+//!
+//! Limits are per node and apply to tokens that are bound to a tenant. Requests without a token share one such allowance. An
+//! eighth of the node's capacity is kept for operators and health probes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::http::StatusCode;
+use holdfast_client::wire::problem::code;
+use holdfast_proto::command::Command;
+use holdfast_proto::id::{RequestId, TenantId};
+use holdfast_proto::tenant::Role;
+use holdfast_storage::machine::state::RequestName;
+use serde::Deserialize;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::middleware::busy;
+use crate::problem::Failure;
+
+/// The problem code of a lease request beyond [`TenantLimits::queued_leases_max`].
+pub(crate) const QUEUE_FULL: &str = "queue-full";
+/// One part in this many of the node's requests and streams is kept from tenants.
+const RESERVED_PART: usize = 8;
+/// Uploads, and downloads, that one tenant may run at once: half of what a node runs.
+const TRANSFERS_MAX: usize = crate::DOWNLOADS_MAX / 2;
+/// A tenant may send this many seconds' worth of requests at once.
+const BURST_SECONDS: u64 = 10;
+
+/// What one tenant may use of one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TenantLimits {
+    /// Requests served at once.
+    pub in_flight_max: u16,
+    /// Event streams, log streams and sessions open at once.
+    pub streams_max: u16,
+    /// Sustained request rate.
+    pub requests_per_second: u32,
+    /// Leases waiting in the cluster's queue.
+    pub queued_leases_max: usize,
+}
+
+impl Default for TenantLimits {
+    fn default() -> Self {
+        Self {
+            in_flight_max: 256,
+            streams_max: 1_024,
+            requests_per_second: 5_000,
+            queued_leases_max: 100_000,
+        }
+    }
+}
+
+/// Whose allowance a request uses.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Party {
+    /// An operator, or a token that an operator issued for all tenants. Only the node's capacity limits it.
+    Operator,
+    Tenant(TenantId),
+    /// A health check, which may use the reserve.
+    Probe,
+    Anonymous,
+}
+
+impl Party {
+    pub(crate) fn of(caller: &Caller) -> Self {
+        match &caller.tenant {
+            Some(tenant) if caller.role != Role::Operator => Self::Tenant(tenant.clone()),
+            _ => Self::Operator,
+        }
+    }
+}
+
+/// Capacity that is in use until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    node: OwnedSemaphorePermit,
+    _own: Option<OwnedSemaphorePermit>,
+}
+
+impl Slot {
+    /// How many requests it admits.
+    pub(crate) fn count(&self) -> usize {
+        self.node.num_permits()
+    }
+}
+
+/// A token bucket, counted in thousandths of a request so that every millisecond adds a whole number.
+#[derive(Debug)]
+struct Bucket {
+    spent: u64,
+    at_ms: u64,
+}
+
+impl Bucket {
+    /// Takes up to `wanted` requests; returns how many.
+    fn take(&mut self, now_ms: u64, per_second: u64, wanted: usize) -> usize {
+        let refill = now_ms.saturating_sub(self.at_ms).saturating_mul(per_second);
+        (self.spent, self.at_ms) = (self.spent.saturating_sub(refill), now_ms.max(self.at_ms));
+        let left = per_second * BURST_SECONDS - self.spent.div_ceil(1_000);
+        let taken = wanted.min(usize::try_from(left).unwrap_or(usize::MAX));
+        self.spent += taken as u64 * 1_000;
+        taken
+    }
+}
+
+#[derive(Debug)]
+struct Account {
+    requests: Arc<Semaphore>,
+    streams: Arc<Semaphore>,
+    uploads: Arc<Semaphore>,
+    downloads: Arc<Semaphore>,
+    rate: Bucket,
+}
+
+/// The usage of every party. Only operators create tenants, which bounds its size.
+#[derive(Debug, Default)]
+pub(crate) struct Accounts {
+    limits: TenantLimits,
+    accounts: Mutex<BTreeMap<Party, Account>>,
+}
+
+impl Accounts {
+    pub(crate) fn new(limits: TenantLimits) -> Self {
+        let accounts = Mutex::default();
+        Self { limits, accounts }
+    }
+
+    /// Runs `action` on a party's account. Operators have none.
+    fn with<T>(&self, party: &Party, action: impl FnOnce(&mut Account) -> T) -> Option<T> {
+        let open = || Account {
+            requests: Arc::new(Semaphore::new(self.limits.in_flight_max.into())),
+            streams: Arc::new(Semaphore::new(self.limits.streams_max.into())),
+            uploads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            downloads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            rate: Bucket { spent: 0, at_ms: 0 },
+        };
+        (*party != Party::Operator).then(|| {
+            let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+            action(accounts.entry(party.clone()).or_insert_with(open))
+        })
+    }
+}
+
+/// Takes at least one and up to `wanted` permits, leaving `reserve`.
+fn take(pool: &Arc<Semaphore>, wanted: usize, reserve: usize) -> Option<OwnedSemaphorePermit> {
+    let count = pool.available_permits().saturating_sub(reserve).min(wanted);
+    let count = u32::try_from(count).ok().filter(|count| *count > 0)?;
+    pool.clone().try_acquire_many_owned(count).ok()
+}
+
+fn reserve(party: &Party, capacity: usize) -> usize {
+    match party {
+        Party::Operator | Party::Probe => 0,
+        Party::Tenant(_) | Party::Anonymous => capacity / RESERVED_PART,
+    }
+}
+
+/// Its code is `busy`, which every client already retries.
+fn over_limit(party: &Party, limit: &str) -> Failure {
+    let who = match party {
+        Party::Tenant(tenant) => format!("tenant {tenant}"),
+        _ => "clients without a token".to_owned(),
+    };
+    let detail = format!("{who} reached this node's limit of {limit}; retry later");
+    Failure::new(StatusCode::TOO_MANY_REQUESTS, code::BUSY, detail)
+}
+
+impl Api {
+    /// Admits at least one and up to `wanted` requests.
+    pub(crate) fn admit_requests(&self, party: &Party, wanted: usize) -> Result<Slot, Failure> {
+        let limits = self.accounts.limits;
+        let own = self.accounts.with(party, |account| {
+            let open = take(&account.requests, wanted, 0);
+            let mut open = open.ok_or_else(|| format!("{} open requests", limits.in_flight_max))?;
+            let (now_ms, rate) = (self.parts.clock.boot_ms(), limits.requests_per_second);
+            let allowed = account.rate.take(now_ms, rate.into(), open.num_permits());
+            let allowed = open.split(allowed).filter(|_| allowed > 0);
+            allowed.ok_or_else(|| format!("{rate} requests per second"))
+        });
+        let own = own.transpose().map_err(|limit| over_limit(party, &limit))?;
+        let wanted = own.as_ref().map_or(wanted, OwnedSemaphorePermit::num_permits);
+        let node = take(&self.in_flight, wanted, reserve(party, self.limits().in_flight_max)).ok_or_else(busy)?;
+        Ok(Slot { node, _own: own })
+    }
+
+    /// Admits a stream or a session.
+    pub(crate) fn admit_stream(&self, caller: &Caller) -> Result<Slot, Failure> {
+        let party = Party::of(caller);
+        let full = || over_limit(&party, &format!("{} open streams", self.accounts.limits.streams_max));
+        let own = self.accounts.with(&party, |account| take(&account.streams, 1, 0));
+        let own = own.map(|own| own.ok_or_else(full)).transpose()?;
+        let node = take(&self.streams, 1, reserve(&party, self.limits().streams_max)).ok_or_else(|| {
+            let detail = "too many open streams on this node; try another node";
+            Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
+        })?;
+        Ok(Slot { node, _own: own })
+    }
+
+    pub(crate) fn admit_download(&self, caller: &Caller) -> Result<Slot, Failure> {
+        let party = Party::of(caller);
+        let full = || over_limit(&party, &format!("{TRANSFERS_MAX} downloads"));
+        let own = self.accounts.with(&party, |account| take(&account.downloads, 1, 0));
+        let own = own.map(|own| own.ok_or_else(full)).transpose()?;
+        let node = take(&self.downloads, 1, 0).ok_or_else(|| {
+            let detail = "too many downloads on this node";
+            Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
+        })?;
+        Ok(Slot { node, _own: own })
+    }
+
+    /// Waits for an upload's turn.
+    pub(crate) async fn admit_upload(&self, caller: &Caller) -> Result<Slot, Failure> {
+        let own = match self
+            .accounts
+            .with(&Party::of(caller), |account| account.uploads.clone())
+        {
+            Some(pool) => Some(pool.acquire_owned().await.map_err(|_| busy())?),
+            None => None,
+        };
+        let node = self.uploads.clone().acquire_owned().await.map_err(|_| busy())?;
+        Ok(Slot { node, _own: own })
+    }
+
+    /// Rejects a new lease of a tenant whose queue is full. Requests already in flight may overshoot the limit.
+    pub(crate) fn admit_lease(&self, caller: &Caller, request: RequestId, command: &Command) -> Result<(), Failure> {
+        let (Command::CreateLease(_) | Command::CreateLeaseWith(_), Party::Tenant(tenant)) =
+            (command.split().0, Party::of(caller))
+        else {
+            return Ok(());
+        };
+        let (state, most) = (self.parts.committed.state(), self.accounts.limits.queued_leases_max);
+        let name = RequestName {
+            id: request,
+            principal: caller.token.0,
+        };
+        // A retry must get its stored outcome.
+        if !state.has_queued(&tenant, most) || state.requests.contains_key(&name) {
+            return Ok(());
+        }
+        let detail = format!("tenant {tenant} has {most} queued leases, which is the limit; wait, or release some");
+        Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, QUEUE_FULL, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests;

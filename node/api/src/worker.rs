@@ -1,0 +1,74 @@
+//! Writes that reach a worker node.
+//!
+//! The leader accepts no client command on a worker's word, or whoever took over a worker could act as an operator. So the worker
+//! passes the HTTP request on, and the leader checks the token itself.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::header::{ACCEPT_ENCODING, CONNECTION, EXPECT, HOST, TRANSFER_ENCODING};
+use axum::http::{HeaderValue, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use holdfast_client::wire::FORWARDED;
+use holdfast_client::wire::problem::code;
+use holdfast_proto::node::NodeRole;
+
+use crate::Api;
+use crate::problem::Failure;
+
+/// Whether the leader must serve this request. A drill is meant for the node that gets it.
+pub(crate) fn must_relay(api: &Api, request: &Request) -> bool {
+    let is_worker = || {
+        let state = api.parts().committed.state();
+        let node = state.nodes.get(&api.parts().node);
+        node.is_some_and(|node| node.spec.role == NodeRole::Worker)
+    };
+    !matches!(*request.method(), Method::GET | Method::HEAD)
+        && !request.headers().contains_key(FORWARDED)
+        && !request.uri().path().starts_with("/v1/drills/")
+        && is_worker()
+}
+
+/// Returns the leader's response.
+pub(crate) async fn relay(api: &Api, request: Request) -> Result<Response, Failure> {
+    let parts = api.parts();
+    let unavailable = || {
+        let detail = "this worker cannot reach a leader; retry, or use another node";
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
+    };
+    let address = parts.standing.leadership().leader.and_then(|leader| {
+        let state = parts.committed.state();
+        Some(state.nodes.get(&leader)?.spec.address.to_string())
+    });
+    let (mut head, body) = request.into_parts();
+    for name in [HOST, CONNECTION, EXPECT, TRANSFER_ENCODING, ACCEPT_ENCODING] {
+        head.headers.remove(name);
+    }
+    head.headers.insert(FORWARDED, HeaderValue::from_static("1"));
+    let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
+    let url = format!("https://{}{path}", address.ok_or_else(unavailable)?);
+    let body = reqwest::Body::wrap_stream(body.into_data_stream());
+    match parts
+        .peers
+        .request(head.method, url)
+        .headers(head.headers)
+        .body(body)
+        .send()
+        .await
+    {
+        Ok(response) => {
+            let (status, mut headers) = (response.status(), response.headers().clone());
+            headers.remove(TRANSFER_ENCODING);
+            Ok((status, headers, Body::from_stream(response.bytes_stream())).into_response())
+        }
+        Err(error) if error.is_connect() => Err(unavailable()),
+        Err(_) => {
+            let detail =
+                "the connection to the leader broke and the request may take effect; retry with the same request id";
+            Err(Failure::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                code::OUTCOME_UNKNOWN,
+                detail,
+            ))
+        }
+    }
+}
