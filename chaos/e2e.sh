@@ -23,12 +23,12 @@ done
 source "$root/chaos/e2e/lib/install.sh"
 if [[ -z ${HOLDFAST-} ]]; then
     cd "$root"
-    features=
+    build=(--bin holdfast -p holdfast-node)
     if [[ " $* " == *" vm "* ]]; then
         need_apt cmake libclang-dev
-        features=rdma
+        build+=(--features holdfast-node/rdma --bin holdfast-chaos -p holdfast-chaos)
     fi
-    cargo build --locked -p holdfast-node --bin holdfast --features "$features"
+    cargo build --locked "${build[@]}"
     HOLDFAST=${CARGO_TARGET_DIR:-target}/debug/holdfast
 fi
 HOLDFAST=$(realpath -e "$HOLDFAST")

@@ -1,8 +1,9 @@
 # shellcheck shell=bash
 # Host checks on cgroup v2, systemd and Soft-RoCE, in a QEMU guest with Debian's kernel. Needs root on Debian 12.
+# The guest installs the Debian package of $HOLDFAST and the holdfast-chaos beside it.
 # VM_CHECKS="service reboot" runs only those checks of vm/checks.sh. The rdma check needs a build with `--features rdma`.
 
-need_apt qemu-system-x86 mmdebstrap e2fsprogs cpio binutils
+need_apt qemu-system-x86 mmdebstrap e2fsprogs cpio binutils dpkg-dev
 machine=chaos/e2e/vm/machine.sh
 image=$CACHE/vm-$(sha256sum "$machine" | cut -c1-12)
 if [[ ! -d $image ]]; then
@@ -13,8 +14,8 @@ fi
 
 # Kept after a failure: it holds the guest's console.
 share=$(mktemp -d "$CACHE/vm-run.XXXXXX")
-strip -o "$share/holdfast" "$HOLDFAST"
-cp deploy/holdfast.service chaos/e2e/vm/{node,job,rdma}.sh "$share"
+cp "$(deploy/package.sh "$HOLDFAST" "$HOLDFAST-chaos")" "$share/holdfast.deb"
+cp deploy/holdfast.service chaos/e2e/vm/{node,job,rdma,package}.sh "$share"
 echo "${VM_CHECKS-}" >"$share/selected"
 VM_TIMEOUT=${VM_TIMEOUT:-3600} "$machine" run "$image" "$share" chaos/e2e/vm/checks.sh
 rm -rf "$share"

@@ -5,6 +5,8 @@ set -Eeuo pipefail
 source /share/node.sh
 # shellcheck source=chaos/e2e/vm/rdma.sh
 source /share/rdma.sh
+# shellcheck source=chaos/e2e/vm/package.sh
+source /share/package.sh
 pending=/var/tmp/pending
 behind_shell=(bash -c 'workload; echo finished')
 
@@ -67,7 +69,7 @@ check_user_with_manager() {
     loginctl disable-linger alice
 }
 
-# start_service [SED_SCRIPT]: installs the unit as docs/hosts.md describes, optionally edited.
+# start_service [SED_SCRIPT]: installs the unit by hand, optionally edited.
 start_service() {
     use_node /root /var/lib/holdfast
     if [[ ! -d $data ]]; then
@@ -159,20 +161,6 @@ check_scope_stopped() {
     release_job
 }
 
-check_reboot() {
-    if [[ ! -e /var/tmp/rebooted ]]; then
-        start_service
-        start_job workload
-        echo "$lease" >/var/tmp/rebooted
-        trap - ERR
-        systemctl reboot
-        exec sleep infinity
-    fi
-    lease=$(</var/tmp/rebooted)
-    job_saved_and_restarted
-    release_job
-}
-
 diagnose() {
     echo "FAILED: $1 (in ${FUNCNAME[*]:1})"
     tail -n 20 /tmp/last "$HOME/daemon.log" || true
@@ -182,14 +170,15 @@ diagnose() {
 trap 'diagnose "$BASH_COMMAND" >&2' ERR
 
 if [[ ! -e $pending ]]; then
-    install holdfast /usr/local/bin/holdfast
+    dpkg -i holdfast.deb >/dev/null
     install job.sh /usr/local/bin/workload
     install -d -m 777 /var/tmp/job
     useradd -m alice
     useradd -m bob
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
-    all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped reboot'
+    all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped'
+    all+=' reboot join_service without_package'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi
 cd /

@@ -1,0 +1,15 @@
+#cloud-config
+# Joins every machine that boots with this file. Fill in the three values; `holdfast token create --uses N` prints the last two.
+# The image needs the NVIDIA driver, and each machine its own hostname.
+package_update: true
+runcmd:
+  - |
+    set -e
+    package=https://files.example/holdfast_0.1.0-1_amd64.deb
+    address=HOST:7400
+    export HOLDFAST_JOIN_TOKEN=hf1.TOKEN
+    export HOME=/root
+    curl --fail --location --retry 5 --output /tmp/holdfast.deb "$package"
+    apt-get install --yes /tmp/holdfast.deb
+    # Exit code 69 means that the cluster is unreachable or busy.
+    until holdfast join "$address" --zone a --service; do [ $? = 69 ]; sleep 5; done
