@@ -6,6 +6,7 @@
 pub mod certificate;
 pub mod context;
 pub mod discovery;
+pub mod duplicate;
 pub mod executor;
 pub mod fabric;
 pub mod host;

@@ -80,6 +80,12 @@ impl AddressBook {
             .collect()
     }
 
+    /// All nodes with a known address.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
+        entries.keys().copied().collect()
+    }
+
     /// Notes that the place tried first did not answer.
     pub fn failed(&self, node: NodeId, lane: Lane) {
         self.change(node, |entry| *entry.turn.entry(lane).or_default() += 1);
@@ -136,12 +142,14 @@ impl AddressBook {
 #[derive(Debug)]
 pub struct Admission {
     removed: watch::Sender<BTreeSet<NodeId>>,
+    quarantined: watch::Sender<bool>,
 }
 
 impl Default for Admission {
     fn default() -> Self {
         Self {
             removed: watch::Sender::new(BTreeSet::new()),
+            quarantined: watch::Sender::new(false),
         }
     }
 }
@@ -159,6 +167,20 @@ impl Admission {
     /// Whether nothing is to be said to the node, nor heard from it.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.removed.borrow().contains(&node)
+    }
+
+    /// A node in quarantine exchanges only probes with other nodes: its own requests fail, and theirs wait.
+    pub fn set_quarantined(&self, quarantined: bool) {
+        self.quarantined.send_replace(quarantined);
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        *self.quarantined.borrow()
+    }
+
+    pub(crate) async fn until_released(&self) {
+        // Waiting fails only without a sender, and `self` holds it.
+        let _ = self.quarantined.subscribe().wait_for(|quarantined| !quarantined).await;
     }
 
     /// Waits until the node is removed.

@@ -5,6 +5,7 @@
 
 pub mod client;
 mod lane;
+mod probe;
 mod runtime;
 mod serve;
 mod tune;
@@ -27,6 +28,7 @@ use quinn::{ClientConfig, Endpoint, ServerConfig, VarInt};
 use tokio::runtime::Handle;
 
 use self::lane::{Dialler, Slots};
+use self::probe::Prober;
 use self::serve::Serving;
 use self::wire::{CHANNEL, StreamSink, StreamSource};
 use crate::address_book::{AddressBook, Admission, Place};
@@ -98,15 +100,19 @@ pub struct Quic {
     main: Arc<Dialler>,
     lease: Arc<Dialler>,
     bulk: Arc<Dialler>,
+    prober: Prober,
 }
 
 impl Quic {
     /// Opens the sockets and begins to answer.
     pub fn bind(setup: &QuicSetup<'_>) -> Result<Self, BindError> {
+        let prober = Prober::new(setup.identity, setup.admission.clone())?;
+        let bind = |lane, port, runtime| bind_lane(setup, lane, port, runtime, prober.process);
         Ok(Self {
-            main: bind_lane(setup, Lane::Main, setup.listen.main_port, &setup.runtime)?,
-            lease: bind_lane(setup, Lane::Lease, setup.listen.lease_port, &setup.lease_runtime)?,
-            bulk: bind_lane(setup, Lane::Bulk, setup.listen.bulk_port, &setup.bulk_runtime)?,
+            main: bind(Lane::Main, setup.listen.main_port, &setup.runtime)?,
+            lease: bind(Lane::Lease, setup.listen.lease_port, &setup.lease_runtime)?,
+            bulk: bind(Lane::Bulk, setup.listen.bulk_port, &setup.bulk_runtime)?,
+            prober,
         })
     }
 
@@ -169,12 +175,21 @@ impl Transport for Quic {
     }
 }
 
-fn bind_lane(setup: &QuicSetup<'_>, lane: Lane, port: u16, runtime: &Handle) -> Result<Arc<Dialler>, BindError> {
+fn bind_lane(
+    setup: &QuicSetup<'_>,
+    lane: Lane,
+    port: u16,
+    runtime: &Handle,
+    process: u64,
+) -> Result<Arc<Dialler>, BindError> {
     let at = SocketAddr::new(setup.listen.ip, port);
     let listen = |source| BindError::Listen { at, lane, source };
     let classes: Vec<Class> = Class::ALL.into_iter().filter(|class| class.lane() == lane).collect();
 
-    let tls = peer_server(setup.identity, setup.admission.clone(), &classes, lane == Lane::Main)?;
+    let mut tls = peer_server(setup.identity, setup.admission.clone(), &classes, lane == Lane::Main)?;
+    if lane == Lane::Main {
+        tls.alpn_protocols.push(probe::ALPN.to_vec());
+    }
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
     server.transport_config(Arc::new(tune::accepting(lane)));
     let mut clients = std::collections::BTreeMap::new();
@@ -200,6 +215,7 @@ fn bind_lane(setup: &QuicSetup<'_>, lane: Lane, port: u16, runtime: &Handle) -> 
         runtime: runtime.clone(),
         clients: setup.bulk_runtime.clone(),
         strangers: Places::new(CLIENTS_MAX),
+        process,
     };
     runtime.spawn(Arc::new(serving).run(endpoint.clone()));
     Ok(Arc::new(Dialler {

@@ -23,7 +23,7 @@ use crate::tls::dialled_name;
 use crate::{Class, NetError};
 
 /// How long one place may take to answer a dial. In one metro a handshake takes milliseconds; the rest is for busy machines.
-const DIAL_WAIT: Duration = Duration::from_secs(2);
+pub(super) const DIAL_WAIT: Duration = Duration::from_secs(2);
 
 type Dialled = Option<Result<Connection, NetError>>;
 
@@ -117,6 +117,10 @@ impl Dialler {
         if self.admission.is_removed(to) {
             return Err(NetError::Removed { node: to });
         }
+        if self.admission.is_quarantined() {
+            let why = "no member has responded since this node started".into();
+            return Err(NetError::Unreachable { node: to, why });
+        }
         let mut slots = self.slots.0.lock().unwrap_or_else(PoisonError::into_inner);
         let slot = slots.entry((to, class)).or_insert(Slot::Idle);
         match slot {
@@ -166,7 +170,7 @@ impl Dialler {
         })
     }
 
-    async fn connect(&self, at: SocketAddr, class: Class, name: &str) -> Result<Connection, String> {
+    pub(super) async fn connect(&self, at: SocketAddr, class: Class, name: &str) -> Result<Connection, String> {
         let config = self
             .clients
             .get(&class)
@@ -205,7 +209,7 @@ async fn begin(connection: &Connection, peer: NodeId, kind: u8) -> Result<(SendS
     Ok((send, recv))
 }
 
-async fn resolve(place: &Place) -> Result<SocketAddr, String> {
+pub(super) async fn resolve(place: &Place) -> Result<SocketAddr, String> {
     match place {
         Place::Heard(at) => Ok(*at),
         Place::Named(host, port) => {

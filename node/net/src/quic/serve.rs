@@ -15,6 +15,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use super::probe;
 use super::runtime::Destination;
 use super::wire::{CALL, CHANNEL, CLIENT, StreamSink, StreamSource, read_frame, take_end, write_answer};
 use crate::address_book::{AddressBook, Admission};
@@ -45,6 +46,8 @@ pub(super) struct Serving {
     /// Where the connections of clients go that read much, with their encryption: how much that is, is no matter of consensus.
     pub(super) clients: Handle,
     pub(super) strangers: Arc<Places>,
+    /// Identifies this process to probes.
+    pub(super) process: u64,
 }
 
 impl Serving {
@@ -73,6 +76,9 @@ impl Serving {
     }
 
     async fn serve(self: Arc<Self>, connection: Connection) {
+        if let (Some(probe::ALPN), Some(peer)) = (protocol(&connection).as_deref(), certified(&connection)) {
+            return probe::respond(&connection, peer, self.process, &self.book).await;
+        }
         let Some((peer, class)) = identify(&connection) else {
             connection.close(STRANGER, b"node certificate required");
             return;
@@ -83,6 +89,11 @@ impl Serving {
         }
         self.book.hear(peer, self.lane, connection.remote_address());
         let accept = async {
+            tokio::select! {
+                biased;
+                () = self.admission.until_released() => {}
+                _ = connection.closed() => return,
+            }
             while let Ok((send, recv)) = connection.accept_bi().await {
                 self.runtime.spawn(self.clone().serve_stream(peer, class, send, recv));
             }
@@ -181,12 +192,16 @@ impl Serving {
 
 /// The node and the class of a connection, from its handshake.
 pub(super) fn identify(connection: &Connection) -> Option<(NodeId, Class)> {
+    Some((certified(connection)?, Class::from_alpn(&protocol(connection)?)?))
+}
+
+/// The node in the peer's certificate.
+fn certified(connection: &Connection) -> Option<NodeId> {
     let chain = connection
         .peer_identity()?
         .downcast::<Vec<CertificateDer<'static>>>()
         .ok()?;
-    let subject = Subject::read(chain.first()?).ok()?;
-    Some((subject.node, Class::from_alpn(&protocol(connection)?)?))
+    Some(Subject::read(chain.first()?).ok()?.node)
 }
 
 /// The protocol name that a handshake agreed on.
