@@ -4,7 +4,8 @@
 //! leader. And what a replica acknowledged of the *committed* log it keeps for ever, whoever leads: leaders tell all
 //! replicas of it, each keeps it in a file, and it is compared with the replica's own log when it starts, with every
 //! vote that it asks for or gives, and with every append that it refuses. A replica that broke a promise takes no further
-//! part: its votes and its acknowledgements count for nothing, and it is told to stop.
+//! part: its votes and its acknowledgements count for nothing, and it is told to stop. The verdict is on the disk, not
+//! on the node: it is lifted for a process that started with everything that was missing, such as the original after a stale copy.
 //!
 //! The one rule: an answer is judged by what was promised *before its question left*. Messages overtake each other, and
 //! promises come by other ways than the answer does, so a sound replica may have promised more since it answered. For
@@ -12,7 +13,7 @@
 //!
 //! What was acknowledged in the last second before a leader died may be known to that leader alone.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -38,10 +39,21 @@ pub struct Promises {
 #[derive(Debug, Default)]
 struct Inner {
     /// To the present leadership, by node; empty on a replica that does not lead.
-    led: std::collections::BTreeMap<u64, Led>,
+    led: BTreeMap<u64, Led>,
     /// For ever.
     lasting: Promised,
-    broken: BTreeSet<u64>,
+    broken: BTreeMap<u64, Missing>,
+    /// The end of this replica's own log when the process started.
+    started_with: Option<LogId>,
+}
+
+/// What a node was found to lack.
+#[derive(Debug, Clone, Copy)]
+struct Missing {
+    /// The index that it had promised.
+    promised: u64,
+    /// The entry that it denied having, if any.
+    entry: Option<LogId>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -81,15 +93,17 @@ impl Promises {
         if led.leader != leader {
             *led = fresh;
         }
+        let promised = led.index.max(before.unwrap_or(0));
         match result {
             Ok(Some(matching)) => led.index = led.index.max(matching.index),
             // Answers of one leadership to one node are read in their order, so what was acknowledged to it counts too.
-            Err(StreamAppendError::Conflict(at)) if at.index <= led.index.max(before.unwrap_or(0)) => {
-                inner.broken.insert(node);
+            Err(StreamAppendError::Conflict(at)) if at.index <= promised => {
+                let entry = Some(*at);
+                inner.broken.entry(node).or_insert(Missing { promised, entry });
             }
             _ => {}
         }
-        !inner.broken.contains(&node)
+        !inner.broken.contains_key(&node)
     }
 
     /// Compares where a node's log ends, by its answer, with what it had promised when it was asked; says whether the
@@ -97,15 +111,39 @@ impl Promises {
     pub(crate) fn judge_end(&self, node: u64, before: Option<u64>, end: Option<LogId>) -> bool {
         let mut inner = self.held();
         if end.map(|end| end.index) < before {
-            inner.broken.insert(node);
+            let promised = before.unwrap_or(0);
+            inner.broken.entry(node).or_insert(Missing { promised, entry: None });
         }
-        !inner.broken.contains(&node)
+        !inner.broken.contains_key(&node)
+    }
+
+    /// Readmits a node whose present process started with what was missing, and says whether it did. What the process has received
+    /// since does not count: a disk that lost entries may have lost a vote too.
+    pub(crate) fn readmit(&self, node: NodeId, started_with: Option<LogId>) -> bool {
+        let mut inner = self.held();
+        // Log ids are ordered by leader first, so a long tail from an older leader does not pass for the entry.
+        let has = |missing: &Missing| {
+            started_with >= missing.entry && started_with.is_some_and(|end| end.index >= missing.promised)
+        };
+        let is_whole = inner.broken.get(&node.0).is_none_or(has);
+        if is_whole {
+            inner.broken.remove(&node.0);
+        }
+        is_whole
+    }
+
+    pub(crate) fn note_start(&self, end: Option<LogId>) {
+        self.held().started_with = end;
+    }
+
+    pub(crate) fn started_with(&self) -> Option<LogId> {
+        self.held().started_with
     }
 
     /// Reports whether a log that ends there has all that the node has promised by now.
     pub(crate) fn suffices(&self, node: u64, end: Option<LogId>) -> bool {
         let inner = self.held();
-        !inner.broken.contains(&node) && end.map(|end| end.index) >= inner.lasting.get(&node).copied()
+        !inner.broken.contains_key(&node) && end.map(|end| end.index) >= inner.lasting.get(&node).copied()
     }
 
     /// Takes in what is known of committed entries that nodes have acknowledged. Promises only grow.
@@ -129,7 +167,7 @@ impl Promises {
 
     /// Nodes whose disk remembers less than they promised.
     pub fn broken(&self) -> Vec<NodeId> {
-        self.held().broken.iter().copied().map(NodeId).collect()
+        self.held().broken.keys().copied().map(NodeId).collect()
     }
 }
 
@@ -189,6 +227,22 @@ mod tests {
         // It stays cut off, whatever it says next.
         assert!(!promises.judge::<Rt>(2, leader(1), None, &Ok(Some(id(3)))));
         assert!(promises.judge::<Rt>(3, leader(1), None, &Ok(Some(id(3)))));
+    }
+
+    #[test]
+    fn only_a_process_that_started_with_the_missing_entries_is_readmitted() {
+        let promises = Promises::default();
+        assert!(!promises.judge::<Rt>(2, leader(1), Some(10), &conflict(8)));
+        let older_tail = LogId {
+            leader_id: leader(0),
+            index: 50,
+        };
+        for stale in [None, Some(id(9)), Some(older_tail)] {
+            assert!(!promises.readmit(NodeId(2), stale), "{stale:?}");
+            assert_eq!(promises.broken(), [NodeId(2)]);
+        }
+        assert!(promises.readmit(NodeId(2), Some(id(10))));
+        assert!(promises.judge::<Rt>(2, leader(1), Some(10), &Ok(Some(id(11)))));
     }
 
     #[test]

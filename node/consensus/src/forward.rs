@@ -81,6 +81,7 @@ where
                     .map_err(|error| Refusal(error.to_string()))?;
                 Ok(Answer::StateHash(hash))
             }
+            Question::StartedWith => Ok(Answer::StartedWith(self.promises.started_with().map(Into::into))),
             Question::Forgot => {
                 self.only_voters(from)?;
                 (self.on_forgot)(from);
@@ -105,11 +106,26 @@ where
 
     /// Voters hold the authority's key, so that a machine can join while any of them is up.
     fn give_key(&self, from: NodeId) -> Result<Answer, Refusal> {
-        self.only_voters(from)?;
+        if !self.is_standby(from) {
+            self.only_voters(from)?;
+        }
         match (self.authority_key)() {
             Some(key) => Ok(Answer::AuthorityKey(key.expose().clone())),
             None => Err(Refusal("this node does not have the CA key".into())),
         }
+    }
+
+    /// Whether `from` is the only member that could replace a single voter. It could not recover the cluster without the key.
+    fn is_standby(&self, from: NodeId) -> bool {
+        let members = self
+            .replica
+            .raft
+            .metrics()
+            .borrow_watched()
+            .committed_membership_config
+            .clone();
+        let learners = members.membership().learner_ids().map(NodeId);
+        members.voter_ids().count() == 1 && learners.filter(|node| (self.may_vote)(*node)).eq([from])
     }
 
     fn only_voters(&self, from: NodeId) -> Result<(), Refusal> {

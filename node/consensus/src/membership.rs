@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use holdfast_net::NetError;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{NodeId, ZoneId};
 use holdfast_proto::node::NodeRole;
@@ -27,7 +28,7 @@ use crate::leadership::{Leadership, leading};
 use crate::replica::Replica;
 use crate::stamp::TRUST_MS;
 use crate::voters::{Candidate, plan};
-use crate::wire::Question;
+use crate::wire::{Answer, Question};
 use crate::{Outcome, Propose};
 
 /// Shortest time between two looks at the members.
@@ -242,8 +243,16 @@ where
     /// Nodes whose disk forgot are told, so that they stop with a clear text.
     async fn tell_forgetful(&self) {
         for node in self.promises.broken() {
-            // It may be down or be told already; it is told again in the next round.
-            let _ = self.replica.ask(node, &Question::Forgot).await;
+            let is_forgetful = match self.replica.ask(node, &Question::StartedWith).await {
+                Ok(Answer::StartedWith(end)) => !self.promises.readmit(node, end.map(Into::into)),
+                // An earlier release cannot prove otherwise.
+                Err(NetError::Refused { .. }) => true,
+                _ => false,
+            };
+            if is_forgetful {
+                // It may be down or be told already; it is told again in the next round.
+                let _ = self.replica.ask(node, &Question::Forgot).await;
+            }
         }
     }
 

@@ -251,6 +251,7 @@ where
     }
     align(&mut parts.log, applied).await.map_err(StartError::Log)?;
     let aligned = parts.log.get_log_state().await.map_err(StartError::Log)?;
+    promises.note_start(aligned.last_log_id);
     let end = aligned.last_log_id.map_or(0, |last| last.index);
     match promises.of(parts.me).filter(|promised| *promised > end) {
         Some(promised) => Err(StartError::Forgot { end, promised }),

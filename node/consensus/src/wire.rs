@@ -282,6 +282,8 @@ pub enum Question {
     Promised(Vec<(u64, u64)>),
     /// What did your state hash to at this position? It differs between replicas, so look at yours too.
     StateHash(Cursor),
+    /// Where did your log end when your process started? Nodes of earlier releases reject this.
+    StartedWith,
 }
 
 /// The answer.
@@ -321,6 +323,8 @@ pub enum Answer {
     Noted,
     /// What the state hashed to; `None` when it is not known any more.
     StateHash(Option<Digest>),
+    /// The last entry of the log when the process started.
+    StartedWith(Option<EntryId>),
 }
 
 /// Encodes entries to append.

@@ -16,6 +16,8 @@ use holdfast_base::identity::certificate::node_id_of;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
+use holdfast_proto::node::NodeRole;
+use holdfast_storage::machine::State;
 use rustls::pki_types::CertificateDer;
 
 use crate::context::Shared;
@@ -156,14 +158,16 @@ fn refusal(error: impl std::fmt::Display) -> Refusal {
     Refusal(error.to_string())
 }
 
-/// A voter holds the authority's key, so that machines can join while any voter is up.
+/// A voter holds the authority's key, so that machines can join while any voter is up. So does the other node of a pair, which may
+/// have to take over.
 pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
     let (state, me, replica) = (parts.state.clone(), parts.me, parts.replica.clone());
     let mut arranged = parts.source.arranged();
     tokio::spawn(async move {
         while !path.exists() {
             let voters = state().cluster.voters.clone();
-            if !voters.contains(&me) {
+            let is_voter = voters.contains(&me);
+            if !is_voter && !is_standby(&state(), me) {
                 match arranged.changed().await {
                     Some(_) => continue,
                     None => return,
@@ -177,7 +181,17 @@ pub fn keep_authority_key(parts: &Shared, path: PathBuf) {
             if let Err(error) = written {
                 tracing::warn!(%error, "cannot store the CA key");
             }
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            // A voter of an earlier release rejects a standby, and logs it each time.
+            tokio::time::sleep(Duration::from_millis(if is_voter { 500 } else { 5_000 })).await;
         }
     });
+}
+
+/// Whether `me` is the only node that could replace a single voter.
+fn is_standby(state: &State, me: NodeId) -> bool {
+    let eligible = state.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
+    let others = eligible
+        .map(|node| node.spec.node)
+        .filter(|node| !state.cluster.voters.contains(node));
+    state.cluster.voters.len() == 1 && others.eq([me])
 }
