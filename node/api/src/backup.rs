@@ -4,14 +4,18 @@
 //! one rule: a transfer that breaks off lacks the seal at the end, so nobody can take it for a whole backup.
 
 use std::io;
+use std::sync::{Mutex, PoisonError};
 
 use axum::body::{Body, Bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
+use holdfast_base::exposition::{Exposition, Kind};
+use holdfast_client::wire::cluster::BackupView;
 use holdfast_storage::backup::{self, BackupError};
 use tokio::sync::mpsc;
 
+use crate::backend::MetricSource;
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -25,6 +29,42 @@ enum SendError {
     Backup(#[from] BackupError),
     #[error("client disconnected")]
     Gone,
+}
+
+/// The status of this node's scheduled backups; empty if it takes none.
+#[derive(Debug, Default)]
+pub struct Backups(Mutex<Option<BackupView>>);
+
+impl Backups {
+    /// Replaces the status.
+    pub fn publish(&self, view: BackupView) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(view);
+    }
+
+    pub(crate) fn view(&self) -> Option<BackupView> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl MetricSource for Backups {
+    fn write(&self, out: &mut String) {
+        let Some(view) = self.view() else { return };
+        let mut text = Exposition::default();
+        text.gauge(
+            "holdfast_backup_last_success_timestamp_seconds",
+            "Unix time of the newest backup that this node verified at its destination; 0 if there is none.",
+            view.last_success_ms.unwrap_or(0) / 1_000,
+        );
+        text.gauge(
+            "holdfast_backup_interval_seconds",
+            "Configured time between backups.",
+            view.interval_ms / 1_000,
+        );
+        let help = "Failed attempts at a scheduled backup since the start.";
+        text.family("holdfast_backup_failures_total", Kind::Counter, help);
+        text.sample(&[], view.failures);
+        out.push_str(&text.into_text());
+    }
 }
 
 /// Downloads a backup of the cluster.

@@ -2,12 +2,15 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use holdfast_client::wire::cluster::{Applied, ClusterView, NoteOrder, PreemptionOrder, TariffView};
+use holdfast_client::wire::cluster::{
+    Applied, ClusterStatus, ClusterView, ClusterWarning, NoteOrder, PreemptionOrder, TariffView,
+};
 use holdfast_proto::command::Command;
 use holdfast_proto::lease::LeaseStatus;
-use holdfast_proto::node::NodeStatus;
+use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::preemption::Preemption;
 use holdfast_proto::tariff::Tariff;
+use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::State as Machine;
 
@@ -21,9 +24,55 @@ use crate::read::Reading;
 /// Returns the cluster status.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "Cluster status", body = ClusterView)))]
-pub async fn status(State(api): State<Api>, reading: Reading) -> Result<Response, Failure> {
-    Ok(reading.answer(&view(&api, &reading.state).await))
+    responses((status = 200, description = "Cluster status", body = ClusterStatus)))]
+pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) -> Result<Response, Failure> {
+    let is_operator = caller.role == Role::Operator;
+    Ok(reading.answer(&ClusterStatus {
+        cluster: view(&api, &reading.state).await,
+        warnings: too_few_nodes(&reading.state)
+            .or_else(|| no_spare_voter(&reading.state))
+            .into_iter()
+            .collect(),
+        backup: api.backups.view().filter(|_| is_operator),
+    }))
+}
+
+/// The fewest voters that survive the loss of one.
+const VOTERS_MIN: usize = 3;
+
+fn single_point_of_failure(message: String) -> ClusterWarning {
+    ClusterWarning {
+        code: "single-point-of-failure".to_owned(),
+        message,
+    }
+}
+
+/// Warns if the cluster has too few nodes that may vote to survive the loss of one.
+pub fn too_few_nodes(state: &Machine) -> Option<ClusterWarning> {
+    let eligible = state.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
+    let needed = VOTERS_MIN.checked_sub(eligible.count()).filter(|needed| *needed > 0)?;
+    Some(single_point_of_failure(format!(
+        "single point of failure: the cluster stops if {} fails; join {needed} more replica or witness {}",
+        running_voters(state).join(" or "),
+        if needed == 1 { "node" } else { "nodes" },
+    )))
+}
+
+/// Warns if every voter that runs is needed for the quorum.
+fn no_spare_voter(state: &Machine) -> Option<ClusterWarning> {
+    let running = running_voters(state);
+    (running.len() <= state.cluster.voters.len() / 2 + 1).then(|| {
+        single_point_of_failure(format!(
+            "single point of failure: the cluster stops if {} fails; start or replace the nodes that are down",
+            running.join(" or "),
+        ))
+    })
+}
+
+fn running_voters(state: &Machine) -> Vec<&str> {
+    let voters = state.cluster.voters.iter().filter_map(|voter| state.nodes.get(voter));
+    let running = voters.filter(|node| matches!(node.status, NodeStatus::Joined | NodeStatus::Ready));
+    running.map(|node| node.spec.label.as_str()).collect()
 }
 
 /// The cluster as clients see it. Who leads and what the disk holds is of now: the log does not say.

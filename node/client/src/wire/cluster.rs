@@ -66,6 +66,46 @@ pub struct ClusterView {
     pub disk: Disk,
 }
 
+/// The response of `/v1/cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterStatus {
+    /// The cluster.
+    #[serde(flatten)]
+    pub cluster: ClusterView,
+    /// Risks that an operator should act on.
+    #[serde(default)]
+    pub warnings: Vec<ClusterWarning>,
+    /// Scheduled backups of the node that responds; only for operators, and only if it has a destination.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupView>,
+}
+
+/// A risk to the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterWarning {
+    /// Stable identifier, such as `single-point-of-failure`.
+    pub code: String,
+    /// The cause and the fix.
+    pub message: String,
+}
+
+/// Scheduled backups, as one node sees them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupView {
+    /// A directory on that node, or an `s3://` URL.
+    pub destination: String,
+    /// Time between backups, in milliseconds.
+    pub interval_ms: u64,
+    /// When the newest verified backup was taken, in Unix milliseconds.
+    pub last_success_ms: Option<u64>,
+    /// Its name at the destination.
+    pub last_file: Option<String>,
+    /// Failed attempts since the daemon started.
+    pub failures: u64,
+    /// Why the last attempt failed, if it did.
+    pub error: Option<String>,
+}
+
 /// Bytes on the disk of one node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Disk {
