@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# Sandboxes, images, uploads, secrets and buckets, against runc, a registry, an S3 server and OpenSSH on loopback. Needs root.
+# Sandboxes, images, uploads, secrets, buckets and backups, against runc, a registry, an S3 server and OpenSSH on loopback. Needs root.
 
 need_apt runc slirp4netns skopeo umoci busybox-static apache2-utils openssh-client libwrap0 python3
 # Installing these would start their services, on every address.
 need_programs docker-registry openssh-server
 need_conda weed seaweedfs
 need_venv containers pytest boto3
-pytest -rs --durations=5 chaos/e2e/test_{run,sandbox,images,buckets}.py
+pytest -rs --durations=5 chaos/e2e/test_{run,sandbox,images,buckets,backups}.py

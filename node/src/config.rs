@@ -46,6 +46,8 @@ pub struct Config {
     pub tenant_limits: holdfast_api::TenantLimits,
     /// The event log.
     pub events: EventConfig,
+    /// Scheduled backups.
+    pub backup: holdfast_job::backup::Config,
     /// Webhooks.
     pub webhooks: WebhookConfig,
     /// What the daemon writes about itself.
@@ -202,6 +204,7 @@ impl Default for Config {
             api: ApiConfig::default(),
             tenant_limits: holdfast_api::TenantLimits::default(),
             events: EventConfig::default(),
+            backup: holdfast_job::backup::Config::default(),
             webhooks: WebhookConfig::default(),
             log: LogConfig::default(),
             timing: Timing::default(),
@@ -340,6 +343,10 @@ mod tests {
             "[apo]",
             "[log]\nfilter = 3",
             "timing = \"fast\"",
+            "[backup]\ndestination = \"relative/path\"",
+            "[backup]\ndestination = \"gs://bucket\"",
+            "[backup]\ninterval = \"0s\"",
+            "[backup]\nkeep = 0",
             "[webhooks]\nnetworks = [\"10.0.0.0/40\"]",
         ] {
             assert!(toml::from_str::<Config>(text).is_err(), "{text}");

@@ -1,4 +1,4 @@
-//! S3 buckets, with a tenant's credentials only and within the egress policy. All calls block.
+//! S3 buckets, with explicit credentials only and within an egress policy. All calls block.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use holdfast_api::delivery::egress::Reach;
 use holdfast_api::delivery::outlet::guarded;
 use holdfast_proto::job::split_url;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
@@ -21,6 +22,7 @@ use object_store::{
     UpdateVersion,
 };
 use reqwest::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
+use tokio::runtime::Handle;
 
 use crate::context::{Parts, size};
 use crate::failed;
@@ -82,8 +84,9 @@ impl HttpService for Connector {
 }
 
 /// A key or prefix in a bucket.
-pub(crate) struct Bucket<'a> {
-    parts: &'a Parts,
+pub(crate) struct Bucket {
+    runtime: Handle,
+    egress: Arc<Reach>,
     builder: AmazonS3Builder,
     encrypted: bool,
     store: AmazonS3,
@@ -105,8 +108,13 @@ fn parents(key: &str) -> impl Iterator<Item = String> {
     key.match_indices('/').map(|(at, _)| key[..at].to_owned())
 }
 
-fn connect(parts: &Parts, builder: &AmazonS3Builder, encrypted: bool, headers: HeaderMap) -> io::Result<AmazonS3> {
-    let client = guarded(parts.egress.clone(), encrypted).map_err(io::Error::other)?;
+fn connect(
+    egress: &Arc<Reach>,
+    builder: &AmazonS3Builder,
+    encrypted: bool,
+    headers: HeaderMap,
+) -> io::Result<AmazonS3> {
+    let client = guarded(egress.clone(), encrypted).map_err(io::Error::other)?;
     let client = client
         .read_timeout(STALL)
         .default_headers(headers)
@@ -122,8 +130,13 @@ fn connect(parts: &Parts, builder: &AmazonS3Builder, encrypted: bool, headers: H
         .map_err(text)
 }
 
-impl<'a> Bucket<'a> {
-    pub(crate) fn open(parts: &'a Parts, url: &str, variables: &Values) -> io::Result<Self> {
+impl Bucket {
+    /// Opens a tenant's bucket.
+    pub(crate) fn open(parts: &Parts, url: &str, variables: &Values) -> io::Result<Self> {
+        Self::open_with(parts.runtime.clone(), parts.egress.clone(), url, variables)
+    }
+
+    pub(crate) fn open_with(runtime: Handle, egress: Arc<Reach>, url: &str, variables: &Values) -> io::Result<Self> {
         let (bucket, key) = split_url(url).ok_or_else(|| io::Error::other("expected s3://BUCKET/KEY"))?;
         let get = |names: &[&str]| {
             names
@@ -134,7 +147,7 @@ impl<'a> Bucket<'a> {
         let region = get(&["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| "us-east-1".to_owned());
         let endpoint = get(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])
             .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let endpoint = parts.egress.judge(&endpoint).map_err(|why| {
+        let endpoint = egress.judge(&endpoint).map_err(|why| {
             io::Error::other(format!(
                 "the egress policy forbids the endpoint: {}",
                 why.replace("a webhook's URL", "an allowed URL")
@@ -168,10 +181,11 @@ impl<'a> Bucket<'a> {
                 ..RetryConfig::default()
             });
         let encrypted = endpoint.scheme() == "https";
-        let store = connect(parts, &builder, encrypted, HeaderMap::new())?;
+        let store = connect(&egress, &builder, encrypted, HeaderMap::new())?;
         let is_prefix = key.is_empty() || key.ends_with('/');
         Ok(Self {
-            parts,
+            runtime,
+            egress,
             builder,
             encrypted,
             store,
@@ -182,7 +196,6 @@ impl<'a> Bucket<'a> {
 
     fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let response = self
-            .parts
             .runtime
             .block_on(async { tokio::time::timeout(REQUEST_MAX, request).await });
         response
@@ -207,6 +220,23 @@ impl<'a> Bucket<'a> {
     /// Fails if the bucket or the credentials do not work.
     pub(crate) fn check(&self) -> io::Result<()> {
         self.wait(async { self.store.list(Some(&self.key)).try_next().await.map(drop) })
+    }
+
+    /// The names of the objects directly below this prefix.
+    pub(crate) fn list(&self) -> io::Result<Vec<String>> {
+        let objects = self.wait(self.store.list_with_delimiter(Some(&self.key)))?.objects;
+        let names = objects.iter().filter_map(|object| object.location.filename());
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Reads an object into memory.
+    pub(crate) fn get(&self, key: &Key) -> io::Result<Vec<u8>> {
+        self.wait(async { Ok(self.store.get(key).await?.bytes().await?.into()) })
+    }
+
+    /// Deletes an object, if it exists.
+    pub(crate) fn remove(&self, key: &Key) -> io::Result<()> {
+        self.wait(self.store.delete(key))
     }
 
     /// Downloads the object, or else everything below the prefix, to `path`.
@@ -275,7 +305,6 @@ impl<'a> Bucket<'a> {
             preparation.check(0)?;
             preparation.progress(|| format!("Downloading {path}: {} of {}", size(done.get()), size(total)));
             if let Ok(result) = self
-                .parts
                 .runtime
                 .block_on(async { tokio::time::timeout(Duration::from_secs(1), &mut all).await })
             {
@@ -315,7 +344,7 @@ impl<'a> Bucket<'a> {
         // The library has no conditional completion, so a client of its own adds the header.
         let (name, value) = version.map_or((IF_NONE_MATCH, "*".to_owned()), |tag| (IF_MATCH, tag));
         let condition = HeaderMap::from_iter([(name, value.parse().map_err(|error| failed("invalid ETag", &error))?)]);
-        let conditional = connect(self.parts, &self.builder, self.encrypted, condition)?;
+        let conditional = connect(&self.egress, &self.builder, self.encrypted, condition)?;
         let id = self.wait(self.store.create_multipart(key))?;
         let offsets = (0..bytes).step_by(part_bytes as usize).enumerate();
         let sent =

@@ -4,12 +4,15 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
+//! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
+//!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
 //!
 //! The public items serve sibling crates and may change.
 
 mod access;
 mod archive;
+pub mod backup;
 mod bucket;
 mod cdi;
 mod context;

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_api::backup::Backups;
 use holdfast_base::identity::data_dir::{DataFolder, write_durably};
 use holdfast_storage::adapter::{Adapter, Folders};
 use holdfast_storage::disk::{Disk, RealDisk};
@@ -14,7 +15,7 @@ use holdfast_storage::{event_log, raft_log};
 use openraft_rt_tokio::TokioRuntime;
 
 use super::bootstrap::Beginning;
-use super::disk::{hold_reserve, make_room};
+use super::disk::hold_reserve;
 use crate::cli::daemon::DaemonError;
 
 /// How fast a snapshot is written: a state of 100,000 leases takes about two seconds, and the log keeps its disk.
@@ -29,6 +30,7 @@ pub(super) struct Storage {
     pub(super) events: event_log::EventLog,
     pub(super) source: Arc<dyn CommittedSource>,
     pub(super) state: ReadState,
+    pub(super) backups: Arc<Backups>,
     machine: Option<Adapter<TokioRuntime>>,
 }
 
@@ -37,7 +39,6 @@ impl Storage {
     pub(super) fn open(beginning: &Beginning) -> Result<Self, DaemonError> {
         let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
         refuse_diverged(&beginning.folder)?;
-        make_room(beginning.folder.root());
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let raft = beginning.folder.part("raft");
         let folders = Folders::in_data(beginning.folder.root());
@@ -74,6 +75,7 @@ impl Storage {
             events: machine.event_log(),
             state: Arc::new(move || reads.state()),
             source,
+            backups: Arc::default(),
             machine: Some(machine),
         })
     }

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use holdfast_base::duration;
-use holdfast_client::wire::cluster::{Applied, ClusterView, Disk, LEADER_SILENT_MS, NoteOrder, PreemptionOrder};
+use holdfast_client::wire::cluster::{
+    Applied, BackupView, ClusterStatus, ClusterView, Disk, LEADER_SILENT_MS, NoteOrder, PreemptionOrder,
+};
 use holdfast_client::wire::node::{NodeList, NodeView};
 use holdfast_client::wire::state::StateView;
 use holdfast_client::{Client, View};
@@ -53,8 +55,8 @@ pub enum ClusterCommand {
     Restore(Box<RestoreArgs>),
     /// Make this node the only voter after permanent loss of quorum.
     ///
-    /// Stop all nodes, then run this on the survivor with the most recent log (see `--dry-run`). Entries held only by the lost
-    /// voters are lost. Never restart a lost voter.
+    /// Stop all nodes, then run this on the survivor, voter or learner, with the most recent log (see `--dry-run`). Entries that it
+    /// has not received are lost. Never restart a lost voter.
     Recover(RecoverArgs),
 }
 
@@ -147,7 +149,7 @@ fn preempts(run_ms: Option<u64>) -> String {
 }
 
 async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let view: ClusterView = client.get("/v1/cluster").await?.body;
+    let status: ClusterStatus = client.get("/v1/cluster").await?.body;
     let nodes: Vec<NodeView> = client
         .get::<NodeList>("/v1/nodes?consistency=stale")
         .await
@@ -158,7 +160,10 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
         false => String::new(),
     };
     let labels = Labels::of_nodes(nodes);
-    console.show(&view, |console, view| {
+    console.show(&status, |console, status| {
+        let view = &status.cluster;
+        let warnings: Vec<&str> = status.warnings.iter().map(|warning| &*warning.message).collect();
+        let backup = status.backup.as_ref().map(|backup| last_backup(backup, console));
         let voters: Vec<String> = view.voters.iter().map(|node| labels.of(*node)).collect();
         render::fields(&[
             ("cluster", view.id.map(|id| id.to_string()).unwrap_or_default()),
@@ -183,8 +188,22 @@ async fn status(client: &Client, console: &mut Console<'_>) -> Result<(), CliErr
             ("served by", labels.of(view.served_by)),
             ("node drills", drills(view)),
             ("node disk", disk_use(&view.disk)),
+            ("node backup", backup.unwrap_or_default()),
+            ("warning", warnings.join("; ")),
         ])
     })
+}
+
+fn last_backup(backup: &BackupView, console: &Console<'_>) -> String {
+    let last = backup.last_success_ms.map(|ms| render::when(ms, &console.zone));
+    let failure = backup.error.as_ref().map(|error| format!("; failing: {error}"));
+    format!(
+        "{}, every {} to {}{}",
+        last.as_deref().unwrap_or("none yet"),
+        Span(backup.interval_ms),
+        backup.destination,
+        failure.unwrap_or_default()
+    )
 }
 
 /// Shows everything at one position.

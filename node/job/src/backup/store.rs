@@ -1,0 +1,114 @@
+//! The files at a backup destination. All calls block.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use holdfast_api::delivery::egress::Reach;
+use holdfast_proto::id::NodeId;
+use tokio::runtime::Handle;
+
+use super::config::{Config, Destination};
+use crate::bucket::Bucket;
+use crate::secret::Values;
+
+pub(super) trait Store {
+    fn names(&self) -> io::Result<Vec<String>>;
+    fn read(&self, name: &str) -> io::Result<Vec<u8>>;
+    /// The file appears whole and durable, or not at all.
+    fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
+    /// Succeeds if another node deleted it first.
+    fn delete(&self, name: &str) -> io::Result<()>;
+}
+
+pub(super) fn open(destination: &Destination, config: &Config, me: NodeId) -> io::Result<Box<dyn Store>> {
+    match destination {
+        Destination::Directory(path) => {
+            DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+            Ok(Box::new(Directory { path: path.clone(), me }))
+        }
+        Destination::Bucket(url) => {
+            // The egress policy restrains tenants; this endpoint is the operator's choice.
+            let networks = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse()).collect();
+            let anywhere = Arc::new(Reach { networks });
+            let bucket = Bucket::open_with(Handle::current(), anywhere, url, &variables(config)?)?;
+            Ok(Box::new(bucket))
+        }
+    }
+}
+
+/// The S3 settings under their usual names. Credentials that the configuration lacks come from the daemon's environment.
+fn variables(config: &Config) -> io::Result<Values> {
+    let credential = |name, configured: &Option<String>| (name, configured.clone().or(std::env::var(name).ok()));
+    let id = credential("AWS_ACCESS_KEY_ID", &config.access_key_id);
+    let secret = credential("AWS_SECRET_ACCESS_KEY", &config.secret_access_key);
+    if id.1.is_none() || secret.1.is_none() {
+        return Err(io::Error::other("set access_key_id and secret_access_key in [backup]"));
+    }
+    let endpoint = ("AWS_ENDPOINT_URL", config.endpoint.clone());
+    let all = [id, secret, endpoint, ("AWS_REGION", config.region.clone())].into_iter();
+    Ok(all
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .collect())
+}
+
+struct Directory {
+    path: PathBuf,
+    me: NodeId,
+}
+
+impl Store for Directory {
+    fn names(&self) -> io::Result<Vec<String>> {
+        let names = fs::read_dir(&self.path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+        names.collect()
+    }
+
+    fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+        fs::read(self.path.join(name))
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        // One name for each node, so that crashes leave at most one such file and nodes can share the directory.
+        let temporary = format!(".holdfast-{}.unfinished", self.me);
+        self.delete(&temporary)?;
+        let path = self.path.join(&temporary);
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+            return self.delete(&temporary).and(Err(error));
+        }
+        fs::rename(path, self.path.join(name))?;
+        File::open(&self.path)?.sync_all()
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl Store for Bucket {
+    fn names(&self) -> io::Result<Vec<String>> {
+        self.list()
+    }
+
+    fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+        self.get(&self.below(name)?)
+    }
+
+    fn write(&self, name: &str, mut bytes: &[u8]) -> io::Result<()> {
+        let length = bytes.len() as u64;
+        self.put(&self.below(name)?, &mut bytes, length, &|| Ok(()))
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        self.remove(&self.below(name)?)
+    }
+}
