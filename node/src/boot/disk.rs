@@ -20,6 +20,18 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 const RESERVE_BYTES: u64 = 192 << 20;
 /// The reserve is made while at least so much more is free.
 const PLENTY_BYTES: u64 = 4 * RESERVE_BYTES;
+/// Empty files that hold inodes back, for a disk that runs out of those first.
+const RESERVE_INODES: u64 = 128;
+
+fn inode_reserve(data: &Path) -> PathBuf {
+    data.join("reserve-inodes")
+}
+
+/// `None` on a file system without a limit.
+fn free_inodes(data: &Path) -> Option<u64> {
+    let found = statvfs(data).ok()?;
+    (found.f_files > 0).then_some(found.f_favail)
+}
 
 fn reserve(data: &Path) -> PathBuf {
     data.join("reserve")
@@ -30,8 +42,12 @@ fn free_bytes(data: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Gives the reserve up when the disk is full; called before anything is opened.
+/// Gives the reserve up when the disk is full; called before anything is written.
 pub(super) fn make_room(data: &Path) {
+    if free_inodes(data).is_some_and(|free| free < RESERVE_INODES) {
+        let released = fs::remove_dir_all(inode_reserve(data)).is_ok();
+        tracing::warn!(released, "disk is out of inodes, or nearly; delete some files now");
+    }
     let reserve = reserve(data);
     match free_bytes(data) {
         Ok(free) if free < RESERVE_BYTES && reserve.exists() => {
@@ -55,6 +71,11 @@ pub(super) fn make_room(data: &Path) {
 
 /// Makes the reserve where it is missing and there is plenty of room.
 pub(super) fn hold_reserve(data: &Path) {
+    let inodes = inode_reserve(data);
+    if free_inodes(data).is_some_and(|free| free > 4 * RESERVE_INODES) && fs::create_dir(&inodes).is_ok() {
+        // A part of them still helps.
+        let _ = (0..RESERVE_INODES).try_for_each(|number| fs::write(inodes.join(number.to_string()), ""));
+    }
     let reserve = reserve(data);
     if reserve.exists() || !free_bytes(data).is_ok_and(|free| free > PLENTY_BYTES) {
         return;

@@ -33,6 +33,8 @@ pub(super) fn init(config: &LogConfig) {
     let filter = filter.unwrap_or_else(|| EnvFilter::new(with_moved_targets(&config.filter)));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
+        // Reporting a failed write would panic, and the log may be a file on a full disk.
+        .log_internal_errors(false)
         .with_writer(std::io::stderr);
     // A second node in one process keeps the first one's subscriber.
     let _ = if config.json {

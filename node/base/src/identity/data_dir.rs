@@ -260,9 +260,8 @@ impl DataFolder {
                 process,
             });
         }
-        lock.set_len(0)
-            .and_then(|()| writeln!(lock, "{}", std::process::id()))
-            .map_err(unusable(root))?;
+        // The pid only improves an error message, and a full disk may have no room for it.
+        let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
         Ok(Self {
             root: root.to_owned(),
             _lock: lock,

@@ -366,16 +366,8 @@ impl SmallDisk {
         Some(Self(at))
     }
 
-    fn resize(&self, mib: u32) {
-        let size = format!("size={mib}m");
-        mount(
-            None::<&str>,
-            &self.0,
-            None::<&str>,
-            MsFlags::MS_REMOUNT,
-            Some(size.as_str()),
-        )
-        .unwrap();
+    fn remount(&self, option: &str) {
+        mount(None::<&str>, &self.0, None::<&str>, MsFlags::MS_REMOUNT, Some(option)).unwrap();
     }
 
     fn fill(&self) -> PathBuf {
@@ -391,6 +383,31 @@ impl Drop for SmallDisk {
     fn drop(&mut self) {
         umount2(&self.0, MntFlags::MNT_DETACH).unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_node_starts_without_a_free_block_or_inode_by_releasing_its_reserve() {
+    let _slot = cluster_slot().await;
+    let machine = Machine::new();
+    let Some(disk) = SmallDisk::new(machine.path("disk"), 1_200) else {
+        return holdfast_base::testing::skip("a small disk needs root");
+    };
+    disk.remount("nr_inodes=2000");
+    let data = disk.0.join("data");
+    machine.start(&["init"], &data).await.unwrap().kill().await;
+    // Something else has taken the block that held the old pid, and the daemon's log is on this disk too.
+    std::fs::write(data.join("lock"), "").unwrap();
+    let mut serve = machine.node(&["serve"], &data);
+    serve.stderr(std::fs::File::create(disk.0.join("log")).unwrap());
+    disk.fill();
+    (0..)
+        .map_while(|number| std::fs::write(disk.0.join(format!("{number}")), "").ok())
+        .for_each(drop);
+    let node = machine.start_as(serve).await.unwrap();
+    let order: Vec<&str> = "lease 1xt4 --for 1h --yes --detach -- true".split(' ').collect();
+    let lease = machine.json(&order).await["lease"].as_str().unwrap().to_owned();
+    assert_eq!(machine.status(&lease, "ended").await["end_reason"], "completed");
+    node.stop().await;
 }
 
 #[tokio::test]
@@ -414,7 +431,7 @@ async fn a_full_disk_stops_the_node_with_a_text_and_it_goes_on_once_there_is_roo
     };
     told(machine.start(&["init"], &data).await);
     told(machine.start(&["init"], &data).await);
-    disk.resize(600);
+    disk.remount("size=600m");
     // The same command goes on.
     let node = machine.start(&["init"], &data).await.unwrap();
     machine.json(&["note", "before", "full"]).await;
