@@ -11,6 +11,7 @@ pub mod device;
 mod disk;
 mod executor;
 mod genesis;
+mod ids;
 mod isolation;
 mod jobs;
 mod join;

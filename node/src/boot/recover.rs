@@ -1,31 +1,35 @@
-//! Going on alone: a survivor becomes the only voter after a majority of the voters was lost for ever.
+//! Going on alone: a survivor, voter or learner, becomes the only voter after the quorum was lost for ever.
 //!
-//! Done offline, in two steps. [`recover`] writes one entry to the end of the survivor's log, which makes it the only
-//! voter; everything before it in that log counts as committed from then on. [`begin_anew`] begins a new era at the
-//! next start, before anybody is served, so that tokens which the lost voters may have given out are fenced.
+//! Done offline, in two steps. [`recover`] applies the survivor's whole log and writes the result as a snapshot, in which
+//! it is the only voter; other survivors receive that snapshot. [`begin_anew`] begins a new era at the next start, before
+//! anybody is served, so that tokens which the lost voters may have given out are fenced.
 //!
-//! The rule: the log is only added to. What is lost is what only the lost voters had.
+//! What is lost is what the survivor had not received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream;
 use holdfast_base::bearer::Bearer;
 use holdfast_base::identity::data_dir::{DataFolder, NodeFile, write_durably};
 use holdfast_consensus::Linearize;
 use holdfast_control::context::Shared;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::id::{Era, NodeId};
+use holdfast_proto::node::NodeRole;
 use holdfast_storage::adapter::{Adapter, Folders};
 use holdfast_storage::disk::{Disk, RealDisk};
-use holdfast_storage::types::{Entry, LeaderId, LogId, Membership, Payload, Peer, Vote};
+use holdfast_storage::types::{LeaderId, LogId, Membership, Payload, Peer, Vote};
 use holdfast_storage::{event_log, raft_log};
-use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft_rt_tokio::TokioRuntime;
 
 use super::bootstrap::Beginning;
 use super::genesis::{effected, first_entry};
+use super::settings::Kept;
+use super::{disk, ids};
 use crate::cli::daemon::{DaemonError, Recovery};
 use crate::config::Config;
 
@@ -41,6 +45,13 @@ type Log = raft_log::RaftLog<TokioRuntime>;
 /// Makes the folder's node the only voter; with `dry_run` only looks, and mends no more than every start does.
 pub(super) fn recover(config: &Config, dry_run: bool) -> Result<Recovery, DaemonError> {
     let (folder, file) = DataFolder::open(&config.data).map_err(|error| DaemonError::refused(&error))?;
+    if Kept::read(&folder)?.role == NodeRole::Worker {
+        return Err(refused(format!(
+            "node {} is a worker and can never vote; recover from a replica or witness, or restore a backup",
+            file.node
+        )));
+    }
+    disk::make_room(folder.root());
     super::briefly(recover_in(&folder, &file, dry_run))?
 }
 
@@ -55,9 +66,9 @@ async fn recover_in(folder: &DataFolder, file: &NodeFile, dry_run: bool) -> Resu
     let (mut log, thread) = started.map_err(|error| failed(&error))?;
     let found = look(&mut log, &mut machine).await.map_err(|error| failed(&error))?;
     let me = file.node;
-    if !found.members.voter_ids().any(|voter| voter == me.0) {
+    if found.members.get_node(&me.0).is_none() {
         return Err(refused(format!(
-            "node {me} is not a voter at the end of its log; recover from a voter"
+            "node {me} is not a member at the end of its log; recover from another node"
         )));
     }
     let without: BTreeSet<u64> = found.members.voter_ids().filter(|voter| *voter != me.0).collect();
@@ -69,7 +80,7 @@ async fn recover_in(folder: &DataFolder, file: &NodeFile, dry_run: bool) -> Resu
     if !dry_run {
         // The mark first: a crash after it only begins an era too many.
         write_durably(&folder.part(MARK), b"", 0o600).map_err(|error| failed(&error))?;
-        go_on_alone(&mut log, me, &found, &without)
+        go_on_alone(&mut log, &mut machine, me, &found, &without)
             .await
             .map_err(|error| failed(&error))?;
     }
@@ -126,8 +137,33 @@ async fn look(log: &mut Log, machine: &mut Adapter<TokioRuntime>) -> std::io::Re
     })
 }
 
-/// Ends the log with an entry that makes this node the only voter, under a term that nobody has seen.
-async fn go_on_alone(log: &mut Log, me: NodeId, found: &Found, without: &BTreeSet<u64>) -> std::io::Result<()> {
+/// Applies what is left of the log, whether or not it is known to be committed.
+async fn apply_all(log: &mut Log, machine: &mut Adapter<TokioRuntime>, last: Option<LogId>) -> std::io::Result<()> {
+    let end = last.map_or(0, |last| last.index + 1);
+    loop {
+        let next = machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
+        if next >= end {
+            return machine.event_log().sync().map_err(std::io::Error::other);
+        }
+        let entries = log.limited_get_log_entries(next, end).await?;
+        if entries.first().is_none_or(|entry| entry.log_id.index != next) {
+            let why = format!("the raft log lacks entry {next}; recover from another node");
+            return Err(std::io::Error::other(why));
+        }
+        let unanswered = entries.into_iter().map(|entry| Ok((entry, None)));
+        machine.apply(stream::iter(unanswered)).await?;
+    }
+}
+
+/// Replaces the log with a snapshot that makes this node the only voter, under a term that nobody has seen.
+async fn go_on_alone(
+    log: &mut Log,
+    machine: &mut Adapter<TokioRuntime>,
+    me: NodeId,
+    found: &Found,
+    without: &BTreeSet<u64>,
+) -> std::io::Result<()> {
+    apply_all(log, machine, found.last).await?;
     let voted = found.vote.map_or(0, |vote| vote.leader_id.term);
     let term = voted.max(found.last.map_or(0, |last| last.leader_id.term)) + 1;
     let leader_id = LeaderId { term, node_id: me.0 };
@@ -138,18 +174,15 @@ async fn go_on_alone(log: &mut Log, me: NodeId, found: &Found, without: &BTreeSe
         .map(|(node, peer)| (*node, peer.clone()))
         .collect();
     let alone = Membership::new(vec![BTreeSet::from([me.0])], nodes).map_err(std::io::Error::other)?;
-    let log_id = LogId {
-        leader_id,
-        index: found.last.map_or(0, |last| last.index + 1),
-    };
     log.save_vote(&Vote {
         leader_id,
         committed: false,
     })
     .await?;
-    let payload = Payload::Membership(alone);
-    log.append([Entry { log_id, payload }], IOFlushed::noop()).await?;
-    log.settle().await
+    log.settle().await?;
+    // The next start finds the snapshot ahead of the log, and discards the log.
+    let state = (*machine.source().state()).clone();
+    ids::restart_log(&machine.snapshots(), state, (term, me.0), (&alone).into()).map_err(std::io::Error::other)
 }
 
 /// Begins a new era, if this node goes on alone since its last start; gives the operator's new token.

@@ -85,6 +85,14 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
     };
     let config = flags.config(console.env, nix::unistd::geteuid().is_root())?;
     let found = daemon.recover(config.clone(), true)?;
+    let key = config.data.join("identity/ca.key");
+    if !key.exists() {
+        console.tell(&format!(
+            "warning: this node lacks the CA key, without which no node can join or renew its certificate, and secrets \
+             and webhooks fail; copy it from a voter to {}, or restore a backup instead",
+            key.display()
+        ));
+    }
     if args.dry_run {
         return console.show(&found, |_, found| tell_recovery(found));
     }
