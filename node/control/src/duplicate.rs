@@ -18,9 +18,8 @@ use holdfast_storage::source::ReadState;
 
 use crate::context::{Fatal, Shared};
 
-/// How long the check may delay the start. An original on the same machine, whose workloads the copy's executor would take over,
-/// responds far sooner.
-const START_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How long the start waits for other members, which may all be down.
+const MEMBER_WAIT: Duration = Duration::from_secs(1);
 /// Time between two rounds of probes.
 const ROUND: Duration = Duration::from_millis(500);
 /// Members probed in one round: all voters, or the next part of a large fleet.
@@ -39,32 +38,31 @@ pub async fn check(
     admission: Arc<Admission>,
 ) -> Result<(), Fatal> {
     let (me, state, stopper) = (shared.me, shared.state.clone(), shared.stopper.clone());
+    let registered = book.places(me, Lane::Main);
+    let (prober, mut places) = (quic.clone(), registered.clone());
     let checking = tokio::spawn(async move {
-        let registered = book.places(me, Lane::Main);
-        let elsewhere = async {
-            let known = known_at(me, &state, &quic, &book, &admission).await;
-            quic.rule_out_duplicate(&known).await
-        };
-        match try_join(quic.rule_out_duplicate(&registered), elsewhere).await {
-            Ok(_) => admission.set_quarantined(false),
-            Err(at) => {
-                stopper.stop(message(at));
-                return Err(Fatal(message(at)));
-            }
+        // The registered address counts again: it may have been unreachable for as long as the members were.
+        places.extend(known_at(me, &state, &prober, &book, &admission).await);
+        let verdict = prober.rule_out_duplicate(&places).await;
+        match verdict {
+            Ok(()) => admission.set_quarantined(false),
+            Err(at) => stopper.stop(message(at)),
         }
-        Ok(())
+        verdict
     });
-    match tokio::time::timeout(START_DELAY_MAX, checking).await {
-        Ok(Ok(verdict)) => verdict,
-        Ok(Err(error)) => Err(Fatal(format!("cannot check for a copy of this node: {error}"))),
-        Err(_) => Ok(()),
-    }
+    let with_members = async {
+        let finished = tokio::time::timeout(MEMBER_WAIT, checking).await;
+        finished.ok().and_then(Result::ok).unwrap_or(Ok(()))
+    };
+    // The start waits for this probe, because the executor of a copy on the same machine would remove the original's workloads.
+    let checked = try_join(quic.rule_out_duplicate(&registered), with_members).await;
+    checked.map(drop).map_err(|at| Fatal(message(at)))
 }
 
 fn message(at: SocketAddr) -> String {
     format!(
-        "another daemon runs as this node at {at}, so this data directory is a copy; move it away and join this machine \
-         as a new node"
+        "another daemon runs as this node at {at}, so one of the two data directories is a copy; keep the original, move \
+         the copy away and join its machine as a new node"
     )
 }
 

@@ -16,9 +16,9 @@ use holdfast_consensus::nodelease::thread::LeaseRuntime;
 use holdfast_consensus::start::{Parts, Started};
 use holdfast_consensus::{config as consensus_config, start, wire};
 use holdfast_control::certificate::Signer;
-use holdfast_control::context::Stopper;
+use holdfast_control::context::{Fatal, Shared, Stopper};
 use holdfast_control::discovery::Whereabouts;
-use holdfast_control::{certificate, discovery, view};
+use holdfast_control::{certificate, discovery, duplicate, members, view};
 use holdfast_job::voter;
 use holdfast_net::Class;
 use holdfast_net::address_book::{AddressBook, Admission};
@@ -43,8 +43,8 @@ pub(super) type NodeConsensus = Started<TokioRuntime, Adapter<TokioRuntime>>;
 pub(super) struct Link {
     pub(super) quic: Arc<Quic>,
     pub(super) router: Arc<Router>,
-    pub(super) book: Arc<AddressBook>,
-    pub(super) admission: Arc<Admission>,
+    book: Arc<AddressBook>,
+    admission: Arc<Admission>,
     /// Answers requests that need the key for secrets.
     pub(super) voter: Arc<voter::Server>,
 }
@@ -60,6 +60,8 @@ impl Link {
         bulk_runtime: &Handle,
     ) -> Result<Self, DaemonError> {
         let (book, admission) = (Arc::new(AddressBook::default()), Arc::new(Admission::default()));
+        // Only a directory that has been in use can be a copy.
+        admission.set_quarantined(beginning.file.established);
         for Peer { node, address } in &beginning.peers {
             book.commit(*node, address);
         }
@@ -144,9 +146,23 @@ impl Link {
         Ok(started)
     }
 
+    /// Follows the members' addresses and lets this node talk to them, unless it is a copy of one that runs.
+    pub(super) async fn connect(&self, beginning: &Beginning, shared: &Shared) -> Result<(), DaemonError> {
+        members::follow(shared, self.book.clone(), self.admission.clone());
+        if beginning.file.established {
+            let checked = duplicate::check(shared, self.quic.clone(), self.book.clone(), self.admission.clone());
+            checked
+                .await
+                .map_err(|Fatal(reason)| DaemonError { reason, exit_code: 70 })?;
+        }
+        self.meet(&beginning.config.node.peers);
+        discovery::look_for_others(shared, self.book.clone());
+        Ok(())
+    }
+
     /// Looks for members at addresses that a person named: nodes that all came back elsewhere find nobody where the log says. Whoever is
     /// met learns this node's address from its packets.
-    pub(super) fn meet(&self, addresses: &[String]) {
+    fn meet(&self, addresses: &[String]) {
         for address in addresses {
             let (quic, address) = (self.quic.clone(), address.clone());
             tokio::spawn(async move {

@@ -14,8 +14,9 @@ use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::nodelease::thread::LeaseRuntime;
 use holdfast_control::certificate::Signer;
 use holdfast_control::context::{Fatal, NodeKeeper, NodeReplica, Shared, Stopper};
-use holdfast_control::{certificate, discovery, host, members, retention, scheduler};
+use holdfast_control::{certificate, host, retention, scheduler};
 use holdfast_executor::worker::Worker;
+use holdfast_job::backup;
 use holdfast_net::Class;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::label::Label;
@@ -44,8 +45,9 @@ const WORKERS_MAX: usize = 8;
 
 /// Runs the node until it is told to stop, or cannot go on.
 pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonError> {
-    beginning.keep()?;
     super::logging::init(&beginning.config.log);
+    super::disk::make_room(beginning.folder.root());
+    beginning.keep()?;
     let consensus = runtime("raft", 1)?;
     let rest = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
     let result = consensus.block_on(live(beginning, ready, rest.handle()));
@@ -74,7 +76,6 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         "loaded the snapshot and Raft log"
     );
     let link = Link::bind(&beginning, &lease_runtime, rest)?;
-    link.meet(&config.node.peers);
     let (keys, host) = (
         beginning.folder.part("identity"),
         beginning.sockets.address.host.clone(),
@@ -96,8 +97,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         stopper,
         host: Default::default(),
     };
-    members::follow(&shared, link.book.clone(), link.admission.clone());
-    discovery::look_for_others(&shared, link.book.clone());
+    link.connect(&beginning, &shared).await?;
     signer.start(&shared);
     tracing::info!("Raft started; probing isolation support and looking for running workloads");
     let operator = match beginning.founds {
@@ -118,6 +118,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         Ok(()) => beginning.operator_delivered(),
         Err(error) => tracing::error!(error = %error.told(), "cannot report node readiness"),
     }
+    warn_after_join(&beginning, &shared);
     rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
     let why = wait_stop(&mut stopped).await;
     if why.is_none() {
@@ -127,6 +128,13 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     match why {
         None => Ok(()),
         Some(Fatal(reason)) => Err(DaemonError { reason, exit_code: 70 }),
+    }
+}
+
+fn warn_after_join(beginning: &Beginning, shared: &Shared) {
+    let has_joined = !beginning.founds && !beginning.file.established;
+    if let Some(warning) = holdfast_api::cluster::too_few_nodes(&(shared.state)()).filter(|_| has_joined) {
+        tracing::warn!("{}", warning.message);
     }
 }
 
@@ -197,6 +205,13 @@ impl Running {
         certificate::keep_authority_key(shared, beginning.folder.part("identity").join("ca.key"));
         let (days, mib) = (config.events.retention_days, config.events.retention_mib);
         tokio::spawn(retention::run(storage.events.clone(), shared.state.clone(), days, mib));
+        let source = backup::Source {
+            me: shared.me,
+            state: shared.state.clone(),
+            linearize: shared.replica.clone(),
+            standing: shared.replica.clone(),
+        };
+        tokio::spawn(backup::run(config.backup.clone(), source, storage.backups.clone()));
         let stop_api = api::start(
             config,
             beginning,

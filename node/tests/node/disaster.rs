@@ -3,6 +3,10 @@
 //! What was acknowledged is written down outside of the cluster and compared at the end. `HOLDFAST_KILLS=1000` kills
 //! more often; `chaos/nightly.sh` does. One cluster at a time, and every wait is for something that can be read.
 
+mod copies;
+mod scheduled;
+mod survivors;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Stdio;
@@ -50,6 +54,14 @@ async fn until(cluster: &LocalCluster, arguments: &[&str], holds: impl Fn(&Value
     };
     let found = tokio::time::timeout(WITHIN, asking).await;
     found.unwrap_or_else(|_| panic!("`{}` never showed it: {}", arguments.join(" "), last.borrow()))
+}
+
+async fn lease(cluster: &LocalCluster) -> String {
+    let words: Vec<&str> = "lease 1xa100 --for 1h --detach --yes -- sleep 600".split(' ').collect();
+    until(cluster, &words, |_| true).await["lease"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 /// The texts of all notes in the event log, in order. The node that is asked may have been started a moment ago: it has all of them
