@@ -195,6 +195,7 @@ pub struct Api {
     uploads: Arc<Semaphore>,
     checkpoints: Option<Arc<dyn Checkpoints>>,
     jobs: Option<Arc<dyn Jobs>>,
+    backups: Arc<backup::Backups>,
     /// Set on the clone that serves a request for one output stream.
     log_stream: Option<(Stream, Arc<dyn Logs>)>,
 }
@@ -218,6 +219,7 @@ impl Api {
             uploads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             checkpoints: None,
             jobs: None,
+            backups: Arc::default(),
             log_stream: None,
             parts: Arc::new(parts),
         }
@@ -249,6 +251,13 @@ impl Api {
             jobs: Some(jobs),
             ..self
         }
+    }
+
+    /// Reports scheduled backups in the cluster status too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_backups(self, backups: Arc<backup::Backups>) -> Self {
+        Self { backups, ..self }
     }
 
     fn jobs(&self) -> Result<&Arc<dyn Jobs>, JobError> {

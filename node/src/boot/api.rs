@@ -66,7 +66,8 @@ pub(super) fn start(
     let built = build(config, beginning, shared, storage, devices)?
         .with_checkpoints(Arc::new(checkpoints))
         .with_jobs(jobs)
-        .with_tenant_limits(config.tenant_limits);
+        .with_tenant_limits(config.tenant_limits)
+        .with_backups(storage.backups.clone());
     router.open_door(Arc::new(LaneService::new(&built)));
     dispatcher::start(&built);
     holdfast_api::metrics::start(&built);
@@ -108,6 +109,7 @@ fn build(
         Arc::new(JournalMetrics {
             log: storage.log.clone(),
         }),
+        storage.backups.clone(),
     ];
     Ok(Api::new(Parts {
         node: shared.me,
@@ -337,6 +339,10 @@ impl AdmitHere {
 impl Admit for AdmitHere {
     fn admit(&self, request: JoinRequest) -> BoxFuture<'_, Result<JoinAnswer, AdmitError>> {
         Box::pin(async move {
+            // A learner may hold the key, but only a voter's admission is accepted.
+            if !(self.state)().cluster.voters.contains(&self.me) {
+                return Err(AdmitError::NotHere);
+            }
             let authority = self.authority.load()?;
             let command = request.command().map_err(|error| AdmitError::Malformed {
                 reason: error.to_string(),
