@@ -56,7 +56,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: 'A scheduled backup failed on {{ $labels.instance }}. See its log.'}
       - alert: HoldfastBackupStale
-        expr: time() - max by (job) (holdfast_backup_last_success_timestamp_seconds) > 2 * 86400
+        expr: time() - max by (job) (holdfast_backup_last_success_timestamp_seconds) > 3 * max by (job) (holdfast_backup_interval_seconds)
         for: 30m
         labels: {severity: critical}
-        annotations: {summary: 'No scheduled backup has succeeded for two days.'}
+        annotations: {summary: 'No scheduled backup has succeeded for three intervals.'}

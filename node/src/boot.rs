@@ -67,6 +67,7 @@ impl Daemon for RealDaemon {
             Origin::Join(address, token) => join::join(&config, address, token)?,
             Origin::Existing => bootstrap::resume(&config)?,
         };
+        disk::make_room(beginning.folder.root());
         beginning.keep()?;
         Ok(Serving {
             cluster: beginning.identity.cluster,

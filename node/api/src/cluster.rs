@@ -48,7 +48,7 @@ fn single_point_of_failure(message: String) -> ClusterWarning {
 }
 
 /// Warns if the cluster has too few nodes that may vote to survive the loss of one.
-pub fn too_few_nodes(state: &Machine) -> Option<ClusterWarning> {
+pub(crate) fn too_few_nodes(state: &Machine) -> Option<ClusterWarning> {
     let eligible = state.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
     let needed = VOTERS_MIN.checked_sub(eligible.count()).filter(|needed| *needed > 0)?;
     Some(single_point_of_failure(format!(

@@ -13,12 +13,13 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_base::join::{JoinRequest, PROBE_HEADER};
 use holdfast_client::wire::FORWARDED;
+use holdfast_client::wire::cluster::Joined;
 use holdfast_client::wire::problem::code;
 
 use crate::backend::AdmitError;
 use crate::body::{Named, Posted};
 use crate::problem::Failure;
-use crate::{Api, forward};
+use crate::{Api, cluster, forward};
 
 /// Joins a node with a join token.
 #[utoipa::path(post, path = "/v1/join", tag = "nodes", request_body = Object,
@@ -33,7 +34,10 @@ pub async fn join(
         probe::check(&api, &order).await?;
     }
     match api.parts().admit.admit(order.clone()).await {
-        Ok(answer) => Ok(Json(answer).into_response()),
+        Ok(answer) => {
+            let warnings = Vec::from_iter(cluster::too_few_nodes(&api.parts().committed.state()));
+            Ok(Json(Joined { answer, warnings }).into_response())
+        }
         Err(AdmitError::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
         Err(AdmitError::Malformed { reason }) => Err(Failure::bad_request(reason)),
         Err(AdmitError::Unknown { reason }) => Err(Failure::unknown(request, &reason)),

@@ -13,7 +13,8 @@ use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::certificate::cluster_of_authority;
 use holdfast_base::identity::data_dir::{DataFolder, write_durably};
 use holdfast_base::identity::secret::Secret;
-use holdfast_base::join::{JoinAnswer, JoinRequest, JoinToken, PROBE_HEADER, Peer, TokenError, probe};
+use holdfast_base::join::{JoinRequest, JoinToken, PROBE_HEADER, Peer, TokenError, probe};
+use holdfast_client::wire::cluster::Joined;
 use holdfast_client::wire::problem::Problem;
 use holdfast_net::quic::Listen;
 use holdfast_net::quic::client::ClientSocket;
@@ -28,6 +29,7 @@ use super::settings::unwritten;
 use super::sockets::open_sockets;
 use crate::cli::daemon::DaemonError;
 use crate::cli::error::code;
+use crate::cli::render::plain;
 use crate::config::Config;
 
 /// Has this machine admitted to the cluster behind `address`.
@@ -39,7 +41,7 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     let key_path = folder.part("identity").join("node.key");
     let key = pending_key(&key_path)?;
     let request = JoinRequest::new(token, &key, label.clone(), zone.clone(), sockets.address.clone());
-    let answer = super::briefly(async {
+    let Joined { answer, warnings } = super::briefly(async {
         echo_probes(&sockets.listen, key.node_id()).await?;
         ask(address, token, &request, &key_path).await
     })??;
@@ -51,6 +53,9 @@ pub(super) fn join(config: &Config, address: &str, token: &JoinToken) -> Result<
     kept.write(&folder)?;
     let (identity, file) = Identity::settle(&folder, label.as_str(), &key, certificate, authority)
         .map_err(|error| DaemonError::failed(&error))?;
+    for warning in warnings {
+        eprintln!("warning: {}", plain(&warning.message));
+    }
     Ok(Beginning {
         folder,
         file,
@@ -137,12 +142,7 @@ fn unanswered(address: &str, error: &reqwest::Error) -> DaemonError {
 }
 
 /// Asks a node of the cluster to admit this machine. The authority is checked before the secret is sent.
-async fn ask(
-    address: &str,
-    token: &JoinToken,
-    request: &JoinRequest,
-    key_path: &Path,
-) -> Result<JoinAnswer, DaemonError> {
+async fn ask(address: &str, token: &JoinToken, request: &JoinRequest, key_path: &Path) -> Result<Joined, DaemonError> {
     let tls = joining_client(token.authority).map_err(|error| DaemonError::failed(&error))?;
     let client = reqwest::Client::builder()
         .tls_backend_preconfigured(tls)

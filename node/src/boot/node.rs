@@ -118,7 +118,6 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         Ok(()) => beginning.operator_delivered(),
         Err(error) => tracing::error!(error = %error.told(), "cannot report node readiness"),
     }
-    warn_after_join(&beginning, &shared);
     rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
     let why = wait_stop(&mut stopped).await;
     if why.is_none() {
@@ -128,13 +127,6 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     match why {
         None => Ok(()),
         Some(Fatal(reason)) => Err(DaemonError { reason, exit_code: 70 }),
-    }
-}
-
-fn warn_after_join(beginning: &Beginning, shared: &Shared) {
-    let has_joined = !beginning.founds && !beginning.file.established;
-    if let Some(warning) = holdfast_api::cluster::too_few_nodes(&(shared.state)()).filter(|_| has_joined) {
-        tracing::warn!("{}", warning.message);
     }
 }
 

@@ -80,6 +80,18 @@ pub struct ClusterStatus {
     pub backup: Option<BackupView>,
 }
 
+/// The response of `/v1/join`.
+#[doc(hidden)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Joined {
+    /// The certificate and the peers.
+    #[serde(flatten)]
+    pub answer: holdfast_base::join::JoinAnswer,
+    /// Risks that remain with the new node, which has no token to ask for them.
+    #[serde(default)]
+    pub warnings: Vec<ClusterWarning>,
+}
+
 /// A risk to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterWarning {
