@@ -22,7 +22,7 @@ use crate::command::rehearse;
 use crate::order::{command, conditions, fields, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
-use crate::read::Reading;
+use crate::read::{Reading, off_runtime};
 
 /// Previews the placement of a request without creating a lease.
 #[utoipa::path(post, path = "/v1/previews", tag = "leases", request_body = LeaseOrder,
@@ -55,8 +55,12 @@ pub async fn preview(
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Current placement preview", body = Preview)))]
 pub async fn of_lease(caller: Caller, reading: Reading, Path(id): Path<String>) -> Result<Response, Failure> {
+    off_runtime(move || explained(&caller, &reading, &id)).await
+}
+
+fn explained(caller: &Caller, reading: &Reading, id: &str) -> Result<Response, Failure> {
     let state = &reading.state;
-    let lease = caller.lease(state, &id)?;
+    let lease = caller.lease(state, id)?;
     if lease.queue_key().is_none() {
         let needed = "only a lease that waits is planned";
         let rejection = Rejection::LeaseState {
@@ -66,11 +70,8 @@ pub async fn of_lease(caller: Caller, reading: Reading, Path(id): Path<String>) 
         };
         return Err(Failure::refused(rejection, None));
     }
-    // It looks at all nodes many times, which no worker of the runtime waits for.
-    let (planned, waits, now) = (state.clone(), lease.id(), reading.now);
-    let starts = tokio::task::spawn_blocking(move || forecast::starts(&planned, now).remove(&waits)).await;
     let mut preview = told(state, explain::lease(state, lease));
-    if let Ok(Some(at)) = starts {
+    if let Some(at) = forecast::start(state, reading.now, lease.id()) {
         // As the queue has it.
         preview.earliest_ms = Some(at.0);
     }

@@ -11,9 +11,11 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::FromRequestParts;
+use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::cluster::LEADER_SILENT_MS;
+use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{AGE_MS, INDEX};
 use holdfast_consensus::ReadError;
 use holdfast_proto::time::Timestamp;
@@ -106,6 +108,20 @@ pub async fn fresh(api: &Api) -> Result<Reading, Failure> {
         now,
         past: false,
     })
+}
+
+/// Runs a read that visits every lease or node on a thread where it delays no other request.
+pub(crate) async fn off_runtime(
+    read: impl FnOnce() -> Result<Response, Failure> + Send + 'static,
+) -> Result<Response, Failure> {
+    let failed = |error| {
+        Failure::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            code::INTERNAL,
+            format!("read failed: {error}"),
+        )
+    };
+    tokio::task::spawn_blocking(read).await.map_err(failed)?
 }
 
 impl Reading {

@@ -3,6 +3,8 @@
 //! The API asks it for `holdfast plan` and `holdfast why`; nothing is granted by it. The one rule: it plans with the
 //! scheduler's own planner, so that what it says is what would be done.
 
+use std::sync::Arc;
+
 use holdfast_proto::condition::{Condition, LEVEL, claimed};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Fields;
@@ -28,7 +30,7 @@ use crate::plan::find;
 use crate::preempt::{Whom, outranked, victims};
 use crate::reason::{Reason, most_fitting};
 use crate::reserve::{Reserved, earliest_for, end};
-use crate::{RESERVE_TRIES_MAX, calendar, limits, request};
+use crate::{PLANNED_MAX, RESERVE_TRIES_MAX, calendar, forecast, limits, queue, request};
 
 /// What would come of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +45,7 @@ pub struct Explanation {
     pub removed: Vec<(&'static str, u32)>,
     /// Most devices of this shape that could be placed now.
     pub largest: u32,
-    /// When it could start, as far as the ends of other leases are known.
+    /// When it could start, if the leases that run or wait ahead of it use their full duration. `None` behind a long queue.
     pub earliest: Option<Timestamp>,
     /// How many leases would give way to it now, if its turn came.
     pub give_way: u32,
@@ -88,7 +90,9 @@ pub fn extended_order(
         None => limits::order(state, tenant, plan, &mut ask).err(),
     };
     let until = state.applied.stamp.plus(Span(START_MS)).plus(length);
-    let turn = Turn { before, length, until };
+    let mut ahead = state.queue(state.applied.stamp, before);
+    ahead.truncate(before);
+    let turn = Turn { ahead, length, until };
     explain(state, &ask, (right, limited), claim, &turn)
 }
 
@@ -102,9 +106,11 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         None => Limits::default().narrow(state, lease, &mut ask).err(),
     };
     let now = state.applied.stamp;
-    let queue = state.queue(now, usize::MAX);
+    let place = |queue: &[&Arc<Lease>]| queue.iter().position(|waiting| waiting.id() == lease.id());
+    let mut ahead = queue::head(state, PLANNED_MAX, |head| place(head).is_some());
+    ahead.truncate(place(&ahead).unwrap_or(usize::MAX));
     let turn = Turn {
-        before: queue.iter().take_while(|waiting| waiting.id() != lease.id()).count(),
+        ahead,
         length: lease.duration,
         until: lease.lasts_until(now),
     };
@@ -112,9 +118,9 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
 }
 
 /// When a request is planned, and how long it would take.
-struct Turn {
-    /// How many leases wait before it.
-    before: usize,
+struct Turn<'a> {
+    /// The leases that wait before it, in order.
+    ahead: Vec<&'a Arc<Lease>>,
     length: Span,
     /// By when it would be over for certain if it began now.
     until: Timestamp,
@@ -122,9 +128,8 @@ struct Turn {
 
 /// The place that the scheduler keeps for one of the first leases of the queue, if the request would still have it when that one
 /// needs it.
-fn kept(state: &State, picture: &Picture, turn: &Turn, now: Timestamp) -> Option<Reserved> {
-    let first = state.queue(now, turn.before.min(RESERVE_TRIES_MAX));
-    let place = first.into_iter().take(turn.before).find_map(|waiting| {
+fn kept(state: &State, picture: &Picture, turn: &Turn<'_>, now: Timestamp) -> Option<Reserved> {
+    let place = turn.ahead.iter().take(RESERVE_TRIES_MAX).find_map(|waiting| {
         let mut ask = request::of(state, waiting);
         let limited = Limits::default().narrow(state, waiting, &mut ask).is_err();
         let helps = !limited && state.claim_of(waiting.id()).is_none() && ask.devices_max >= ask.request.devices_min;
@@ -138,7 +143,7 @@ fn explain(
     ask: &Demand<'_>,
     (right, limited): (Right, Option<Reason>),
     claim: Option<ReservationId>,
-    turn: &Turn,
+    turn: &Turn<'_>,
 ) -> Explanation {
     let (now, until) = (state.applied.stamp, turn.until);
     let reserved = claim.and_then(|claim| state.reservations.get(&claim));
@@ -152,17 +157,11 @@ fn explain(
         Some(reserved) => calendar::only(&mut picture, state, reserved),
         None => calendar::enter(&mut picture, state, Window { from: now, until }, now),
     }
-    let (mut mix, models) = (Mix::new(), picture.models());
-    for (id, lease) in &state.leases {
-        mix.learn(
-            &counted(&models, &lease.requested.request, state.milli_of(*id)),
-            LEASES.remembered_max,
-        );
-    }
-    let mut found = match &limited {
-        Some(_) => None,
-        None => find(&picture, Some(&mut Packing::of(&picture, &mix)), ask),
-    };
+    // Learning the mix visits every lease, and only decides between places that fit.
+    let fits = limited.is_none() && find(&picture, None, ask).is_some();
+    let mut found = fits
+        .then(|| find(&picture, Some(&mut packing(state, &picture)), ask))
+        .flatten();
     // Where there is room, it may be somebody else's turn to have it.
     let kept = match (&found, claim) {
         (Some(_), None) => kept(state, &picture, turn, now),
@@ -181,9 +180,15 @@ fn explain(
     };
     Explanation {
         give_way,
-        before: turn.before,
+        before: turn.ahead.len(),
         earliest: match (&found, &limited) {
             (Some(_), _) => Some(now),
+            (None, _) if turn.ahead.iter().any(|ahead| competes(state, ahead, ask, claim)) => {
+                let is_free = limited.is_none() && claim.is_none();
+                is_free
+                    .then(|| forecast::behind(state, now, &turn.ahead, ask))
+                    .flatten()
+            }
             // The ends of other tenants' leases do not help it.
             (None, Some(_)) => begins,
             (None, None) => {
@@ -200,6 +205,21 @@ fn explain(
         removed: removed(&picture, ask),
         largest: most_fitting(&picture, ask),
     }
+}
+
+fn packing(state: &State, picture: &Picture) -> Packing {
+    let (mut mix, models) = (Mix::new(), picture.models());
+    for (id, lease) in &state.leases {
+        let request = counted(&models, &lease.requested.request, state.milli_of(*id));
+        mix.learn(&request, LEASES.remembered_max);
+    }
+    Packing::of(picture, &mix)
+}
+
+/// Whether a waiting lease may take GPUs that a request could use.
+fn competes(state: &State, lease: &Lease, ask: &Demand<'_>, claim: Option<ReservationId>) -> bool {
+    let models = &lease.requested.request.models;
+    (models.is_empty() || models.iter().any(|model| ask.models.contains(model))) && state.claim_of(lease.id()) == claim
 }
 
 /// How many leases would give way to a request: spot alone, if that suffices.

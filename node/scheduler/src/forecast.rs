@@ -6,12 +6,16 @@
 //! its work is bounded, whatever waits; those that it does not come to have no forecast.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use holdfast_proto::id::{LeaseId, ReservationId};
 use holdfast_proto::reservation::Window;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
 
+use crate::cluster_view::Picture;
+use crate::demand::Demand;
 use crate::limits::Limits;
 use crate::reserve::{after, end, ends, fewest};
 use crate::{calendar, request};
@@ -22,10 +26,41 @@ const FORECAST_MAX: usize = 32;
 /// By when the first leases of the queue will have started.
 #[must_use]
 pub fn starts(state: &State, now: Timestamp) -> BTreeMap<LeaseId, Timestamp> {
+    simulate(state, now, &state.queue(now, FORECAST_MAX)).starts
+}
+
+/// By when one lease will have started, if it is among the first of the queue.
+#[must_use]
+pub fn start(state: &State, now: Timestamp, lease: LeaseId) -> Option<Timestamp> {
+    let queue = state.queue(now, FORECAST_MAX);
+    let place = queue.iter().position(|waiting| waiting.id() == lease)?;
+    simulate(state, now, &queue[..=place]).starts.remove(&lease)
+}
+
+/// By when a request will have started that waits behind `ahead`, if these are few enough.
+pub(crate) fn behind(state: &State, now: Timestamp, ahead: &[&Arc<Lease>], ask: &Demand<'_>) -> Option<Timestamp> {
+    let after = (ahead.len() < FORECAST_MAX).then(|| simulate(state, now, ahead))?;
+    let (ended, _) = fewest(&after.picture, &after.ends, ask)?;
+    Some(
+        ended
+            .checked_sub(1)
+            .map_or(after.from, |last| after.from.max(after.ends[last].0)),
+    )
+}
+
+/// The cluster at the time `from`, when the simulated leases have started.
+struct Forecast {
+    starts: BTreeMap<LeaseId, Timestamp>,
+    from: Timestamp,
+    picture: Picture,
+    ends: Vec<(Timestamp, LeaseId)>,
+}
+
+fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
     let (mut picture, mut ends) = (calendar::beside(state, now), ends(state, now));
     let (mut limits, mut from, mut starts) = (Limits::default(), now, BTreeMap::new());
     let mut claims = BTreeMap::new();
-    for (place, lease) in state.queue(now, FORECAST_MAX).into_iter().enumerate() {
+    for (place, lease) in queue.iter().enumerate() {
         // When its reservation begins is known; when its tenant's limits leave more is not.
         if let Some(claimed) = state.claim_of(lease.id()) {
             let reserved = state.reservations.get(&claimed);
@@ -57,7 +92,12 @@ pub fn starts(state: &State, now: Timestamp) -> BTreeMap<LeaseId, Timestamp> {
         ends.insert(ends.partition_point(|end| *end < over), over);
         starts.insert(lease.id(), from);
     }
-    starts
+    Forecast {
+        starts,
+        from,
+        picture,
+        ends,
+    }
 }
 
 /// How many devices of a reservation no lease has yet.

@@ -25,6 +25,7 @@ pub mod packing;
 pub mod plan;
 pub mod power;
 mod preempt;
+pub mod queue;
 pub mod reason;
 pub mod request;
 pub mod reserve;

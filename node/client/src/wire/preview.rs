@@ -21,7 +21,8 @@ pub struct Preview {
     pub removed: Vec<Removed>,
     /// Most devices of this shape that could be placed now.
     pub largest: u32,
-    /// When it could start, in milliseconds since 1970, as far as the ends of other leases are known.
+    /// When it could start, in milliseconds since 1970, if the leases that run or wait ahead of it use their full duration.
+    /// Absent if too many wait ahead of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earliest_ms: Option<u64>,
     /// Leases that would be stopped for it now if it were first in the queue, because it has a better right to their devices.
@@ -37,12 +38,10 @@ pub struct PreviewMember {
     /// Label of the node.
     pub node: String,
     /// Its zone.
-    #[schema(value_type = String)]
     pub zone: ZoneId,
     /// Devices there.
     pub devices: u32,
     /// Their models.
-    #[schema(value_type = Vec<String>)]
     pub models: Vec<ModelName>,
 }
 

@@ -50,3 +50,33 @@ fn no_time_is_told_to_whom_no_end_of_others_helps() {
     let told = forecast::starts(cluster.state(), Timestamp(cluster.now_ms));
     assert!(!told.contains_key(&large) && told.contains_key(&small), "{told:?}");
 }
+
+#[test]
+fn an_explanation_gives_no_start_time_that_ignores_the_queue() {
+    let mut cluster = Cluster::at_level(&[(8, "a100"), (8, "a100")], 2);
+    let mut scheduler = Scheduler::new();
+    let running = cluster.request(16, None);
+    cluster.second(&mut scheduler);
+    let waiting: Vec<_> = (0..300).map(|_| cluster.request(16, None)).collect();
+    let state = cluster.state();
+    let over = state.leases.get(&running).unwrap().expires.unwrap();
+    let lease = |place: usize| state.leases.get(&waiting[place]).unwrap();
+    let explained = |place: usize| {
+        let explained = explain::lease(state, lease(place));
+        (explained.before, explained.earliest)
+    };
+    assert_eq!(explained(0), (0, Some(over)));
+    assert_eq!(explained(3), (3, Some(Timestamp(over.0 + 3 * cluster.duration.0))));
+    assert_eq!(explained(299), (299, None));
+
+    let (requested, right) = (&lease(0).requested, lease(0).right());
+    let planned = explain::order(
+        state,
+        &requested.tenant,
+        &requested.request,
+        &[],
+        right,
+        cluster.duration,
+    );
+    assert_eq!((planned.before, planned.earliest), (300, None));
+}
