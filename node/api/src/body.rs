@@ -11,9 +11,16 @@ use holdfast_client::wire::REQUEST_ID;
 use holdfast_client::wire::problem::code;
 use holdfast_proto::id::RequestId;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use serde_path_to_error::Segment;
 
 use crate::Api;
 use crate::problem::Failure;
+
+/// Largest invalid body that is examined as a tree, which takes many times its size.
+const TREE_BYTES_MAX: usize = 1 << 20;
+/// Most members that are tried for the one at fault; each try parses the body.
+const MEMBERS_MAX: usize = 16;
 
 /// A JSON body. An empty one counts as `{}`.
 pub struct Posted<T>(pub T);
@@ -22,15 +29,93 @@ impl<T: DeserializeOwned> FromRequest<Api> for Posted<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
-        let bytes = Bytes::from_request(request, api)
-            .await
-            .map_err(|rejection| unreadable(api, &rejection))?;
-        let text: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
-        serde_json::from_slice(text).map(Self).map_err(|error| {
-            let place = format!("line {}, column {}", error.line(), error.column());
-            Failure::bad_request(format!("invalid request body ({place}): {}", plain(&error)))
-        })
+        parse(&read(api, request).await?).map(Self)
     }
+}
+
+/// Reads a body within the size limit.
+pub(crate) async fn read(api: &Api, request: Request) -> Result<Bytes, Failure> {
+    let read = Bytes::from_request(request, api).await;
+    read.map_err(|rejection| unreadable(api, &rejection))
+}
+
+/// Parses a JSON object, which may start with a BOM. An error names the field.
+pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+    let text = match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes) {
+        [] => b"{}",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            return Err(Failure::bad_request("invalid request body: expected UTF-8, not UTF-16"));
+        }
+        text => text,
+    };
+    // serde would read an array as a struct's fields in order.
+    if text.trim_ascii_start().starts_with(b"[") {
+        return Err(Failure::bad_request("invalid request body: expected a JSON object"));
+    }
+    let error = match serde_json::from_slice(text) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    let mut tree = Value::Null;
+    if text.len() <= TREE_BYTES_MAX {
+        tree = serde_json::from_slice(text).unwrap_or_default();
+    }
+    if make_integers(&mut tree) {
+        // Lines and columns would not be those of the request.
+        let text = tree.to_string();
+        return serde_json::from_str(&text).map_err(|error| invalid::<T>(text.as_bytes(), &tree, &error, ""));
+    }
+    let place = format!(" (line {}, column {})", error.line(), error.column());
+    Err(invalid::<T>(
+        text,
+        &tree,
+        &error,
+        if error.line() == 0 { "" } else { &place },
+    ))
+}
+
+/// Rewrites `1000.0` as `1000`: JSON Schema counts it as an integer, and serde does not. Returns whether there was any.
+fn make_integers(value: &mut Value) -> bool {
+    let is_exact = |number: &f64| number.fract() == 0.0 && number.abs() <= (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    let visit = |found: bool, child: &mut Value| make_integers(child) | found;
+    match value {
+        Value::Array(elements) => elements.iter_mut().fold(false, visit),
+        Value::Object(members) => members.values_mut().fold(false, visit),
+        _ => {
+            let whole = value.as_f64().filter(|number| value.is_f64() && is_exact(number));
+            whole.map(|number| *value = Value::from(number as i64)).is_some()
+        }
+    }
+}
+
+fn invalid<T: DeserializeOwned>(text: &[u8], tree: &Value, error: &serde_json::Error, place: &str) -> Failure {
+    let field = field_at_fault::<T>(text, tree, error).map(|field| format!("`{field:.200}`: "));
+    let field = field.unwrap_or_default();
+    Failure::bad_request(format!("invalid request body{place}: {field}{}", plain(error)))
+}
+
+/// Parses again with path tracking, which valid requests need not pay for.
+fn field_at_fault<T: DeserializeOwned>(text: &[u8], tree: &Value, error: &serde_json::Error) -> Option<String> {
+    let tracked = serde_path_to_error::deserialize::<_, T>(&mut serde_json::Deserializer::from_slice(text)).err()?;
+    if tracked
+        .path()
+        .iter()
+        .any(|segment| !matches!(segment, Segment::Unknown))
+    {
+        return Some(tracked.path().to_string());
+    }
+    // serde buffers an enum that is tagged by `kind`, and loses the path. The member at fault is the one whose removal
+    // changes the error.
+    let members = tree
+        .as_object()
+        .filter(|members| members.contains_key("kind") && members.len() <= MEMBERS_MAX)?;
+    let cause = |members: Map<String, Value>| T::deserialize(members).err().map(|error| plain(&error));
+    let original = cause(members.clone()).filter(|cause| *cause == plain(error) && !cause.contains(" field `"))?;
+    let is_at_fault = |name: &&String| {
+        let mut rest = members.clone();
+        *name != "kind" && rest.remove(*name).is_some() && cause(rest).as_ref() != Some(&original)
+    };
+    members.keys().find(is_at_fault).cloned()
 }
 
 fn unreadable(api: &Api, rejection: &BytesRejection) -> Failure {

@@ -1,6 +1,5 @@
 //! `/v1/leases/{lease}/checkpoints` and `/v1/transfers`.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use axum::Json;
@@ -29,9 +28,6 @@ use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, archive};
-
-/// Most transfers listed.
-const TRANSFERS_MAX: usize = 1_000;
 
 fn visible<'a>(state: &'a Machine, caller: &Caller, lease: LeaseId) -> Option<&'a CheckpointSet> {
     state.checkpoints_of(lease).filter(|set| caller.sees(&set.tenant))
@@ -177,29 +173,14 @@ pub(crate) async fn delete(
     )
 }
 
-#[derive(Deserialize)]
-pub(crate) struct TransferQuery {
-    lease: Option<String>,
-    limit: Option<usize>,
-}
-
 /// Lists running and recent checkpoint transfers, from the memory of the nodes that answer.
 #[utoipa::path(get, path = "/v1/transfers", tag = "leases", operation_id = "list_transfers",
-    params(("lease" = Option<String>, Query, description = "Filter by lease ID"),
-        ("limit" = Option<u32>, Query, description = "Maximum number of results (at most 1000)")),
     responses((status = 200, description = "Transfers", body = TransferList)))]
-pub(crate) async fn transfers(
-    State(api): State<Api>,
-    caller: Caller,
-    Query(query): Query<TransferQuery>,
-) -> Result<Json<TransferList>, Failure> {
-    let lease: Option<LeaseId> = query.lease.as_deref().map(str::parse).transpose()?;
+pub(crate) async fn transfers(State(api): State<Api>, caller: Caller) -> Json<TransferList> {
     let mut transfers = match &api.checkpoints {
         Some(checkpoints) => checkpoints.transfers().await,
         None => Vec::new(),
     };
-    transfers.retain(|transfer| caller.sees(&transfer.tenant) && lease.is_none_or(|lease| lease == transfer.lease));
-    transfers.sort_by_key(|transfer| (transfer.status != "running", Reverse(transfer.started_ms)));
-    transfers.truncate(query.limit.unwrap_or(TRANSFERS_MAX).min(TRANSFERS_MAX));
-    Ok(Json(TransferList { transfers }))
+    transfers.retain(|transfer| caller.sees(&transfer.tenant));
+    Json(TransferList { transfers })
 }

@@ -25,6 +25,7 @@ use crate::read::{Reading, fresh};
 
 /// Lists the image catalog.
 #[utoipa::path(get, path = "/v1/images", tag = "cluster", operation_id = "list_images",
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Catalog images", body = ImageList)))]
 pub(crate) async fn list(reading: Reading) -> Response {
     let images = catalog::of(&reading.state)

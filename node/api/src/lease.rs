@@ -1,5 +1,7 @@
 //! `/v1/leases`: order, read, extend and give back.
 
+pub(crate) mod list;
+
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
@@ -13,7 +15,7 @@ use holdfast_client::wire::lease::{
 };
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
-use holdfast_proto::id::{Cursor, LeaseId, Name};
+use holdfast_proto::id::{Cursor, LeaseId};
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
 use holdfast_proto::time::{Span, Timestamp};
@@ -21,6 +23,7 @@ use holdfast_proto::version;
 use holdfast_storage::machine::state::{Lease, Member, Run, State as Machine};
 use serde::Deserialize;
 
+pub use self::list::ListQuery;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::checkpoint::failover;
@@ -36,10 +39,6 @@ use crate::quote::{limited, powered};
 use crate::read::Reading;
 use crate::{Api, archive};
 
-/// Leases listed when the request names no limit.
-const LIST_DEFAULT: usize = 100;
-/// Most leases listed at once.
-const LIST_MAX: usize = 1_000;
 /// Most events of one history.
 const HISTORY_MAX: usize = 10_000;
 
@@ -76,21 +75,9 @@ pub async fn create(
     Ok(response)
 }
 
-/// Which leases to list.
-#[derive(Debug, Default, Deserialize)]
-pub struct ListQuery {
-    /// Ended ones instead of live ones.
-    #[serde(default)]
-    ended: bool,
-    tenant: Option<String>,
-    limit: Option<usize>,
-}
-
 /// Lists leases, newest first.
 #[utoipa::path(get, path = "/v1/leases", tag = "leases",
     params(("ended" = Option<bool>, Query, description = "List ended leases instead of live ones"),
-        ("tenant" = Option<String>, Query, description = "Filter by tenant"),
-        ("limit" = Option<u32>, Query, description = "Maximum number of results (default 100, at most 1000)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Leases", body = LeaseList)))]
 pub async fn list(
@@ -99,27 +86,7 @@ pub async fn list(
     reading: Reading,
     Query(query): Query<ListQuery>,
 ) -> Result<Response, Failure> {
-    let tenant: Option<Name> = query.tenant.as_deref().map(str::parse).transpose()?;
-    let limit = query.limit.unwrap_or(LIST_DEFAULT).min(LIST_MAX);
-    let state = &reading.state;
-    let mut leases: Vec<LeaseView> = Vec::new();
-    let all: Vec<&Lease> = state.leases.values().map(AsRef::as_ref).collect();
-    for lease in all.into_iter().rev() {
-        let of = &lease.requested.tenant;
-        if lease.status.is_ended() == query.ended
-            && caller.sees(of)
-            && tenant.as_ref().is_none_or(|wanted| wanted == of)
-        {
-            leases.push(view(state, lease, reading.now));
-        }
-        if leases.len() >= limit {
-            break;
-        }
-    }
-    if query.ended && leases.len() < limit && !reading.past {
-        leases.extend(archive::list(&api, &caller, tenant, state, limit - leases.len()).await?);
-    }
-    Ok(reading.answer(&LeaseList { leases }))
+    Ok(reading.answer(&list::page(&api, &caller, &reading, &query).await?))
 }
 
 /// Shows a lease.

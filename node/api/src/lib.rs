@@ -30,6 +30,7 @@ mod image;
 pub mod join;
 pub mod lane;
 pub mod lease;
+mod list;
 pub mod log;
 pub mod metrics;
 pub mod middleware;

@@ -4,12 +4,15 @@
 //! with an error. The one rule: `outcome-unknown` is said whenever a command may still take effect, and nothing else is.
 
 use axum::Json;
+use axum::body::to_bytes;
+use axum::extract::rejection::QueryRejection;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::problem::{Problem, code};
 use holdfast_consensus::ReadError;
 use holdfast_proto::id::{ParseIdError, RequestId};
+use holdfast_proto::limits::TEXT_BYTES_MAX;
 use holdfast_proto::rejection::Rejection;
 
 use crate::backend::HistoryError;
@@ -95,6 +98,39 @@ impl IntoResponse for Failure {
             _ => {}
         }
         response
+    }
+}
+
+/// Converts the plain-text rejections of axum's extractors, which name the parameter, into problem documents.
+pub(crate) async fn normalize(response: Response) -> Response {
+    let (status, kind) = (response.status(), response.headers().get(CONTENT_TYPE));
+    if status.as_u16() < 400 || kind.is_some_and(|kind| !kind.as_bytes().starts_with(b"text/plain")) {
+        return response;
+    }
+    let text = to_bytes(response.into_body(), TEXT_BYTES_MAX).await.unwrap_or_default();
+    rejected(status, &String::from_utf8_lossy(&text)).into_response()
+}
+
+fn rejected(status: StatusCode, text: &str) -> Failure {
+    let code = match status {
+        StatusCode::PAYLOAD_TOO_LARGE => code::TOO_LARGE,
+        _ if status.is_server_error() => code::INTERNAL,
+        _ => code::BAD_REQUEST,
+    };
+    let detail = match text.strip_prefix("Failed to deserialize query string: ") {
+        Some(cause) => match cause.split_once(": ") {
+            Some((name, cause)) => format!("invalid query parameter `{name}`: {cause}"),
+            None => format!("invalid query: {cause}"),
+        },
+        None if text.is_empty() => status.to_string(),
+        None => text.to_owned(),
+    };
+    Failure::new(status, code, detail)
+}
+
+impl From<QueryRejection> for Failure {
+    fn from(rejection: QueryRejection) -> Self {
+        rejected(rejection.status(), &rejection.body_text())
     }
 }
 

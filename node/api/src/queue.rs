@@ -3,56 +3,100 @@
 //! The one rule: a place counts all that wait; whose lease is on another place, and why, only those see who may see the lease.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use axum::extract::Query;
 use axum::response::Response;
+use holdfast_client::wire::page::Page;
 use holdfast_client::wire::queue::{QueueLease, QueueTenant, QueueView};
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_scheduler::forecast;
-use holdfast_storage::machine::state::State as Machine;
+use holdfast_scheduler::queue::head;
+use holdfast_storage::machine::state::{Lease, State as Machine};
 
 use crate::auth::Caller;
+use crate::lease::list::{Filter, ListQuery};
+use crate::list::{PAGE_MAX, decode, encode};
 use crate::problem::Failure;
-use crate::read::Reading;
+use crate::read::{Reading, off_runtime};
 use crate::tenant::devices_of;
 
-/// Leases of the queue that are listed at most.
-const LISTED_MAX: usize = 1_000;
+/// Returns the first page of the queue.
+pub async fn queue(caller: Caller, reading: Reading) -> Result<Response, Failure> {
+    page(caller, reading, Query::default()).await
+}
 
 /// Lists waiting leases in queue order.
 #[utoipa::path(get, path = "/v1/queue", tag = "leases",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Queued leases", body = QueueView)))]
-pub async fn queue(caller: Caller, reading: Reading) -> Result<Response, Failure> {
+pub(crate) async fn page(
+    caller: Caller,
+    reading: Reading,
+    Query(query): Query<ListQuery>,
+) -> Result<Response, Failure> {
+    off_runtime(move || Ok(reading.answer(&select(&caller, &reading, &query)?))).await
+}
+
+fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<QueueView>, Failure> {
     let state = &reading.state;
-    let queue = state.queue(state.applied.stamp, usize::MAX);
-    let mut waits: BTreeMap<&TenantId, u32> = BTreeMap::new();
-    for lease in &queue {
+    let filter = Filter::new(query, caller, state)?;
+    let limit = query.limit.unwrap_or(PAGE_MAX).min(PAGE_MAX);
+    let (mut waits, mut total) = (BTreeMap::<&TenantId, u32>::new(), 0);
+    for lease in state.leases.values().filter(|lease| lease.queue_key().is_some()) {
         *waits.entry(&lease.requested.tenant).or_default() += 1;
+        total += usize::from(filter.passes(lease));
     }
-    // It looks at all nodes many times, which no worker of the runtime waits for.
-    let (planned, now) = (reading.state.clone(), reading.now);
-    let starts = tokio::task::spawn_blocking(move || forecast::starts(&planned, now)).await;
-    let starts = starts.unwrap_or_default();
-    let row = |(place, lease): (u32, &&std::sync::Arc<holdfast_storage::machine::state::Lease>)| QueueLease {
-        place,
-        lease: lease.id(),
-        tenant: lease.requested.tenant.clone(),
-        devices: lease.requested.request.devices_min,
-        models: lease.requested.request.models.clone(),
-        plan: lease.requested.terms.plan,
-        priority: lease.requested.terms.priority,
-        requested_ms: lease.requested_at.0,
-        starts_by_ms: starts.get(&lease.id()).map(|at| at.0),
-        waits_because: lease.reason.clone(),
+    // Places change, so the cursor names the leases around the page break. If both have left the queue, so have most of those
+    // ahead of them, and the page starts at the head.
+    let around: Option<[LeaseId; 2]> = decode("queue", query.cursor.as_deref())?;
+    let is_listed = |id: &LeaseId| {
+        let lease = state.leases.get(id);
+        lease.is_some_and(|lease| lease.queue_key().is_some() && filter.passes(lease))
     };
-    let seen = (1..)
-        .zip(&queue)
-        .filter(|(_, lease)| caller.sees(&lease.requested.tenant));
-    Ok(reading.answer(&QueueView {
-        waiting: u32::try_from(queue.len()).unwrap_or(u32::MAX),
-        leases: seen.map(row).take(LISTED_MAX).collect(),
-        tenants: tenants(state, &caller, &waits),
-    }))
+    let from = around.and_then(|[last, next]| [(next, 0), (last, 1)].into_iter().find(|(id, _)| is_listed(id)));
+    // One more than the page tells whether another follows.
+    let wanted = |queue: &[&Arc<Lease>]| {
+        let places: Vec<usize> = (0..queue.len()).filter(|place| filter.passes(queue[*place])).collect();
+        let start = from.map_or(Some(0), |(id, skip)| {
+            Some(places.iter().position(|place| queue[*place].id() == id)? + skip)
+        });
+        let page: Vec<usize> = places[start.unwrap_or(places.len())..]
+            .iter()
+            .copied()
+            .take(limit + 1)
+            .collect();
+        (page.len() > limit || places.len() == total, page)
+    };
+    let queue = head(state, limit + 1, |queue| wanted(queue).0);
+    let (_, places) = wanted(&queue);
+    let starts = forecast::starts(state, reading.now);
+    let row = |place: &usize| {
+        let lease = queue[*place];
+        QueueLease {
+            place: u32::try_from(place + 1).unwrap_or(u32::MAX),
+            lease: lease.id(),
+            tenant: lease.requested.tenant.clone(),
+            devices: lease.requested.request.devices_min,
+            models: lease.requested.request.models.clone(),
+            plan: lease.requested.terms.plan,
+            priority: lease.requested.terms.priority,
+            requested_ms: lease.requested_at.0,
+            starts_by_ms: starts.get(&lease.id()).map(|at| at.0),
+            waits_because: lease.reason.clone(),
+        }
+    };
+    let around = limit.checked_sub(1).and_then(|last| places.get(last..=limit));
+    Ok(Page {
+        list: QueueView {
+            waiting: waits.values().sum(),
+            leases: places.iter().take(limit).map(row).collect(),
+            tenants: tenants(state, caller, &waits),
+        },
+        total: Some(total as u64),
+        total_is_partial: false,
+        next: around.map(|around| encode("queue", &[0, 1].map(|side| queue[around[side]].id()))),
+    })
 }
 
 /// What tenants that wait, or have or had devices, come to.

@@ -3,13 +3,17 @@
 //! Owns the table that the router, the OpenAPI document and the tests are made from. An endpoint's path and method are those of its
 //! documentation, so a route that is not documented cannot exist. The one rule: each line says whose token the endpoint takes.
 
+mod constraints;
 pub mod openapi;
+pub(crate) mod parameter;
+
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::handler::Handler;
 use axum::http::{Method, StatusCode};
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use holdfast_client::wire::problem::code;
 use utoipa::__dev::SchemaReferences;
@@ -17,13 +21,15 @@ use utoipa::Path;
 use utoipa::openapi::path::{HttpMethod, Operation};
 use utoipa::openapi::{RefOr, Schema};
 
+use self::parameter::Parameters;
 use crate::auth::{Needs, require};
-use crate::problem::Failure;
+use crate::list::table::List;
+use crate::problem::{self, Failure};
 use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
-use crate::{connect, files, image, secret, upload};
+use crate::{connect, files, image, list, secret, upload};
 
 /// One endpoint.
 pub struct Route {
@@ -38,6 +44,12 @@ pub struct Route {
     /// The schemas that the documentation names.
     pub schemas: Vec<(String, RefOr<Schema>)>,
     serve: MethodRouter<Api>,
+}
+
+impl Route {
+    fn list(&self) -> Option<&'static List> {
+        list::table::find(&self.path).filter(|_| self.method == HttpMethod::Get)
+    }
 }
 
 /// Every endpoint.
@@ -78,7 +90,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<lease::__path_history, _, _>(Needs::Reads, lease::history),
         route::<log::__path_logs, _, _>(Needs::Reads, log::logs),
         route::<bill::__path_bill, _, _>(Needs::Reads, bill::bill),
-        route::<queue::__path_queue, _, _>(Needs::Reads, queue::queue),
+        route::<queue::__path_page, _, _>(Needs::Reads, queue::page),
         route::<quote::__path_quote, _, _>(Needs::Leases, quote::quote),
         route::<preview::__path_preview, _, _>(Needs::Leases, preview::preview),
         route::<preview::__path_of_lease, _, _>(Needs::Reads, preview::of_lease),
@@ -135,8 +147,13 @@ fn cluster_routes() -> Vec<Route> {
 pub fn router(api: &Api) -> Router {
     let mut router = Router::new();
     for route in table() {
-        let guarded = route
-            .serve
+        let (parameters, list) = (Arc::new(Parameters::of(&route)), route.list());
+        let serve = match list.filter(|list| !list.order.is_empty()) {
+            Some(list) => route.serve.route_layer(from_fn_with_state(list, list::layer::page)),
+            None => route.serve,
+        };
+        let guarded = serve
+            .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
             .layer(from_fn_with_state((api.clone(), route.needs), require));
         router = router.route(&route.path, guarded);
     }
@@ -149,6 +166,7 @@ pub fn router(api: &Api) -> Router {
             let detail = format!("method {method} is not allowed on this endpoint; see /openapi.json");
             Failure::new(StatusCode::METHOD_NOT_ALLOWED, code::METHOD_NOT_ALLOWED, detail)
         })
+        .layer(map_response(problem::normalize))
         .layer(DefaultBodyLimit::max(api.limits().body_bytes_max))
         .layer(from_fn_with_state(api.compressors.clone(), gzip::squeeze))
         .layer(from_fn_with_state(api.clone(), middleware::bound))

@@ -5,7 +5,9 @@ use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{SecretList, SecretOrder};
 use holdfast_proto::command::Command;
-use holdfast_proto::setting::{SECRET_BYTES_MAX, Setting, is_variable_name};
+use holdfast_proto::id::TenantId;
+use holdfast_proto::setting::{SECRET_BYTES_MAX, Setting};
+use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
@@ -15,11 +17,18 @@ use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::Reading;
 
+/// Unlike [`OfTenant`], it lets the parameters of a list pass.
+#[derive(Deserialize)]
+pub(crate) struct ListQuery {
+    tenant: Option<TenantId>,
+}
+
 /// Lists the names of a tenant's secrets.
 #[utoipa::path(get, path = "/v1/secrets", tag = "tenants", operation_id = "list_secrets",
-    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Secrets", body = SecretList)))]
-pub(crate) async fn list(caller: Caller, reading: Reading, Query(of): Query<OfTenant>) -> Result<Response, Failure> {
+pub(crate) async fn list(caller: Caller, reading: Reading, Query(of): Query<ListQuery>) -> Result<Response, Failure> {
     let secrets = reading.state.secrets_of(&tenant_of(&caller, of.tenant)?);
     let secrets = secrets.into_iter().map(|(name, _)| name.to_owned()).collect();
     Ok(reading.answer(&SecretList { secrets }))
@@ -39,15 +48,9 @@ pub(crate) async fn set(
     Posted(SecretOrder { value }): Posted<SecretOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, of.tenant)?;
-    // The name is not repeated: it may be a value in the wrong place.
-    if !is_variable_name(&name) {
-        return Err(Failure::bad_request(
-            "a secret's name must be a variable name, such as HF_TOKEN",
-        ));
-    }
     if value.len() > SECRET_BYTES_MAX || value.contains('\0') {
         return Err(Failure::bad_request(format!(
-            "a secret must be text of at most {} KiB",
+            "invalid field `value`: a secret must be text of at most {} KiB",
             SECRET_BYTES_MAX >> 10
         )));
     }

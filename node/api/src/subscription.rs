@@ -25,6 +25,7 @@ pub use crate::event::durable::{Owner, opened};
 use crate::event::filter::{Wishes, filter};
 use crate::problem::Failure;
 use crate::read::Reading;
+use crate::route::parameter::Kind;
 
 /// Which subscription a request is about: its name in the path and its owner in the query, as the caller may say them.
 pub struct Meant(pub SubscriptionKey);
@@ -36,8 +37,7 @@ impl FromRequestParts<Api> for Meant {
         let caller = Caller::from_request_parts(parts, api).await?;
         let name = Path::<String>::from_request_parts(parts, api).await;
         let Path(name) = name.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
-        let owner = Query::<Owner>::try_from_uri(&parts.uri);
-        let Query(owner) = owner.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
+        let Query(owner) = Query::<Owner>::try_from_uri(&parts.uri)?;
         owner.key(&caller, &name).map(Self)
     }
 }
@@ -95,6 +95,17 @@ pub async fn create(
 /// The subscription that an order asks for.
 pub fn ordered(api: &Api, caller: &Caller, owner: &Owner, order: SubscriptionOrder) -> Result<Subscription, Failure> {
     let key = owner.key(caller, order.name.as_str())?;
+    let members = [
+        ("from", &order.from),
+        ("lease", &order.lease),
+        ("tenant", &order.tenant),
+        ("node", &order.node),
+    ];
+    for (name, text) in members {
+        if let Some((kind, text)) = Kind::of("/v1/subscriptions", name).zip(text.as_ref()) {
+            kind.parse("field", name, text)?;
+        }
+    }
     let wishes = Wishes {
         topic: order.topic,
         kind: order.kind,

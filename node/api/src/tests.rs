@@ -5,7 +5,9 @@
 mod client_events;
 pub(crate) mod client_lane;
 mod document;
+mod lists;
 mod past;
+mod requests;
 mod rights;
 mod schema;
 mod stream;

@@ -60,7 +60,7 @@ fn check(entries: &[FileEntry]) -> Result<(), Failure> {
     for FileEntry { path, chunks, .. } in entries {
         if relative_parts(path).is_none_or(|parts| parts.is_empty()) {
             return Err(Failure::bad_request(format!(
-                "{path:.200}: a path must be relative, without `..`"
+                "{path:.200}: `path` must be relative, without `..` or NUL"
             )));
         }
         if chunks
@@ -68,7 +68,7 @@ fn check(entries: &[FileEntry]) -> Result<(), Failure> {
             .any(|chunk| !(1..=CHUNK_BYTES).contains(&(chunk.bytes as usize)))
         {
             return Err(Failure::bad_request(format!(
-                "{path:.200}: a chunk must have 1 to {CHUNK_BYTES} bytes"
+                "{path:.200}: each of `chunks` must have 1 to {CHUNK_BYTES} bytes"
             )));
         }
     }
@@ -87,9 +87,7 @@ pub(crate) async fn stage(
     body: Body,
 ) -> Result<Json<UploadStatus>, Failure> {
     let (tenant, body, _slot) = read(&api, &caller, of, body, LIST_BYTES_MAX).await?;
-    let order =
-        serde_json::from_slice(&body).map_err(|error| Failure::bad_request(format!("invalid request body: {error}")));
-    let UploadOrder { entries } = order?;
+    let UploadOrder { entries } = crate::body::parse(&body)?;
     check(&entries)?;
     Ok(Json(api.jobs()?.clone().stage(tenant, entries).await?))
 }

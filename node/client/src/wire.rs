@@ -15,6 +15,7 @@ pub mod lease;
 #[doc(hidden)]
 pub mod log;
 pub mod node;
+pub mod page;
 pub mod preview;
 pub mod problem;
 pub mod queue;

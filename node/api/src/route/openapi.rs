@@ -1,9 +1,12 @@
 //! The OpenAPI document, made from the table of endpoints.
 
+use std::sync::LazyLock;
+
 use axum::body::Bytes;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::problem::Problem;
+use serde_json::{Value, json};
 use utoipa::openapi::path::{HttpMethod, Operation};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
@@ -12,16 +15,88 @@ use utoipa::openapi::{
 use utoipa::{PartialSchema, ToSchema};
 
 use crate::auth::Needs;
-use crate::route::{Route, table};
+use crate::list::PAGE_MAX;
+use crate::list::table::List;
+use crate::route::parameter::Kind;
+use crate::route::{Route, constraints, table};
 
 /// Returns the OpenAPI document.
 #[utoipa::path(get, path = "/openapi.json", tag = "about", responses((status = 200, description = "This document", content_type = "application/json", body = Object)))]
 pub async fn document() -> Response {
-    let json = openapi().to_json().unwrap_or_default();
-    ([(CONTENT_TYPE, "application/json")], Bytes::from(json)).into_response()
+    static JSON: LazyLock<Bytes> = LazyLock::new(|| served().to_string().into());
+    ([(CONTENT_TYPE, "application/json")], JSON.clone()).into_response()
 }
 
-/// Builds the document.
+/// Builds the document that is served: [`openapi`] with constraints, filters and paging.
+pub(crate) fn served() -> Value {
+    let mut document = json!(openapi());
+    let mut schemas = document["components"]["schemas"].take();
+    constraints::apply(&mut schemas);
+    for route in table() {
+        let operation = &mut document["paths"][&route.path][verb(&route.method)];
+        let mut parameters: Vec<Value> = serde_json::from_value(operation["parameters"].take()).unwrap_or_default();
+        for parameter in &mut parameters {
+            if let Some(kind) = parameter["name"].as_str().and_then(|name| Kind::of(&route.path, name)) {
+                parameter["schema"] = kind.schema();
+            }
+        }
+        if let Some(list) = route.list() {
+            parameters.extend(list_parameters(list));
+            add_paging(&mut schemas[json_schema_name(&operation["responses"]["200"])]);
+        }
+        operation["parameters"] = json!(parameters);
+        // An empty body counts as `{}`.
+        let body = &schemas[json_schema_name(&operation["requestBody"])];
+        if body["type"] == "object" && body["required"].is_null() && body["minProperties"].is_null() {
+            operation["requestBody"]["required"] = json!(false);
+        }
+    }
+    document["components"]["schemas"] = schemas;
+    document
+}
+
+/// The name of the schema of a request's or response's JSON body; empty if it has none.
+fn json_schema_name(body: &Value) -> &str {
+    let reference = body["content"]["application/json"]["schema"]["$ref"].as_str();
+    reference
+        .unwrap_or_default()
+        .trim_start_matches("#/components/schemas/")
+}
+
+fn list_parameters(list: &List) -> impl Iterator<Item = Value> {
+    let parameter = |name: &str, kind: &Kind, description: &str| {
+        json!({
+            "name": name, "in": "query", "required": false, "explode": !matches!(kind, Kind::AnyOf(_)),
+            "description": description, "schema": kind.schema(),
+        })
+    };
+    let limit = match list.limit {
+        Some(default) => format!("Page size (default {default}); larger values than {PAGE_MAX} count as {PAGE_MAX}"),
+        None => "Page size (default: all items)".to_owned(),
+    };
+    let paging = [
+        parameter("limit", &Kind::Number, &limit),
+        parameter(
+            "cursor",
+            &Kind::Text,
+            "`next` of the previous page; keep the filters unchanged",
+        ),
+    ];
+    let filters = list.filters.iter();
+    filters
+        .map(move |filter| parameter(filter.name, &filter.kind, filter.description))
+        .chain(paging)
+}
+
+/// Documents the members of [`Page`](holdfast_client::wire::page::Page). They are optional because older nodes omit them.
+fn add_paging(list: &mut Value) {
+    let members = &mut list["properties"];
+    members["total"] = json!({ "type": "integer", "minimum": 0, "description": "Matching items on all pages." });
+    members["total_is_partial"] = json!({ "type": "boolean", "description": "`total` is a lower bound." });
+    members["next"] = json!({ "type": "string", "description": "`cursor` of the next page; absent on the last." });
+}
+
+/// Builds the part of the document that follows from the endpoints' annotations and types.
 pub fn openapi() -> OpenApi {
     let mut paths = Paths::new();
     let mut components = ComponentsBuilder::new()
@@ -78,16 +153,19 @@ fn documented(route: Route) -> (String, HttpMethod, Operation) {
     (route.path, route.method, operation)
 }
 
-/// The name that generated clients give an operation: its method and the words of its path.
-fn name_of(method: &HttpMethod, path: &str) -> String {
-    let verb = match method {
+fn verb(method: &HttpMethod) -> &'static str {
+    match method {
         HttpMethod::Post => "post",
         HttpMethod::Put => "put",
         HttpMethod::Delete => "delete",
         _ => "get",
-    };
+    }
+}
+
+/// The name that generated clients give an operation: its method and the words of its path.
+fn name_of(method: &HttpMethod, path: &str) -> String {
     let words = path
         .split(|c: char| !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty() && *word != "v1");
-    std::iter::once(verb).chain(words).collect::<Vec<_>>().join("_")
+    std::iter::once(verb(method)).chain(words).collect::<Vec<_>>().join("_")
 }

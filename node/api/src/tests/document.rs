@@ -18,7 +18,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::backend::Committed;
-use crate::route::openapi::openapi;
+use crate::route::openapi::served;
 use crate::route::table;
 use crate::testing::{World, name, shown};
 
@@ -175,7 +175,7 @@ fn reserved(world: &World, lease: LeaseId) -> ReserveDevices {
 }
 
 /// A world in which each operation has something to answer, with a lease that runs and one to end.
-async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
+pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     let world = World::start().await;
     for level in world.state().cluster.level + 1..=LEVEL_MAX {
         world.say(Command::RaiseMachineLevel { level });
@@ -302,7 +302,7 @@ fn every_reference_of_the_document_resolves_and_operations_have_their_own_ids() 
             _ => {}
         }
     }
-    let document = serde_json::to_value(openapi()).unwrap();
+    let document = served();
     let mut references = BTreeSet::new();
     walk(&document, &mut references);
     assert!(references.len() > 10);

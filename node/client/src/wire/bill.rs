@@ -8,7 +8,6 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Bill {
     /// The lease.
-    #[schema(value_type = String)]
     pub lease: LeaseId,
     /// ISO 4217 code of the currency.
     pub currency: String,
@@ -31,7 +30,6 @@ pub struct Bill {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BillLine {
     /// What was metered.
-    #[schema(value_type = String)]
     pub meter: Name,
     /// The placement that ran.
     pub epoch: u32,
@@ -46,10 +44,8 @@ pub struct BillLine {
     /// The amount, rounded half up once.
     pub amount_micros: u64,
     /// Position of the event that opened the stretch.
-    #[schema(value_type = String)]
     pub opened_at: Cursor,
     /// Position of the event that charged it; given when the bill is to be explained.
-    #[schema(value_type = Option<String>)]
     pub charged_at: Option<Cursor>,
 }
 
@@ -65,6 +61,5 @@ pub struct OpenStretch {
     /// What it comes to at `as_of_ms`: what would be charged if it ended then.
     pub so_far_micros: u64,
     /// Position of the event that opened it.
-    #[schema(value_type = String)]
     pub opened_at: Cursor,
 }

@@ -57,7 +57,6 @@ pub struct ImageOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageView {
     /// What `--image` takes.
-    #[schema(value_type = String)]
     pub name: Name,
     /// Best first.
     pub variants: Vec<Variant>,

@@ -29,15 +29,12 @@ pub const PRIORITY_DEFAULT: u8 = 100;
 pub struct LeaseOrder {
     /// Who pays; a tenant's token may leave it out or name its own, an operator's order without it is for `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub tenant: Option<Name>,
     /// `job`, `session` or `service`.
     #[serde(default = "default_kind")]
-    #[schema(value_type = String)]
     pub kind: LeaseKind,
     /// Label for people, not unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub label: Option<Name>,
     /// Fewest devices that will do: all of them, or none.
     pub devices: u32,
@@ -50,7 +47,6 @@ pub struct LeaseOrder {
     pub share_milli: Option<u16>,
     /// `gpu`, `fpga` or `other`; any when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub device_kind: Option<DeviceKind>,
     /// Least memory of each device, in MiB.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -63,15 +59,12 @@ pub struct LeaseOrder {
     pub same_island: bool,
     /// Only these devices, by their UUIDs; any when empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub device_ids: Vec<DeviceId>,
     /// Only on nodes with all of these labels, such as `cooling=liquid`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub labels: Vec<Label>,
     /// The reservation on whose devices it runs, within its window; it costs nothing beside that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub reservation: Option<ReservationId>,
     /// Models that are preferred, with weights from 1 to 1,000; weights of model and zone add up.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -83,7 +76,6 @@ pub struct LeaseOrder {
     pub prefer_zones: BTreeMap<Name, u16>,
     /// Accepted models, best first; empty accepts any.
     #[serde(default)]
-    #[schema(value_type = Vec<String>)]
     pub models: Vec<Name>,
     /// All devices must be of one model.
     #[serde(default)]
@@ -110,11 +102,9 @@ pub struct LeaseOrder {
     pub memory_mib_per_device: u32,
     /// Accepted zones; empty accepts any.
     #[serde(default)]
-    #[schema(value_type = Vec<String>)]
     pub zones: Vec<Name>,
     /// `pack` or `zones`.
     #[serde(default = "default_spread")]
-    #[schema(value_type = String)]
     pub spread: Spread,
     /// Length of the lease, counted from its first start.
     pub duration_ms: u64,
@@ -124,14 +114,12 @@ pub struct LeaseOrder {
     pub start_by_ms: Option<u64>,
     /// `on-demand`, `reserved` or `spot`.
     #[serde(default = "default_plan")]
-    #[schema(value_type = String)]
     pub plan: Plan,
     /// Most that the lease may cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cap_micros: Option<u64>,
     /// What happens when the node of the work is not heard: `freeze`, `stop` or `keep`.
     #[serde(default = "default_isolation")]
-    #[schema(value_type = String)]
     pub isolation: Isolation,
     /// Place in the queue; higher first.
     #[serde(default = "default_priority")]
@@ -273,7 +261,6 @@ impl LeaseOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseAccepted {
     /// Its id.
-    #[schema(value_type = String)]
     pub lease: LeaseId,
     /// Log index of the request.
     pub index: u64,
@@ -299,26 +286,20 @@ pub struct LeaseSize {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseView {
     /// Its id.
-    #[schema(value_type = String)]
     pub id: LeaseId,
     /// Who pays.
-    #[schema(value_type = String)]
     pub tenant: Name,
     /// The project that it belongs to.
-    #[schema(value_type = Option<String>)]
     pub project: Option<Name>,
     /// `job`, `session` or `service`.
-    #[schema(value_type = String)]
     pub kind: LeaseKind,
     /// Label for people.
-    #[schema(value_type = Option<String>)]
     pub label: Option<Name>,
     /// `pending`, `placed`, `starting`, `active`, `frozen`, `migrating`, `ending` or `ended`.
     pub status: String,
     /// When the status began.
     pub since_ms: u64,
     /// Why it ends or has ended.
-    #[schema(value_type = Option<String>)]
     pub end_reason: Option<EndReason>,
     /// Why it waits, for a person.
     pub waits_because: Option<String>,
@@ -340,7 +321,6 @@ pub struct LeaseView {
     pub devices_max: Option<u32>,
     /// The reservation that it claims.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub reservation: Option<ReservationId>,
     /// How much of its device it asks for, in thousandths; absent when it asks for whole devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -348,13 +328,10 @@ pub struct LeaseView {
     /// Devices that it holds now.
     pub devices: u32,
     /// Accepted models, best first.
-    #[schema(value_type = Vec<String>)]
     pub models: Vec<Name>,
     /// Price class.
-    #[schema(value_type = String)]
     pub plan: Plan,
     /// What happens when its node is not heard.
-    #[schema(value_type = String)]
     pub isolation: Isolation,
     /// Most that it may cost.
     pub cap_micros: Option<u64>,
@@ -397,14 +374,12 @@ pub struct MemberView {
     /// Place in the gang.
     pub rank: u32,
     /// Its node.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// The node's label.
     pub label: String,
     /// The node's zone.
     pub zone: String,
     /// Devices.
-    #[schema(value_type = Vec<String>)]
     pub devices: Vec<DeviceId>,
     /// `waiting`, `preparing`, `starting`, `running`, `lost`, or how it ended.
     pub state: String,
@@ -440,7 +415,6 @@ pub struct Quote {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Offer {
     /// The model.
-    #[schema(value_type = String)]
     pub model: Name,
     /// Price of one device for one hour.
     pub micros_per_device_hour: u64,

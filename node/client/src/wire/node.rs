@@ -12,23 +12,17 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
     /// Its id, born with its data folder.
-    #[schema(value_type = String)]
     pub id: NodeId,
     /// Its label.
-    #[schema(value_type = String)]
     pub label: Name,
     /// Its failure domain.
-    #[schema(value_type = String)]
     pub zone: Name,
     /// What its operator says of it, such as `cooling=liquid`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub labels: Vec<Label>,
     /// `replica`, `worker` or `witness`.
-    #[schema(value_type = String)]
     pub role: NodeRole,
     /// `joined`, `ready`, `unreachable`, `lost` or `removed`.
-    #[schema(value_type = String)]
     pub status: NodeStatus,
     /// When the status began.
     pub since_ms: u64,
@@ -49,7 +43,6 @@ pub struct NodeView {
     /// Memory for tenants, in MiB.
     pub memory_mib: u32,
     /// How work is kept apart: `cgroup`, `pid-namespace` or `descendants`.
-    #[schema(value_type = Option<String>)]
     pub isolation: Option<IsolationLevel>,
     /// Its devices are simulated.
     pub simulated: bool,
@@ -95,7 +88,6 @@ pub struct DrainOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainView {
     /// The node.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// Its label.
     pub label: String,
@@ -113,10 +105,8 @@ pub struct DrainView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainLease {
     /// The lease.
-    #[schema(value_type = String)]
     pub lease: LeaseId,
     /// Who pays.
-    #[schema(value_type = String)]
     pub tenant: Name,
     /// Its status.
     pub status: String,
@@ -130,25 +120,20 @@ pub struct DrainLease {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GpuView {
     /// Its UUID.
-    #[schema(value_type = String)]
     pub id: DeviceId,
     /// `gpu`, `fpga` or `other`.
-    #[schema(value_type = String)]
     pub kind: DeviceKind,
     /// Its model.
-    #[schema(value_type = String)]
     pub model: Name,
     /// Its memory, in MiB.
     pub memory_mib: u32,
     /// The node that it is in.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// The node's label.
     pub label: String,
     /// The node's zone.
     pub zone: String,
     /// `healthy`, `suspect`, `dirty`, `quarantined` or `missing`.
-    #[schema(value_type = String)]
     pub grade: Grade,
     /// When the grade began.
     pub since_ms: u64,
@@ -159,7 +144,6 @@ pub struct GpuView {
     /// A lease holds it.
     pub leased: bool,
     /// The lease that holds it, when the caller may see that lease.
-    #[schema(value_type = Option<String>)]
     pub lease: Option<LeaseId>,
     /// Leases that hold parts of it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -184,7 +168,6 @@ pub struct PartView {
     /// In thousandths of the device.
     pub milli: u16,
     /// The lease, when the caller may see it.
-    #[schema(value_type = Option<String>)]
     pub lease: Option<LeaseId>,
 }
 
@@ -200,7 +183,6 @@ pub struct GpuList {
 #[serde(deny_unknown_fields)]
 pub struct GradeOrder {
     /// `healthy`, `suspect`, `dirty`, `quarantined` or `missing`.
-    #[schema(value_type = String)]
     pub grade: Grade,
     /// Why, for people.
     #[serde(default)]

@@ -66,6 +66,8 @@ pub mod code {
     pub const RESET: &str = "reset";
     /// The position asked for lies behind everything that was ever committed.
     pub const CURSOR_FROM_FUTURE: &str = "cursor-from-future";
+    /// The `cursor` of a list is not the `next` of one of its pages.
+    pub const CURSOR_INVALID: &str = "cursor-invalid";
     /// The position asked for is another cluster's.
     pub const OTHER_CLUSTER: &str = "other-cluster";
     /// A token was made by an earlier copy of this request, and its secret was lost with that answer.

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub struct QueueView {
     /// How many leases wait.
     pub waiting: u32,
-    /// Those that the caller may see, first ones first; the first 1,000.
+    /// Those that the caller may see, in queue order; at most 1,000 on a page.
     pub leases: Vec<QueueLease>,
     /// Tenants that the caller may see and that wait, have or lately had devices.
     pub tenants: Vec<QueueTenant>,
@@ -22,18 +22,14 @@ pub struct QueueLease {
     /// Its place; the first is 1.
     pub place: u32,
     /// The lease.
-    #[schema(value_type = String)]
     pub lease: LeaseId,
     /// Who pays.
-    #[schema(value_type = String)]
     pub tenant: Name,
     /// Fewest devices that will do.
     pub devices: u32,
     /// Accepted models, best first; empty for any.
-    #[schema(value_type = Vec<String>)]
     pub models: Vec<Name>,
     /// Price class; spot goes after all others.
-    #[schema(value_type = String)]
     pub plan: Plan,
     /// Priority; higher first.
     pub priority: u8,
@@ -51,7 +47,6 @@ pub struct QueueLease {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueTenant {
     /// The tenant.
-    #[schema(value_type = String)]
     pub tenant: Name,
     /// Leases of it that wait.
     pub waiting: u32,

@@ -18,11 +18,9 @@ use super::preview::PreviewMember;
 pub struct ReservationOrder {
     /// Who pays; a tenant's token may leave it out or name its own, an operator's order without it is for `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub tenant: Option<Name>,
     /// Label for people, not unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub label: Option<Name>,
     /// When the window begins, in milliseconds since 1970; now when absent or past.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -33,7 +31,6 @@ pub struct ReservationOrder {
     pub devices: u32,
     /// Accepted models, best first; empty accepts any.
     #[serde(default)]
-    #[schema(value_type = Vec<String>)]
     pub models: Vec<Name>,
     /// All devices must be of one model.
     #[serde(default)]
@@ -49,15 +46,12 @@ pub struct ReservationOrder {
     pub memory_mib_per_device: u32,
     /// Accepted zones; empty accepts any.
     #[serde(default)]
-    #[schema(value_type = Vec<String>)]
     pub zones: Vec<Name>,
     /// `pack` or `zones`.
     #[serde(default = "default_spread")]
-    #[schema(value_type = String)]
     pub spread: Spread,
     /// `gpu`, `fpga` or `other`; any when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub device_kind: Option<DeviceKind>,
     /// Least memory of each device, in MiB.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -70,11 +64,9 @@ pub struct ReservationOrder {
     pub same_island: bool,
     /// Only these devices, by their UUIDs; any when empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub device_ids: Vec<DeviceId>,
     /// Only on nodes with all of these labels, such as `cooling=liquid`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub labels: Vec<Label>,
     /// Models that are preferred, with weights from 1 to 1,000; weights of model and zone add up.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -160,7 +152,6 @@ pub struct ReservationQuote {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReservationAccepted {
     /// Its id.
-    #[schema(value_type = String)]
     pub reservation: ReservationId,
     /// Log index of the entry that made it.
     pub index: u64,
@@ -180,18 +171,14 @@ pub struct ReservationCancelled {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReservationView {
     /// Its id.
-    #[schema(value_type = String)]
     pub id: ReservationId,
     /// Who pays.
-    #[schema(value_type = String)]
     pub tenant: Name,
     /// Label for people.
-    #[schema(value_type = Option<String>)]
     pub label: Option<Name>,
     /// How many devices were asked for.
     pub devices: u32,
     /// Accepted models, best first; empty for any.
-    #[schema(value_type = Vec<String>)]
     pub models: Vec<Name>,
     /// What was asked for beyond that, in words.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -203,7 +190,6 @@ pub struct ReservationView {
     /// Where its devices are, by rank; none while there are none that could serve it.
     pub members: Vec<PreviewMember>,
     /// Leases that claim it.
-    #[schema(value_type = Vec<String>)]
     pub leases: Vec<LeaseId>,
     /// ISO 4217 code of the currency.
     pub currency: String,

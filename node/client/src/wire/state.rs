@@ -16,7 +16,6 @@ pub struct StateView {
     /// The entry of the log after which this holds.
     pub index: u64,
     /// Position of the last event up to it: read on strictly after this.
-    #[schema(value_type = String)]
     pub cursor: Cursor,
     /// The cluster.
     pub cluster: ClusterView,

@@ -10,7 +10,6 @@ use utoipa::ToSchema;
 #[serde(deny_unknown_fields)]
 pub struct SubscriptionOrder {
     /// Its name; given once to each tenant.
-    #[schema(value_type = String)]
     pub name: Name,
     /// Where it begins: `now`, `start` (the first event that is kept), or strictly after a position; `now` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -36,17 +35,14 @@ pub struct SubscriptionOrder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SubscriptionView {
     /// Its name.
-    #[schema(value_type = String)]
     pub name: Name,
     /// The tenant that it belongs to; absent when it is the cluster's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub owner: Option<Name>,
     /// What it is about: `topics` and `types`, which ask for nothing when they are empty, `lease`, `tenant` and `node`.
     #[schema(value_type = Object)]
     pub filter: EventFilter,
     /// Its reader is done with all events up to this one, and is told everything after it.
-    #[schema(value_type = String)]
     pub acknowledged: Cursor,
     /// Entries of the log since then, whether they have events for it or not.
     pub behind: u64,
@@ -68,6 +64,5 @@ pub struct SubscriptionList {
 #[serde(deny_unknown_fields)]
 pub struct Acknowledgement {
     /// It is done with all events up to this one.
-    #[schema(value_type = String)]
     pub through: Cursor,
 }

@@ -1,0 +1,243 @@
+//! Selects a page of leases from the state and, for ended ones, from the archive.
+
+use std::cmp::Reverse;
+
+use axum::http::StatusCode;
+use holdfast_client::wire::lease::LeaseList;
+use holdfast_client::wire::page::Page;
+use holdfast_client::wire::problem::code;
+use holdfast_proto::id::{Cursor, LeaseId, Name, NodeId};
+use holdfast_proto::rejection::status_name;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::index::EndedLease;
+use holdfast_storage::machine::state::{Lease, State as Machine};
+use serde::{Deserialize, Serialize};
+
+use crate::auth::Caller;
+use crate::backend::HistoryError;
+use crate::list::{PAGE_MAX, cut, decode, encode};
+use crate::problem::Failure;
+use crate::read::Reading;
+use crate::{Api, archive, node};
+
+/// Leases on a page when the request has no `limit`.
+pub(crate) const PAGE_DEFAULT: usize = 100;
+pub(crate) const STATUSES: [&str; 8] = [
+    "pending",
+    "placed",
+    "starting",
+    "active",
+    "frozen",
+    "migrating",
+    "ending",
+    "ended",
+];
+/// Archived leases that one request examines. The archive has no bound, and counting it takes a scan.
+const SCAN_MAX: usize = 20_000;
+/// Archived leases read under one lock of the index.
+const SCAN_BATCH: usize = 2_000;
+
+/// Which leases to list.
+#[derive(Debug, Default, Deserialize)]
+pub struct ListQuery {
+    /// Ended ones instead of live ones.
+    #[serde(default)]
+    ended: bool,
+    status: Option<String>,
+    tenant: Option<Name>,
+    project: Option<Name>,
+    name: Option<Name>,
+    node: Option<String>,
+    since_ms: Option<u64>,
+    until_ms: Option<u64>,
+    pub(crate) limit: Option<usize>,
+    pub(crate) cursor: Option<String>,
+}
+
+/// A query's filters, and the caller's permissions.
+pub(crate) struct Filter<'a> {
+    query: &'a ListQuery,
+    caller: &'a Caller,
+    statuses: Vec<&'static str>,
+    node: Option<NodeId>,
+}
+
+impl<'a> Filter<'a> {
+    pub(crate) fn new(query: &'a ListQuery, caller: &'a Caller, state: &Machine) -> Result<Self, Failure> {
+        let wanted = |status: &&str| match &query.status {
+            Some(listed) => listed.split(',').any(|one| one == *status) && (!query.ended || *status == "ended"),
+            None => query.ended == (*status == "ended"),
+        };
+        Ok(Self {
+            query,
+            caller,
+            statuses: STATUSES.into_iter().filter(wanted).collect(),
+            node: query.node.as_deref().map(|name| node::find(state, name)).transpose()?,
+        })
+    }
+
+    pub(crate) fn passes(&self, lease: &Lease) -> bool {
+        let requested = &lease.requested;
+        let is_on = |node| {
+            let mut members = lease.placements().filter_map(|placement| placement.member(node));
+            members.any(|member| !member.released || lease.status.is_ended())
+        };
+        self.passes_request(
+            &requested.tenant,
+            &requested.project,
+            &requested.label,
+            lease.requested_at,
+        ) && self.statuses.contains(&status_name(lease.status))
+            && self.node.is_none_or(is_on)
+    }
+
+    fn passes_request(&self, tenant: &Name, project: &Option<Name>, name: &Option<Name>, at: Timestamp) -> bool {
+        let query = self.query;
+        (query.name.is_none() || query.name == *name)
+            && (query.project.is_none() || query.project == *project)
+            && query.tenant.as_ref().is_none_or(|wanted| wanted == tenant)
+            && query.since_ms.is_none_or(|since| at.0 >= since)
+            && query.until_ms.is_none_or(|until| at.0 < until)
+            && self.caller.sees(tenant)
+    }
+
+    /// The archive does not record nodes.
+    fn reaches_archive(&self) -> bool {
+        self.statuses.contains(&"ended") && self.node.is_none()
+    }
+}
+
+/// The order of the list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Key {
+    /// A lease that was in the state at the first page, newest request first.
+    Recent(Reverse<LeaseId>),
+    /// An older one, latest end first.
+    Archived(Reverse<Cursor>),
+}
+
+/// The content of a cursor.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Position {
+    after: Option<Key>,
+    /// Leases that ended before this were archived at the first page. Fixing it keeps each lease's key while more are archived.
+    boundary: Cursor,
+    /// The total with the archive, as counted for the first page, and whether it is partial.
+    counted: Option<(usize, bool)>,
+}
+
+pub(super) async fn page(
+    api: &Api,
+    caller: &Caller,
+    reading: &Reading,
+    query: &ListQuery,
+) -> Result<Page<LeaseList>, Failure> {
+    let state = &reading.state;
+    let filter = Filter::new(query, caller, state)?;
+    let limit = query.limit.unwrap_or(PAGE_DEFAULT).min(PAGE_MAX);
+    let mut position = decode("leases", query.cursor.as_deref())?.unwrap_or(Position {
+        after: None,
+        boundary: oldest_end(state),
+        counted: None,
+    });
+    let matching = state.leases.iter().filter(|(_, lease)| filter.passes(lease));
+    let mut found: Vec<(Key, LeaseId)> = matching.map(|(id, _)| (Key::Recent(Reverse(*id)), *id)).collect();
+    let (mut total, mut stopped) = (found.len(), None);
+    if filter.reaches_archive() && !reading.past {
+        let scan = Scan::run(api, &filter, state, position, limit).await?;
+        if scan.stopped >= Some(position.boundary) {
+            let detail = "`cursor` has expired: too many leases have ended since the first page; start again";
+            return Err(Failure::new(StatusCode::GONE, code::CURSOR_INVALID, detail));
+        }
+        found.extend(scan.found);
+        total = position.counted.get_or_insert((found.len(), scan.stopped.is_some())).0;
+        stopped = scan
+            .stopped
+            .filter(|_| limit > 0)
+            .map(|end| Key::Archived(Reverse(end)));
+    }
+    position.after = cut(&mut found, position.after.as_ref(), limit).or(stopped);
+    let mut leases = Vec::with_capacity(found.len());
+    for (_, id) in found {
+        match state.leases.get(&id) {
+            Some(lease) => leases.push(super::view(state, lease, reading.now)),
+            None => leases.extend(archive::find(api, caller, id).await?.map(|lease| lease.view(state))),
+        }
+    }
+    Ok(Page {
+        list: LeaseList { leases },
+        total: Some(total as u64),
+        total_is_partial: position.counted.is_some_and(|(_, partial)| partial),
+        next: position.after.map(|_| encode("leases", &position)),
+    })
+}
+
+/// The position from which the state has every ended lease.
+fn oldest_end(state: &Machine) -> Cursor {
+    let future = Cursor {
+        index: state.applied.index + 1,
+        sub: 0,
+    };
+    state.ended.first().map_or(future, |(end, _)| *end)
+}
+
+/// The matches in a part of the archive.
+#[derive(Default)]
+struct Scan {
+    found: Vec<(Key, LeaseId)>,
+    /// The last end examined, unless the archive is exhausted.
+    stopped: Option<Cursor>,
+}
+
+impl Scan {
+    async fn run(
+        api: &Api,
+        filter: &Filter<'_>,
+        state: &Machine,
+        position: Position,
+        limit: usize,
+    ) -> Result<Self, Failure> {
+        let committed = &api.parts().committed;
+        let own = filter.caller.tenant.as_ref().filter(|_| !filter.caller.sees_all());
+        let tenant = own.or(filter.query.tenant.as_ref());
+        // A lease can no longer be shown once retention has deleted its request.
+        let deleted = match committed.events(Cursor::default(), 1).await {
+            Err(HistoryError::Compacted { through }) => through.index,
+            _ => 0,
+        };
+        let mut before = match position.after {
+            Some(Key::Archived(Reverse(end))) => end,
+            _ => oldest_end(state),
+        };
+        let mut scan = Self::default();
+        for _ in 0..SCAN_MAX / SCAN_BATCH {
+            let batch = committed.ended(tenant.cloned(), Some(before), SCAN_BATCH).await?;
+            for lease in batch.iter().filter(|lease| lease.lease.index > deleted) {
+                scan.add(lease, filter, position.boundary);
+            }
+            // No lease was requested after its end.
+            let is_in_range = |last: &&EndedLease| {
+                last.end.index > deleted && filter.query.since_ms.is_none_or(|since| last.ended_at.0 >= since)
+            };
+            scan.stopped = batch.get(SCAN_BATCH - 1).filter(is_in_range).map(|last| last.end);
+            // Only the first page counts.
+            let is_archived = |(key, _): &&(Key, LeaseId)| matches!(key, Key::Archived(_));
+            let is_full = position.counted.is_some() && scan.found.iter().filter(is_archived).count() > limit;
+            match scan.stopped {
+                Some(end) if !is_full => before = end,
+                _ => break,
+            }
+        }
+        Ok(scan)
+    }
+
+    fn add(&mut self, lease: &EndedLease, filter: &Filter<'_>, boundary: Cursor) {
+        if filter.passes_request(&lease.tenant, &lease.project, &lease.label, lease.requested_at) {
+            let key = match lease.end >= boundary {
+                true => Key::Recent(Reverse(lease.lease)),
+                false => Key::Archived(Reverse(lease.end)),
+            };
+            self.found.push((key, lease.lease));
+        }
+    }
+}

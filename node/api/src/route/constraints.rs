@@ -1,0 +1,210 @@
+//! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
+
+use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
+use holdfast_proto::condition::{PREFERRED_MAX, WEIGHT_MAX};
+use holdfast_proto::id::{ClusterId, Cursor, DeviceId, Digest, LeaseId, Name, NodeId, ReservationId, TokenId};
+use holdfast_proto::image::VARIANTS_MAX;
+use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, PATHS_MAX};
+use holdfast_proto::label::{LABELS_MAX, Label};
+use holdfast_proto::limits::{
+    CAP_MICROS_MAX, DEVICE_MILLI, DRAIN_MS_MAX, JOIN_TOKEN_MS_MAX, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX,
+    LEASE_DURATION_MS_MIN, REQUEST_MODELS_MAX, TENANT_LIMITS_MAX, TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
+};
+use holdfast_proto::node::NodeRole;
+use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
+use holdfast_proto::reservation::{WINDOW_MS_MAX, WINDOW_MS_MIN};
+use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX};
+use holdfast_proto::tariff::Tariff;
+use holdfast_proto::tenant::Role;
+use holdfast_proto::webhook::URL_BYTES_MAX;
+use serde::Serialize;
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+use super::parameter::{Kind, POSITION};
+use crate::lease::list::STATUSES;
+
+/// Schemas (space-separated), members (space-separated), and the keywords to add to each.
+type Rule = (&'static str, &'static str, Value);
+
+const ORDERS: &str = "LeaseOrder ReservationOrder";
+
+fn range(minimum: u64, maximum: impl Serialize) -> Value {
+    json!({ "minimum": minimum, "maximum": maximum })
+}
+
+fn named(name: &str) -> Value {
+    json!({ "$ref": format!("#/components/schemas/{name}") })
+}
+
+/// Free text: bounded, and without control characters.
+fn text() -> Value {
+    json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x1f\x7f-\x9f]*$" })
+}
+
+/// The literal numbers are private to the state machine; a test compares every range with its decisions.
+#[rustfmt::skip]
+fn lease_rules() -> Vec<Rule> {
+    let no_nul = json!({ "type": "string", "pattern": r"^[^\x00]*$" });
+    let weight = json!({ "type": "integer", "minimum": 1, "maximum": WEIGHT_MAX });
+    vec![
+        ("LeaseOrder ReservationOrder LeaseSize", "devices", range(1, LEASE_DEVICES_MAX)),
+        ("LeaseOrder", "devices_max nodes", range(1, LEASE_DEVICES_MAX)),
+        ("LeaseOrder", "share_milli", range(1, DEVICE_MILLI - 1)),
+        (ORDERS, "compute_capability_min", range(0, u16::MAX)),
+        (ORDERS, "cpu_milli_per_device", range(0, 1_000_000)),
+        (ORDERS, "memory_mib_per_device", range(0, 16 << 20)),
+        (ORDERS, "models zones", json!({ "maxItems": REQUEST_MODELS_MAX, "uniqueItems": true })),
+        (ORDERS, "labels", json!({ "maxItems": LABELS_MAX, "uniqueItems": true })),
+        (ORDERS, "device_ids", json!({ "maxItems": LEASE_DEVICES_MAX })),
+        (ORDERS, "prefer_models prefer_zones",
+            json!({ "maxProperties": PREFERRED_MAX, "propertyNames": named("Name"), "additionalProperties": weight })),
+        ("LeaseOrder", "duration_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
+        ("LeaseRenewal", "more_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
+        ("ReservationOrder", "duration_ms", range(WINDOW_MS_MIN, WINDOW_MS_MAX)),
+        ("LeaseOrder", "cap_micros", range(1, CAP_MICROS_MAX)),
+        ("LeaseOrder", "priority", range(0, u8::MAX)),
+        ("LeaseOrder", "grace_ms", range(0, 3_600_000)),
+        ("LeaseOrder", "retries", range(0, RETRIES_MAX)),
+        ("LeaseOrder", "keep_checkpoints_ms", range(0, RETENTION_MAX)),
+        ("LeaseOrder", "command", json!({ "minItems": 1, "maxItems": WORKLOAD_WORDS_MAX, "items": no_nul })),
+        ("LeaseOrder", "command", json!({ "prefixItems": [{ "type": "string", "pattern": r"^[^\x00]+$" }] })),
+        ("LeaseOrder", "environment", json!({ "propertyNames": { "pattern": r"^[^=\x00]+$" }, "additionalProperties": no_nul })),
+        ("LeaseOrder", "folder", json!({ "pattern": r"^/[^\x00]*$", "maxLength": TEXT_BYTES_MAX })),
+        ("LeaseOrder", "checkpoint_dir", text()),
+        ("LeaseView DrainLease", "status", json!({ "enum": STATUSES })),
+        ("Job", "inputs outputs volumes", json!({ "maxItems": PATHS_MAX })),
+        ("Job", "secrets", json!({ "maxItems": SECRETS_MAX, "items": Kind::Variable.schema() })),
+        ("Job", "sync_interval", range(1_000, 86_400_000)),
+        ("Job", "checkpoint_mirror", json!({ "pattern": "^s3://" })),
+        ("Input Output", "url", json!({ "pattern": "^s3://" })),
+        ("Input Output FileEntry", "path", json!({ "pattern": r"^[^/\x00][^\x00]*$" })),
+        ("Volume", "source", text()),
+        ("Volume", "target", json!({ "pattern": r"^/[^\x00-\x1f\x7f-\x9f]+$" })),
+        ("UploadOrder", "entries", json!({ "maxItems": FILES_MAX })),
+        ("FileEntry", "chunks", json!({ "items": { "allOf": [named("Chunk"), { "properties": { "bytes": range(1, CHUNK_BYTES) } }] } })),
+    ]
+}
+
+#[rustfmt::skip]
+fn cluster_rules() -> Vec<Rule> {
+    let mut rules = vec![
+        ("CordonOrder DrainOrder GradeOrder", "reason", text()),
+        ("DrainOrder", "deadline_ms", range(0, DRAIN_MS_MAX)),
+        ("NoteOrder", "subject", named("Name")),
+        ("NoteOrder", "text", text()),
+        ("PreemptionOrder", "run_ms", range(RUN_MS_MIN, RUN_MS_MAX)),
+        ("TariffView", "tariff", named("Tariff")),
+        ("Tariff", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
+        ("Tariff", "prices", json!({ "maxItems": 1_024 })),
+        ("Price", "micros_per_device_hour", range(0, 1_000_000_000_000_u64)),
+        ("LimitsOrder", "models", json!({ "maxProperties": TENANT_LIMITS_MAX, "propertyNames": named("Name") })),
+        ("LimitsOrder", "micros_per_hour_max", range(0, CAP_MICROS_MAX)),
+        ("LimitsOrder", "priority_max", range(0, u8::MAX)),
+        ("TokenOrder/oneOf/0", "role", named("NodeRole")),
+        ("TokenOrder/oneOf/0", "life_ms", range(1, JOIN_TOKEN_MS_MAX)),
+        ("TokenOrder/oneOf/1", "role", named("Role")),
+        ("TokenOrder/oneOf/1", "tenant project", named("Name")),
+        ("TokenOrder/oneOf/1", "note", text()),
+        ("SecretOrder", "value", json!({ "maxLength": SECRET_BYTES_MAX, "pattern": r"^[^\x00]*$" })),
+        ("ImageOrder", "variants", json!({ "maxItems": VARIANTS_MAX })),
+        ("Variant", "reference", json!({ "minLength": 1 })),
+        ("Variant", "reference", text()),
+        ("Variant", "compute_min compute_max cuda_min", range(0, u16::MAX)),
+        ("WebhookOrder", "url", json!({ "pattern": "^https?://[!-~]+$", "maxLength": URL_BYTES_MAX })),
+    ];
+    for member in ["from", "topic", "type", "lease", "tenant", "node"] {
+        rules.extend(Kind::of("/v1/subscriptions", member).map(|kind| ("SubscriptionOrder", member, kind.schema())));
+    }
+    rules
+}
+
+fn register<T: ToSchema>(schemas: &mut Value) -> &mut Value {
+    let mut parts = Vec::new();
+    T::schemas(&mut parts);
+    for (name, schema) in parts {
+        if schemas[&name].is_null() {
+            schemas[name] = json!(schema);
+        }
+    }
+    let schema = &mut schemas[T::name().as_ref()];
+    *schema = json!(T::schema());
+    schema
+}
+
+/// Refines `components/schemas`, and adds those that parameters and rules refer to.
+pub(super) fn apply(schemas: &mut Value) {
+    register::<Tariff>(schemas);
+    register::<NodeRole>(schemas);
+    register::<Role>(schemas);
+    register::<Name>(schemas);
+    let hex = |count: &str| format!("[0-9a-fA-F]{{{count}}}");
+    let uuid = ["8", "4", "4", "4", "12"].map(hex).join("-?");
+    let pattern = |schema: &mut Value, pattern: &str| schema["pattern"] = json!(format!("^{pattern}$"));
+    pattern(register::<LeaseId>(schemas), r"(lease-)?([0-9]{1,9}\.)?[0-9]{1,19}");
+    pattern(register::<ReservationId>(schemas), "(reservation-)?[0-9]{1,19}");
+    pattern(register::<NodeId>(schemas), &format!("n-{}", hex("1,16")));
+    pattern(register::<TokenId>(schemas), &format!("tok-{}", hex("1,16")));
+    pattern(register::<DeviceId>(schemas), &format!("(GPU-|MIG-)?{uuid}"));
+    pattern(register::<ClusterId>(schemas), &hex("32"));
+    pattern(register::<Digest>(schemas), &hex("64"));
+    pattern(register::<Cursor>(schemas), POSITION);
+    register::<Label>(schemas);
+    let name = schemas["Name"]["pattern"].as_str().unwrap_or("[^=]+");
+    let name = name.trim_start_matches('^').trim_end_matches('$').to_owned();
+    pattern(&mut schemas["Label"], &format!("({name})=({name})"));
+    schemas["LimitsOrder"]["minProperties"] = json!(1);
+    // utoipa omits this for the variants of a tagged enum.
+    for variant in schemas["TokenOrder"]["oneOf"].as_array_mut().into_iter().flatten() {
+        variant["additionalProperties"] = json!(false);
+    }
+    for (owners, members, keywords) in lease_rules().into_iter().chain(cluster_rules()) {
+        for (owner, member) in targets(owners, members) {
+            if let Some(schema) = schemas.pointer_mut(&format!("/{owner}/properties/{member}")) {
+                refine(schema, &keywords);
+            }
+        }
+    }
+}
+
+fn targets<'a>(owners: &'a str, members: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let owners = owners.split(' ');
+    owners.flat_map(move |owner| members.split(' ').map(move |member| (owner, member)))
+}
+
+fn refine(schema: &mut Value, keywords: &Value) {
+    let is_nullable = schema["type"]
+        .as_array()
+        .is_some_and(|types| types.contains(&json!("null")));
+    let Some(schema) = schema.as_object_mut() else { return };
+    if keywords["$ref"].is_string() {
+        schema.remove("type");
+        if is_nullable {
+            schema.insert("oneOf".to_owned(), json!([{ "type": "null" }, keywords]));
+            return;
+        }
+    }
+    let added = keywords
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| *key != "type");
+    schema.extend(added.map(|(key, value)| (key.clone(), value.clone())));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::route::openapi::served;
+
+    #[test]
+    fn every_rule_names_a_member_of_the_document() {
+        let document = served();
+        for (owners, members, _) in lease_rules().into_iter().chain(cluster_rules()) {
+            for (owner, member) in targets(owners, members) {
+                let pointer = format!("/components/schemas/{owner}/properties/{member}");
+                assert!(document.pointer(&pointer).is_some(), "{pointer}");
+            }
+        }
+    }
+}
