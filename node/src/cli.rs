@@ -27,12 +27,15 @@ pub mod interrupt;
 mod job;
 pub mod join;
 pub mod lease;
+mod leases;
 pub mod log;
 pub mod node;
+mod page;
 pub mod plan;
 mod port;
 pub mod price;
 pub mod queue;
+mod release;
 pub mod render;
 pub mod replay;
 pub mod reserve;
@@ -171,8 +174,8 @@ pub enum Command {
     /// Preview a lease's placement or what blocks it (dry run).
     Plan(plan::PlanArgs),
     /// List waiting leases in order, and recent tenant usage.
-    #[command(after_help = queue::QUEUE_HELP)]
-    Queue,
+    #[command(name = "queue", after_help = queue::QUEUE_HELP)]
+    ListQueue(queue::QueueArgs),
     /// Reserve GPUs for a time window.
     Reserve(reserve::ReserveArgs),
     /// List reservations.
@@ -180,14 +183,19 @@ pub enum Command {
     /// Cancel a reservation.
     Unreserve(reserve::UnreserveArgs),
     /// List leases.
-    Leases(show::LeasesArgs),
+    #[command(name = "leases", visible_aliases = ["ps", "ls"])]
+    ListLeases(leases::ListArgs),
     /// Show a lease's details.
     Show(show::ShowArgs),
     /// Print a lease's logs.
     Logs(log::LogsArgs),
-    /// End a lease and stop its workload.
-    Release(show::ShowArgs),
+    /// End leases and stop their workloads.
+    ///
+    /// Continues after a failure, and exits with the code of the first one.
+    #[command(name = "release", visible_alias = "cancel")]
+    ReleaseLeases(release::ReleaseArgs),
     /// Extend a lease.
+    #[command(visible_alias = "extend")]
     Renew(show::RenewArgs),
     /// Resize an elastic lease.
     #[command(after_help = show::RESIZE_HELP)]
@@ -248,6 +256,21 @@ pub enum Command {
     /// Run fault-injection tests (runs `holdfast-chaos`).
     #[command(disable_help_flag = true)]
     Chaos(PassedOn),
+    /// Print help for a command.
+    Help {
+        /// A command, such as `lease` or `token create`.
+        command: Vec<String>,
+    },
+    // The parser yields the variants above; these remain for programs that name them.
+    #[doc(hidden)]
+    #[command(skip)]
+    Leases(show::LeasesArgs),
+    #[doc(hidden)]
+    #[command(skip)]
+    Queue,
+    #[doc(hidden)]
+    #[command(skip)]
+    Release(show::ShowArgs),
 }
 
 /// Arguments that another part reads.
@@ -320,9 +343,9 @@ fn reads(command: &Command) -> bool {
         Command::Nodes
         | Command::Gpus
         | Command::Plan(_)
-        | Command::Queue
+        | Command::ListQueue(_)
         | Command::Reservations
-        | Command::Leases(_)
+        | Command::ListLeases(_)
         | Command::Show(_)
         | Command::Checkpoints(_)
         | Command::Checkpoint(CheckpointCommand::List(_) | CheckpointCommand::Download(_))
@@ -355,6 +378,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
             clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut text);
             done(console.print(&String::from_utf8_lossy(&text)))
         }
+        Command::Help { command } => Ok(run(help::arguments(&command)?, daemon, console)),
         remote => talk(remote, console),
     }
 }
@@ -391,14 +415,14 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Uncordon(args) => node::uncordon(args, client, console).await?,
         Command::Node(command) => node::node(command, client, console).await?,
         Command::Plan(args) => plan::plan(args, client, console).await?,
-        Command::Queue => queue::queue(client, console).await?,
+        Command::ListQueue(args) => queue::list(args, client, console).await?,
         Command::Reserve(args) => reserve::reserve(args, client, console).await?,
         Command::Reservations => reserve::reservations(client, console).await?,
         Command::Unreserve(args) => reserve::unreserve(args, client, console).await?,
-        Command::Leases(args) => show::leases(args, client, console).await?,
+        Command::ListLeases(args) => leases::list(args, client, console).await?,
         Command::Show(args) => show::show(args, client, console).await?,
         Command::Logs(args) => log::logs(args, client, console).await?,
-        Command::Release(args) => show::release(args, client, console).await?,
+        Command::ReleaseLeases(args) => return release::release(args, client, console).await,
         Command::Renew(args) => show::renew(args, client, console).await?,
         Command::Resize(args) => show::resize(args, client, console).await?,
         Command::Migrate(args) => failover::migrate(args, client, console).await?,

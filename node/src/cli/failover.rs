@@ -10,9 +10,9 @@ use reqwest::Method;
 use super::console::Console;
 use super::error::CliError;
 use super::event::Labels;
-use super::render;
 use super::show::ShowArgs;
 use super::which::{self, Which};
+use super::{page, render};
 
 /// A lease to move.
 #[derive(Debug, Args)]
@@ -30,8 +30,8 @@ pub struct TransfersArgs {
     /// Only those of this lease.
     #[arg(value_parser = which::parse)]
     lease: Option<Which>,
-    /// Maximum number of transfers to list.
-    #[arg(long, default_value_t = 20)]
+    /// Maximum number of transfers to list, or `all`.
+    #[arg(long, default_value_t = 20, value_parser = page::limit)]
     limit: u32,
 }
 
@@ -55,18 +55,27 @@ pub(super) async fn migrate(args: MigrateArgs, client: &Client, console: &mut Co
 }
 
 pub(super) async fn transfers(args: TransfersArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let mut path = format!("/v1/transfers?limit={}", args.limit);
-    if let Some(lease) = args.lease {
-        path += &format!("&lease={}", lease.find(client).await?);
-    }
-    let list: TransferList = client.get(&path).await?.body;
+    let query = match args.lease {
+        Some(lease) => page::parameter("lease", Some(lease.find(client).await?)),
+        None => String::new(),
+    };
+    let all = page::fetch(
+        client,
+        ("/v1/transfers", &query),
+        args.limit,
+        |list: &mut TransferList| &mut list.transfers,
+    )
+    .await?;
     let labels = Labels::fetch(client).await;
     let head = [
         "lease", "purpose", "from", "to", "path", "status", "size", "sent", "time", "note",
     ];
-    console.show(&list, |console, list| {
-        render::table(console.width, &head, list.transfers.iter().map(|one| row(one, &labels)))
-    })
+    let transfers = &all.list.transfers;
+    console.show(&all, |console, _| {
+        render::table(console.width, &head, transfers.iter().map(|one| row(one, &labels)))
+    })?;
+    page::report_rest(console, &all, transfers.len(), "transfers");
+    Ok(())
 }
 
 fn row(transfer: &Transfer, labels: &Labels) -> Vec<String> {

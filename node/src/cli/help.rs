@@ -1,8 +1,11 @@
 //! Groups the commands by task in `holdfast --help`.
 
+use std::ffi::OsString;
+
 use clap::{Command, CommandFactory};
 
 use super::Cli;
+use super::error::CliError;
 
 const GROUPS: [(&str, &str); 9] = [
     ("Run jobs", "run lease leases show logs why renew resize release"),
@@ -13,7 +16,7 @@ const GROUPS: [(&str, &str); 9] = [
         "gpus plan queue reserve reservations unreserve",
     ),
     ("Tenants and billing", "tenant token price bill"),
-    ("Set up a node", "doctor init join serve completions"),
+    ("Set up a node", "doctor init join serve completions help"),
     ("Operate the cluster", "cluster nodes node cordon uncordon"),
     (
         "Events",
@@ -29,12 +32,28 @@ pub(super) fn command() -> Command {
     for (heading, names) in GROUPS {
         list += &format!("\n{heading}:\n");
         for sub in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
-            list += &format!("  {:<15}{}\n", sub.get_name(), sub.get_about().unwrap_or_default());
+            list += &format!("  {:<15}{}", sub.get_name(), sub.get_about().unwrap_or_default());
+            let aliases: Vec<&str> = sub.get_visible_aliases().collect();
+            if !aliases.is_empty() {
+                list += &format!(" (also: {})", aliases.join(", "));
+            }
+            list.push('\n');
         }
     }
     command.help_template(format!(
         "{{about}}\n\nUsage: {{usage}}\n{list}\nOptions:\n{{options}}{{after-help}}"
     ))
+}
+
+/// Turns `help COMMAND` into `COMMAND --help`, which also reaches the commands that parse their own flags.
+pub(super) fn arguments(names: &[String]) -> Result<Vec<OsString>, CliError> {
+    let root = Cli::command();
+    names.iter().try_fold(&root, |parent, name| {
+        let unknown = || CliError::Usage(format!("unknown command `{}`; see `holdfast help`", names.join(" ")));
+        parent.find_subcommand(name).ok_or_else(unknown)
+    })?;
+    let words = ["holdfast"].into_iter().chain(names.iter().map(String::as_str));
+    Ok(words.chain(["--help"]).map(OsString::from).collect())
 }
 
 #[cfg(test)]

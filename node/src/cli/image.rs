@@ -1,9 +1,9 @@
 //! `holdfast image`: the catalog that `--image NAME` chooses from.
 
 use clap::{Args, Subcommand};
-use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{ImageList, ImageOrder};
+use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use holdfast_proto::image::{Variant, parse_version};
 use reqwest::Method;
@@ -109,7 +109,11 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
         count => format!("image {name} has {count} variants"),
     };
     let done: Applied = client
-        .command(Method::PUT, &format!("/v1/images/{name}"), &ImageOrder { variants })
+        .command(
+            Method::PUT,
+            &format!("/v1/images/{}", segment(name.as_str())),
+            &ImageOrder { variants },
+        )
         .await?
         .body;
     console.show(&done, |_, _| told)

@@ -1,11 +1,15 @@
 //! `holdfast queue`: who waits, in which order, and what tenants have had.
 
+use std::collections::BTreeSet;
+
+use clap::Args;
 use holdfast_client::Client;
 use holdfast_client::wire::queue::{QueueLease, QueueTenant, QueueView};
 use holdfast_proto::id::Name;
 
 use super::console::Console;
 use super::error::CliError;
+use super::page::{self, Filters, parameter};
 use super::render::{self, word};
 
 /// How the order comes about, for `--help`.
@@ -17,13 +21,47 @@ Usage has a half-life of six hours, and each device currently held counts as one
 Later leases backfill past one that does not fit, provided they do not delay it. \"starts by\" is shown for the first 32
 leases and assumes that all leases ahead use their full duration; most start sooner.";
 
-/// Shows the queue.
+const LIMIT_DEFAULT: u32 = 1_000;
+
+/// Which waiting leases to list.
+#[derive(Debug, Args)]
+pub struct QueueArgs {
+    /// Filter by tenant.
+    #[arg(long)]
+    tenant: Option<Name>,
+    /// Maximum number of leases to list, or `all`.
+    #[arg(long, default_value_t = LIMIT_DEFAULT, value_parser = page::limit)]
+    limit: u32,
+    #[command(flatten)]
+    filters: Filters,
+}
+
+/// Shows the head of the queue.
 ///
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn queue(client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let queue: QueueView = client.get("/v1/queue").await?.body;
-    console.show(&queue, |console, queue| {
+    let args = QueueArgs {
+        tenant: None,
+        limit: LIMIT_DEFAULT,
+        filters: Filters::default(),
+    };
+    list(args, client, console).await
+}
+
+pub(super) async fn list(args: QueueArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let query = parameter("tenant", args.tenant) + &args.filters.query(console);
+    let mut all = page::fetch(client, ("/v1/queue", &query), args.limit, |queue: &mut QueueView| {
+        &mut queue.leases
+    })
+    .await?;
+    page::require_filters(&all, &query)?;
+    // A lease whose place changed between two pages may be on both. An older node ignores the limit.
+    let mut seen = BTreeSet::new();
+    all.list.leases.retain(|lease| seen.insert(lease.lease));
+    all.list.leases.truncate(args.limit as usize);
+    console.show(&all, |console, all| {
+        let queue = &all.list;
         let mut text = match queue.leases.is_empty() {
             true => String::new(),
             false => {
@@ -48,7 +86,9 @@ pub async fn queue(client: &Client, console: &mut Console<'_>) -> Result<(), Cli
             text.push_str(&render::table(console.width, &head, queue.tenants.iter().map(share)));
         }
         text
-    })
+    })?;
+    page::report_rest(console, &all, all.list.leases.len(), "waiting leases");
+    Ok(())
 }
 
 fn row(lease: &QueueLease, console: &Console<'_>) -> Vec<String> {

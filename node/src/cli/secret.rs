@@ -3,9 +3,9 @@
 use std::io::{self, Read};
 
 use clap::{Args, Subcommand};
-use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{SecretList, SecretOrder};
+use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use holdfast_proto::setting::{SECRET_BYTES_MAX, is_variable_name};
 use reqwest::Method;
@@ -59,7 +59,10 @@ impl Owner {
                 "a secret's name must be a variable name, such as HF_TOKEN".to_owned(),
             ));
         }
-        let query = self.tenant.as_ref().map(|tenant| format!("?tenant={tenant}"));
+        let query = self
+            .tenant
+            .as_ref()
+            .map(|tenant| format!("?tenant={}", segment(tenant.as_str())));
         Ok(format!(
             "/v1/secrets{}{}",
             name.map(|name| format!("/{name}")).unwrap_or_default(),

@@ -6,17 +6,17 @@ use holdfast_client::Client;
 use holdfast_client::history::micros;
 use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::lease::{LeaseList, LeaseRenewal, LeaseSize, LeaseView, MemberView};
+use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView};
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
-use serde_json::json;
 
 use super::console::Console;
 use super::error::CliError;
 use super::render::{self, word};
 use super::resource::percent;
 use super::which::{self, Which};
+use super::{leases, page, release};
 
 /// Which leases.
 #[derive(Debug, Args)]
@@ -27,8 +27,8 @@ pub struct LeasesArgs {
     /// Filter by tenant.
     #[arg(long)]
     pub tenant: Option<Name>,
-    /// Maximum number of leases to list.
-    #[arg(long, default_value_t = 100)]
+    /// Maximum number of leases to list, or `all`.
+    #[arg(long, default_value_t = 100, value_parser = page::limit)]
     pub limit: u32,
 }
 
@@ -72,19 +72,7 @@ pub struct ResizeArgs {
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn leases(args: LeasesArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let tenant = args
-        .tenant
-        .map(|tenant| format!("&tenant={tenant}"))
-        .unwrap_or_default();
-    let list: LeaseList = client
-        .get(&format!("/v1/leases?ended={}&limit={}{tenant}", args.ended, args.limit))
-        .await?
-        .body;
-    console.show(&list, |console, list| table(console, &list.leases))?;
-    if list.leases.is_empty() && !args.ended {
-        console.tell("no active leases; `holdfast leases --ended` lists ended ones");
-    }
-    Ok(())
+    leases::list(args.into(), client, console).await
 }
 
 /// Leases, one a row.
@@ -97,12 +85,15 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
             asked(lease),
             places(lease),
             so_far(lease),
+            lease.label.as_ref().map(Name::to_string).unwrap_or_default(),
             render::command(&lease.command),
         ]
     });
     render::table(
         console.width,
-        &["lease", "tenant", "status", "devices", "on", "charged", "command"],
+        &[
+            "lease", "tenant", "status", "devices", "on", "charged", "name", "command",
+        ],
         rows,
     )
 }
@@ -123,13 +114,8 @@ pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) ->
 /// When the cluster cannot be asked, or says no.
 pub async fn release(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
-    let done: Applied = client
-        .command(Method::DELETE, &format!("/v1/leases/{lease}"), &json!({}))
-        .await?
-        .body;
-    console.show(&done, |_, _| {
-        format!("{lease} released; any running workload is being stopped, and time used is billed")
-    })
+    let done = release::request(lease, client).await?;
+    console.show(&done, |_, _| release::message(lease))
 }
 
 /// Asks for more time.

@@ -161,15 +161,12 @@ fn path(name: &Name, owner: Option<&Name>, rest: &str) -> String {
 
 /// The end of an address that names an owner.
 pub fn of(owner: Option<&Name>) -> String {
-    owner.map_or(String::new(), |owner| format!("?owner={owner}"))
+    owner.map_or(String::new(), |owner| format!("?owner={}", segment(owner.as_str())))
 }
 
 fn query(args: &SubscribeArgs) -> String {
-    let owner = args
-        .owner
-        .as_ref()
-        .map_or(String::new(), |owner| format!("&owner={owner}"));
-    format!("subscription={}{owner}", args.name)
+    let owner = super::page::parameter("owner", args.owner.as_ref());
+    format!("subscription={}{owner}", segment(args.name.as_str()))
 }
 
 async fn read_for_ever(

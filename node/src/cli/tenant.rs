@@ -1,10 +1,10 @@
 //! `holdfast tenant`: makes and lists tenants.
 
 use clap::{Args, Subcommand};
-use holdfast_client::Client;
 use holdfast_client::history::{allowance, micros};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::token::{LimitsOrder, TenantList, TenantOrder, TenantView};
+use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use reqwest::Method;
 
@@ -122,7 +122,11 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                 trusted,
             };
             let done: Applied = client
-                .command(Method::PUT, &format!("/v1/tenants/{tenant}"), &order)
+                .command(
+                    Method::PUT,
+                    &format!("/v1/tenants/{}", segment(tenant.as_str())),
+                    &order,
+                )
                 .await?
                 .body;
             console.show(&done, |_, _| match devices {
@@ -167,7 +171,11 @@ async fn limit(args: LimitArgs, client: &Client, console: &mut Console<'_>) -> R
         priority_max: args.priority.map(|Rank(most)| most),
     };
     let done: Applied = client
-        .command(Method::PUT, &format!("/v1/tenants/{tenant}/limits"), &order)
+        .command(
+            Method::PUT,
+            &format!("/v1/tenants/{}/limits", segment(tenant.as_str())),
+            &order,
+        )
         .await?
         .body;
     console.show(&done, |_, _| {

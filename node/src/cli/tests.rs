@@ -28,6 +28,7 @@ use super::error::{CliError, code};
 use super::run;
 use crate::config::Config;
 
+mod lists;
 mod placing;
 
 /// A command line that runs no node.

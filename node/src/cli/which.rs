@@ -2,14 +2,20 @@
 //!
 //! Used by every command about one lease. The one rule: a label that several live leases bear names none of them.
 
+use std::fmt;
+
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseList, LeaseView};
+use holdfast_client::wire::page::Page;
 use holdfast_proto::id::{LeaseId, Name};
 
 use super::error::CliError;
+use super::page::parameter;
 
-/// Leases looked through for a label.
-const LEASES_MAX: usize = 1_000;
+/// The largest page that a node returns.
+const PAGE_MAX: usize = 1_000;
+/// IDs that the error for an ambiguous name lists.
+const IDS_SHOWN: usize = 10;
 
 /// A lease as a person names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,18 +26,31 @@ pub enum Which {
     Label(Name),
 }
 
-/// Reads an id or a label. What begins like an id is one, so that a mistyped id is no label that nobody has.
+impl fmt::Display for Which {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id(id) => id.fmt(out),
+            Self::Label(label) => label.fmt(out),
+        }
+    }
+}
+
+/// Parses an ID or a name. A bare number is an ID, and `lease-12x` is a mistyped one.
 ///
 /// # Errors
 /// When it is neither.
 pub fn parse(text: &str) -> Result<Which, String> {
-    if text.starts_with("reservation-") {
+    let is_id_of = |prefix| {
+        let rest = text.strip_prefix(prefix);
+        rest.is_some_and(|rest: &str| rest.chars().next().is_none_or(|first| first.is_ascii_digit()))
+    };
+    if is_id_of("reservation-") {
         return Err(
             "expected a lease, not a reservation; for reservation charges, see `holdfast events --type reservation-charged`"
                 .to_owned(),
         );
     }
-    let like_an_id = text.starts_with("lease-") || text.starts_with(|c: char| c.is_ascii_digit());
+    let like_an_id = is_id_of("lease-") || text.bytes().all(|byte| byte.is_ascii_digit());
     match (text.parse::<LeaseId>(), text.parse::<Name>()) {
         (Ok(id), _) => Ok(Which::Id(id)),
         (Err(_), Ok(label)) if !like_an_id => Ok(Which::Label(label)),
@@ -54,9 +73,14 @@ impl Which {
             [one] => return Ok(one.id),
             [] => {}
             several => {
-                let ids: Vec<String> = several.iter().map(|lease| lease.id.to_string()).collect();
+                let ids: Vec<String> = several
+                    .iter()
+                    .take(IDS_SHOWN)
+                    .map(|lease| lease.id.to_string())
+                    .collect();
+                let more = if several.len() > IDS_SHOWN { " and more" } else { "" };
                 let told = format!(
-                    "several active leases are named {label}: {}; specify one by ID",
+                    "several active leases are named {label}: {}{more}; specify one by ID",
                     ids.join(", ")
                 );
                 return Err(CliError::LeaseUnknown(told));
@@ -68,9 +92,35 @@ impl Which {
     }
 }
 
+/// The first page of leases with this name that is not empty.
 async fn labelled(label: &Name, ended: bool, client: &Client) -> Result<Vec<LeaseView>, CliError> {
-    let path = format!("/v1/leases?ended={ended}&limit={LEASES_MAX}");
-    let mut leases = client.get::<LeaseList>(&path).await?.body.leases;
+    let (name, mut cursor) = (parameter("name", Some(label)), None);
+    loop {
+        let path = format!(
+            "/v1/leases?ended={ended}&limit={PAGE_MAX}{name}{}",
+            parameter("cursor", cursor)
+        );
+        let page = client.get(&path).await?.body;
+        match matches(page, label, ended)? {
+            (leases, Some(next)) if leases.is_empty() => cursor = Some(next),
+            (leases, _) => return Ok(leases),
+        }
+    }
+}
+
+/// The leases of a page that have this name, and the next cursor. An older node ignores the filter and returns its newest leases.
+pub(super) fn matches(
+    page: Page<LeaseList>,
+    label: &Name,
+    ended: bool,
+) -> Result<(Vec<LeaseView>, Option<String>), CliError> {
+    let mut leases = page.list.leases;
+    // A live lease beyond such a page may have the name too, so no answer is safe.
+    if page.total.is_none() && leases.len() >= PAGE_MAX && !ended {
+        return Err(CliError::LeaseUnknown(format!(
+            "the node runs a version that cannot look up {label} among {PAGE_MAX} or more leases; specify the lease by ID"
+        )));
+    }
     leases.retain(|lease| lease.label.as_ref() == Some(label));
-    Ok(leases)
+    Ok((leases, page.next))
 }

@@ -1,0 +1,75 @@
+//! `holdfast release`.
+
+use clap::Args;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::id::LeaseId;
+use reqwest::Method;
+use serde_json::json;
+
+use super::console::Console;
+use super::error::{CliError, code};
+use super::show::{self, ShowArgs};
+use super::which::{self, Which};
+
+/// The leases to release.
+#[derive(Debug, Args)]
+pub struct ReleaseArgs {
+    /// Lease IDs, such as lease-12, or names set with `lease --name`.
+    #[arg(value_name = "LEASE", value_parser = which::parse, required = true)]
+    leases: Vec<Which>,
+}
+
+/// Releases every lease that it can, and returns the exit code of the first failure.
+pub(super) async fn release(args: ReleaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    if let [lease] = &args.leases[..] {
+        show::release(ShowArgs { lease: lease.clone() }, client, console).await?;
+        return Ok(code::DONE);
+    }
+    // Look all names up first: a release changes what a name refers to.
+    let mut found: Vec<Result<LeaseId, CliError>> = Vec::new();
+    for which in &args.leases {
+        match which.find(client).await {
+            Err(error) if is_unreachable(&error) => return Err(error),
+            result => found.push(result),
+        }
+    }
+    let (mut seen, mut failure) = (std::collections::BTreeSet::new(), None);
+    for (which, found) in args.leases.iter().zip(found) {
+        let released = match found {
+            Ok(lease) if !seen.insert(lease) => continue,
+            Ok(lease) => request(lease, client).await.map(|done| (lease, done)),
+            Err(error) => Err(error),
+        };
+        match released {
+            Ok((lease, done)) => {
+                console.show(&json!({ "lease": lease, "index": done.index }), |_, _| message(lease))?
+            }
+            Err(error) if is_unreachable(&error) => return Err(error),
+            Err(error) => {
+                failure = failure.or(Some(error.exit_code()));
+                let mut line = error.json();
+                line["lease"] = json!(which.to_string());
+                match console.json {
+                    true => console.print_json(&line)?,
+                    false => console.tell(&format!("holdfast: cannot release {which}: {}", error.told())),
+                }
+            }
+        }
+    }
+    Ok(failure.unwrap_or(code::DONE))
+}
+
+/// Each further request would wait for the same timeout.
+fn is_unreachable(error: &CliError) -> bool {
+    matches!(error, CliError::Client(ClientError::Unreachable { .. }))
+}
+
+pub(super) async fn request(lease: LeaseId, client: &Client) -> Result<Applied, CliError> {
+    let path = format!("/v1/leases/{lease}");
+    Ok(client.command(Method::DELETE, &path, &json!({})).await?.body)
+}
+
+pub(super) fn message(lease: LeaseId) -> String {
+    format!("{lease} released; any running workload is being stopped, and time used is billed")
+}
