@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::Condition;
-use holdfast_proto::id::{Epoch, LeaseId};
-use holdfast_proto::lease::Plan;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{Epoch, LeaseId, TenantId};
+use holdfast_proto::lease::{Plan, ResourceRequest};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
@@ -22,6 +23,10 @@ use crate::{BETWEEN_TRIES_MAX, PLANNED_MAX, Scheduler};
 const PAUSE_MS_PER_THOUSAND: u64 = 50;
 /// Time between scans of an unchanged state, in which backoffs expire and reservations begin.
 const IDLE_PAUSE_MS: u64 = 5_000;
+/// Leases that one step classifies. Skipping a lease is not free, and a step holds a thread that also serves requests.
+const VISITS_MAX: usize = 16_384;
+/// Blocked classes that a step compares leases with directly, which is much cheaper than serialising them.
+const COMPARED_MAX: usize = 32;
 
 /// The scan in progress, and when the next may start.
 #[derive(Debug, Default)]
@@ -103,8 +108,11 @@ impl Scheduler {
     /// The next leases that fit on the snapshot, within the planning budget of one step.
     fn candidates(&mut self, scan: &mut Scan, now_ms: u64, stamp: Timestamp) -> Vec<LeaseId> {
         let (mut found, mut plans) = (Vec::new(), 0);
+        let mut compared = Vec::new();
+        let left = scan.queue.len().saturating_sub(VISITS_MAX);
         scan.board.between_tries = 0;
         while plans < PLANNED_MAX
+            && scan.queue.len() > left
             && scan.board.between_tries < BETWEEN_TRIES_MAX
             && let Some(id) = scan.queue.pop_front()
         {
@@ -112,8 +120,21 @@ impl Scheduler {
                 continue;
             };
             let class = equivalence_class(&scan.state, lease);
-            let shortest = class.as_ref().and_then(|class| scan.blocked.get(class));
-            if shortest.is_some_and(|shortest| *shortest <= lease.duration) || self.held_back(now_ms, id) {
+            let blocks =
+                |(other, shortest): &(Class<'_>, Span)| *shortest <= lease.duration && Some(other) == class.as_ref();
+            if compared.iter().any(blocks) {
+                continue;
+            }
+            // Serialised, so that every field of a request and its conditions is covered.
+            let key = class.as_ref().and_then(|class| serde_json::to_vec(class).ok());
+            let shortest = key.as_ref().and_then(|key| scan.blocked.get(key));
+            if let Some(shortest) = shortest.filter(|shortest| **shortest <= lease.duration) {
+                if compared.len() < COMPARED_MAX {
+                    compared.extend(class.map(|class| (class, *shortest)));
+                }
+                continue;
+            }
+            if self.held_back(now_ms, id) {
                 continue;
             }
             plans += 1;
@@ -126,16 +147,24 @@ impl Scheduler {
                 scan.planner
                     .commit(now_ms, &mut scan.board, &scan.state, lease, allocations);
                 found.push(id);
-            } else if let Some(class) = class {
-                scan.blocked.insert(class, lease.duration);
+            } else if let Some(key) = key {
+                scan.blocked.insert(key, lease.duration);
             }
         }
         found
     }
 }
 
+type Class<'a> = (
+    &'a ResourceRequest,
+    Vec<&'a Condition>,
+    &'a Fields,
+    Option<&'a TenantId>,
+    (u32, Plan, Span),
+);
+
 /// Everything except the duration that decides whether a lease fits. `None` once it has been placed: its history counts too.
-fn equivalence_class(state: &State, lease: &Lease) -> Option<Vec<u8>> {
+fn equivalence_class<'a>(state: &'a State, lease: &'a Lease) -> Option<Class<'a>> {
     if lease.epoch > Epoch(0) {
         return None;
     }
@@ -149,13 +178,11 @@ fn equivalence_class(state: &State, lease: &Lease) -> Option<Vec<u8>> {
     let fields = state.lease_fields(lease.id());
     // Which nodes can run a container depends on the tenant.
     let contained_tenant = Some(&requested.tenant).filter(|_| state.is_contained(state.needs_of(lease)));
-    // Serialised, so that every field of a request and its conditions is covered.
-    serde_json::to_vec(&(
+    Some((
         &requested.request,
         conditions,
         fields,
         limited_tenant.or(contained_tenant),
         terms,
     ))
-    .ok()
 }
