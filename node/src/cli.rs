@@ -261,14 +261,13 @@ pub enum Command {
         /// A command, such as `lease` or `token create`.
         command: Vec<String>,
     },
-    // The parser yields the variants above; these remain for programs that name them.
-    #[doc(hidden)]
+    /// Kept for programs that name it; the parser yields [`Command::ListLeases`].
     #[command(skip)]
     Leases(show::LeasesArgs),
-    #[doc(hidden)]
+    /// Kept for programs that name it; the parser yields [`Command::ListQueue`].
     #[command(skip)]
     Queue,
-    #[doc(hidden)]
+    /// Kept for programs that name it; the parser yields [`Command::ReleaseLeases`].
     #[command(skip)]
     Release(show::ShowArgs),
 }
