@@ -1,18 +1,26 @@
 //! Foundations that the daemon and its clients share.
 //!
 //! [`env`](mod@env) is the only source of time and randomness, so that the simulator can replace both. [`identity`] holds the
-//! cluster CA, node certificates and the data directory; [`bearer`] and [`join`] are the access and join tokens. The other
-//! modules parse and format durations, times, errors and metrics.
+//! cluster CA, node certificates and the data directory; [`bearer`] and [`join`] are the access and join tokens. [`gpus`],
+//! [`duration`], [`moment`], [`size`] and [`money`] each hold the one parser for a kind of typed value, and [`text`] and
+//! [`document`] read the files that people save. The other modules format errors and metrics.
 
 pub mod bearer;
+pub mod decimal;
+pub mod document;
 pub mod duration;
 pub mod env;
 pub mod error;
 pub mod exposition;
+pub mod gpus;
 pub mod identity;
 pub mod interrupt;
 pub mod join;
 pub mod moment;
+pub mod money;
+#[cfg(test)]
+mod properties;
+pub mod size;
 #[doc(hidden)]
 pub mod testing;
 pub mod text;

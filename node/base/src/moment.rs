@@ -1,8 +1,8 @@
-//! Points in time as people write them: `now`, `2h`, `18:00`, `2027-01-15 18:00`, or with an offset.
+//! Points in time as people write them: `now`, `2h`, `18:00`, `6pm`, `2027-01-15 18:00`, or with an offset.
 
 use holdfast_proto::time::Span;
 use jiff::Timestamp;
-use jiff::civil::{DateTime, Time};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 
 use crate::duration;
@@ -25,18 +25,74 @@ pub enum Moment {
 /// # Errors
 /// A text that says what is right.
 pub fn parse(text: &str) -> Result<Moment, String> {
-    if text == "now" {
+    let text = text.trim();
+    if text.eq_ignore_ascii_case("now") {
         return Ok(Moment::After(Span(0)));
     }
-    let after = duration::parse(text).map(Moment::After).ok();
+    // Only with units: here, 01:30:00 is a time of day.
+    let after = duration::with_units(text).map(Moment::After).ok();
     let exact = || text.parse().map(Moment::At).ok();
     let civil = || text.parse().map(Moment::On).ok().filter(|_| text.contains('-'));
     let next = || text.parse().map(Moment::Next).ok().filter(|_| text.contains(':'));
-    after.or_else(exact).or_else(civil).or_else(next).ok_or_else(|| {
-        "expected now, a duration such as 2h, a time such as 18:00 or '2027-01-15 18:00', or an RFC 3339 time such as \
-         2027-01-15T18:00:00Z"
-            .to_owned()
+    let informal = || informal(&text.to_ascii_lowercase());
+    after.or_else(exact).or_else(civil).or_else(next).or_else(informal).ok_or_else(|| {
+        format!(
+            "{}expected now, a duration such as 2h, a time such as 18:00, 6pm or '2027-01-15 18:00', or an RFC 3339 time \
+             such as 2027-01-15T18:00:00Z",
+            ambiguity(text)
+        )
     })
+}
+
+fn ambiguity(text: &str) -> &'static str {
+    let first = text.split(' ').next().unwrap_or_default();
+    match numbers(first, &['/', '-', '.']).as_deref() {
+        Some([_]) if first == text => "a number alone is ambiguous: it could be an hour or a delay; ",
+        Some([1..=31, 1..=31, _]) => "the order of day and month is ambiguous: write the year first; ",
+        _ => "",
+    }
+}
+
+/// Parses `6pm`, `9:30`, `2026/12/26 18:00` or `2026-12-26 6:30 pm utc`.
+fn informal(text: &str) -> Option<Moment> {
+    if let Some(time) = time_of_day(text) {
+        return Some(Moment::Next(time));
+    }
+    let local = text.strip_suffix("utc").unwrap_or(text).trim_end();
+    let (date, time) = local.split_once([' ', 't']).unwrap_or((local, "0:00"));
+    let [year @ 1000..=9999, month, day] = numbers(date, &['/', '-', '.'])?[..] else {
+        return None;
+    };
+    let date = Date::new(year, month.try_into().ok()?, day.try_into().ok()?).ok()?;
+    let at = date.to_datetime(time_of_day(time.trim_start())?);
+    match local == text {
+        true => Some(Moment::On(at)),
+        false => TimeZone::UTC.to_timestamp(at).ok().map(Moment::At),
+    }
+}
+
+fn time_of_day(text: &str) -> Option<Time> {
+    let (clock, half) = match (text, text.strip_suffix("am"), text.strip_suffix("pm")) {
+        ("noon", ..) => ("12:00", None),
+        ("midnight", ..) => ("0:00", None),
+        (_, Some(clock), _) => (clock, Some(0)),
+        (_, _, Some(clock)) => (clock, Some(12)),
+        _ => (text, None),
+    };
+    let fields = numbers(clock.trim_end(), &[':'])?;
+    let hour = match (half, &fields[..]) {
+        (Some(half), [hour @ 1..=12, ..]) => hour % 12 + half,
+        (None, [hour, _, ..]) => *hour,
+        _ => return None,
+    };
+    let field = |at: usize| i8::try_from(fields.get(at).copied().unwrap_or(0)).ok();
+    let time = Time::new(hour.try_into().ok()?, field(1)?, field(2)?, 0);
+    time.ok().filter(|_| fields.len() <= 3)
+}
+
+fn numbers(text: &str, separators: &[char]) -> Option<Vec<i16>> {
+    let number = |digits: &str| digits.parse().ok().filter(|_| !digits.starts_with(['+', '-']));
+    text.split(separators).map(number).collect()
 }
 
 impl Moment {
@@ -100,6 +156,19 @@ mod tests {
             ("2027-01-15 10:00", 3_600_000),
             ("2027-01-15T10:00:00Z", 7_200_000),
             ("2027-01-15T10:00:00+02:00", 0),
+            ("NOW", 0),
+            ("1.5h", 5_400_000),
+            ("09:30:00", 1_800_000),
+            ("9:30", 1_800_000),
+            ("6pm", 32_400_000),
+            ("6:30 PM", 34_200_000),
+            ("12pm", 10_800_000),
+            ("noon", 10_800_000),
+            ("12am", 54_000_000),
+            ("2027/01/15 18:00", 32_400_000),
+            ("2027/1/16", 54_000_000),
+            ("2027-01-15 6pm", 32_400_000),
+            ("2027-01-15 10:00 UTC", 7_200_000),
         ] {
             let moment = parse(text).unwrap();
             assert_eq!(moment.ms(now_ms, &zone), Some(now_ms + after_ms), "{text}");
@@ -113,7 +182,22 @@ mod tests {
         ] {
             assert_eq!(parse(text).unwrap().past_ms(now_ms, &zone), now_ms - ago_ms, "{text}");
         }
-        for text in ["", "18", "soon", "25:00", "2027-13-01 10:00", "-2h", "18:00\u{1b}"] {
+        for text in ["18", "01/02/2027", "1.2.27 18:00"] {
+            assert!(parse(text).unwrap_err().contains("ambiguous"), "{text}");
+        }
+        for text in [
+            "",
+            "13pm",
+            "0am",
+            "2027-01",
+            "12-20",
+            "2027/02/30",
+            "soon",
+            "25:00",
+            "2027-13-01 10:00",
+            "-2h",
+            "18:00\u{1b}",
+        ] {
             assert!(parse(text).unwrap_err().contains("such as 18:00"), "{text:?}");
         }
     }
