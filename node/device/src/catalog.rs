@@ -3,12 +3,14 @@
 //! The command line and the API parse requests with it, the simulator makes cards from it, and `init` takes the first
 //! prices from it. The rule kept here: a model has one name; every alias and every driver string leads to it.
 
+mod alias;
 mod product;
 
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tariff::{Price, Tariff};
 
+pub use self::alias::resolve;
 pub use self::product::{is_instance, model_of};
 
 /// How the cards of one machine reach each other.
@@ -263,7 +265,10 @@ fn tflops(gflops: u32) -> String {
 pub fn fast_enough(accepted: &[Name], gflops_min: u32) -> Result<Vec<Name>, TooSlow> {
     let mut known: Vec<&'static GpuModel> = match accepted {
         [] => MODELS.iter().filter(|model| !model.instance).collect(),
-        accepted => accepted.iter().filter_map(|name| find(name.as_str()).ok()).collect(),
+        accepted => accepted
+            .iter()
+            .filter_map(|name| find(resolve(name, &[]).as_str()).ok())
+            .collect(),
     };
     if accepted.is_empty() {
         known.sort_by_key(|model| model.micros_per_hour);

@@ -14,6 +14,7 @@ use crate::{DeviceEvent, DeviceProbe, DeviceSample};
 #[serde(deny_unknown_fields)]
 pub struct Declaration {
     /// Their model, as leases and prices name it.
+    #[serde(deserialize_with = "holdfast_base::gpus::deserialize_model")]
     pub model: Name,
     /// What they are.
     pub kind: DeviceKind,

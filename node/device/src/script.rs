@@ -135,14 +135,7 @@ fn parse_cue(line: &str) -> Result<Cue, String> {
 }
 
 fn parse_time(text: &str) -> Option<u64> {
-    let text = text.trim_start_matches('+');
-    let Some((whole, rest)) = text.split_once('.') else {
-        return Some(duration::parse(text).ok()?.0);
-    };
-    // 1.5s is 15s / 10.
-    let decimals = rest.trim_end_matches(char::is_alphabetic);
-    format!("{whole}{decimals}").parse::<u64>().ok()?;
-    Some(duration::parse(&format!("{whole}{rest}")).ok()?.0 / 10_u64.checked_pow(decimals.len() as u32)?)
+    Some(duration::parse(text.trim_start_matches('+')).ok()?.0)
 }
 
 fn parse_action(action: &str, value: Option<&str>) -> Result<Action, String> {

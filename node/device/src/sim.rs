@@ -9,8 +9,9 @@ mod gpu;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use holdfast_base::gpus;
 use holdfast_proto::device::{Device, DeviceKind};
-use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_proto::id::{DeviceId, Name, NodeId};
 use holdfast_proto::limits::NODE_DEVICES_MAX;
 
 use self::gpu::Card;
@@ -18,7 +19,7 @@ use crate::catalog::{Fabric, GpuModel, UnknownModel};
 use crate::script::{Action, Script};
 use crate::{DeviceEvent, DeviceProbe, DeviceSample, catalog};
 
-/// Which cards to simulate: `8xa100`, or `8xh100,2xrtx4090`. A model alone is one card.
+/// Which cards to simulate: `8xa100`, `A100:8`, or `8xh100,2xrtx4090`. A model alone is one card.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimSpec {
     /// Counts and models, in the order of the slots.
@@ -47,7 +48,8 @@ impl FromStr for SimSpec {
         let mut total = 0_u64;
         for part in text.split(',').map(str::trim) {
             let (count, name) = split_count(part).ok_or_else(|| SimSpecError::Count(shown(part)))?;
-            let model = catalog::find(name)?;
+            let usual = gpus::model(name).map(|typed| catalog::resolve(&typed, &[]));
+            let model = catalog::find(usual.as_ref().map_or(name, Name::as_str))?;
             total += u64::from(count);
             groups.push((count, model));
         }
@@ -58,15 +60,12 @@ impl FromStr for SimSpec {
     }
 }
 
-/// Splits `8xa100` into 8 and `a100`; a bare model counts once.
+/// A model alone counts once.
 fn split_count(part: &str) -> Option<(u32, &str)> {
-    let digits = part.bytes().take_while(u8::is_ascii_digit).count();
-    let (count, rest) = part.split_at(digits);
-    let Some(name) = rest.strip_prefix(['x', 'X', '×']) else {
-        return (!part.is_empty()).then_some((1, part));
-    };
-    let count = count.parse().ok().filter(|count| *count > 0)?;
-    Some((count, name))
+    match gpus::split_count(part) {
+        (Some(count), name) => Some((count.parse().ok().filter(|count| *count > 0)?, name)),
+        (None, name) => (!name.is_empty()).then_some((1, name)),
+    }
 }
 
 fn shown(text: &str) -> String {

@@ -19,6 +19,9 @@ fn specifications_read_as_counts_and_models() {
     };
     assert_eq!(counts("8xa100"), [(8, "a100")]);
     assert_eq!(counts("8xh100,2xRTX4090"), [(8, "h100"), (2, "rtx4090")]);
+    assert_eq!(counts("H100:8, 2 X RTX 4090"), [(8, "h100"), (2, "rtx4090")]);
+    assert_eq!(counts("1xNVIDIA A100-SXM4-80GB"), [(1, "a100")]);
+    assert_eq!(counts("A100-80GB:1g.10gb:7"), [(7, "a100-1g-10gb")]);
     assert_eq!(counts("h200"), [(1, "h200")]);
     assert_eq!(counts("4090"), [(1, "rtx4090")]);
     assert_eq!(counts("2×4090"), [(2, "rtx4090")]);

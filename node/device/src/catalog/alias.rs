@@ -1,0 +1,96 @@
+//! Finds the model that a typed name means in a cluster.
+
+use holdfast_proto::id::Name;
+
+use super::{MODELS, find, model_of, plain};
+
+/// Only NVIDIA's product names start so, and nodes report those in the catalog's style.
+const BRANDS: [&str; 5] = ["nvidia-", "geforce-", "tesla-", "rtx-", "gtx-"];
+
+/// Returns the model that `typed` means where nodes have the models `present`: `4090` and `rtx-4090` mean `rtx4090`.
+///
+/// A name that a node has always means itself, because an operator may declare devices under any name.
+pub fn resolve(typed: &Name, present: &[Name]) -> Name {
+    if present.contains(typed) {
+        return typed.clone();
+    }
+    let usual = usual(typed);
+    if present.contains(&usual) {
+        return usual;
+    }
+    let wanted = key(&usual);
+    let mut alike = present.iter().filter(|model| key(&self::usual(model)) == wanted);
+    match (alike.next(), alike.next()) {
+        (Some(only), None) => only.clone(),
+        _ => usual,
+    }
+}
+
+/// The name under which a node would report this product.
+fn usual(typed: &Name) -> Name {
+    if MODELS.iter().any(|model| model.name == typed.as_str()) {
+        return typed.clone();
+    }
+    let mut words: Vec<&str> = typed.as_str().split('-').collect();
+    let is_slices = |word: &&str| matches!(word.as_bytes(), [b'1'..=b'8', b'g']);
+    if words.iter().any(is_slices) {
+        words.retain(|word| *word != "mig");
+    }
+    let profile = words.iter().position(is_slices);
+    let product = words[..profile.unwrap_or(words.len())].concat();
+    if find(&product).is_err() && !BRANDS.iter().any(|brand| typed.as_str().starts_with(brand)) {
+        return typed.clone();
+    }
+    if let Some(at) = profile {
+        words.insert(at, "mig");
+    }
+    model_of(&words.join(" "), 0)
+}
+
+/// Ignores hyphens and the series, so that `4070ti` finds `rtx4070-ti`.
+fn key(model: &Name) -> String {
+    plain(model.as_str().trim_start_matches("rtx"))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_base::gpus::model;
+
+    use super::*;
+
+    fn resolved(typed: &str, present: &[&str]) -> String {
+        let present: Vec<Name> = present.iter().map(|name| name.parse().unwrap()).collect();
+        resolve(&model(typed).unwrap(), &present).to_string()
+    }
+
+    #[test]
+    fn every_spelling_in_the_catalog_resolves_to_its_model() {
+        for known in MODELS {
+            for spelling in [known.name, known.driver_name].iter().chain(known.aliases) {
+                assert_eq!(resolved(spelling, &[]), known.name, "{spelling}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_name_means_what_the_nodes_call_that_product() {
+        for (typed, present, meant) in [
+            ("RTX 4090", &["rtx4090", "rtx4090-48gb"][..], "rtx4090"),
+            ("RTX 4090 48GB", &["rtx4090", "rtx4090-48gb"], "rtx4090-48gb"),
+            ("A100-80GB", &["a100-40gb"], "a100"),
+            ("A100-80GB:1g.10gb", &[], "a100-1g-10gb"),
+            ("H100 PCIe:1g.10gb+me", &[], "h100-pcie-1g-10gb-me"),
+            ("NVIDIA GeForce RTX 4070 Ti", &[], "rtx4070-ti"),
+            ("4070Ti", &["rtx4070", "rtx4070-ti"], "rtx4070-ti"),
+            ("4090", &["4090", "rtx4090"], "4090"),
+            ("RTX 4090", &["4090"], "4090"),
+            ("U 250", &["u250"], "u250"),
+            ("u250", &["u-250", "u2-50"], "u250"),
+            ("a100-mig", &["a100"], "a100-mig"),
+            ("gpu-x", &[], "gpu-x"),
+            ("h1000", &["h100"], "h1000"),
+        ] {
+            assert_eq!(resolved(typed, present), meant, "{typed}");
+        }
+    }
+}
