@@ -1,5 +1,7 @@
 //! Translates a JSON lease request into a command.
 
+pub(crate) mod alias;
+
 use std::collections::BTreeMap;
 
 use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE};

@@ -24,7 +24,7 @@ use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Posted;
+use crate::order::alias::Resolved;
 use crate::order::{conditions, resources, tenant_of};
 use crate::problem::Failure;
 use crate::read::fresh;
@@ -44,7 +44,7 @@ const LABELS_TOLD_MAX: usize = 16;
 pub async fn quote(
     State(api): State<Api>,
     caller: Caller,
-    Posted(order): Posted<LeaseOrder>,
+    Resolved(order): Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
     tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;

@@ -1,0 +1,117 @@
+//! Resolves the model names in a request, such as `RTX 4090`, to those that the nodes report.
+//!
+//! This happens before a command is proposed, so the log holds only resolved names and no rule depends on the catalog.
+
+use std::collections::BTreeMap;
+
+use axum::extract::{FromRequest, Request};
+use holdfast_client::wire::cluster::TariffView;
+use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::reservation::ReservationOrder;
+use holdfast_client::wire::token::LimitsOrder;
+use holdfast_device::catalog::resolve;
+use holdfast_proto::id::Name;
+use holdfast_proto::tariff::Price;
+use holdfast_storage::machine::state::State as Machine;
+use serde::de::DeserializeOwned;
+
+use crate::Api;
+use crate::body::Posted;
+use crate::problem::Failure;
+
+/// Bound the work for one request. The state machine rejects longer lists anyway.
+const MODELS_MAX: usize = holdfast_proto::limits::TENANT_LIMITS_MAX;
+const PRICES_MAX: usize = 1_024;
+
+/// A JSON body with its models resolved.
+pub struct Resolved<T>(pub T);
+
+/// A request that names models.
+pub trait NamesModels {
+    /// Replaces each with the cluster's name for it.
+    fn resolve(&mut self, state: &Machine);
+}
+
+impl<T: DeserializeOwned + NamesModels> FromRequest<Api> for Resolved<T> {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
+        let Posted(mut body) = Posted::<T>::from_request(request, api).await?;
+        body.resolve(&api.parts().committed.state());
+        Ok(Self(body))
+    }
+}
+
+impl NamesModels for LeaseOrder {
+    fn resolve(&mut self, state: &Machine) {
+        list(&mut self.models, state);
+        keys(&mut self.prefer_models, state);
+    }
+}
+
+impl NamesModels for ReservationOrder {
+    fn resolve(&mut self, state: &Machine) {
+        list(&mut self.models, state);
+        keys(&mut self.prefer_models, state);
+    }
+}
+
+impl NamesModels for LimitsOrder {
+    fn resolve(&mut self, state: &Machine) {
+        // A limit that was stored under an alias must stay removable.
+        let removed: Vec<_> = self
+            .models
+            .clone()
+            .into_iter()
+            .filter(|(_, most)| most.is_none())
+            .collect();
+        keys(&mut self.models, state);
+        self.models.extend(removed);
+    }
+}
+
+impl NamesModels for TariffView {
+    /// Clients send back the tariff that they read. Its entries keep their names, and yield to a new one under an alias.
+    fn resolve(&mut self, state: &Machine) {
+        let prices = &mut self.tariff.prices;
+        if prices.len() > PRICES_MAX {
+            return;
+        }
+        let exists = |price: &Price| state.price(state.cluster.tariff, &price.model, price.plan).is_some();
+        let (mut kept, mut added): (Vec<_>, Vec<_>) = prices.drain(..).partition(exists);
+        let present = state.models();
+        for price in &mut added {
+            let meant = resolve(&price.model, &present);
+            if meant != price.model {
+                kept.retain(|old| (&old.model, old.plan) != (&meant, price.plan));
+                price.model = meant;
+            }
+        }
+        *prices = [kept, added].concat();
+        prices.sort_by(|a, b| (&a.model, a.plan).cmp(&(&b.model, b.plan)));
+    }
+}
+
+fn list(models: &mut Vec<Name>, state: &Machine) {
+    if (1..=MODELS_MAX).contains(&models.len()) {
+        let present = state.models();
+        for typed in std::mem::take(models) {
+            let meant = resolve(&typed, &present);
+            if !models.contains(&meant) {
+                models.push(meant);
+            }
+        }
+    }
+}
+
+/// An alias overrides an entry under the resolved name, such as one that `--work` adds.
+fn keys<T>(by_model: &mut BTreeMap<Name, T>, state: &Machine) {
+    if (1..=MODELS_MAX).contains(&by_model.len()) {
+        let present = state.models();
+        for typed in by_model.keys().cloned().collect::<Vec<_>>() {
+            if let Some(value) = by_model.remove(&typed) {
+                by_model.insert(resolve(&typed, &present), value);
+            }
+        }
+    }
+}
