@@ -13,16 +13,18 @@ pub(crate) mod redact;
 pub mod ring;
 pub mod stream;
 
+use std::sync::Arc;
+
 use axum::extract::{Query, State};
 use axum::http::header::ACCEPT;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use holdfast_client::wire::event::{CloudEvent, EventPage};
+use holdfast_client::wire::event::{CloudEvent, CloudEventRef, EventPage, source};
 use holdfast_client::wire::problem::code;
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::Cursor;
 use holdfast_storage::machine::state::{State as Machine, Subscribed};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use self::filter::{Filter, Wishes};
 use self::stream::Form;
@@ -37,6 +39,17 @@ const PAGE_MAX: usize = 1_000;
 /// Most events looked at for one page, so that a filter that lets nothing through still ends.
 const PAGE_SCAN_MAX: usize = 20_000;
 
+/// Ends the URL of a webhook whose receiver wants strict CloudEvents. HTTP never sends a fragment.
+pub(crate) const STRICT_FRAGMENT: &str = "#strict";
+
+/// An [`EventPage`] in either form.
+#[derive(Serialize)]
+struct Page<'a> {
+    events: Vec<CloudEventRef<'a>>,
+    next: Cursor,
+    end: bool,
+}
+
 /// Where to begin, and in which form.
 #[derive(Debug, Default, Deserialize)]
 pub struct EventQuery {
@@ -48,6 +61,8 @@ pub struct EventQuery {
     subscription: Option<String>,
     owner: Option<String>,
     version: Option<u32>,
+    #[serde(default)]
+    strict: bool,
 }
 
 /// Reads events strictly after a position: as a stream, or with `limit` as a page.
@@ -71,6 +86,7 @@ pub struct EventQuery {
         ("tenant" = Option<String>, Query, description = "Filter by tenant"),
         ("node" = Option<String>, Query, description = "Filter by node"),
         ("version" = Option<u32>, Query, description = "Cluster version whose events the reader understands; 8 when absent. Newer types are omitted unless named in `type`"),
+        ("strict" = Option<bool>, Query, description = "Conform strictly to CloudEvents 1.0: `dataschema` is an absolute URI, and `timems` is omitted"),
         ("Last-Event-ID" = Option<String>, Header, description = "Position from which to resume an interrupted stream")),
     responses((status = 200, description = "Events: a stream by default, NDJSON if accepted, or a page with `limit`", content(
         (EventPage = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson")))))]
@@ -108,7 +124,7 @@ pub async fn asked(
     wishes: &Wishes,
 ) -> Result<(Filter, Cursor), Failure> {
     let mut beginning = Beginning::new(resumed, query)?;
-    let filter = match &query.subscription {
+    let mut filter = match &query.subscription {
         None => Filter::new(caller, wishes)?,
         Some(name) => {
             let subscribed = subscribed(api, &caller, name, query, wishes).await?;
@@ -118,6 +134,7 @@ pub async fn asked(
             Filter::of_subscription(caller, &subscribed.filter)
         }
     };
+    filter.strict = query.strict;
     check_cluster(api, query.cluster.as_deref())?;
     if let Beginning::After(after) = beginning {
         check_past(api, after).await?;
@@ -240,31 +257,35 @@ async fn page(
 ) -> Result<Response, Failure> {
     let limit = limit.clamp(1, PAGE_MAX);
     let committed = &api.parts().committed;
-    let mut page = EventPage {
+    let (source, mut passed) = (source(reading.state.cluster.id), Vec::new());
+    let mut page = Page {
         events: Vec::new(),
         next: after,
         end: false,
     };
     let mut looked_at = 0;
-    while page.events.len() < limit && looked_at < PAGE_SCAN_MAX {
+    while passed.len() < limit && looked_at < PAGE_SCAN_MAX {
         let records = committed.events(page.next, PAGE_MAX).await?;
         page.end = records.is_empty();
         if page.end {
             break;
         }
         for record in &records {
-            if page.events.len() == limit {
+            if passed.len() == limit {
                 break;
             }
             looked_at += 1;
             page.next = record.cursor;
             if filter.passes(&reading.state, record) {
                 let redacted = redact::redacted(record, Some(filter.caller()));
-                page.events
-                    .push(present(&reading.state, redacted.as_ref().unwrap_or(record)));
+                passed.push(redacted.map_or_else(|| record.clone(), Arc::new));
             }
         }
     }
+    let shown = passed
+        .iter()
+        .map(|record| CloudEventRef::of(&source, record).strict(filter.strict));
+    page.events.extend(shown);
     Ok(reading.answer(&page))
 }
 

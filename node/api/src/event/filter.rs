@@ -58,6 +58,8 @@ pub struct Filter {
     tags: Option<BTreeSet<u16>>,
     /// Newer events are omitted unless named by type: the reader could not decode them.
     reader_version: u32,
+    /// The reader wants JSON that conforms strictly to CloudEvents.
+    pub(super) strict: bool,
 }
 
 impl Filter {
@@ -87,6 +89,7 @@ impl Filter {
             passed: BTreeSet::new(),
             tags: None,
             reader_version: version::READER_DEFAULT,
+            strict: false,
             caller,
         };
         filter.with_tags()

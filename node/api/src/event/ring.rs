@@ -26,7 +26,8 @@ pub struct Line {
     /// The event.
     pub record: Arc<EventRecord>,
     source: Arc<str>,
-    json: OnceLock<Bytes>,
+    /// The default form, and the strict one.
+    json: [OnceLock<Bytes>; 2],
     frame: OnceLock<Bytes>,
 }
 
@@ -35,7 +36,7 @@ impl Line {
         Self {
             record,
             source,
-            json: OnceLock::new(),
+            json: Default::default(),
             frame: OnceLock::new(),
         }
     }
@@ -48,8 +49,12 @@ impl Line {
 
     /// Its JSON, as CloudEvents have it.
     pub fn json(&self) -> &Bytes {
-        self.json.get_or_init(|| {
-            let event = CloudEventRef::of(&self.source, &self.record);
+        self.json_as(false)
+    }
+
+    pub(super) fn json_as(&self, strict: bool) -> &Bytes {
+        self.json[usize::from(strict)].get_or_init(|| {
+            let event = CloudEventRef::of(&self.source, &self.record).strict(strict);
             serde_json::to_vec(&event).unwrap_or_default().into()
         })
     }

@@ -147,8 +147,11 @@ fn quiet(clock: &dyn Clock, told_ms: u64) -> Duration {
 
 impl Form {
     /// Writes events that belong together; none when there is none.
-    fn write<'a>(self, lines: impl Iterator<Item = &'a Line> + Clone) -> Option<Bytes> {
-        let bytes = lines.clone().map(|line| self.bytes_of(line).len() + FRAME_BYTES).sum();
+    fn write<'a>(self, lines: impl Iterator<Item = &'a Line> + Clone, strict: bool) -> Option<Bytes> {
+        let bytes = lines
+            .clone()
+            .map(|line| self.bytes_of(line, strict).len() + FRAME_BYTES)
+            .sum();
         if bytes == 0 {
             return None;
         }
@@ -162,15 +165,15 @@ impl Form {
             if self == Self::ServerSent {
                 text.extend_from_slice(format!("id: {}\ndata: ", line.record.cursor).as_bytes());
             }
-            text.extend_from_slice(line.json());
+            text.extend_from_slice(line.json_as(strict));
             text.extend_from_slice(if self == Self::ServerSent { b"\n\n" } else { b"\n" });
         }
         Some(text.into())
     }
 
-    fn bytes_of(self, line: &Line) -> &Bytes {
+    fn bytes_of(self, line: &Line, strict: bool) -> &Bytes {
         match self {
-            Self::ServerSent | Self::Lines => line.json(),
+            Self::ServerSent | Self::Lines => line.json_as(strict),
             Self::Frames => line.frame(),
         }
     }
@@ -288,7 +291,7 @@ impl Feed {
                 passed.push(line.shown_to(self.filter.caller()));
             }
         }
-        let bytes = self.form.write(passed.iter().map(Arc::as_ref));
+        let bytes = self.form.write(passed.iter().map(Arc::as_ref), self.filter.strict);
         let any = bytes.is_some();
         if let Some(bytes) = bytes {
             self.send(Piece { bytes, _place: place }).await?;

@@ -103,11 +103,12 @@ pub struct CloudEventRef<'a> {
     subject: Option<String>,
     time: String,
     datacontenttype: &'static str,
-    #[serde(serialize_with = "as_schema_path")]
-    dataschema: &'static str,
+    /// The URI's scheme, and the event's name.
+    #[serde(serialize_with = "as_schema")]
+    dataschema: (&'static str, &'static str),
     topic: &'static str,
-    #[serde(rename = "timems")]
-    time_ms: u64,
+    #[serde(rename = "timems", skip_serializing_if = "Option::is_none")]
+    time_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     request: Option<RequestId>,
     data: &'a Event,
@@ -125,12 +126,25 @@ impl<'a> CloudEventRef<'a> {
             subject: subject(&record.event),
             time: rfc3339(record.at.0),
             datacontenttype: "application/json",
-            dataschema: name,
+            dataschema: ("", name),
             topic: record.event.topic().name(),
-            time_ms: record.at.0,
+            time_ms: Some(record.at.0),
             request: record.request.map(|key| key.id),
             data: &record.event,
         }
+    }
+
+    /// If `strict`, conforms to the CloudEvents type system, in which `dataschema` is an absolute URI and an integer has 32 bits.
+    ///
+    /// That cannot be the only form: existing readers need `timems` as a number, and append `dataschema` to a node's address.
+    #[must_use]
+    pub fn strict(mut self, strict: bool) -> Self {
+        if strict {
+            // No host, so that an event is the same from every node.
+            self.dataschema.0 = "holdfast:";
+            self.time_ms = None;
+        }
+        self
     }
 }
 
@@ -138,8 +152,8 @@ fn as_kind<S: Serializer>(name: &&'static str, to: S) -> Result<S::Ok, S::Error>
     to.collect_str(&format_args!("holdfast.{name}"))
 }
 
-fn as_schema_path<S: Serializer>(name: &&'static str, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(&format_args!("/v1/schemas/{name}"))
+fn as_schema<S: Serializer>((scheme, name): &(&'static str, &'static str), to: S) -> Result<S::Ok, S::Error> {
+    to.collect_str(&format_args!("{scheme}/v1/schemas/{name}"))
 }
 
 /// What stands for a cluster as the source of its events.
