@@ -20,7 +20,7 @@ use super::render;
 /// The formats, for `--help`.
 const REPLAY_HELP: &str = "\
 Nodes and requests are CSV files. gpu_milli is the requested fraction of each GPU in thousandths; gpu_spec lists the
-acceptable models, separated by |:
+acceptable models, separated by |. Any letter case, quotes, semicolons, tabs and a title above the header are accepted:
 
   sn,cpu_milli,memory_mib,gpu,model         name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec
   n1,64000,262144,8,A100                    p1,4000,16384,1,1000,A100|V100
@@ -75,6 +75,12 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
     };
     let mut inventory = Inventory::read(&args.nodes).map_err(usage)?;
     let trace = Trace::read(&args.pods, &mut inventory).map_err(usage)?;
+    for absent in inventory.absent_models() {
+        console.tell(&format!(
+            "warning: no node has {absent}, which {} asks for",
+            args.pods.display()
+        ));
+    }
     if let Some(load) = args.churn {
         return churned(&args, load, &inventory, &trace, console);
     }

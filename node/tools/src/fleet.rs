@@ -85,7 +85,7 @@ pub fn slot_of(device: DeviceId) -> u16 {
 /// # Errors
 /// When it is no name.
 pub fn model_name(listed: &str) -> Result<Name, ParseIdError> {
-    listed.to_ascii_lowercase().parse()
+    holdfast_base::gpus::model(listed).or_else(|_| listed.parse())
 }
 
 impl Host {

@@ -3,9 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use csv::{ReaderBuilder, StringRecord, Trim};
+use holdfast_base::text;
 
 /// Largest file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 30;
+
+/// Lines searched for the header; more than any spreadsheet's title takes.
+const TITLE_LINES_MAX: usize = 50;
+
+/// The last wins a tie.
+const DELIMITERS: [u8; 3] = [b'\t', b';', b','];
 
 /// What is wrong with a file.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +55,8 @@ pub struct Table {
     text: String,
     delimiter: u8,
     columns: Vec<String>,
+    /// The byte offset of the header in `text`.
+    header: usize,
     /// The fields of all rows, in one allocation.
     fields: StringRecord,
     /// The byte offset of each row in `text`.
@@ -74,23 +83,48 @@ pub fn read(path: &Path) -> Result<String, TableError> {
         return Err(TableError::TooLarge { path: at(), bytes });
     }
     let bytes = std::fs::read(path).map_err(|cause| TableError::Read { path: at(), cause })?;
-    Ok(holdfast_base::text::decode(&bytes)
-        .trim_start_matches('\u{feff}')
-        .to_owned())
+    Ok(text::with_lf(text::decode(&bytes).trim_start_matches('\u{feff}')))
 }
 
-/// Returns a reader that yields the header as a record, and the delimiter that the header uses most.
-pub(crate) fn reader(text: &str) -> (csv::Reader<&[u8]>, u8) {
-    let header = text.trim_start().lines().next().unwrap_or_default();
+/// Returns a reader that has skipped any title and yields the header as a record, and the header's delimiter.
+///
+/// The header is the first line that names two of the `expected` columns, or else the first line.
+pub(crate) fn reader<'a>(text: &'a str, expected: &[&str]) -> (csv::Reader<&'a [u8]>, u8) {
+    let is_header = |line: &str| {
+        let titles = line.split(DELIMITERS.map(char::from));
+        titles
+            .filter(|title| expected.iter().any(|name| is_column(title, name)))
+            .count()
+            >= 2
+    };
+    let mut lines = text.split_inclusive('\n').take(TITLE_LINES_MAX + 1);
+    let title: usize = lines
+        .position(is_header)
+        .map_or(0, |at| text.split_inclusive('\n').take(at).map(str::len).sum());
+    let header = text[title..].trim_start().lines().next().unwrap_or_default();
     let uses = |delimiter: &u8| header.matches(char::from(*delimiter)).count();
-    let delimiter = [b'\t', b';', b','].into_iter().max_by_key(uses).unwrap_or(b',');
+    let delimiter = DELIMITERS.into_iter().max_by_key(uses).unwrap_or(b',');
     let mut builder = ReaderBuilder::new();
     builder
         .delimiter(delimiter)
         .has_headers(false)
         .flexible(true)
         .trim(Trim::All);
-    (builder.from_reader(text.as_bytes()), delimiter)
+    let mut reader = builder.from_reader(text.as_bytes());
+    // Read rather than cut off, so that positions stay those of the file.
+    let titles = text[..title].trim_end().len() as u64;
+    while reader.position().byte() < titles && reader.read_record(&mut StringRecord::new()).unwrap_or(false) {}
+    (reader, delimiter)
+}
+
+/// Whether a header's field names a column, in any letter case and with any separators: `CPU Milli` is `cpu_milli`.
+pub(crate) fn is_column(title: &str, name: &str) -> bool {
+    fn letters(text: &str) -> impl Iterator<Item = char> {
+        text.chars()
+            .filter(|letter| letter.is_alphanumeric())
+            .map(|letter| letter.to_ascii_lowercase())
+    }
+    letters(title).eq(letters(name))
 }
 
 impl Table {
@@ -99,16 +133,22 @@ impl Table {
     /// # Errors
     /// When it cannot be read, is malformed or has no rows.
     pub fn open(path: &Path) -> Result<Self, TableError> {
-        Self::of(path, read(path)?)
+        Self::open_with(path, &[])
     }
 
-    fn of(path: &Path, text: String) -> Result<Self, TableError> {
-        let (mut reader, delimiter) = reader(&text);
+    /// Reads a file that may have a title above the header with the `expected` columns.
+    pub(crate) fn open_with(path: &Path, expected: &[&str]) -> Result<Self, TableError> {
+        Self::of(path, read(path)?, expected)
+    }
+
+    fn of(path: &Path, text: String, expected: &[&str]) -> Result<Self, TableError> {
+        let (mut reader, delimiter) = reader(&text, expected);
         let mut table = Self {
             path: path.to_owned(),
             text: text.clone(),
             delimiter,
             columns: Vec::new(),
+            header: 0,
             fields: StringRecord::new(),
             offsets: Vec::new(),
         };
@@ -127,8 +167,9 @@ impl Table {
                 continue;
             } else if needs == 0 {
                 table.columns = record.iter().map(str::to_owned).collect();
-            } else if has == needs {
-                table.fields.extend(&record);
+                table.header = offset;
+            } else if has >= needs && record.iter().skip(needs).all(str::is_empty) {
+                table.fields.extend(record.iter().take(needs));
                 table.offsets.push(offset);
             } else {
                 return Err(table.wrong_field(offset, needs, format!("{has} fields, the header has {needs}")));
@@ -147,13 +188,15 @@ impl Table {
     /// When there is none of that name.
     pub fn column(&self, name: &str) -> Result<usize, TableError> {
         let missing = || format!("no column {name}; found {}", self.columns.join(", "));
-        self.find(name).ok_or_else(|| self.wrong(1, 1, missing()))
+        self.find(name)
+            .ok_or_else(|| self.wrong_field(self.header, 0, missing()))
     }
 
     /// The place of a column that need not be there.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
-        self.columns.iter().position(|column| column.eq_ignore_ascii_case(name))
+        let exact = self.columns.iter().position(|column| column.eq_ignore_ascii_case(name));
+        exact.or_else(|| self.columns.iter().position(|column| is_column(column, name)))
     }
 
     /// The lines after the header; empty ones are left out.
@@ -198,8 +241,17 @@ impl<'a> Row<'a> {
         let number = integer(self.text(column)).filter(|number| range.contains(number));
         let what = || {
             let (name, shown) = (&self.table.columns[column], shown(self.text(column)));
+            let bare = self
+                .text(column)
+                .replace([',', '.', '\'', ' ', '\u{a0}', '\u{202f}'], "");
+            let separated = integer(self.text(column)).is_none() && bare.parse::<u64>().is_ok();
+            let hint = if separated {
+                ", without decimals or thousands separators"
+            } else {
+                ""
+            };
             format!(
-                "{name} is {shown}, expected an integer from {} to {}",
+                "{name} is {shown}, expected an integer from {} to {}{hint}",
                 range.start(),
                 range.end()
             )
@@ -238,7 +290,7 @@ mod tests {
     use super::*;
 
     fn wrong(text: &str) -> String {
-        let table = Table::of(Path::new("t.csv"), text.to_owned());
+        let table = Table::of(Path::new("t.csv"), text.to_owned(), &[]);
         let numbers = |table: Table| -> Result<(), TableError> {
             let column = table.column("n")?;
             for row in table.rows() {
@@ -262,7 +314,7 @@ mod tests {
             "A;N\nx,y; 2",
             "\na\tn\nx,y\t2\n",
         ] {
-            let table = Table::of(Path::new("t.csv"), text.to_owned()).unwrap();
+            let table = Table::of(Path::new("t.csv"), text.to_owned(), &[]).unwrap();
             let rows = table
                 .rows()
                 .flatten()
@@ -281,6 +333,10 @@ mod tests {
             (
                 "a,n\nü,3\n\nü,10\n",
                 "t.csv:4:3: n is `10`, expected an integer from 1 to 9",
+            ),
+            (
+                "a;n\n1;1,000\n",
+                "t.csv:2:3: n is `1,000`, expected an integer from 1 to 9, without decimals or thousands separators",
             ),
             ("a,n\n1\n", "t.csv:2:2: 1 fields, the header has 2"),
             ("a,n\n1,2,3\n", "t.csv:2:5: 3 fields, the header has 2"),

@@ -6,6 +6,8 @@
 
 use std::path::Path;
 
+use holdfast_base::gpus;
+use holdfast_device::catalog;
 use holdfast_scheduler::pack::{Group, Kind, Models, Request, WHOLE};
 
 use crate::table::{Row, Table, TableError, shown};
@@ -56,7 +58,7 @@ impl Inventory {
     /// # Errors
     /// When it cannot be read or holds a mistake.
     pub fn read(path: &Path) -> Result<Self, TableError> {
-        let table = Table::open(path)?;
+        let table = Table::open_with(path, &["sn", "cpu_milli", "memory_mib", "gpu", "model"])?;
         let mut inventory = Self::default();
         let mut last = None;
         let mut milli = 0_u64;
@@ -101,12 +103,44 @@ impl Inventory {
     }
 
     fn model(&mut self, row: &Row<'_>, column: usize, name: &str) -> Result<u8, TableError> {
-        let at = self.models.iter().position(|known| known == name).unwrap_or_else(|| {
+        let at = self.find(name).unwrap_or_else(|| {
             self.models.push(name.to_owned());
             self.models.len() - 1
         });
         let number = u8::try_from(at).ok().filter(|_| at < MODELS_MAX);
         number.ok_or_else(|| row.wrong(column, format!("more than {MODELS_MAX} models")))
+    }
+
+    fn find(&self, name: &str) -> Option<usize> {
+        self.models.iter().position(|known| known.eq_ignore_ascii_case(name))
+    }
+
+    /// The nodes' spelling of a model that a request names, such as `RTX4090` for `RTX 4090`.
+    fn spelling(&self, name: &str) -> String {
+        let resolved = || {
+            let names: Vec<_> = self.models.iter().map(|known| gpus::model(known).ok()).collect();
+            let present: Vec<_> = names.iter().flatten().cloned().collect();
+            let meant = catalog::resolve(&gpus::model(name).ok()?, &present);
+            names.iter().position(|known| known.as_ref() == Some(&meant))
+        };
+        self.find(name)
+            .or_else(resolved)
+            .map_or(name, |at| &self.models[at])
+            .to_owned()
+    }
+
+    /// Models that requests name and no node has.
+    pub fn absent_models(&self) -> impl Iterator<Item = &str> {
+        let has = |at: usize| {
+            self.nodes
+                .iter()
+                .any(|node| node.devices > 0 && usize::from(node.model) == at)
+        };
+        self.models
+            .iter()
+            .enumerate()
+            .filter(move |(at, _)| !has(*at))
+            .map(|(_, name)| name.as_str())
     }
 
     /// Milli of all devices.
@@ -141,7 +175,7 @@ impl Trace {
     /// # Errors
     /// When it cannot be read or holds a mistake.
     pub fn read(path: &Path, inventory: &mut Inventory) -> Result<Self, TableError> {
-        let table = Table::open(path)?;
+        let table = Table::open_with(path, &["cpu_milli", "memory_mib", "num_gpu", "gpu_milli"])?;
         let times = table.find("creation_time").zip(table.find("deletion_time"));
         let mut trace = Self::default();
         for row in table.rows() {
@@ -165,11 +199,11 @@ fn request(table: &Table, row: &Row<'_>, inventory: &mut Inventory) -> Result<Re
         .find("gpu_spec")
         .filter(|column| devices > 0 && !row.text(*column).is_empty())
     {
-        for name in row.text(column).split('|') {
+        for name in row.text(column).split('|').map(str::trim) {
             if name.is_empty() {
                 return Err(row.wrong(column, "empty model name"));
             }
-            models.0 |= 1 << inventory.model(row, column, name)?;
+            models.0 |= 1 << inventory.model(row, column, &inventory.spelling(name))?;
         }
     }
     Ok(Request {
@@ -200,3 +234,6 @@ fn narrow(row: &Row<'_>, column: usize) -> Result<u32, TableError> {
     let number = row.number(column, 0..=u64::from(u32::MAX))?;
     Ok(u32::try_from(number).unwrap_or(u32::MAX))
 }
+
+#[cfg(test)]
+mod tests;

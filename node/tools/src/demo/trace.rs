@@ -200,11 +200,14 @@ fn devices_of(placement: &Value) -> Vec<String> {
 
 /// Reads the first `count` arrivals that ask for a card and have both times, in order of arrival.
 fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
-    let records = table::reader(text).0.into_records().flatten();
+    let records = table::reader(text, &["num_gpu", "creation_time", "deletion_time"])
+        .0
+        .into_records()
+        .flatten();
     let mut records = records.filter(|record| !record.iter().all(str::is_empty));
     let header = records.next().ok_or("the file is empty")?;
     let column = |name: &str| {
-        let found = header.iter().position(|title| title.eq_ignore_ascii_case(name));
+        let found = header.iter().position(|title| table::is_column(title, name));
         found.ok_or_else(|| format!("the header has no column {name}"))
     };
     let (cards, created, deleted) = (column("num_gpu")?, column("creation_time")?, column("deletion_time")?);
