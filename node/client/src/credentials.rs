@@ -9,6 +9,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use holdfast_base::bearer::Bearer;
+use holdfast_base::document;
 use holdfast_base::identity::ca::fingerprint;
 use holdfast_base::identity::certificate::cluster_of_authority;
 use holdfast_base::identity::pem;
@@ -18,7 +19,8 @@ use holdfast_proto::id::ClusterId;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use toml::Spanned;
 
 /// Why there are no credentials to use.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +35,7 @@ pub enum CredentialsError {
     /// There is no home folder to look in.
     #[error("cannot locate credentials: none of HOLDFAST_CONFIG, XDG_CONFIG_HOME and HOME is set")]
     NoFolder,
-    /// The file cannot be read.
+    /// The file cannot be read, or has a mistake, whose line and key the source names.
     #[error("cannot read {path:?}")]
     Read {
         /// The file.
@@ -59,7 +61,7 @@ pub enum CredentialsError {
         /// Its mode.
         mode: u32,
     },
-    /// The file is not one.
+    /// The file is empty.
     #[error("{path:?} is not a credentials file; `holdfast init` writes it")]
     Malformed {
         /// The file.
@@ -95,15 +97,14 @@ pub struct Credentials {
     pub cluster: ClusterId,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
     cluster: ClusterId,
     addresses: Vec<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
-    ca_fingerprint: String,
-    ca: String,
+    token: Option<Spanned<String>>,
+    ca_fingerprint: Spanned<String>,
+    ca: Spanned<String>,
 }
 
 /// What the environment or flags say; anything here overrides the file.
@@ -190,20 +191,40 @@ impl Credentials {
                 mode,
             });
         }
-        let text = Secret::new(std::fs::read_to_string(path).map_err(failed)?);
-        let malformed = || CredentialsError::Malformed { path: path.to_owned() };
-        let file: File = toml::from_str(text.expose()).map_err(|_| malformed())?;
-        let authority = CertificateDer::from_pem_slice(file.ca.as_bytes()).map_err(|_| malformed())?;
-        if fingerprint(&authority).map(hex::encode).ok().as_ref() != Some(&file.ca_fingerprint) {
-            return Err(malformed());
+        let bytes = Secret::new(std::fs::read(path).map_err(failed)?);
+        if bytes.expose().trim_ascii().is_empty() {
+            return Err(CredentialsError::Malformed { path: path.to_owned() });
         }
-        let bearer = file.token.map(|text| text.parse()).transpose()?;
-        Ok(Some(Self {
-            addresses: file.addresses,
-            bearer,
+        let parsed = Self::parse(bytes.expose());
+        parsed
+            .map(Some)
+            .map_err(|error| failed(io::Error::new(io::ErrorKind::InvalidData, error)))
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Self, document::Error> {
+        let text = Secret::new(document::decode(bytes)?);
+        let file: File = document::from_toml(bytes).map_err(document::Error::without_value)?;
+        let at = |value: &Spanned<String>, what: &str| document::Error::at(text.expose(), value.span().start, what);
+        // An editor may have indented the certificate.
+        let lines: Vec<&str> = file.ca.get_ref().lines().map(str::trim).collect();
+        let authority = CertificateDer::from_pem_slice(lines.join("\n").as_bytes());
+        let authority = authority.map_err(|_| at(&file.ca, "expected a certificate in PEM form"))?;
+        let actual = fingerprint(&authority).map_err(|_| at(&file.ca, "the certificate is damaged"))?;
+        if !hex::encode(actual).eq_ignore_ascii_case(file.ca_fingerprint.get_ref().trim()) {
+            return Err(at(&file.ca_fingerprint, "does not match the certificate in `ca`"));
+        }
+        let bearer = |token: &Spanned<String>| {
+            token
+                .get_ref()
+                .parse::<Bearer>()
+                .map_err(|error| at(token, &error.to_string()))
+        };
+        Ok(Self {
+            bearer: file.token.as_ref().map(bearer).transpose()?,
+            addresses: file.addresses.iter().map(|address| address.trim().to_owned()).collect(),
             authority,
             cluster: file.cluster,
-        }))
+        })
     }
 
     /// Writes the file: under another name first, so that a crash leaves the old one or the new one.
@@ -215,14 +236,7 @@ impl Credentials {
             path: path.to_owned(),
             source,
         };
-        let file = File {
-            cluster: self.cluster,
-            addresses: self.addresses.clone(),
-            token: self.bearer.as_ref().map(|bearer| bearer.reveal().expose().clone()),
-            ca_fingerprint: fingerprint(&self.authority).map(hex::encode).unwrap_or_default(),
-            ca: pem(&self.authority),
-        };
-        let text = Secret::new(rendered(&file));
+        let text = Secret::new(rendered(self));
         if let Some(folder) = path.parent() {
             std::fs::create_dir_all(folder).map_err(failed)?;
         }
@@ -277,18 +291,18 @@ impl Credentials {
 }
 
 /// TOML of the file, written by hand: the values are hexadecimal, `host:port` and PEM.
-fn rendered(file: &File) -> String {
+fn rendered(file: &Credentials) -> String {
     let addresses: Vec<String> = file.addresses.iter().map(|address| format!("{address:?}")).collect();
     let token = file
-        .token
+        .bearer
         .as_ref()
-        .map(|token| format!("token = \"{token}\"\n"))
+        .map(|bearer| format!("token = \"{}\"\n", bearer.reveal().expose()))
         .unwrap_or_default();
     format!(
         "# Whoever can read this file can act as its owner.\ncluster = \"{}\"\naddresses = [{}]\n{token}ca_fingerprint = \"{}\"\nca = '''\n{}'''\n",
         file.cluster,
         addresses.join(", "),
-        file.ca_fingerprint,
-        file.ca
+        fingerprint(&file.authority).map(hex::encode).unwrap_or_default(),
+        pem(&file.authority)
     )
 }
