@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use holdfast_base::document;
 use holdfast_proto::id::Digest;
 use holdfast_storage::disk::{Disk, DiskFile};
 use serde::{Deserialize, Serialize};
@@ -131,7 +132,8 @@ impl Manifest {
         if bytes.len() as u64 > MANIFEST_BYTES_MAX {
             return Err(ManifestError::TooLarge);
         }
-        let manifest: Self = serde_json::from_slice(bytes).map_err(ManifestError::Malformed)?;
+        let manifest: Self =
+            document::from_json(bytes).map_err(|error| ManifestError::Malformed(serde::de::Error::custom(error)))?;
         manifest.check()?;
         Ok(manifest)
     }

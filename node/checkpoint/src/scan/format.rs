@@ -136,5 +136,9 @@ pub(super) fn declared_ranks(file: &dyn DiskFile, stat: &Stat) -> Option<u32> {
         .path
         .ends_with(MANIFEST_NAME)
         .then(|| read_part(file, 0, MANIFEST_BYTES_MAX))?;
-    Some(serde_json::from_slice::<Manifest>(&text).ok()?.holdfast_ranks)
+    Some(
+        holdfast_base::document::from_json::<Manifest>(&text)
+            .ok()?
+            .holdfast_ranks,
+    )
 }

@@ -203,3 +203,12 @@ fn the_newest_complete_checkpoint_is_chosen_past_a_truncated_one() {
     assert_eq!(read.manifest.step, 10);
     assert_eq!(folder, place.path().join("step-10"));
 }
+
+#[test]
+fn a_manifest_may_have_a_bom_and_its_errors_name_the_line_and_key() {
+    let parsed = Manifest::parse("\u{feff}{\"step\": 7, \"files\": []}".as_bytes());
+    assert_eq!(parsed.unwrap().step, 7);
+    let error = Manifest::parse(b"{\"step\": 7,\n\"files\": [{\"bytes\": -1}]}").unwrap_err();
+    let message = holdfast_base::error::chain(&error);
+    assert!(message.contains("line 2: `files[0].bytes`: "), "{message}");
+}
