@@ -1,10 +1,13 @@
 //! Sends a project directory or an image archive: only the chunks that the node lacks.
 
+mod ignore_files;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_client::Client;
 use holdfast_client::wire::job::{CHUNKS_BYTES_MAX, UploadOrder, UploadStatus};
@@ -16,6 +19,7 @@ use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, UPLOAD_BYTES_MAX};
 use holdfast_transfer::manifest::digest_of;
 use reqwest::Method;
 
+use self::ignore_files::CrIgnores;
 use super::console::Console;
 use super::error::CliError;
 use super::render;
@@ -73,7 +77,15 @@ impl Upload {
             )));
         }
         // Outside a repository, the directories above have no say.
-        let in_repository = directory.ancestors().any(|above| above.join(".git").exists());
+        let repository = directory.ancestors().find(|above| above.join(".git").exists());
+        let (in_repository, top) = (repository.is_some(), repository.unwrap_or(directory).to_owned());
+        let cr_ignores = Arc::new(Mutex::new(CrIgnores::default()));
+        let shared = cr_ignores.clone();
+        let included = move |entry: &ignore::DirEntry| {
+            let is_directory = entry.file_type().is_some_and(|kind| kind.is_dir());
+            let mut cr_ignores = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            entry.file_name() != ".git" && !cr_ignores.excludes(&top, entry.path(), is_directory)
+        };
         let mut walk = ignore::WalkBuilder::new(directory);
         walk.hidden(false)
             .ignore(false)
@@ -81,7 +93,7 @@ impl Upload {
             .parents(in_repository)
             .require_git(in_repository);
         walk.add_custom_ignore_filename(IGNORE_FILE)
-            .filter_entry(|entry| entry.file_name() != ".git")
+            .filter_entry(included)
             .sort_by_file_name(Ord::cmp);
         let mut upload = Self { files: Vec::new() };
         for entry in walk.build().take(FILES_MAX + 2) {
@@ -96,6 +108,9 @@ impl Upload {
             upload
                 .files
                 .extend(described.map_err(CliError::at(local))?.filter(|_| entry.depth() > 0));
+        }
+        if let Some(error) = cr_ignores.lock().unwrap_or_else(PoisonError::into_inner).error.take() {
+            return Err(CliError::Usage(error));
         }
         upload.within_limits(&format!(
             "exclude files in {IGNORE_FILE}, and pass data with --input or --volume"
@@ -247,5 +262,40 @@ fn reread(local: &Path, offset: u64, chunk: Chunk) -> io::Result<Vec<u8>> {
         false => Err(io::Error::other(format!(
             "it changed during the upload; try again, or list it in {IGNORE_FILE}"
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignore_files_may_have_any_line_end() {
+        for (start, end) in [("", "\n"), ("\u{feff}", "\r\n"), ("", "\r"), ("\u{feff}", "\r")] {
+            let project = tempfile::tempdir().unwrap();
+            for (name, lines) in [
+                (".gitignore", "*.key;# note;/data/;*.log;"),
+                (IGNORE_FILE, "!keep.log;.*ignore"),
+                ("src/.holdfastignore", "old.py;!public.key;"),
+                ("a.key", ""),
+                ("a.log", ""),
+                ("keep.log", ""),
+                ("data/set", ""),
+                ("src/b.key", ""),
+                ("src/old.py", ""),
+                ("src/public.key", ""),
+            ] {
+                let file = project.path().join(name);
+                fs::create_dir_all(file.parent().unwrap()).unwrap();
+                fs::write(file, format!("{start}{}", lines.replace(';', end))).unwrap();
+            }
+            let upload = Console::of_process(|console| Upload::of_project(project.path(), console)).unwrap();
+            let paths: Vec<_> = upload
+                .files
+                .iter()
+                .filter_map(|(_, entry)| entry.path.to_str())
+                .collect();
+            assert_eq!(paths, ["keep.log", "src", "src/public.key"], "{start:?} {end:?}");
+        }
     }
 }
