@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
+use clap::{Arg, ArgAction, Args, ValueEnum};
 use holdfast_base::interrupt::Interrupts;
 use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
+use holdfast_device::catalog;
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
@@ -44,15 +45,15 @@ for the rest. A workload can exit with these codes too; with --json, the last li
 
 /// What to lease, on what terms, to run what.
 #[derive(Debug, Args)]
-#[command(after_help = LEASE_HELP)]
+#[command(after_help = LEASE_HELP, arg = spot())]
 pub struct LeaseArgs {
     /// Resources and placement constraints.
     #[command(flatten)]
     pub shape: ShapeArgs,
-    /// Lease duration from the first start, such as 2h.
+    /// Lease duration from the first start, such as 2h, 90min or 01:30:00.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub length: Span,
-    /// Cancel at no cost if not started by this time: 18:00, '2027-01-15 18:00', or a delay such as 2h.
+    /// Cancel at no cost if not started by this time: 18:00, 6pm, '2027-01-15 18:00', or a delay such as 2h.
     #[arg(long, value_name = "WHEN", value_parser = moment::parse)]
     pub start_by: Option<Moment>,
     /// Run on this reservation's devices at no extra cost; the lease waits for the window and ends with it.
@@ -62,7 +63,12 @@ pub struct LeaseArgs {
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     pub cap: Option<u64>,
     /// Pricing plan.
-    #[arg(long, value_enum, default_value = "on-demand")]
+    #[arg(
+        long,
+        value_enum,
+        default_value = "on-demand",
+        default_value_if("spot", "true", "spot")
+    )]
     pub plan: PlanWord,
     /// What to do with the workload while its node is unreachable.
     #[arg(long, value_enum, default_value = "freeze")]
@@ -109,6 +115,12 @@ pub struct LeaseArgs {
     /// Program and arguments; optional for a session.
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
+}
+
+/// `--spot`, which only changes the default of `--plan`.
+pub(super) fn spot() -> Arg {
+    let flag = Arg::new("spot").long("spot").action(ArgAction::SetTrue);
+    flag.overrides_with("plan").help("Same as --plan spot")
 }
 
 /// Price classes.
@@ -238,6 +250,7 @@ pub(super) async fn submit(
         ));
     }
     let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
+    let optional = args.shape.place.optional_models();
     let mut order = args.order(console)?;
     // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
     let interactive = is_session && !detach && (console.is_terminal || order.command.is_empty());
@@ -257,6 +270,7 @@ pub(super) async fn submit(
     if order.devices > 1 && order.models.iter().any(is_mig_profile) {
         console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
     }
+    optional.warn(client, console).await;
     if !yes {
         confirm(&order, client, console).await?;
     }
@@ -337,11 +351,9 @@ fn priced(quote: &Quote, order: &LeaseOrder) -> String {
             None => format!("; {} free now. ", offer.free),
         });
     }
-    for absent in order
-        .models
-        .iter()
-        .filter(|model| quote.offers.iter().all(|offer| offer.model != **model))
-    {
+    let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
+    let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
+    for absent in asked.filter(|model| !offered.contains(model)) {
         text.push_str(&format!("This cluster has no {absent}. "));
     }
     text.push_str(&format!(

@@ -9,12 +9,13 @@ use holdfast_proto::time::Span;
 
 use super::console::Console;
 use super::error::CliError;
-use super::lease::PlanWord;
+use super::lease::{PlanWord, spot};
 use super::render;
 use super::shape::ShapeArgs;
 
 /// What to plan.
 #[derive(Debug, Args)]
+#[command(arg = spot())]
 pub struct PlanArgs {
     /// Resources and placement constraints.
     #[command(flatten)]
@@ -23,7 +24,12 @@ pub struct PlanArgs {
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse, default_value = "1h")]
     pub length: Span,
     /// Pricing plan.
-    #[arg(long, value_enum, default_value = "on-demand")]
+    #[arg(
+        long,
+        value_enum,
+        default_value = "on-demand",
+        default_value_if("spot", "true", "spot")
+    )]
     pub plan: PlanWord,
 }
 
@@ -32,6 +38,7 @@ pub struct PlanArgs {
 /// # Errors
 /// When the cluster cannot be asked, or says that it can never be placed.
 pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    args.shape.place.optional_models().warn(client, console).await;
     let mut order = args.shape.order(args.length.0, vec!["true".to_owned()])?;
     order.plan = args.plan.into();
     let preview: Preview = client.ask("/v1/previews", &order).await?.body;

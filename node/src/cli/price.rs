@@ -22,11 +22,11 @@ pub enum PriceCommand {
     List,
     /// Set a model's price per device-hour for new leases; existing leases keep their prices.
     Set {
-        /// Device model, such as h100 or a100:1g.10gb.
+        /// Device model, such as h100, 'RTX 4090' or a100:1g.10gb.
         #[arg(value_parser = resource::model)]
         model: Name,
-        /// Price in the cluster's currency, such as 2.90.
-        #[arg(value_parser = amount::money)]
+        /// Price in the cluster's currency, such as 2.90 or '2.90 USD'.
+        #[arg(value_name = "AMOUNT", value_parser = amount::money)]
         amount: u64,
         /// Pricing plan.
         #[arg(long, value_enum, default_value = "on-demand")]
@@ -43,7 +43,8 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
     let PriceCommand::Set { model, amount, plan } = command else {
         return console.show(&shown, |console, shown| table(console, shown));
     };
-    let plan = Plan::from(plan);
+    let present = resource::present(client).await?;
+    let (model, plan) = (catalog::resolve(&model, &present), Plan::from(plan));
     let tariff = &mut shown.tariff;
     tariff.version += 1;
     tariff
@@ -64,17 +65,8 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         Plan::Reserved => " reserved",
         Plan::Spot => " as spot",
     };
-    let unknown = match catalog::find(model.as_str()) {
-        Ok(known) if known.name == model.as_str() => String::new(),
-        Ok(known) => format!(
-            "; this does not change the price of {}, as nodes name that GPU",
-            known.name
-        ),
-        Err(_) => "; it is not a built-in model, so check that `holdfast gpus` spells it this way".to_owned(),
-    };
-    console.show(&done, |_, _| {
-        format!("{model} now costs {costs} per hour{under}{unknown}")
-    })
+    resource::warn_absent([&model], &present, console);
+    console.show(&done, |_, _| format!("{model} now costs {costs} per hour{under}"))
 }
 
 fn table(console: &Console<'_>, shown: &TariffView) -> String {

@@ -5,6 +5,7 @@
 use comfy_table::{ContentArrangement, Table, presets};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use unicode_width::UnicodeWidthStr;
 
 /// Longest cell; the rest is cut and marked. Room for any reason why a lease waits; a narrow screen breaks it into lines.
 const CELL_CHARS_MAX: usize = 200;
@@ -80,11 +81,11 @@ pub fn length(ms: u64) -> String {
 
 /// Names and values, one a line.
 pub fn fields(pairs: &[(&str, String)]) -> String {
-    let widest = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    let widest = pairs.iter().map(|(name, _)| name.width()).max().unwrap_or(0);
     pairs
         .iter()
         .filter(|(_, value)| !value.is_empty())
-        .map(|(name, value)| format!("{name:widest$}  {}\n", plain(value)))
+        .map(|(name, value)| format!("{name}{}  {}\n", " ".repeat(widest - name.width()), plain(value)))
         .collect()
 }
 
@@ -164,6 +165,20 @@ mod tests {
             assert_eq!(ends.len(), 2, "{shown}");
             assert!(shown.lines().count() < 8, "{shown}");
         }
+    }
+
+    #[test]
+    fn chinese_text_takes_two_columns_a_character() {
+        let rows = [("研发部", "END"), ("team-a", "END"), ("机房=北京", "END"), ("x", "END")];
+        let padded = ["研发部     END", "team-a     END", "机房=北京  END", "x          END"];
+        let shown = fields(&rows.map(|(name, value)| (name, value.to_owned())));
+        assert_eq!(shown.lines().collect::<Vec<_>>(), padded);
+        let shown = table(
+            80,
+            &["name", "last"],
+            rows.map(|(name, value)| vec![name.to_owned(), value.to_owned()]),
+        );
+        assert_eq!(shown.lines().skip(1).map(str::trim).collect::<Vec<_>>(), padded);
     }
 
     #[test]

@@ -66,6 +66,7 @@ pub struct UnreserveArgs {
 /// When the cluster cannot be asked, says no, or the person does.
 pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let order = order(&args, console)?;
+    args.place.optional_models().warn(client, console).await;
     if !args.yes {
         if !console.is_terminal {
             let told = "cannot prompt for confirmation: pass --yes to accept the price";

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command};
+use holdfast_base::document;
 use holdfast_client::Client;
 use toml::de::{DeTable, DeValue as Value};
 
@@ -62,20 +63,19 @@ pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result
     let Some(file) = given.get_one::<PathBuf>("file") else {
         return Ok(arguments);
     };
-    let invalid = |why: String| CliError::Usage(format!("{}: {why}", file.display()));
+    let invalid = |error: document::Error| CliError::Usage(format!("{}: {error}", file.display()));
     let source = text::read(file)?;
-    let table = DeTable::parse(&source).map_err(|error| {
-        let line = source[..error.span().map_or(0, |span| span.start)]
-            .matches('\n')
-            .count()
-            + 1;
-        invalid(format!("line {line}: {}", error.message()))
-    })?;
+    let table = DeTable::parse(&source).map_err(|error| invalid(document::Error::of_toml(&source, &error)))?;
     let (mut options, mut command) = (Vec::new(), Vec::new());
     for (key, value) in table.get_ref() {
-        let (key, value) = (key.get_ref(), value.get_ref());
-        let arg = find(run, key).ok_or_else(|| invalid(format!("unknown key `{key}`; see `holdfast run --help`")))?;
-        let words = words(run, arg, value, given).map_err(|why| invalid(format!("`{key}`: {why}")))?;
+        let at = |what: String| {
+            let mut error = document::Error::at(&source, key.span().start, what);
+            error.key = Some(key.get_ref().to_string());
+            invalid(error)
+        };
+        let arg = find(run, key.get_ref());
+        let arg = arg.ok_or_else(|| at(format!("unknown key `{}`; see `holdfast run --help`", key.get_ref())))?;
+        let words = words(run, arg, value.get_ref(), given).map_err(at)?;
         if arg.is_last_set() { &mut command } else { &mut options }.extend(words.into_iter().map(OsString::from));
     }
     // The file's repeatable options come first, so that the command line's override them.
@@ -204,9 +204,12 @@ mod tests {
     #[test]
     fn a_mistake_in_a_job_file_is_located() {
         for (file, error) in [
-            ("gpus = '1xt4'\nfor = 2h", "line 2"),
-            ("imgae = 'pytorch'", "unknown key `imgae`"),
-            ("for = 'soon'", "`for`: invalid value 'soon'"),
+            ("gpus = '1xt4'\nfor = 2h", "line 2: `for`: "),
+            ("imgae = 'pytorch'", "line 1: unknown key `imgae`"),
+            (
+                "\u{feff}gpus = 'H100:8'\rfor = 'soon'",
+                "line 2: `for`: invalid value 'soon'",
+            ),
             ("checkpoints = 'yes'", "`checkpoints`: expected true or false"),
             ("image = ['a', 'b']", "`image`: expected a single value"),
         ] {

@@ -12,12 +12,12 @@ use holdfast_proto::lease::Spread;
 
 use super::amount;
 use super::error::CliError;
-use super::resource::Devices;
+use super::resource::{self, Devices, Optional};
 
 /// Which devices are wanted, and where.
 #[derive(Debug, Clone, Args)]
 pub struct PlaceArgs {
-    /// Devices: 8xh100, '4x(a100|h100)' (in order of preference), 2xany, 2-8xh100 (elastic: as many as are free), 1xa100:40%
+    /// Devices: 8xh100 or H100:8, '1xRTX 4090', '4x(a100|h100)' (in order of preference), 2xany, 2-8xh100 (elastic: as many as are free), 1xa100:40%
     /// (fractional GPU), or 2xa100:1g.10gb (MIG instances).
     pub devices: Devices,
     /// Restrict to this zone; repeatable.
@@ -26,7 +26,7 @@ pub struct PlaceArgs {
     /// CPU cores per GPU, such as 4, 0.5 or 500m [default: up to the GPU's share of the node].
     #[arg(long, value_parser = amount::cpu)]
     pub cpu: Option<u32>,
-    /// Host memory per GPU, such as 16GiB [default: up to the GPU's share of the node].
+    /// Host memory per GPU, such as 16G [default: up to the GPU's share of the node].
     #[arg(long, value_parser = amount::memory)]
     pub memory: Option<u32>,
     /// Require all devices to be the same model.
@@ -88,6 +88,12 @@ pub struct ShapeArgs {
 }
 
 impl PlaceArgs {
+    pub(super) fn optional_models(&self) -> Optional {
+        let alternatives = self.devices.models.iter().filter(|_| self.devices.models.len() > 1);
+        let preferred = self.prefer.iter().filter(|one| !one.zone).map(|one| &one.name);
+        Optional(alternatives.chain(preferred).cloned().collect())
+    }
+
     /// An order of this shape for `command`, over `length_ms`.
     ///
     /// # Errors
@@ -117,7 +123,8 @@ impl PlaceArgs {
         order.device_ids = self.device;
         order.labels = self.label;
         let suited = self.work.map(WorkClass::preferred).unwrap_or_default();
-        let accepted = |model: &Name| order.models.is_empty() || order.models.contains(model);
+        let usual: Vec<Name> = order.models.iter().map(|model| catalog::resolve(model, &[])).collect();
+        let accepted = |model: &Name| usual.is_empty() || usual.contains(model);
         order.prefer_models = suited.into_iter().filter(|(model, _)| accepted(model)).collect();
         for Preference { zone, name, weight } in self.prefer {
             let weights = match zone {
@@ -180,13 +187,13 @@ fn prefer(text: &str) -> Result<Preference, String> {
     let wrong = || "expected a preference such as a100=3 or zone:a=2, weights 1 to 1000".to_owned();
     let (what, weight) = text.split_once('=').ok_or_else(wrong)?;
     let (zone, name) = match what.strip_prefix("zone:") {
-        Some(zone) => (true, zone.to_owned()),
-        None => (false, what.to_ascii_lowercase()),
+        Some(zone) => (true, zone.parse::<Name>().map_err(|error| error.to_string())),
+        None => (false, resource::model(what)),
     };
     let weight = weight.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
     Ok(Preference {
         zone,
-        name: name.parse().map_err(|error| format!("{error}; {}", wrong()))?,
+        name: name.map_err(|error| format!("{error}; {}", wrong()))?,
         weight: weight.ok_or_else(wrong)?,
     })
 }
@@ -208,7 +215,11 @@ mod tests {
 
     #[test]
     fn preferences_read_as_they_are_written() {
-        for (text, zone, name, weight) in [("A100=3", false, "a100", 3), ("zone:a=1000", true, "a", 1000)] {
+        for (text, zone, name, weight) in [
+            ("A100=3", false, "a100", 3),
+            ("RTX 4090=2", false, "rtx-4090", 2),
+            ("zone:a=1000", true, "a", 1000),
+        ] {
             let name = name.parse().unwrap();
             assert_eq!(prefer(text), Ok(Preference { zone, name, weight }), "{text}");
         }
@@ -220,7 +231,7 @@ mod tests {
             "=3",
             "zone:=3",
             "a100=-1",
-            "a_100=3",
+            "a/100=3",
         ] {
             assert!(prefer(text).unwrap_err().contains("such as a100=3"), "{text}");
         }

@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
+use holdfast_base::document;
+pub(in crate::cli) use holdfast_base::text::decode_strictly as decode;
 use holdfast_proto::setting::is_variable_name;
 
 use crate::cli::error::CliError;
@@ -14,24 +16,11 @@ const BYTES_MAX: u64 = 1 << 20;
 pub(in crate::cli) fn read(file: &Path) -> Result<String, CliError> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(file).and_then(|opened| opened.take(BYTES_MAX + 1).read_to_end(&mut bytes));
-    let invalid = |why| CliError::Usage(format!("{}: {why}", file.display()));
+    let invalid = |why: &str| CliError::Usage(format!("{}: {why}", file.display()));
     if read.map_err(CliError::at(file))? as u64 > BYTES_MAX {
         return Err(invalid("larger than 1 MiB"));
     }
-    let text = decode(&bytes).ok_or_else(|| invalid("not text in UTF-8; save it in that encoding"))?;
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
-}
-
-pub(in crate::cli) fn decode(bytes: &[u8]) -> Option<String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
-    };
-    text.filter(|text| !text.contains('\0'))
+    document::decode(&bytes).map_err(|error| invalid(&error.to_string()))
 }
 
 /// Parses `NAME=VALUE` lines as Docker and dotenv files have them. Nothing is expanded, and no error repeats a value.
