@@ -44,7 +44,12 @@ fn usual(typed: &Name) -> Name {
     if let Some(at) = profile {
         words.insert(at, "mig");
     }
-    model_of(&words.join(" "), 0)
+    let name = model_of(&words.join(" "), 0);
+    // The CLI and the API both resolve, so a second pass must find nothing more to remove.
+    match name.as_str().len() < typed.as_str().len() {
+        true => usual(&name),
+        false => name,
+    }
 }
 
 /// Ignores hyphens and the series, so that `4070ti` finds `rtx4070-ti`.
@@ -87,6 +92,8 @@ mod tests {
             ("U 250", &["u250"], "u250"),
             ("u250", &["u-250", "u2-50"], "u250"),
             ("a100-mig", &["a100"], "a100-mig"),
+            ("RTX RTX A5000", &[], "a5000"),
+            ("NVIDIA RTX PRO 6000", &[], "rtx-pro-6000"),
             ("gpu-x", &[], "gpu-x"),
             ("h1000", &["h100"], "h1000"),
         ] {
