@@ -297,9 +297,10 @@ pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<
         Ok(arguments) => arguments,
         Err(error) => return console.fail(&error),
     };
-    let matches = help::command().try_get_matches_from(arguments);
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
+    let mut command = help::command();
+    let matches = command.try_get_matches_from_mut(arguments);
+    let (cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches))) {
+        Ok(parsed) => parsed,
         Err(error) if !error.use_stderr() => {
             return console.print(&error.to_string()).map_or(code::IO, |()| code::DONE);
         }
@@ -316,7 +317,8 @@ pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<
         let wrong = "--stale and --at apply only to commands that read cluster state";
         return console.fail(&CliError::Usage(wrong.to_owned()));
     }
-    match perform(cli.command, daemon, console) {
+    let checked = amount::check_currencies(&command, &matches, console);
+    match checked.and_then(|()| perform(cli.command, daemon, console)) {
         Ok(code) => code,
         Err(CliError::Help(text)) => console.print(&text).map_or(code::IO, |()| code::DONE),
         Err(error) => console.fail(&error),

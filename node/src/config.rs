@@ -275,14 +275,14 @@ impl Config {
     /// When the file cannot be read, or holds what is not known.
     pub fn read(path: Option<&Path>) -> Result<Self, ConfigError> {
         let Some(path) = path else { return Ok(Self::default()) };
-        let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+        let text = std::fs::read(path).map_err(|source| ConfigError::Read {
             path: path.to_owned(),
             source,
         })?;
-        toml::from_str(&text).map_err(|error: toml::de::Error| ConfigError::Parse {
+        holdfast_base::document::from_toml(&text).map_err(|error| ConfigError::Parse {
             path: path.to_owned(),
-            line: 1 + text[..error.span().map_or(0, |span| span.start)].matches('\n').count(),
-            what: error.message().replace('\n', " "),
+            line: error.line,
+            what: error.detail(),
         })
     }
 

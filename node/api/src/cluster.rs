@@ -18,6 +18,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::issue;
+use crate::order::alias::Resolved;
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -178,7 +179,7 @@ pub async fn set_tariff(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Posted(order): Posted<TariffView>,
+    Resolved(order): Resolved<TariffView>,
 ) -> Result<Response, Failure> {
     Ok(issue(&api, &caller, request, Command::SetTariff(order.tariff))
         .await?

@@ -237,8 +237,9 @@ impl Round<'_> {
         let cluster = self.parts.committed.state().cluster.id;
         let redacted = crate::event::redact::redacted(record, None);
         let record = redacted.as_ref().unwrap_or(record);
-        let body =
-            serde_json::to_vec(&CloudEventRef::of(&source(cluster), record)).map_err(|error| error.to_string())?;
+        let source = source(cluster);
+        let shown = CloudEventRef::of(&source, record).strict(hook.url.ends_with(crate::event::STRICT_FRAGMENT));
+        let body = serde_json::to_vec(&shown).map_err(|error| error.to_string())?;
         let (id, at_s) = (message_id(cluster, event), self.parts.clock.wall_ms() / 1_000);
         let message = Message {
             signature: self.signatures(&id, at_s, &body),

@@ -31,6 +31,7 @@ use crate::cluster::currency_of;
 use crate::command::issue;
 use crate::event::present;
 use crate::event::redact::redacted;
+use crate::order::alias::Resolved;
 use crate::order::shares;
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources, tenant_of};
@@ -50,7 +51,7 @@ pub async fn create(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Posted(mut order): Posted<LeaseOrder>,
+    Resolved(mut order): Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     crate::image::admit(&api, &tenant, &mut order).await?;

@@ -17,8 +17,8 @@ use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Posted;
 use crate::command::rehearse;
+use crate::order::alias::Resolved;
 use crate::order::{command, conditions, fields, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
@@ -32,7 +32,7 @@ pub async fn preview(
     State(api): State<Api>,
     caller: Caller,
     reading: Reading,
-    Posted(order): Posted<LeaseOrder>,
+    Resolved(order): Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let (plan, priority) = (order.plan, order.priority);

@@ -24,9 +24,10 @@ use holdfast_storage::machine::state::{RequestName, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::{Named, Posted};
+use crate::body::Named;
 use crate::cluster::currency_of;
 use crate::command::issue;
+use crate::order::alias::Resolved;
 use crate::order::{conditions, resources, tenant_of};
 use crate::preview::member;
 use crate::problem::Failure;
@@ -40,7 +41,7 @@ pub async fn create(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Posted(order): Posted<ReservationOrder>,
+    Resolved(order): Resolved<ReservationOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;
@@ -77,7 +78,7 @@ pub async fn create(
 pub async fn quote(
     State(api): State<Api>,
     caller: Caller,
-    Posted(order): Posted<ReservationOrder>,
+    Resolved(order): Resolved<ReservationOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;

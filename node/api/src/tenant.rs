@@ -18,6 +18,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::issue;
+use crate::order::alias::Resolved;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
@@ -61,7 +62,7 @@ pub async fn limit(
     caller: Caller,
     Named(request): Named,
     Path(name): Path<String>,
-    Posted(order): Posted<LimitsOrder>,
+    Resolved(order): Resolved<LimitsOrder>,
 ) -> Result<Response, Failure> {
     let models = order.models.into_iter().map(|(model, most)| {
         Limit::Model(Box::new(ModelLimit {

@@ -85,10 +85,7 @@ fn spend(text: &str) -> Result<Spend, String> {
 fn model_limit(text: &str) -> Result<(Name, Most), String> {
     let wrong = || "expected MODEL=DEVICES, such as h100=8 or h100=any".to_owned();
     let (model, count) = text.split_once('=').ok_or_else(wrong)?;
-    let model: Name = model
-        .to_ascii_lowercase()
-        .parse()
-        .map_err(|error| format!("{error}; {}", wrong()))?;
+    let model = super::resource::model(model).map_err(|_| wrong())?;
     Ok((model, most(count).map_err(|_| wrong())?))
 }
 
@@ -218,7 +215,7 @@ mod tests {
         ] {
             assert_eq!(model_limit(text), Ok((model.parse().unwrap(), Most(count))), "{text}");
         }
-        for text in ["h100", "h100=", "=8", "h100=-1", "h_100=8", "h100=8.5"] {
+        for text in ["h100", "h100=", "=8", "h100=-1", "h/100=8", "h100=8.5"] {
             assert!(model_limit(text).unwrap_err().contains("such as h100=8"), "{text}");
         }
         assert_eq!(

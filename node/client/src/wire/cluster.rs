@@ -1,7 +1,7 @@
 //! The cluster as clients see it, and the small answers that most commands get.
 
 use holdfast_proto::id::{ClusterId, Cursor, Name, NodeId};
-use holdfast_proto::tariff::Tariff;
+use holdfast_proto::tariff::{Price, Tariff};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -181,7 +181,44 @@ pub struct Drill {
 pub struct TariffView {
     /// Version, currency and prices.
     #[schema(value_type = Object)]
+    #[serde(deserialize_with = "typed_tariff")]
     pub tariff: Tariff,
+}
+
+/// Accepts models as people type them.
+fn typed_tariff<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Tariff, D::Error> {
+    #[derive(Deserialize)]
+    struct TypedPrice {
+        #[serde(deserialize_with = "holdfast_base::gpus::deserialize_model")]
+        model: holdfast_proto::id::Name,
+        plan: holdfast_proto::lease::Plan,
+        micros_per_device_hour: u64,
+    }
+    #[derive(Deserialize)]
+    struct TypedTariff {
+        version: u32,
+        currency: String,
+        prices: Vec<TypedPrice>,
+    }
+    let TypedTariff {
+        version,
+        currency,
+        prices,
+    } = TypedTariff::deserialize(from)?;
+    let price = |TypedPrice {
+                     model,
+                     plan,
+                     micros_per_device_hour,
+                 }| Price {
+        model,
+        plan,
+        micros_per_device_hour,
+    };
+    Ok(Tariff {
+        version,
+        currency,
+        prices: prices.into_iter().map(price).collect(),
+    })
 }
 
 /// A node that is ready to serve, or why it is not.

@@ -69,6 +69,7 @@ pub struct LeaseOrder {
     /// Models that are preferred, with weights from 1 to 1,000; weights of model and zone add up.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, u16>)]
+    #[serde(deserialize_with = "holdfast_base::gpus::deserialize_by_model")]
     pub prefer_models: BTreeMap<Name, u16>,
     /// Zones that are preferred, with weights from 1 to 1,000.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -76,6 +77,8 @@ pub struct LeaseOrder {
     pub prefer_zones: BTreeMap<Name, u16>,
     /// Accepted models, best first; empty accepts any.
     #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    #[serde(deserialize_with = "holdfast_base::gpus::deserialize_models")]
     pub models: Vec<Name>,
     /// All devices must be of one model.
     #[serde(default)]

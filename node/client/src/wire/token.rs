@@ -147,6 +147,7 @@ pub struct LimitsOrder {
     /// Most devices of each named model; `null` for any number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, Option<u32>>)]
+    #[serde(deserialize_with = "holdfast_base::gpus::deserialize_by_model")]
     pub models: BTreeMap<Name, Option<u32>>,
     /// Most that its leases may cost together, micro-units for one hour; `null` for any amount.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
