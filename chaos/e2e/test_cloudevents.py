@@ -126,3 +126,9 @@ def test_a_strict_webhook_conforms_and_another_keeps_its_form(cluster, receiver)
     wait(lambda: any("holdfast.node-cordoned" in each["body"] for each in posted.get("/strict", [])), "the deliveries")
     assert_conform(list(posted["/strict"]))
     assert "timems" in json.loads(wait(lambda: posted.get("/default"), "a delivery")[0]["body"])
+
+
+def test_the_cli_prints_the_strict_form(cluster, token):
+    events = page(cluster, token, "strict=true")
+    printed = [json.loads(line) for line in cluster.ok("events", "--strict").splitlines()]
+    assert printed[: len(events)] == events

@@ -1,4 +1,4 @@
-"""One tenant cannot take a node's API, and webhook receivers can use the Standard Webhooks library through a rotation."""
+"""Tenant limits under many open connections, and a secret's rotation under the Standard Webhooks library."""
 
 import queue
 import resource
@@ -32,7 +32,9 @@ def test_unfinished_requests_hold_up_only_their_tenant(cluster):
         tokens[tenant] = cluster.token("tenant", "--tenant", tenant)
     node = cluster.nodes[0]
     trust = ssl.create_default_context(cafile=node.data / "identity" / "ca.crt")
-    head = f"POST /v1/leases HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {tokens['red']}\r\ncontent-length: 99\r\n\r\n{{"
+    head = (
+        f"POST /v1/leases HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {tokens['red']}\r\ncontent-length: 99\r\n\r\n{{"
+    )
     with ExitStack() as stack:
         for _ in range(1030):
             plain = socket.create_connection((HOST, node.ports["--port"]), TIMEOUT)

@@ -28,7 +28,7 @@ use crate::problem::Failure;
 use crate::read::Reading;
 
 /// Creates a token. Its secret appears only in this response.
-#[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = TokenRequest,
+#[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = TokenOrder,
     responses((status = 201, description = "The token, with its secret", body = TokenMade)))]
 pub async fn create(
     State(api): State<Api>,

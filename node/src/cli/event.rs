@@ -34,6 +34,9 @@ pub struct EventsArgs {
     /// Start after this position [default: now with -f, otherwise the oldest retained event].
     #[arg(long, value_name = "POSITION")]
     pub after: Option<Cursor>,
+    /// Print JSON lines that conform strictly to CloudEvents 1.0, for SDKs and routers.
+    #[arg(long)]
+    pub strict: bool,
     /// Event filters.
     #[command(flatten)]
     pub filter: FilterArgs,
@@ -74,9 +77,15 @@ fn topic(text: &str) -> Result<Topic, String> {
 }
 
 impl EventsArgs {
-    /// People are not shown each acknowledgement of a subscription; programs, and whoever asks for that type, are.
-    fn leaves_out(&self, event: &CloudEvent, console: &Console<'_>) -> bool {
-        !console.json && self.filter.kind.is_none() && matches!(event.data, Event::EventsAcknowledged { .. })
+    fn print(&self, event: &CloudEvent, labels: &Labels, console: &mut Console<'_>) -> Result<(), CliError> {
+        if self.strict {
+            return console.print_json(&event.strict());
+        }
+        // People are not shown each acknowledgement of a subscription; programs, and whoever asks for that type, are.
+        match !console.json && self.filter.kind.is_none() && matches!(event.data, Event::EventsAcknowledged { .. }) {
+            true => Ok(()),
+            false => print(event, labels, console),
+        }
     }
 }
 
@@ -149,9 +158,7 @@ pub async fn events(args: EventsArgs, client: &Client, console: &mut Console<'_>
         match item {
             Item::Event(told) => {
                 let event = CloudEvent::from(*told);
-                if !args.leaves_out(&event, console) {
-                    print(&event, &labels, console)?;
-                }
+                args.print(&event, &labels, console)?;
             }
             Item::Compacted(next) => {
                 console.tell(&format!("events up to {next} are no longer retained; skipping them"))
@@ -177,9 +184,7 @@ async fn list(args: &EventsArgs, labels: &Labels, client: &Client, console: &mut
             query.push_str("&consistency=stale");
         }
         for event in &page.events {
-            if !args.leaves_out(event, console) {
-                print(event, labels, console)?;
-            }
+            args.print(event, labels, console)?;
         }
         if page.end {
             return Ok(());

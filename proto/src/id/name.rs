@@ -57,7 +57,7 @@ impl Name {
         allows(&self.0)
     }
 
-    /// Reports whether it is a DNS label: `a-z`, `0-9` and inner hyphens. GPU models and catalog images must be, and so must
+    /// Reports whether it is a DNS label: `a-z`, `0-9` and inner hyphens. GPU models must be, and so must
     /// every name below cluster version [`crate::version::FLEETS`].
     #[must_use]
     pub fn is_dns_label(&self) -> bool {

@@ -7,8 +7,9 @@ use holdfast_proto::image::VARIANTS_MAX;
 use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, PATHS_MAX};
 use holdfast_proto::label::{LABELS_MAX, Label};
 use holdfast_proto::limits::{
-    CAP_MICROS_MAX, DEVICE_MILLI, DRAIN_MS_MAX, JOIN_TOKEN_MS_MAX, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX,
-    LEASE_DURATION_MS_MIN, REQUEST_MODELS_MAX, TENANT_LIMITS_MAX, TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
+    CAP_MICROS_MAX, DEVICE_MILLI, DRAIN_MS_MAX, FLEET_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, LEASE_DEVICES_MAX,
+    LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN, NAME_BYTES_MAX, REQUEST_MODELS_MAX, TENANT_LIMITS_MAX,
+    TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
 };
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
@@ -42,6 +43,11 @@ fn text() -> Value {
     json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x1f\x7f-\x9f]*$" })
 }
 
+/// A GPU model, also as its vendor writes it.
+fn model() -> Value {
+    json!({ "type": "string", "maxLength": NAME_BYTES_MAX, "pattern": "^[A-Za-z0-9]([A-Za-z0-9 _.+-]*[A-Za-z0-9])?$" })
+}
+
 /// The literal numbers are private to the state machine; a test compares every range with its decisions.
 #[rustfmt::skip]
 fn lease_rules() -> Vec<Rule> {
@@ -59,6 +65,8 @@ fn lease_rules() -> Vec<Rule> {
         (ORDERS, "device_ids", json!({ "maxItems": LEASE_DEVICES_MAX })),
         (ORDERS, "prefer_models prefer_zones",
             json!({ "maxProperties": PREFERRED_MAX, "propertyNames": named("Name"), "additionalProperties": weight })),
+        (ORDERS, "prefer_models", json!({ "propertyNames": model() })),
+        (ORDERS, "models", json!({ "items": model() })),
         ("LeaseOrder", "duration_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
         ("LeaseRenewal", "more_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
         ("ReservationOrder", "duration_ms", range(WINDOW_MS_MIN, WINDOW_MS_MAX)),
@@ -98,11 +106,12 @@ fn cluster_rules() -> Vec<Rule> {
         ("Tariff", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
         ("Tariff", "prices", json!({ "maxItems": 1_024 })),
         ("Price", "micros_per_device_hour", range(0, 1_000_000_000_000_u64)),
-        ("LimitsOrder", "models", json!({ "maxProperties": TENANT_LIMITS_MAX, "propertyNames": named("Name") })),
+        ("LimitsOrder", "models", json!({ "maxProperties": TENANT_LIMITS_MAX, "propertyNames": model() })),
         ("LimitsOrder", "micros_per_hour_max", range(0, CAP_MICROS_MAX)),
         ("LimitsOrder", "priority_max", range(0, u8::MAX)),
         ("TokenOrder/oneOf/0", "role", named("NodeRole")),
-        ("TokenOrder/oneOf/0", "life_ms", range(1, JOIN_TOKEN_MS_MAX)),
+        ("TokenOrder/oneOf/0", "life_ms", range(1, FLEET_TOKEN_MS_MAX)),
+        ("TokenOrder/oneOf/0", "uses", range(1, JOIN_TOKEN_USES_MAX)),
         ("TokenOrder/oneOf/1", "role", named("Role")),
         ("TokenOrder/oneOf/1", "tenant project", named("Name")),
         ("TokenOrder/oneOf/1", "note", text()),
@@ -154,6 +163,9 @@ pub(super) fn apply(schemas: &mut Value) {
     let name = name.trim_start_matches('^').trim_end_matches('$').to_owned();
     pattern(&mut schemas["Label"], &format!("({name})=({name})"));
     schemas["LimitsOrder"]["minProperties"] = json!(1);
+    // `TokenRequest` adds it beside the order.
+    schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
+        json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });
     // utoipa omits this for the variants of a tagged enum.
     for variant in schemas["TokenOrder"]["oneOf"].as_array_mut().into_iter().flatten() {
         variant["additionalProperties"] = json!(false);

@@ -94,7 +94,7 @@ async fn each_documented_range_ends_where_the_server_rejects() {
         (
             "POST /v1/tokens",
             "TokenOrder/oneOf/0",
-            json!({ "kind": "join", "role": "worker" }),
+            json!({ "kind": "join", "role": "worker", "uses": 1 }),
             "",
         ),
         ("PUT /v1/tariff", "Price", tariff, "/tariff/prices/0"),

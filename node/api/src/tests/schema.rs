@@ -69,24 +69,25 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
             "minimum" if value.as_f64().is_some_and(|value| value < said.as_f64().unwrap()) => {
                 return Err(format!("{value} is below {said}"));
             }
-            "pattern" | "minLength" | "maxLength" => {
-                let text = value.as_str().unwrap_or_default();
-                let length = text.chars().count() as u64;
-                let holds = match word.as_str() {
-                    "pattern" => regex_lite::Regex::new(said.as_str().unwrap()).unwrap().is_match(text),
-                    "minLength" => length >= said.as_u64().unwrap(),
-                    _ => length <= said.as_u64().unwrap(),
-                };
-                if value.is_string() && !holds {
-                    return Err(format!("{value} violates {word} {said}"));
-                }
-            }
+            "pattern" | "minLength" | "maxLength" => match value.as_str() {
+                Some(text) if !text_adheres(text, word, said) => return Err(format!("{value} violates {word} {said}")),
+                _ => {}
+            },
             "enum" | "oneOf" | "anyOf" | "minimum" | "maximum" | "format" | "description" | "title" | "$schema"
             | "$id" | "$defs" => {}
             other => return Err(format!("the schema says {other}: {said}")),
         }
     }
     Ok(())
+}
+
+fn text_adheres(text: &str, word: &str, said: &Value) -> bool {
+    let length = text.chars().count() as u64;
+    match word {
+        "pattern" => regex_lite::Regex::new(said.as_str().unwrap()).unwrap().is_match(text),
+        "minLength" => length >= said.as_u64().unwrap(),
+        _ => length <= said.as_u64().unwrap(),
+    }
 }
 
 fn is_a(value: &Value, kind: &str) -> bool {

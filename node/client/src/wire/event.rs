@@ -85,6 +85,26 @@ impl CloudEvent {
         }
     }
 
+    /// The form that conforms strictly to CloudEvents; see [`CloudEventRef::strict`].
+    pub fn strict(&self) -> CloudEventRef<'_> {
+        let name = self.data.name();
+        let event = CloudEventRef {
+            specversion: "1.0",
+            id: self.id,
+            source: &self.source,
+            kind: name,
+            subject: self.subject.clone(),
+            time: self.time.clone(),
+            datacontenttype: "application/json",
+            dataschema: ("", name),
+            topic: self.data.topic().name(),
+            time_ms: None,
+            request: self.request,
+            data: &self.data,
+        };
+        event.strict(true)
+    }
+
     /// The cluster that it is of.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.source.strip_prefix(SOURCE)?.parse().ok()

@@ -18,7 +18,7 @@ pub enum TokenOrder {
         /// `replica`, `worker` or `witness`.
         #[schema(value_type = String)]
         role: NodeRole,
-        /// Life; 15 minutes when absent.
+        /// Lifetime: by default 15 minutes and at most a day; with `uses`, by default a day and at most 90.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         life_ms: Option<u64>,
     },
@@ -45,14 +45,13 @@ pub enum TokenOrder {
 }
 
 /// The body of `POST /v1/tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRequest {
     /// The token.
     #[serde(flatten)]
     pub order: TokenOrder,
-    /// Join tokens only: how many nodes it admits. Such a token lasts 24 hours by default and at most 90 days.
+    /// Join tokens only: how many nodes it admits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1, maximum = 10_000)]
     pub uses: Option<u32>,
 }
 

@@ -34,7 +34,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             Ok(())
         }
         Command::Annotate { subject, text } => {
-            shape::dns_label("subject", subject)?;
+            shape::name(draft.level(), "subject", subject)?;
             shape::text("text", text)?;
             draft.emit(Event::Annotated {
                 subject: subject.clone(),

@@ -136,7 +136,7 @@ fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Se
 }
 
 fn check_image(state: &State, name: &Name, variants: &[Variant]) -> Result<(), Rejection> {
-    shape::dns_label("image", name)?;
+    shape::name(state.cluster.level, "image", name)?;
     shape::within("number of variants", variants.len(), 0..=VARIANTS_MAX)?;
     for variant in variants {
         let ordered = variant.compute_min.unwrap_or(0) <= variant.compute_max.unwrap_or(u16::MAX);

@@ -1,0 +1,11 @@
+# shellcheck shell=bash
+# The API, events, webhooks and metrics under the tools that integrators use, on loopback.
+
+command -v npm >/dev/null || need_apt npm
+# Installing it would start its service, on every address.
+need_programs prometheus
+need_venv clients pytest==9.2.0 schemathesis==4.32.5 hypothesis==6.177.3 standardwebhooks==1.4.2
+mkdir -p "$CACHE/cloudevents"
+cp chaos/e2e/cloudevents/package*.json "$CACHE/cloudevents"
+npm ci --silent --ignore-scripts --prefix "$CACHE/cloudevents"
+NODE_PATH=$CACHE/cloudevents/node_modules pytest -rs --durations=5 chaos/e2e/test_{openapi,cloudevents,limits,prometheus}.py
