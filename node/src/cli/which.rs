@@ -52,9 +52,9 @@ pub fn parse(text: &str) -> Result<Which, String> {
     }
     let like_an_id = is_id_of("lease-") || text.bytes().all(|byte| byte.is_ascii_digit());
     match (text.parse::<LeaseId>(), text.parse::<Name>()) {
-        (Ok(id), _) => Ok(Which::Id(id)),
-        (Err(_), Ok(label)) if !like_an_id => Ok(Which::Label(label)),
-        (Err(error), _) => Err(error.to_string()),
+        // A name such as `0.25` also parses as an id: lease 25 of cell 0.
+        (_, Ok(label)) if !like_an_id => Ok(Which::Label(label)),
+        (id, _) => id.map(Which::Id).map_err(|error| error.to_string()),
     }
 }
 

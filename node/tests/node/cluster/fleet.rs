@@ -94,6 +94,8 @@ async fn a_tenant_in_any_script_works_with_a_substituted_token() {
     for line in [
         "lease 1xa100 --for 1m --name ACME --yes -- true",
         "bill ACME",
+        "lease 1xa100 --for 1m --name 0.99999 --yes -- true",
+        "bill 0.99999",
         "secret list --tenant 研发部",
         "events --tenant 研发部",
         "subscribe 订阅_1 --from start --tenant 研发部 --once",
