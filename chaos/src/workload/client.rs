@@ -234,6 +234,7 @@ impl Client {
                 span: Span(self.draws.between(100, 3_000)),
                 reason,
             },
+            5..=7 if self.sandboxes => super::fleet::command(self.draws.below(1_000)),
             4..=7 => Command::CordonNode {
                 node,
                 cordoned: self.draws.chance(150),
@@ -241,7 +242,6 @@ impl Client {
             },
             _ => match self.draws.below(1_000) {
                 number if self.sandboxes && number < 600 => set_secret(number),
-                number if self.sandboxes && number < 950 => super::fleet::command(number),
                 number => Command::Annotate {
                     subject: setup::name("chaos"),
                     text: format!("{number}"),
@@ -423,7 +423,7 @@ mod tests {
         }
         assert_eq!(
             tags.into_iter().collect::<Vec<_>>(),
-            [8, 15, 17, 23, 24, 34, 35, 36, 70, 72, 73]
+            [8, 12, 13, 15, 17, 23, 24, 34, 35, 36, 47, 48, 52, 70, 72, 73]
         );
     }
 
