@@ -43,7 +43,7 @@ RELATIONAL = re.compile(
     "|^(latest start|devices at most|secret|volume target|label .*|position|begin.*|version|prices) is "
     "|absent with an upload|one that the request accepts|devices of which a share|number of named devices"
     "|^(expires|devices) is |^duration is 9\\d{3}h|tenant is absent|number of limits is 0|`path` must be relative"
-    "|^life is .* at most 24h|absent for a metrics token|longer than 63 bytes"
+    "|^life is .* at most 24h|absent for a metrics token|longer than 63 bytes|expected one model"
 )
 
 

@@ -9,19 +9,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use axum::http::StatusCode;
 use holdfast_client::wire::problem::code;
 use holdfast_proto::command::Command;
-use holdfast_proto::id::{RequestId, TenantId};
-use holdfast_proto::tenant::Role;
+use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::state::RequestName;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::Api;
-use crate::auth::Caller;
 use crate::middleware::busy;
 use crate::problem::Failure;
 
-/// The problem code of a lease request beyond [`TenantLimits::queued_leases_max`].
-pub(crate) const QUEUE_FULL: &str = "queue-full";
 /// One part in this many of the node's requests and streams is kept from tenants.
 const RESERVED_PART: usize = 8;
 /// Uploads, and downloads, that one tenant may run at once: half of what a node runs.
@@ -61,18 +57,9 @@ pub(crate) enum Party {
     /// An operator, or a token that an operator issued for all tenants. Only the node's capacity limits it.
     Operator,
     Tenant(TenantId),
-    /// A health check, which may use the reserve.
+    /// A readiness check, which may use the reserve.
     Probe,
     Anonymous,
-}
-
-impl Party {
-    pub(crate) fn of(caller: &Caller) -> Self {
-        match &caller.tenant {
-            Some(tenant) if caller.role != Role::Operator => Self::Tenant(tenant.clone()),
-            _ => Self::Operator,
-        }
-    }
 }
 
 /// Capacity that is in use until this is dropped.
@@ -189,22 +176,20 @@ impl Api {
     }
 
     /// Admits a stream or a session.
-    pub(crate) fn admit_stream(&self, caller: &Caller) -> Result<Slot, Failure> {
-        let party = Party::of(caller);
-        let full = || over_limit(&party, &format!("{} open streams", self.accounts.limits.streams_max));
-        let own = self.accounts.with(&party, |account| take(&account.streams, 1, 0));
+    pub(crate) fn admit_stream(&self, party: &Party) -> Result<Slot, Failure> {
+        let full = || over_limit(party, &format!("{} open streams", self.accounts.limits.streams_max));
+        let own = self.accounts.with(party, |account| take(&account.streams, 1, 0));
         let own = own.map(|own| own.ok_or_else(full)).transpose()?;
-        let node = take(&self.streams, 1, reserve(&party, self.limits().streams_max)).ok_or_else(|| {
+        let node = take(&self.streams, 1, reserve(party, self.limits().streams_max)).ok_or_else(|| {
             let detail = "too many open streams on this node; try another node";
             Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
         })?;
         Ok(Slot { node, _own: own })
     }
 
-    pub(crate) fn admit_download(&self, caller: &Caller) -> Result<Slot, Failure> {
-        let party = Party::of(caller);
-        let full = || over_limit(&party, &format!("{TRANSFERS_MAX} downloads"));
-        let own = self.accounts.with(&party, |account| take(&account.downloads, 1, 0));
+    pub(crate) fn admit_download(&self, party: &Party) -> Result<Slot, Failure> {
+        let full = || over_limit(party, &format!("{TRANSFERS_MAX} downloads"));
+        let own = self.accounts.with(party, |account| take(&account.downloads, 1, 0));
         let own = own.map(|own| own.ok_or_else(full)).transpose()?;
         let node = take(&self.downloads, 1, 0).ok_or_else(|| {
             let detail = "too many downloads on this node";
@@ -214,11 +199,8 @@ impl Api {
     }
 
     /// Waits for an upload's turn.
-    pub(crate) async fn admit_upload(&self, caller: &Caller) -> Result<Slot, Failure> {
-        let own = match self
-            .accounts
-            .with(&Party::of(caller), |account| account.uploads.clone())
-        {
+    pub(crate) async fn admit_upload(&self, party: &Party) -> Result<Slot, Failure> {
+        let own = match self.accounts.with(party, |account| account.uploads.clone()) {
             Some(pool) => Some(pool.acquire_owned().await.map_err(|_| busy())?),
             None => None,
         };
@@ -227,23 +209,18 @@ impl Api {
     }
 
     /// Rejects a new lease of a tenant whose queue is full. Requests already in flight may overshoot the limit.
-    pub(crate) fn admit_lease(&self, caller: &Caller, request: RequestId, command: &Command) -> Result<(), Failure> {
-        let (Command::CreateLease(_) | Command::CreateLeaseWith(_), Party::Tenant(tenant)) =
-            (command.split().0, Party::of(caller))
+    pub(crate) fn admit_lease(&self, party: &Party, request: &RequestName, command: &Command) -> Result<(), Failure> {
+        let (Command::CreateLease(_) | Command::CreateLeaseWith(_), Party::Tenant(tenant)) = (command.split().0, party)
         else {
             return Ok(());
         };
         let (state, most) = (self.parts.committed.state(), self.accounts.limits.queued_leases_max);
-        let name = RequestName {
-            id: request,
-            principal: caller.token.0,
-        };
         // A retry must get its stored outcome.
-        if !state.has_queued(&tenant, most) || state.requests.contains_key(&name) {
+        if !state.has_queued(tenant, most) || state.requests.contains_key(request) {
             return Ok(());
         }
         let detail = format!("tenant {tenant} has {most} queued leases, which is the limit; wait, or release some");
-        Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, QUEUE_FULL, detail))
+        Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, code::QUEUE_FULL, detail))
     }
 }
 

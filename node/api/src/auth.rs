@@ -87,6 +87,13 @@ impl Caller {
             .ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))
     }
 
+    pub(crate) fn party(&self) -> Party {
+        match &self.tenant {
+            Some(tenant) if self.role != Role::Operator => Party::Tenant(tenant.clone()),
+            _ => Party::Operator,
+        }
+    }
+
     pub(crate) fn check(&self, needs: Needs) -> Result<(), Failure> {
         match self.satisfies(needs) {
             true => Ok(()),
@@ -126,7 +133,9 @@ pub async fn require(
     next: Next,
 ) -> Result<Response, Failure> {
     let mut party = match request.uri().path() {
-        "/healthz" | "/readyz" => Party::Probe,
+        // It returns at once, so no other client can use its allowance up.
+        "/healthz" => Party::Operator,
+        "/readyz" => Party::Probe,
         _ => Party::Anonymous,
     };
     if needs != Needs::Nothing {
@@ -136,7 +145,7 @@ pub async fn require(
         if let Some(stranger) = request.extensions().get::<Stranger>() {
             stranger.is_known();
         }
-        party = Party::of(&caller);
+        party = caller.party();
         request.extensions_mut().insert(caller);
     }
     let _slot = api.admit_requests(&party, 1)?;

@@ -126,7 +126,7 @@ pub(crate) async fn download(
         .iter()
         .rfind(|one| query.id.is_none_or(|id| id == one.id))
         .ok_or_else(unknown)?;
-    let slot = api.admit_download(&caller)?;
+    let slot = api.admit_download(&caller.party())?;
     let opened = api.checkpoints.as_ref().ok_or_else(unknown)?.archive(
         lease,
         set.tenant.clone(),

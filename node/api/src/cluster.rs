@@ -51,6 +51,9 @@ fn single_point_of_failure(message: String) -> ClusterWarning {
 /// Warns if the cluster has too few nodes that may vote to survive the loss of one.
 pub(crate) fn too_few_nodes(state: &Machine) -> Option<ClusterWarning> {
     let eligible = state.present_nodes().filter(|node| node.spec.role != NodeRole::Worker);
+    // A lost voter is reported as one that is down; a lost learner, such as the voter before a recovery, protects nothing.
+    let eligible =
+        eligible.filter(|node| node.status != NodeStatus::Lost || state.cluster.voters.contains(&node.spec.node));
     let needed = VOTERS_MIN.checked_sub(eligible.count()).filter(|needed| *needed > 0)?;
     Some(single_point_of_failure(format!(
         "single point of failure: the cluster stops if {} fails; join {needed} more replica or witness {}",

@@ -16,6 +16,7 @@ use holdfast_proto::id::RequestId;
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::origin;
 use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::state::RequestName;
 use holdfast_storage::machine::{Machine, State};
 use serde::Serialize;
 
@@ -122,8 +123,9 @@ fn envelope(api: &Api, caller: &Caller, request: Option<RequestId>, command: Com
     if !origin::permits(&envelope.command, &envelope.principal, envelope.origin, |_| false) {
         return Err(Failure::not_allowed("this token may not issue this command"));
     }
-    if let Some(request) = request {
-        api.admit_lease(caller, request, &envelope.command)?;
+    if let Some(id) = request {
+        let principal = caller.token.0;
+        api.admit_lease(&caller.party(), &RequestName { id, principal }, &envelope.command)?;
     }
     // A replica of a build that does not know the command would have to stop at it.
     let (needed, present) = (envelope.command.level(), api.parts().committed.state().cluster.level);

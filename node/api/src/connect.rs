@@ -74,7 +74,7 @@ pub(crate) async fn connect(
     let lease = caller.lease(&reading.state, &id)?;
     check_running(lease)?;
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
-    let slot = api.admit_stream(&caller)?;
+    let slot = api.admit_stream(&caller.party())?;
     if node != api.parts().node {
         return proxy(&api, node, request, slot).await;
     }

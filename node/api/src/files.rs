@@ -41,7 +41,7 @@ pub(crate) async fn download(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let slot = api.admit_download(&caller)?;
+    let slot = api.admit_download(&caller.party())?;
     let lease = id.parse()?;
     let from_node = async {
         match node_of(caller.lease(&state, &id)?, query.rank)? {

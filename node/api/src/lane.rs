@@ -22,7 +22,6 @@ use holdfast_proto::frame;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::admission::Party;
 use crate::auth::{Caller, Needs, identify};
 use crate::command::{Done, issue_many};
 use crate::middleware::{busy, voters};
@@ -75,7 +74,7 @@ impl LaneService {
                 drop(self.runtime.clone().spawn(self.subscribe(caller, query, channel)).await);
             }
             None => {
-                let _slot = match self.api.admit_stream(&caller) {
+                let _slot = match self.api.admit_stream(&caller.party()) {
                     Ok(slot) => slot,
                     Err(failure) => return turn_away(&mut channel, &failure).await,
                 };
@@ -168,7 +167,7 @@ impl LaneService {
         bytes: usize,
     ) -> impl Future<Output = Vec<End>> + Send {
         let admitted = caller.and_then(|caller| {
-            let slot = self.api.admit_requests(&Party::of(&caller), asks.len())?;
+            let slot = self.api.admit_requests(&caller.party(), asks.len())?;
             Ok((caller, slot))
         });
         async move {

@@ -36,6 +36,7 @@ pub mod metrics;
 pub mod middleware;
 pub mod node;
 pub mod order;
+mod parameter;
 pub mod preview;
 pub mod problem;
 pub mod queue;

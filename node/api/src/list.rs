@@ -19,6 +19,19 @@ use crate::problem::Failure;
 /// Largest page of leases, of the queue and of transfers.
 pub(crate) const PAGE_MAX: usize = 1_000;
 
+/// Leases on a page when the request has no `limit`.
+pub(crate) const PAGE_DEFAULT: usize = 100;
+pub(crate) const STATUSES: [&str; 8] = [
+    "pending",
+    "placed",
+    "starting",
+    "active",
+    "frozen",
+    "migrating",
+    "ending",
+    "ended",
+];
+
 /// Encodes a position in the list named `list`.
 pub(crate) fn encode(list: &str, position: &impl Serialize) -> String {
     URL_SAFE_NO_PAD.encode(serde_json::to_vec(&(list, position)).unwrap_or_default())

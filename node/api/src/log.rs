@@ -100,7 +100,7 @@ pub async fn logs(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let places = query.after.as_deref().map(places).transpose()?.unwrap_or_default();
-    let permit = api.admit_stream(&caller)?;
+    let permit = api.admit_stream(&caller.party())?;
     let forwarded = headers.contains_key(FORWARDED);
     // The node that passes the request on has looked the lease up already; this replica may know a little less.
     let reading = if forwarded {

@@ -1,10 +1,13 @@
 //! What every request passes before its endpoint: its timeout, its metrics, and the headers that every response has.
 
+use std::time::Duration;
+
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use holdfast_base::env::OsClock;
 use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{NODES, SERVED_BY};
 use holdfast_storage::machine::state::State as Machine;
@@ -23,9 +26,10 @@ pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Resp
         .map_or("none", MatchedPath::as_str)
         .to_owned();
     let method = request.method().clone();
-    let began = std::time::Instant::now();
+    let began = OsClock.boot_us();
     let mut response = serve(&api, request, next).await;
-    api.histograms.observe_request(&method, &path, began.elapsed());
+    let latency = Duration::from_micros(OsClock.boot_us().saturating_sub(began));
+    api.histograms.observe_request(&method, &path, latency);
     api.requests.count(&method, &path, response.status());
 
     let parts = api.parts();

@@ -89,7 +89,7 @@ impl IntoResponse for Failure {
             StatusCode::UNAUTHORIZED => {
                 headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"holdfast\""));
             }
-            StatusCode::TOO_MANY_REQUESTS if self.0.code == crate::admission::QUEUE_FULL => {
+            StatusCode::TOO_MANY_REQUESTS if self.0.code == code::QUEUE_FULL => {
                 headers.insert(RETRY_AFTER, HeaderValue::from_static("60"));
             }
             StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {

@@ -21,6 +21,7 @@ use holdfast_consensus::ReadError;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::State;
 use serde::Serialize;
+use tokio::sync::Semaphore;
 
 use crate::Api;
 use crate::problem::Failure;
@@ -121,7 +122,14 @@ pub(crate) async fn off_runtime(
             format!("read failed: {error}"),
         )
     };
-    tokio::task::spawn_blocking(read).await.map_err(failed)?
+    // A thread runs on after its client has left, and would escape the client's limit on open requests.
+    static THREADS: Semaphore = Semaphore::const_new(8);
+    let permit = THREADS.acquire().await.map_err(|_| crate::middleware::busy())?;
+    let counted = move || {
+        let _permit = permit;
+        read()
+    };
+    tokio::task::spawn_blocking(counted).await.map_err(failed)?
 }
 
 impl Reading {

@@ -5,7 +5,7 @@
 
 mod constraints;
 pub mod openapi;
-pub(crate) mod parameter;
+mod parameter;
 
 use std::sync::Arc;
 

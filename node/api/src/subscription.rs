@@ -23,9 +23,9 @@ use crate::event::durable::found;
 #[doc(hidden)]
 pub use crate::event::durable::{Owner, opened};
 use crate::event::filter::{Wishes, filter};
+use crate::parameter::Kind;
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::route::parameter::Kind;
 
 /// Which subscription a request is about: its name in the path and its owner in the query, as the caller may say them.
 pub struct Meant(pub SubscriptionKey);

@@ -44,7 +44,7 @@ async fn read(
         return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
     }
     drop(state);
-    let slot = api.admit_upload(caller).await?;
+    let slot = api.admit_upload(&caller.party()).await?;
     let body = axum::body::to_bytes(body, limit).await;
     let body = body.map_err(|_| too_large(format!("request body is truncated or exceeds {} MiB", limit >> 20)))?;
     Ok((tenant, body, slot))

@@ -4,8 +4,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_client::Client;
 use holdfast_client::credentials::Credentials;
 use holdfast_client::wire::token::{TokenMade, TokenOrder};
@@ -25,7 +26,7 @@ const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 /// The service's configuration, if it exists and `--config` names no other.
 const CONFIG: &str = "/etc/holdfast/holdfast.toml";
 /// Longer than a new node waits to be registered.
-const READY_WITHIN: Duration = Duration::from_secs(150);
+const READY_WITHIN_MS: u64 = 150_000;
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
 /// Prepares the node that `origin` finds for the data directory, starts the service and waits until it serves.
@@ -131,7 +132,7 @@ fn client(credentials: Credentials, address: &str, console: &Console<'_>) -> Res
 
 /// Waits for the service. Returns the join command of a new cluster.
 async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result<Option<String>, CliError> {
-    let began = Instant::now();
+    let began = OsClock.boot_ms();
     let (role, life_ms) = (NodeRole::Replica, None);
     let order = TokenOrder::Join { role, life_ms };
     loop {
@@ -146,7 +147,7 @@ async fn wait_ready(client: &Client, origin: Origin<'_>, founds: bool) -> Result
         };
         let Err(error) = ready else { return Ok(ready?) };
         let restarted = systemctl(&["show", "--value", "--property=NRestarts", SERVICE])?.trim() != "0";
-        if restarted || began.elapsed() > READY_WITHIN {
+        if restarted || OsClock.boot_ms() - began > READY_WITHIN_MS {
             let log = Command::new("journalctl")
                 .args(["-u", SERVICE, "-t", "holdfast", "-n1", "-o", "cat"])
                 .output();

@@ -3,10 +3,12 @@
 use axum::response::IntoResponse;
 use holdfast_base::env::Clock;
 use holdfast_client::wire::lease::LeaseOrder;
-use holdfast_proto::id::TokenId;
+use holdfast_proto::id::{RequestId, TokenId};
+use holdfast_proto::tenant::Role;
 
 use super::*;
 use crate::Limits;
+use crate::auth::Caller;
 use crate::command::issue;
 use crate::testing::{World, name};
 
@@ -67,17 +69,17 @@ async fn streams_and_queued_leases_are_limited_per_tenant() {
         project: None,
     };
     let (limited, operator) = (caller(Role::Tenant), caller(Role::Operator));
-    let _open = api.admit_stream(&limited).unwrap();
+    let _open = api.admit_stream(&limited.party()).unwrap();
     let second_token = Caller {
         token: TokenId(1),
         ..limited.clone()
     };
-    assert_eq!(status(api.admit_stream(&second_token)), 429);
-    assert_eq!(status(api.admit_stream(&operator)), 200);
+    assert_eq!(status(api.admit_stream(&second_token.party())), 429);
+    assert_eq!(status(api.admit_stream(&operator.party())), 200);
 
-    let _downloads = [(); TRANSFERS_MAX].map(|()| api.admit_download(&limited).unwrap());
-    assert_eq!(status(api.admit_download(&limited)), 429);
-    assert_eq!(status(api.admit_download(&operator)), 200);
+    let _downloads = [(); TRANSFERS_MAX].map(|()| api.admit_download(&limited.party()).unwrap());
+    assert_eq!(status(api.admit_download(&limited.party())), 429);
+    assert_eq!(status(api.admit_download(&operator.party())), 200);
 
     let client_ms = world.wall_ms();
     let create = async |caller: &Caller, random| {
@@ -88,7 +90,7 @@ async fn streams_and_queued_leases_are_limited_per_tenant() {
     let first = create(&limited, 1).await.unwrap();
     create(&limited, 2).await.unwrap();
     let full = create(&limited, 3).await.unwrap_err();
-    assert_eq!(full.problem().code, QUEUE_FULL);
+    assert_eq!(full.problem().code, code::QUEUE_FULL);
     let response = full.into_response();
     assert_eq!(response.status(), 429);
     assert_eq!(response.headers()["retry-after"], "60");

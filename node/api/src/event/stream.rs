@@ -82,7 +82,7 @@ pub fn open(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Resp
 
 /// Begins to read strictly after a position, for one subscriber; the pieces come in the order in which they are to be written.
 pub fn feed(api: &Api, filter: Filter, form: Form, after: Cursor) -> Result<Receiver<Piece>, Failure> {
-    let permit = api.admit_stream(filter.caller())?;
+    let permit = api.admit_stream(&filter.caller().party())?;
     // One place more than the queue is kept free for the last word.
     let (sender, receiver) = channel(api.limits().queue_batches.saturating_add(1));
     let feed = Feed {

@@ -15,23 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Caller;
 use crate::backend::HistoryError;
-use crate::list::{PAGE_MAX, cut, decode, encode};
+use crate::list::{PAGE_DEFAULT, PAGE_MAX, STATUSES, cut, decode, encode};
 use crate::problem::Failure;
 use crate::read::Reading;
 use crate::{Api, archive, node};
 
-/// Leases on a page when the request has no `limit`.
-pub(crate) const PAGE_DEFAULT: usize = 100;
-pub(crate) const STATUSES: [&str; 8] = [
-    "pending",
-    "placed",
-    "starting",
-    "active",
-    "frozen",
-    "migrating",
-    "ending",
-    "ended",
-];
 /// Archived leases that one request examines. The archive has no bound, and counting it takes a scan.
 const SCAN_MAX: usize = 20_000;
 /// Archived leases read under one lock of the index.

@@ -6,9 +6,8 @@ use holdfast_proto::device::Grade;
 use holdfast_proto::node::{NodeRole, NodeStatus};
 
 use self::Sort::{Ascending, Descending, First};
-use super::PAGE_MAX;
-use crate::lease::list::{PAGE_DEFAULT, STATUSES};
-use crate::route::parameter::Kind;
+use super::{PAGE_DEFAULT, PAGE_MAX, STATUSES};
+use crate::parameter::Kind;
 
 /// One list endpoint.
 pub(crate) struct List {

@@ -22,8 +22,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use super::parameter::{Kind, POSITION};
-use crate::lease::list::STATUSES;
+use crate::list::STATUSES;
+use crate::parameter::{Kind, POSITION};
 
 /// Schemas (space-separated), members (space-separated), and the keywords to add to each.
 type Rule = (&'static str, &'static str, Value);
@@ -45,7 +45,7 @@ fn text() -> Value {
 
 /// A GPU model, also as its vendor writes it.
 fn model() -> Value {
-    json!({ "type": "string", "maxLength": NAME_BYTES_MAX, "pattern": "^[A-Za-z0-9]([A-Za-z0-9 _.+-]*[A-Za-z0-9])?$" })
+    json!({ "type": "string", "maxLength": NAME_BYTES_MAX, "pattern": "^[A-Za-z0-9]([A-Za-z0-9 _.:+-]*[A-Za-z0-9])?$" })
 }
 
 /// The literal numbers are private to the state machine; a test compares every range with its decisions.
@@ -105,6 +105,7 @@ fn cluster_rules() -> Vec<Rule> {
         ("TariffView", "tariff", named("Tariff")),
         ("Tariff", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
         ("Tariff", "prices", json!({ "maxItems": 1_024 })),
+        ("Price", "model", model()),
         ("Price", "micros_per_device_hour", range(0, 1_000_000_000_000_u64)),
         ("LimitsOrder", "models", json!({ "maxProperties": TENANT_LIMITS_MAX, "propertyNames": model() })),
         ("LimitsOrder", "micros_per_hour_max", range(0, CAP_MICROS_MAX)),
@@ -163,6 +164,10 @@ pub(super) fn apply(schemas: &mut Value) {
     let name = name.trim_start_matches('^').trim_end_matches('$').to_owned();
     pattern(&mut schemas["Label"], &format!("({name})=({name})"));
     schemas["LimitsOrder"]["minProperties"] = json!(1);
+    // The strict form omits it.
+    if let Some(required) = schemas["CloudEvent"]["required"].as_array_mut() {
+        required.retain(|member| member != "timems");
+    }
     // `TokenRequest` adds it beside the order.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
         json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });

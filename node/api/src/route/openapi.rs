@@ -17,7 +17,7 @@ use utoipa::{PartialSchema, ToSchema};
 use crate::auth::Needs;
 use crate::list::PAGE_MAX;
 use crate::list::table::List;
-use crate::route::parameter::Kind;
+use crate::parameter::Kind;
 use crate::route::{Route, constraints, table};
 
 /// Returns the OpenAPI document.

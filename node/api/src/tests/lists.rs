@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::document::furnished;
 use crate::backend::Committed;
 use crate::list::table::{LISTS, Sort};
+use crate::parameter::Kind;
 use crate::route::openapi::served;
-use crate::route::parameter::Kind;
 use crate::testing::{World, name};
 
 async fn get(world: &World, path: &str) -> Value {

@@ -58,6 +58,8 @@ pub mod code {
     pub const NOT_FRESH: &str = "not-fresh";
     /// Too many requests are being served.
     pub const BUSY: &str = "busy";
+    /// The tenant has as many queued leases as it may.
+    pub const QUEUE_FULL: &str = "queue-full";
     /// The request took longer than any may.
     pub const TIMED_OUT: &str = "timed-out";
     /// The events asked for are gone; the answer says where to go on.

@@ -6,6 +6,7 @@ use std::fmt;
 use holdfast_proto::id::{Name, NodeId, TokenId};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::tenant::Role;
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
@@ -45,14 +46,26 @@ pub enum TokenOrder {
 }
 
 /// The body of `POST /v1/tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TokenRequest {
     /// The token.
     #[serde(flatten)]
     pub order: TokenOrder,
     /// Join tokens only: how many nodes it admits.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
+}
+
+// By hand, because a flattened enum would also take a number as its `kind`.
+impl<'de> Deserialize<'de> for TokenRequest {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut members = serde_json::Map::deserialize(deserializer)?;
+        let uses = members.remove("uses").unwrap_or_default();
+        Ok(Self {
+            uses: Option::deserialize(uses).map_err(D::Error::custom)?,
+            order: TokenOrder::deserialize(members).map_err(D::Error::custom)?,
+        })
+    }
 }
 
 /// A token that was made. Its text is shown this once.
