@@ -60,9 +60,11 @@ impl Error {
     /// The key and the mistake, without the line.
     pub fn detail(&self) -> String {
         let names_key = self.what.starts_with("unknown field") || self.what.starts_with("unknown key");
+        let lacks_quotes = self.what.ends_with("expected a string") || self.what.starts_with("invalid unquoted key");
+        let hint = if lacks_quotes { "; put it in double quotes" } else { "" };
         match &self.key {
-            Some(key) if !names_key => format!("`{key}`: {}", self.what),
-            _ => self.what.clone(),
+            Some(key) if !names_key => format!("`{key}`: {}{hint}", self.what),
+            _ => format!("{}{hint}", self.what),
         }
     }
 

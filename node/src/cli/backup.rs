@@ -97,7 +97,7 @@ pub fn recover(args: RecoverArgs, daemon: &dyn Daemon, console: &mut Console<'_>
         return console.show(&found, |_, found| tell_recovery(found));
     }
     if !args.yes {
-        console.tell(&tell_recovery(&found));
+        tell_recovery(&found).lines().for_each(|line| console.tell(line));
         if !console.ask("Make this node the only voter?")? {
             return Err(CliError::Usage(
                 "nothing was changed; pass --yes to skip confirmation".to_owned(),

@@ -3,6 +3,7 @@
 use clap::{Args, ValueEnum};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::LeaseList;
+use holdfast_client::wire::token::TenantList;
 
 use super::console::Console;
 use super::error::CliError;
@@ -65,7 +66,7 @@ pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<
         args.filters.query(console),
     ]
     .concat();
-    let query = format!("&ended={ended}{}{filters}", parameter("tenant", tenant));
+    let query = format!("&ended={ended}{}{filters}", parameter("tenant", tenant.as_ref()));
     let all = page::fetch(client, ("/v1/leases", &query), limit, |list: &mut LeaseList| {
         &mut list.leases
     })
@@ -73,6 +74,15 @@ pub(super) async fn list(args: ListArgs, client: &Client, console: &mut Console<
     page::require_filters(&all, &filters)?;
     console.show(&all, |console, all| table(console, &all.list.leases))?;
     page::report_rest(console, &all, all.list.leases.len(), "leases");
+    if let Some(tenant) = tenant.filter(|_| all.list.leases.is_empty() && !console.json) {
+        let known: TenantList = client.get("/v1/tenants").await?.body;
+        if known.tenants.iter().all(|known| known.tenant != tenant) {
+            console.tell(&format!(
+                "no tenant is named {tenant} (case matters); see `holdfast tenant list`"
+            ));
+            return Ok(());
+        }
+    }
     if all.list.leases.is_empty() && limit > 0 && !ended && statuses.is_empty() {
         let which = if filters.is_empty() { "" } else { "matching " };
         console.tell(&format!(
