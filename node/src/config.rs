@@ -359,6 +359,11 @@ mod tests {
             "{error}"
         );
         assert!(!error.contains('\n'), "{error}");
+        for unquoted in ["cuda = 12.4", "机房 = \"北京\""] {
+            std::fs::write(file.path(), format!("[node.labels]\n{unquoted}")).unwrap();
+            let error = Config::read(Some(file.path())).unwrap_err().to_string();
+            assert!(error.ends_with("put it in double quotes"), "{error}");
+        }
     }
 
     #[test]

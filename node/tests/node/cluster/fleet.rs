@@ -108,6 +108,8 @@ async fn a_tenant_in_any_script_works_with_a_substituted_token() {
             .unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
     }
+    let mistyped = run(&cluster, &["leases", "--tenant", "研发"]).await;
+    assert!(text(&mistyped.stderr).contains("no tenant is named"), "{mistyped:?}");
 }
 
 #[tokio::test]
