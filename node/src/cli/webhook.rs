@@ -40,7 +40,11 @@ pub enum WebhookCommand {
     /// Delete a webhook.
     Remove(WhichArgs),
     /// Rotate the signing secret and print it once; the delivery position is kept.
-    Rotate(RotateArgs),
+    #[command(name = "rotate")]
+    RotateSecret(RotateArgs),
+    /// [`Self::RotateSecret`] with the default overlap.
+    #[command(skip)]
+    Rotate(WhichArgs),
     /// Send a test event and report whether the receiver accepts it.
     Test(WhichArgs),
     /// Retry dead letters and pending deliveries now.
@@ -116,7 +120,8 @@ pub async fn webhook(command: WebhookCommand, client: &Client, console: &mut Con
             let done: Applied = client.command(Method::DELETE, &which.path(""), &nothing).await?.body;
             console.show(&done, |_, _| format!("webhook {} removed\n", which.name))
         }
-        WebhookCommand::Rotate(args) => rotate(args, client, console).await,
+        WebhookCommand::RotateSecret(args) => rotate(args, client, console).await,
+        WebhookCommand::Rotate(which) => rotate(RotateArgs { which, overlap: None }, client, console).await,
         WebhookCommand::Test(which) => test(&which, client, console).await,
         WebhookCommand::Retry(which) => {
             let done: Applied = client
