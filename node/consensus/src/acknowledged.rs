@@ -4,7 +4,7 @@
 //! leader. And what a replica acknowledged of the *committed* log it keeps for ever, whoever leads: leaders tell all
 //! replicas of it, each keeps it in a file, and it is compared with the replica's own log when it starts, with every
 //! vote that it asks for or gives, and with every append that it refuses. A replica that broke a promise takes no further
-//! part: its votes and its acknowledgements count for nothing, and it is told to stop. The verdict is on the disk, not
+//! part: its votes and its acknowledgements count for nothing, and it is ordered to stop. The verdict is on the disk, not
 //! on the node: it is lifted for a process that started with everything that was missing, such as the original after a stale copy.
 //!
 //! The one rule: an answer is judged by what was promised *before its question left*. Messages overtake each other, and

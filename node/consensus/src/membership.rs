@@ -250,7 +250,7 @@ where
                 _ => false,
             };
             if is_forgetful {
-                // It may be down or be told already; it is told again in the next round.
+                // The node may be down or already notified; the next round retries.
                 let _ = self.replica.ask(node, &Question::Forgot).await;
             }
         }
