@@ -48,6 +48,12 @@ impl Outfit {
         format!("holdfast-{:016x}", node.0)
     }
 
+    /// The cgroup root of a node's trial containers: under its own, the executor would take them for orphans.
+    #[doc(hidden)]
+    pub fn trial_root_of(node: NodeId) -> String {
+        format!("{}-trial", Self::group_root_of(node))
+    }
+
     /// The spec of a run, whose folder will be `folder`.
     pub fn spec(&self, run: RunKey, duty: &Duty, folder: &Path, until: Until) -> Spec {
         let work = &duty.work;

@@ -5,6 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_executor::cgroup;
+use holdfast_executor::cgroup::spec::GroupChoice;
 use holdfast_executor::launch::Launcher;
 use holdfast_executor::launch_config::{CHECKPOINTS_DIR, Outfit};
 use holdfast_executor::supervisor::output::read_output;
@@ -132,11 +134,9 @@ fn launch(parts: &Parts, launcher: &Launcher, name: &str, sandboxed: bool) -> io
             ..Setup::default()
         },
     )?;
-    // A cgroup root of its own, or the executor would take it for an orphan.
-    let (root, deadline_ms) = (
-        format!("{}-trial", Outfit::group_root_of(parts.node)),
-        parts.clock.boot_ms() + TRIAL_MS,
-    );
+    let (root, deadline_ms) = (Outfit::trial_root_of(parts.node), parts.clock.boot_ms() + TRIAL_MS);
+    // A trial that was killed leaves its empty cgroup behind.
+    cgroup::remove_all(GroupChoice::Auto, &root);
     let mut spec = Spec::new(name, root, vec!["/bin/true".to_owned()], deadline_ms);
     spec.policy = DeadlinePolicy::Stop;
     launcher

@@ -18,10 +18,7 @@ use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
 use holdfast_client::Client;
 use holdfast_client::credentials::{Credentials, Overrides};
 use holdfast_client::lane::Lane;
-use holdfast_executor::cgroup::Group;
-use holdfast_executor::cgroup::spec::GroupChoice;
-use holdfast_executor::launch_config::Outfit;
-use holdfast_executor::{cgroup, procfs};
+use holdfast_executor::procfs;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -29,7 +26,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use self::lab::{Cut, Lab, LabError};
-use self::processes::{adopt_orphans, end_all_of, send, signal};
+use self::processes::{adopt_orphans, end_cluster, send, signal};
 
 /// Longest wait for a node to say that it is ready; generous, because test machines are crowded.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -537,18 +534,7 @@ impl LocalCluster {
         for node in &mut self.nodes {
             node.child.take().as_mut().map(Child::start_kill);
         }
-        let ids = self.nodes.iter().filter_map(|node| node.id.parse().ok());
-        let roots: Vec<String> = ids.map(Outfit::group_root_of).collect();
-        for root in &roots {
-            // Frozen work holds a SIGKILL back until it is thawed, which a group's kill does.
-            cgroup::inhabited(GroupChoice::Auto, root)
-                .values()
-                .for_each(Group::kill);
-        }
-        end_all_of(self.scratch.path());
-        for root in &roots {
-            cgroup::remove_all(GroupChoice::Auto, root);
-        }
+        end_cluster(self.scratch.path());
     }
 }
 

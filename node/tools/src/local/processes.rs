@@ -7,7 +7,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use holdfast_executor::procfs;
+use holdfast_base::identity::data_dir::NodeFile;
+use holdfast_executor::cgroup::Group;
+use holdfast_executor::cgroup::spec::GroupChoice;
+use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::{cgroup, procfs};
 use rustix::process::Signal;
 
 /// Makes this process the parent of whatever is orphaned below it.
@@ -27,8 +31,32 @@ pub(super) fn send(pid: i32, signal: Signal) {
     }
 }
 
+/// Ends every process that was started from `scratch`, and removes the cgroups of its nodes.
+pub(super) fn end_cluster(scratch: &Path) {
+    for root in cgroup_roots(scratch) {
+        // A frozen workload holds SIGKILL back until it is thawed, which killing its group does.
+        cgroup::inhabited(GroupChoice::Auto, &root)
+            .values()
+            .for_each(Group::kill);
+    }
+    end_all_of(scratch);
+    for root in cgroup_roots(scratch) {
+        cgroup::remove_all(GroupChoice::Auto, &root);
+    }
+}
+
+/// Read from the data directories, because a node creates cgroups before it reports that it is ready.
+fn cgroup_roots(scratch: &Path) -> Vec<String> {
+    let directories = fs::read_dir(scratch).into_iter().flatten().flatten();
+    directories
+        .filter_map(|entry| fs::read_to_string(entry.path().join("node.toml")).ok())
+        .filter_map(|text| toml::from_str::<NodeFile>(&text).ok())
+        .flat_map(|file| [Outfit::group_root_of(file.node), Outfit::trial_root_of(file.node)])
+        .collect()
+}
+
 /// Kills and reaps until nothing that was started from `scratch` is left below this process.
-pub(super) fn end_all_of(scratch: &Path) {
+fn end_all_of(scratch: &Path) {
     for _ in 0..500 {
         let left = processes_of(scratch);
         for pid in &left {
