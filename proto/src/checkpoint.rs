@@ -13,7 +13,7 @@ use crate::workload::Checkpoint;
 pub const KEPT: usize = 3;
 /// How long checkpoints outlive their lease by default: 7 days.
 pub const RETENTION_DEFAULT: Span = Span(7 * 24 * 3_600_000);
-/// Longest retention, 90 days. Storage is not billed, so it must end.
+/// Longest retention, 90 days. Storage is free by default, so it must end.
 pub const RETENTION_MAX: Span = Span(90 * 24 * 3_600_000);
 /// Most restarts after a workload's own failures. Each leaves a run directory on the node.
 pub const RETRIES_MAX: u32 = 100;

@@ -482,6 +482,11 @@ pub enum Command {
         /// The change.
         setting: Box<Setting>,
     },
+    /// Tag 74. Changes the tariff, an account or the ledger.
+    Billing {
+        /// The change.
+        action: Box<crate::billing::Action>,
+    },
 }
 
 /// The first entry of a cluster.

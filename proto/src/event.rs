@@ -5,6 +5,10 @@
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
 
+use crate::billing::account::{Account, Alert};
+use crate::billing::ledger::{Entry, Import};
+use crate::billing::month::Month;
+use crate::billing::policy::{Policy, SpotPrice, TariffChange};
 use crate::condition::Condition;
 use crate::displacement::Cause;
 use crate::fields::FieldsSet;
@@ -26,7 +30,7 @@ use crate::tenant::{AccessToken, JoinToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
 #[doc(hidden)]
 pub use crate::topic::*;
-use crate::version::{FLEETS, JOBS};
+use crate::version::{BILLING, FLEETS, JOBS};
 use crate::version::{of_event_tag, of_rejection};
 use crate::webhook::Webhook;
 use crate::workload::{Checkpoint, Workload};
@@ -620,6 +624,53 @@ pub enum Event {
         /// Nodes that the next placement avoids if it can.
         avoid: Vec<NodeId>,
     },
+    /// Tag 92. An entry was added to the ledger. `LeaseCharged` and `ReservationCharged` add theirs without this event.
+    LedgerPosted(Box<Entry>),
+    /// Tag 93. A month's invoices are final.
+    MonthClosed {
+        /// The month.
+        month: Month,
+        /// The month that is open now; those between had no charges.
+        next: Month,
+    },
+    /// Tag 94. A tenant's account settings changed.
+    AccountSet {
+        /// The tenant.
+        tenant: TenantId,
+        /// All its settings.
+        account: Box<Account>,
+    },
+    /// Tag 95. A tenant's funds or one of its budgets reached another level.
+    SpendAlerted(Box<Alert>),
+    /// Tag 96. A tariff is scheduled, or no longer.
+    TariffScheduled {
+        /// The tariff.
+        change: Option<Box<TariffChange>>,
+    },
+    /// Tag 97. The policy of the tariff in force and of later ones; follows `TariffSet`.
+    PolicySet(Box<Policy>),
+    /// Tag 98. A floating spot price will change.
+    SpotPriceAnnounced(Box<SpotPrice>),
+    /// Tag 99. An announced spot price is in force.
+    SpotPriceChanged(Box<SpotPrice>),
+    /// Tag 100. A placed spot lease has a new rate; its time at the old one has been charged.
+    LeaseRepriced {
+        /// The lease.
+        lease: LeaseId,
+        /// For all its GPUs.
+        micros_per_hour: u64,
+        /// When the rate applies.
+        from: Timestamp,
+    },
+    /// Tag 101. A checkpoint was copied to other zones, under a tariff that bills for it.
+    TransferMetered {
+        /// The lease.
+        lease: LeaseId,
+        /// Its size, times the number of other zones.
+        bytes: u64,
+    },
+    /// Tag 102. Charges from before the ledger was opened were added to it.
+    BillsImported(Box<Import>),
 }
 
 /// A lease as it was requested.
@@ -747,6 +798,17 @@ event_table! {
     SilenceEnded 89 "silence-ended" Cluster;
     FieldsSet 90 "fields-set" Cluster;
     PlacementAbandoned 91 "placement-abandoned" Placement;
+    LedgerPosted 92 "ledger-posted" Billing;
+    MonthClosed 93 "month-closed" Billing;
+    AccountSet 94 "account-set" Billing;
+    SpendAlerted 95 "spend-alerted" Billing;
+    TariffScheduled 96 "tariff-scheduled" Billing;
+    PolicySet 97 "policy-set" Billing;
+    SpotPriceAnnounced 98 "spot-price-announced" Billing;
+    SpotPriceChanged 99 "spot-price-changed" Billing;
+    LeaseRepriced 100 "lease-repriced" Billing;
+    TransferMetered 101 "transfer-metered" Billing;
+    BillsImported 102 "bills-imported" Billing;
 }
 
 impl Event {
@@ -786,6 +848,17 @@ impl Event {
         }
     }
 
+    /// Returns the tenant whose account the event is about, if it is about one.
+    #[must_use]
+    pub fn account(&self) -> Option<&TenantId> {
+        match self {
+            Self::LedgerPosted(entry) => Some(&entry.item.tenant),
+            Self::AccountSet { tenant, .. } => Some(tenant),
+            Self::SpendAlerted(alert) => Some(&alert.tenant),
+            _ => None,
+        }
+    }
+
     /// Returns the lease that the event is about, if it is about one.
     #[must_use]
     pub fn lease(&self) -> Option<LeaseId> {
@@ -793,6 +866,7 @@ impl Event {
             Self::LeaseRequested(requested) => Some(requested.lease),
             Self::FieldsSet(set) => set.lease(),
             Self::LeaseCharged(line) => Some(line.lease),
+            Self::LedgerPosted(entry) => entry.item.lease(),
             Self::PlacementCommitted { lease, .. }
             | Self::PlacementDeferred { lease, .. }
             | Self::LeaseConditioned { lease, .. }
@@ -814,6 +888,8 @@ impl Event {
             | Self::AllocationEnded { lease, .. }
             | Self::LeaseEnded { lease, .. }
             | Self::LeaseRenewed { lease, .. }
+            | Self::LeaseRepriced { lease, .. }
+            | Self::TransferMetered { lease, .. }
             | Self::CheckpointCommitted { lease, .. }
             | Self::CheckpointPassedOver { lease, .. } => Some(*lease),
             _ => None,
@@ -828,6 +904,7 @@ impl Event {
         match self {
             Self::RequestRefused { rejection } => of_rejection(rejection.code()),
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Metrics => FLEETS,
+            Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= BILLING) => BILLING,
             Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= FLEETS) => FLEETS,
             Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= JOBS) => JOBS,
             Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,

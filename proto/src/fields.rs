@@ -8,15 +8,16 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::billing::account::Notice;
 use crate::checkpoint::CheckpointSet;
 use crate::host::HostReport;
-use crate::id::{LeaseId, Name, NodeId, TenantId, TokenId};
+use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::setting::Sealed;
 use crate::subscription::SubscriptionKey;
-use crate::time::Span;
+use crate::time::{Span, Timestamp};
 use crate::version;
 use crate::webhook::RetiredSecret;
 
@@ -96,6 +97,14 @@ fields! {
     overlap: Span = version::FLEETS;
     /// Webhook: the replaced secrets, newest first.
     retired_secrets: Vec<RetiredSecret> = version::FLEETS;
+    /// Spot lease: the highest price of one GPU and one hour at which it runs, before the tenant's discount.
+    spot_ceiling_micros: u64 = version::BILLING;
+    /// Lease: the latest warning that it will be stopped.
+    notice: Notice = version::BILLING;
+    /// Reservation: it is a commitment for this many months of 730 hours.
+    months: u32 = version::BILLING;
+    /// Node: when it last responded before it was marked unreachable.
+    last_heard: Timestamp = version::BILLING;
 }
 
 /// What a set of fields belongs to.
@@ -120,6 +129,8 @@ pub enum Entity {
     Token(TokenId),
     /// A webhook.
     Webhook(SubscriptionKey),
+    /// A reservation.
+    Reservation(ReservationId),
 }
 
 /// Fields of an entity were set. Those not named keep their values.

@@ -14,6 +14,7 @@
 #[macro_use]
 mod macros;
 
+pub mod billing;
 pub mod checkpoint;
 mod codec;
 pub mod command;

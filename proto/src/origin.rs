@@ -52,6 +52,8 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
             Setting::Image { .. } => Allowed::Operator,
             Setting::Progress { .. } => Allowed::LeaseOwner,
         },
+        Command::Billing { action } if action.is_of_leader() => Allowed::Voter,
+        Command::Billing { .. } => Allowed::Operator,
         Command::CreateLease(create) => Allowed::TenantOf(&create.tenant),
         Command::CreateLeaseWith(create) => Allowed::TenantOf(&create.lease.tenant),
         Command::ReserveDevices(asked) => Allowed::TenantOf(&asked.tenant),

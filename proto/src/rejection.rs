@@ -490,6 +490,20 @@ pub enum Rejection {
         /// Its status.
         status: LeaseStatus,
     },
+    /// A payment or correction with this reference exists.
+    #[error("reference {reference:?} is already recorded; nothing was changed")]
+    ReferenceUsed {
+        /// The reference.
+        reference: String,
+    },
+    /// The tenant's account does not allow new charges.
+    #[error("tenant {tenant} cannot lease or reserve this: {cause}")]
+    AccountBlocked {
+        /// The tenant.
+        tenant: TenantId,
+        /// Why.
+        cause: crate::billing::account::Cause,
+    },
 }
 
 fn device_range(min: u32, max: u32) -> String {

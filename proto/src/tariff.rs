@@ -5,7 +5,7 @@ use crate::id::{Cursor, Epoch, LeaseId, Name};
 use crate::lease::Plan;
 use crate::time::{Span, Timestamp};
 
-/// What is metered: an open set, so that a new meter needs no new wire format. `device-time` is the one of this version.
+/// What is metered: an open set, so that a new meter needs no new wire format. [`crate::billing::ledger`] names the meters.
 pub type Meter = Name;
 
 /// List price of one device model under one plan.

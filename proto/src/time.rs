@@ -55,7 +55,7 @@ impl fmt::Display for Timestamp {
 
 /// Returns year, month and day of a day counted from 1970-01-01, in the Gregorian calendar: 400 years are 146,097 days.
 /// The year is counted from March, so that the leap day is its last (Howard Hinnant, `civil_from_days`).
-fn date(days: u64) -> (u64, u64, u64) {
+pub(crate) fn date(days: u64) -> (u64, u64, u64) {
     let from_march = days + 719_468;
     let (era, day_of_era) = (from_march / 146_097, from_march % 146_097);
     let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;

@@ -29,8 +29,10 @@ pub const SHARDS: u32 = 10;
 pub const JOBS: u32 = 11;
 /// Names in any script, join tokens for many nodes, the metrics role and overlapping webhook secrets.
 pub const FLEETS: u32 = 12;
+/// The ledger, accounts, commitments, floating spot prices and billed grace periods.
+pub const BILLING: u32 = 13;
 /// The newest version that this build supports.
-pub const LATEST: u32 = FLEETS;
+pub const LATEST: u32 = BILLING;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
@@ -42,7 +44,8 @@ pub fn of_event_tag(tag: u16) -> u32 {
         ..=89 => READER_DEFAULT,
         90 => FIELDS,
         91 => SHARDS,
-        92.. => u32::MAX,
+        92..=102 => BILLING,
+        103.. => u32::MAX,
     }
 }
 
@@ -51,7 +54,8 @@ pub(crate) fn of_rejection(code: &str) -> u32 {
         Some(..50) => READER_DEFAULT,
         Some(50..53) => FIELDS,
         Some(53..58) => SHARDS,
-        Some(58..) | None => u32::MAX,
+        Some(58..60) => BILLING,
+        Some(60..) | None => u32::MAX,
     }
 }
 

@@ -99,6 +99,7 @@ command_table! {
     ChangeCheckpoints 71 "change-checkpoints" SHARDS;
     MigrateLease 72 "migrate-lease" SHARDS;
     Set 73 "set" JOBS;
+    Billing 74 "billing" BILLING;
 }
 
 impl Command {

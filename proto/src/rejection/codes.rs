@@ -76,4 +76,6 @@ rejection_table! {
     CheckpointSuperseded "checkpoint-superseded";
     FabricTooSmall "fabric-too-small";
     LeaseNotRunning "lease-not-running";
+    ReferenceUsed "reference-used";
+    AccountBlocked "account-blocked";
 }

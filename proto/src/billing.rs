@@ -1,0 +1,76 @@
+//! The vocabulary of billing: the ledger, the tariff's policy, accounts, and the commands that change them.
+//!
+//! Money is in micro-units of a currency and ratios are in parts per million; nothing here is a float.
+
+/// Declares types that are archived by position and public as JSON.
+macro_rules! positional {
+    ($($item:item)*) => {$(
+        #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+        #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+        #[derive(serde::Serialize, serde::Deserialize)]
+        $item
+    )*};
+}
+
+pub mod account;
+pub mod ledger;
+pub mod money;
+pub mod month;
+pub mod policy;
+
+use serde::{Deserialize, Serialize};
+
+use self::account::{AccountChange, Transaction};
+use self::ledger::Import;
+use self::policy::TariffChange;
+use crate::device::ModelName;
+use crate::id::TenantId;
+use crate::json_archive::{self, archive_as_json};
+
+/// A billing command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Action {
+    /// Replaces prices and policy, now or at a later date. A tariff that was scheduled before is dropped.
+    SetTariff(Box<TariffChange>),
+    /// Drops the scheduled tariff.
+    CancelTariff,
+    /// Changes a tenant's account.
+    SetAccount {
+        /// The tenant.
+        tenant: TenantId,
+        /// The change.
+        change: AccountChange,
+    },
+    /// Records a payment or a correction.
+    Post(Transaction),
+    /// The leader gives notice of a model's next floating spot price.
+    AnnounceSpot {
+        /// The model.
+        model: ModelName,
+        /// For one GPU and one hour.
+        micros: u64,
+    },
+    /// The leader saw that something is due: a month's end, a price change, or an account's limit.
+    Tick,
+    /// The leader adds charges from before the ledger was opened.
+    Import(Import),
+}
+
+impl Action {
+    /// Whether the leader issues it, rather than an operator.
+    #[must_use]
+    pub fn is_of_leader(&self) -> bool {
+        matches!(self, Self::AnnounceSpot { .. } | Self::Tick | Self::Import(_))
+    }
+}
+
+archive_as_json!(Action, json_archive::exact);
+
+impl From<Action> for crate::command::Command {
+    fn from(action: Action) -> Self {
+        Self::Billing {
+            action: Box::new(action),
+        }
+    }
+}

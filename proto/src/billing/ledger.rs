@@ -1,0 +1,334 @@
+//! The ledger's records. They are kept for years in this layout: enums only gain variants, at their end.
+
+use super::month::Month;
+use crate::device::ModelName;
+use crate::id::{Cursor, LeaseId, Name, ProjectId, ReservationId, TenantId};
+use crate::lease::{EndReason, Plan};
+use crate::tariff::ChargeLine;
+use crate::time::{Span, Timestamp};
+
+/// The meter of a lease's running time.
+pub const DEVICE_TIME: &str = "device-time";
+/// The meter of the time that a workload took to stop, beyond the free grace period.
+pub const GRACE_TIME: &str = "grace-time";
+/// The meter of the time by which a lease fell short of the minimum charge.
+pub const MINIMUM_TIME: &str = "minimum-time";
+
+positional! {
+    /// What an entry is for.
+    #[derive(Copy, PartialOrd, Ord)]
+    #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(feature = "schema", schema(as = EntryKind))]
+    pub enum Kind {
+        /// A lease's running time.
+        Gpu,
+        /// A stop that took longer than the free grace period.
+        Grace,
+        /// The top-up to the minimum charge.
+        Minimum,
+        /// A reservation's or commitment's window, used or not.
+        Reservation,
+        /// What cancelling a reservation cost beyond its elapsed time.
+        Cancellation,
+        /// Stored checkpoints and outputs.
+        Storage,
+        /// Checkpoints copied to another zone.
+        Transfer,
+        /// The free first hour of a reclaimed spot lease.
+        SpotCredit,
+        /// A credit for missed availability.
+        SlaCredit,
+        /// An operator's correction in the tenant's favour.
+        Refund,
+        /// An operator's additional charge.
+        Adjustment,
+        /// The difference between a closed month's rounded lines and its exact amounts.
+        Rounding,
+        /// Tax on a closed month.
+        Tax,
+        /// Money received from the tenant.
+        Payment,
+        /// Money paid back to the tenant.
+        Payout,
+    }
+
+    /// What is billed.
+    #[derive(Copy, PartialOrd, Ord)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum Subject {
+        /// A lease.
+        Lease(LeaseId),
+        /// A reservation or commitment.
+        Reservation(ReservationId),
+        /// The account as a whole.
+        Account,
+    }
+
+    /// Whose subject it is and how it was priced. Every record has a copy, because records outlive their subject.
+    #[cfg_attr(feature = "schema", schema(as = BilledItem))]
+    pub struct Item {
+        /// Who pays.
+        pub tenant: TenantId,
+        /// The project.
+        pub project: Option<ProjectId>,
+        /// The lease or reservation.
+        pub subject: Subject,
+        /// Its name.
+        pub label: Option<Name>,
+        /// Its plan; `reserved` for a reservation and the leases inside it.
+        pub plan: Option<Plan>,
+        /// Its GPU models, ordered.
+        pub models: Vec<ModelName>,
+        /// Its GPUs, in thousandths.
+        pub gpu_milli: u32,
+        /// The tenant's discount, which GPU rates already include.
+        pub discount_ppm: u32,
+        /// The currency in which it was booked.
+        pub currency: String,
+    }
+
+    /// One transaction of the double-entry ledger; see [`Entry::postings`].
+    #[cfg_attr(feature = "schema", schema(as = LedgerEntry))]
+    pub struct Entry {
+        /// What is billed.
+        pub item: Item,
+        /// The invoice that it is on.
+        pub month: Month,
+        /// What it is for.
+        pub kind: Kind,
+        /// Start of the period that it covers.
+        pub from: Timestamp,
+        /// End of that period.
+        pub until: Timestamp,
+        /// Milliseconds billed; byte-months for storage; bytes for transfer; otherwise 0.
+        pub quantity: u64,
+        /// The price of an hour of all its GPUs, of a GB-month or of a GB; otherwise 0.
+        pub unit_micros: u64,
+        /// The exact amount: positive when the tenant owes more.
+        pub amount_micros: i64,
+        /// Its share of the subject's rounded total, so that the parts of a lease add up across failovers and months.
+        pub rounded_micros: i64,
+        /// The event that started the metered interval.
+        pub opened_at: Option<Cursor>,
+        /// The event that posted it; unset while it accrues, and where that event had expired before the ledger was opened.
+        pub posted_at: Option<Cursor>,
+        /// The operator's reference for a payment or correction; otherwise empty.
+        pub reference: String,
+        /// The operator's note; otherwise empty.
+        pub note: String,
+    }
+
+    /// An account of the ledger.
+    #[derive(PartialOrd, Ord)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum Book {
+        /// What a tenant owes.
+        Tenant(TenantId),
+        /// Income of one kind.
+        Revenue(Kind),
+        /// Tax collected.
+        Tax,
+        /// Money received.
+        Cash,
+    }
+
+    /// A lease's availability in one month.
+    #[derive(Copy, Default)]
+    pub struct Uptime {
+        /// The part of the month between its first start and its end.
+        pub covered: Span,
+        /// How much of that it lost to faults of the platform.
+        pub down: Span,
+        /// The number of outages.
+        pub outages: u32,
+    }
+
+    /// How a lease ended.
+    pub struct FinalBill {
+        /// When.
+        pub at: Timestamp,
+        /// Why.
+        pub reason: EndReason,
+        /// The version of its tariff.
+        pub tariff: u32,
+        /// Its lines, of every month. An imported bill with many lines continues in further records.
+        pub lines: Vec<ChargeLine>,
+    }
+
+    /// A lease in one month, recorded when either ends.
+    pub struct LeaseMonth {
+        /// The lease.
+        pub item: Item,
+        /// The month.
+        pub month: Month,
+        /// Its availability.
+        pub uptime: Uptime,
+        /// Set in the month in which the lease ended.
+        pub bill: Option<FinalBill>,
+    }
+
+    /// The parties and tax rate of an invoice, as they were when its month closed.
+    pub struct InvoiceHead {
+        /// The tenant.
+        pub tenant: TenantId,
+        /// The month.
+        pub month: Month,
+        /// The operator's name and address.
+        pub seller: String,
+        /// The tenant's name and address.
+        pub buyer: String,
+        /// What the tax is called.
+        pub tax_name: String,
+        /// Its rate.
+        pub tax_ppm: u32,
+    }
+
+    /// One record of the ledger's journal.
+    #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(feature = "schema", schema(as = BillingRecord))]
+    pub enum Record {
+        /// Money moved.
+        Entry(Entry),
+        /// A lease's month.
+        Lease(LeaseMonth),
+        /// An invoice was closed.
+        Invoice(InvoiceHead),
+    }
+
+    /// How far an import has come.
+    #[derive(Copy, Default, PartialOrd, Ord)]
+    pub struct ImportPosition {
+        /// An event.
+        pub cursor: Cursor,
+        /// How many of the records that follow from it are imported.
+        pub records: u32,
+    }
+
+    /// Records rebuilt from events that precede the ledger.
+    #[cfg_attr(feature = "schema", schema(as = BillImport))]
+    pub struct Import {
+        /// Where the batch before ended; any other value is rejected, so nothing is imported twice.
+        pub after: ImportPosition,
+        /// Where this batch ends. The import is complete once it reaches the opening of the ledger.
+        pub through: ImportPosition,
+        /// The records.
+        pub records: Vec<Record>,
+    }
+}
+
+impl Kind {
+    /// Whether it is a line of the invoice, rather than its rounding, its tax or a payment.
+    #[must_use]
+    pub fn is_line(self) -> bool {
+        !matches!(self, Self::Rounding | Self::Tax | Self::Payment | Self::Payout)
+    }
+}
+
+impl Item {
+    /// Returns the item of entries about an account as a whole.
+    #[must_use]
+    pub fn account(tenant: TenantId, currency: String) -> Self {
+        Self {
+            tenant,
+            project: None,
+            subject: Subject::Account,
+            label: None,
+            plan: None,
+            models: Vec::new(),
+            gpu_milli: 0,
+            discount_ppm: 0,
+            currency,
+        }
+    }
+
+    /// Returns the lease, if it is one.
+    #[must_use]
+    pub fn lease(&self) -> Option<LeaseId> {
+        match self.subject {
+            Subject::Lease(lease) => Some(lease),
+            _ => None,
+        }
+    }
+}
+
+impl Entry {
+    /// Returns an entry of no duration or quantity. `prior_micros` is what the subject's rounded total has covered so far.
+    #[must_use]
+    pub fn new(item: Item, month: Month, kind: Kind, at: Timestamp, prior_micros: i64, amount_micros: i64) -> Self {
+        let round = |micros| super::money::round(micros, &item.currency);
+        let rounded_micros = match kind {
+            Kind::Rounding => 0,
+            Kind::Payment | Kind::Payout => amount_micros,
+            _ => round(prior_micros.saturating_add(amount_micros)).saturating_sub(round(prior_micros)),
+        };
+        Self {
+            item,
+            month,
+            kind,
+            from: at,
+            until: at,
+            quantity: 0,
+            unit_micros: 0,
+            amount_micros,
+            rounded_micros,
+            opened_at: None,
+            posted_at: None,
+            reference: String::new(),
+            note: String::new(),
+        }
+    }
+
+    /// Returns its two postings, debits positive. They sum to zero.
+    #[must_use]
+    pub fn postings(&self) -> [(Book, i128); 2] {
+        let other = match self.kind {
+            Kind::Payment | Kind::Payout => Book::Cash,
+            Kind::Tax => Book::Tax,
+            kind => Book::Revenue(kind),
+        };
+        let amount = i128::from(self.amount_micros);
+        [(Book::Tenant(self.item.tenant.clone()), amount), (other, -amount)]
+    }
+}
+
+impl Uptime {
+    /// Returns the availability in parts per million, rounded down.
+    #[must_use]
+    pub fn availability_ppm(&self) -> u32 {
+        let up = u128::from(self.covered.0.saturating_sub(self.down.0)) * u128::from(super::money::WHOLE_PPM);
+        let ppm = up
+            .checked_div(self.covered.0.into())
+            .and_then(|ppm| u32::try_from(ppm).ok());
+        ppm.unwrap_or(super::money::WHOLE_PPM)
+    }
+}
+
+impl Record {
+    /// Returns its month.
+    #[must_use]
+    pub fn month(&self) -> Month {
+        match self {
+            Self::Entry(entry) => entry.month,
+            Self::Lease(lease) => lease.month,
+            Self::Invoice(head) => head.month,
+        }
+    }
+
+    /// Returns its tenant.
+    #[must_use]
+    pub fn tenant(&self) -> &TenantId {
+        match self {
+            Self::Entry(Entry { item, .. }) | Self::Lease(LeaseMonth { item, .. }) => &item.tenant,
+            Self::Invoice(head) => &head.tenant,
+        }
+    }
+
+    /// Returns its lease, if it is about one.
+    #[must_use]
+    pub fn lease(&self) -> Option<LeaseId> {
+        match self {
+            Self::Entry(Entry { item, .. }) | Self::Lease(LeaseMonth { item, .. }) => item.lease(),
+            Self::Invoice(_) => None,
+        }
+    }
+}
