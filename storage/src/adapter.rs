@@ -231,6 +231,7 @@ impl<RT: AsyncRuntime> Adapter<RT> {
                 .reset(state.cluster.cursor, state.applied.stamp)
                 .map_err(OpenError::Align)?;
         }
+        file.serve_segments(&state);
         self.machine = Machine::new(state);
         self.last = meta.last_log_id;
         self.members = meta.last_membership;

@@ -114,7 +114,12 @@ pub fn write<E: From<BackupError>>(
         out(frame)
     };
     sealed(&frame::encode(kind::BACKUP, &header))?;
-    state.encode_into(&mut sealed)?;
+    state.try_encode_into(&mut sealed)?.map_err(|error| {
+        tracing::error!(%error, "cannot read billing records for a backup");
+        BackupError::Incomplete {
+            what: "this node cannot read its billing records",
+        }
+    })?;
     let seal = Seal {
         bytes,
         digest: *hasher.finalize().as_bytes(),

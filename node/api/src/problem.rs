@@ -197,6 +197,7 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::ReservationUnknown { .. }
         | Rejection::SubscriptionUnknown { .. }
         | Rejection::WebhookUnknown { .. } => StatusCode::NOT_FOUND,
+        Rejection::AccountBlocked { .. } => StatusCode::PAYMENT_REQUIRED,
         Rejection::NodeRemoved { .. } => StatusCode::GONE,
         Rejection::OutOfRange { .. }
         | Rejection::ModelUnknown { .. }

@@ -3,8 +3,10 @@
 //! A pure function from an event to a sentence, used by `holdfast why`, `holdfast events` and the HTTP interface. The one rule: a
 //! sentence says what is in the event and nothing that it does not prove.
 
+mod billing;
 mod fields;
 
+use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
 use holdfast_proto::condition::{Condition, Only};
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::Event;
@@ -27,6 +29,7 @@ pub fn sentence(event: &Event, label: NodeLabel<'_>, currency: &str) -> String {
     lease_sentence(event, &named, &price)
         .or_else(|| placement_sentence(event, &named, &price))
         .or_else(|| reservation_sentence(event, &named, &price))
+        .or_else(|| billing::told(event, &price))
         .or_else(|| node_sentence(event, &named))
         .unwrap_or_else(|| cluster_sentence(event, &named))
 }
@@ -78,12 +81,17 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
         }
         Event::LeaseCharged(line) => {
             let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
+            let what = match line.meter.as_str() {
+                GRACE_TIME => " of its grace period",
+                MINIMUM_TIME => " up to the minimum charge",
+                _ => "",
+            };
             let free = match line.unpaid {
                 Span(0) => String::new(),
                 unpaid => format!("; {unpaid} of downtime not billed"),
             };
             format!(
-                "{} charged for {charged} at {} per hour{free}",
+                "{} charged for {charged}{what} at {} per hour{free}",
                 price(line.amount_micros),
                 price(line.micros_per_hour)
             )

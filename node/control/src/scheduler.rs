@@ -22,6 +22,7 @@ use openraft_rt::Select2;
 use openraft_rt_tokio::TokioRuntime;
 use tokio::sync::mpsc;
 
+use crate::bill_import;
 use crate::context::Shared;
 
 /// Longest time between two looks: leases expire by the clock, not by an entry.
@@ -37,6 +38,9 @@ const COMMAND_BYTES: usize = 128;
 const MEMBER_BYTES: usize = 32;
 /// Time between two state hashes in the log, on the boot clock.
 const HASH_EVERY_MS: u64 = 60_000;
+
+/// Time between two attempts to import old charges.
+const IMPORT_RETRY_MS: u64 = 10_000;
 
 /// What the leader's duty looks at and speaks to.
 pub struct LeaderDuty {
@@ -73,7 +77,7 @@ impl LeaderDuty {
         let (mut arranged, clock) = (self.source.arranged(), self.clock.clone());
         let mut scheduler = Scheduler::new();
         let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
-        let mut kept_ms = 0;
+        let (mut kept_ms, mut import) = (0, (0, Arc::new(())));
         let (settled, mut unplaced) = mpsc::unbounded_channel();
         loop {
             let leadership = self.lead.leadership();
@@ -104,6 +108,9 @@ impl LeaderDuty {
             if !commands.is_empty() {
                 self.propose::<RT>(commands, settled.clone());
             }
+            if now.books.is_importing() {
+                self.import::<RT>(began_ms, &mut import);
+            }
             if clock.boot_ms().saturating_sub(hashed_ms) >= self.hash_every_ms && now.cluster.cursor > hashed_at {
                 (hashed_ms, hashed_at) = (clock.boot_ms(), now.cluster.cursor);
                 self.record_hash::<RT>(now, settled.clone());
@@ -118,6 +125,21 @@ impl LeaderDuty {
             if let Ok(None) = RT::timeout(wait, arranged.changed()).await {
                 return;
             }
+        }
+    }
+
+    /// Starts the import of old charges, unless it still holds `running` or has only just failed.
+    fn import<RT: AsyncRuntime>(&self, now_ms: u64, (retry_ms, running): &mut (u64, Arc<()>)) {
+        if Arc::strong_count(running) == 1 && now_ms >= *retry_ms {
+            *retry_ms = now_ms + IMPORT_RETRY_MS;
+            let (import, running) = (
+                bill_import::run::<RT>(self.me, self.source.clone(), self.propose.clone()),
+                running.clone(),
+            );
+            drop(RT::spawn(async move {
+                import.await;
+                drop(running);
+            }));
         }
     }
 

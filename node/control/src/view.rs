@@ -36,7 +36,7 @@ impl ClusterView for LeaseView {
 
     fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp)) {
         for lease in self.0.leases_on(node) {
-            if let Some(until) = self.0.leases.get(&lease).and_then(|lease| lease.run_until()) {
+            if let Some((until, _)) = self.0.leases.get(&lease).and_then(|lease| self.0.lease_due(lease)) {
                 visit(lease, until);
             }
         }

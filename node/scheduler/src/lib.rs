@@ -7,6 +7,7 @@
 //! backfill it only if they end in time. [`pack`] chooses GPUs, [`gang`] spans nodes, and [`explain`] says why a lease waits.
 
 mod backlog;
+mod billing;
 mod board;
 mod booking;
 pub mod calendar;
@@ -48,6 +49,7 @@ use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{LEVEL_MAX, State};
 
 use self::backlog::Backlog;
+use self::billing::Billing;
 use self::board::{Board, Kept, Try};
 use self::booking::Bookings;
 use self::capacity::{Current, Side};
@@ -131,6 +133,7 @@ pub struct Scheduler {
     bookings: Bookings,
     elastic: Elastic,
     retention: Retention,
+    billing: Billing,
     /// When spot leases were told last to give way.
     preempted_ms: Option<u64>,
     /// The level of the rules that was proposed last, and when.
@@ -150,7 +153,9 @@ impl Scheduler {
 
     /// Looks at the state and returns what to propose now. `now_ms` is the boot clock, `stamp` what the leader would stamp.
     pub fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
-        let mut commands = self.ends(now_ms, stamp, state);
+        // First, so that what ends after a month does is billed to the next one.
+        let mut commands = self.billing.step(now_ms, stamp, state);
+        commands.extend(self.ends(now_ms, stamp, state));
         self.forget(now_ms, state);
         commands.extend(self.raise(now_ms, state));
         commands.extend(self.drains.step(now_ms, stamp, state));

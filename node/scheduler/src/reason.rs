@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
@@ -143,6 +144,8 @@ pub enum Reason {
     },
     /// Its upload is only on these unreachable nodes.
     UploadAway(Vec<String>),
+    /// Its tenant's account or its price ceiling holds it back.
+    Billing(Cause),
 }
 
 impl fmt::Display for Reason {
@@ -154,6 +157,7 @@ impl fmt::Display for Reason {
             Self::TooFewNodes { nodes, each, fit } => write!(out, "{fit} of {nodes} nodes have room for {each} GPUs"),
             Self::Unfit { first, more, rest } => out.write_str(&unfit(first, *more, rest.as_deref())),
             Self::UploadAway(holders) => write!(out, "its upload is on unreachable nodes: {}", holders.join(", ")),
+            Self::Billing(cause) => cause.fmt(out),
             Self::Fabric(None) => write!(out, "no node has an active RDMA port"),
             Self::Fabric(Some(reason)) => write!(out, "on the largest RDMA fabric, {reason}"),
             Self::NeverFits { asked, most } => write!(out, "{asked} devices asked, max {most} possible"),

@@ -4,6 +4,7 @@
 //! not planned.
 
 use holdfast_device::catalog;
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::condition::{Condition, labels, milli, only, preferred};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId};
@@ -26,7 +27,9 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
     let requested = &lease.requested;
     let request = &requested.request;
     let conditions = state.conditions_of(lease.id());
-    let (models, alike) = models(state, (request, conditions), requested.terms.plan, requested.tariff);
+    let (mut models, alike) = models(state, (request, conditions), requested.terms.plan, requested.tariff);
+    models.retain(|model| !state.exceeds_ceiling(lease, model));
+    let alike = alike.min(models.len().max(1));
     let fields = state.lease_fields(lease.id());
     let ask = Ask {
         lease: lease.id(),
@@ -112,7 +115,13 @@ pub(crate) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease)
     if let Some(upload) = uploads.find(|upload| is_away(&upload.holders)) {
         return Err(Reason::UploadAway(upload.holders.iter().copied().map(label).collect()));
     }
+    if let Some(cause) = state.account_hold(lease) {
+        return Err(Reason::Billing(cause));
+    }
     let mut ask = of(state, lease);
+    if ask.models.is_empty() && state.lease_fields(lease.id()).spot_ceiling_micros.is_some() {
+        return Err(Reason::Billing(Cause::PriceCeiling));
+    }
     // What is reserved was within the limits when that was made.
     if state.claim_of(lease.id()).is_none() {
         limits.narrow(state, lease, &mut ask)?;

@@ -74,10 +74,15 @@ impl Work {
             body_bytes: 0,
         };
         let pause = self.pause.as_ref();
-        let written = self
-            .snapshots
-            .write(header, pause, |body| self.state.encode_into(|frame| body.put(frame)));
-        Ok(written?)
+        let written = self.snapshots.write(header, pause, |body| {
+            let read = self.state.try_encode_into(|frame| body.put(frame))?;
+            read.map_err(|source| SnapshotError::Read {
+                file: "billing records".into(),
+                source,
+            })
+        })?;
+        written.serve_segments(&self.state);
+        Ok(written)
     }
 }
 

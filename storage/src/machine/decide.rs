@@ -4,12 +4,15 @@
 //! Rules read the state and nothing else: no clock, no randomness, so every replica decides alike.
 
 mod access;
+mod account;
 mod attempt;
+mod billing;
 mod checkpoint;
 mod cluster;
 mod device;
 mod displace;
 mod drain;
+mod fees;
 mod fields;
 mod gang;
 mod job;
@@ -21,6 +24,7 @@ mod reservation;
 mod settle;
 mod shape;
 mod subscription;
+mod tariff;
 mod tenant;
 mod webhook;
 
@@ -81,7 +85,10 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         | Command::ReserveDevicesWith(_)
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
-        | Command::EndReservation { .. } => reservation::decide(draft, who, envelope.project.as_ref(), command),
+        | Command::EndReservation { .. } => {
+            reservation::decide(draft, who, envelope.project.as_ref(), command, fields.months)
+        }
+        Command::Billing { action } => billing::decide(draft, action),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
         Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),

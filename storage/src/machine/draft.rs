@@ -52,9 +52,8 @@ impl<'a> Draft<'a> {
 
     /// Adds an event, and folds it. The command is not refused any more.
     pub(super) fn emit(&mut self, event: Event) {
-        let sub = u32::try_from(self.records.len()).expect("one entry decides far fewer events than that");
         let record = Arc::new(EventRecord {
-            cursor: Cursor { index: self.index, sub },
+            cursor: self.cursor(),
             at: self.at,
             request: self.request,
             event,
@@ -106,6 +105,12 @@ impl<'a> Draft<'a> {
     /// Log index of the entry.
     pub(super) fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Position of the next event.
+    pub(super) fn cursor(&self) -> Cursor {
+        let sub = u32::try_from(self.records.len()).expect("one entry decides far fewer events than that");
+        Cursor { index: self.index, sub }
     }
 
     /// Time of the entry.

@@ -3,6 +3,7 @@
 //! Maps are written in order and read back by insertion, so that the bytes depend on the state alone. A state is read
 //! whole or not at all.
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -14,6 +15,7 @@ use rkyv::rancor::Error;
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 
+use super::billing::{SEGMENT_KIND, book_maps};
 use super::map::Map;
 use super::state::{ClusterState, Position, State};
 
@@ -43,6 +45,8 @@ mod kind {
     pub(super) const LABELS: u16 = DISK + 0x124;
     pub(super) const RESERVED_WITH: u16 = DISK + 0x125;
     pub(super) const FIELDS: u16 = DISK + 0x126;
+    /// The head of the books; their maps follow, up to [`super::SEGMENT_KIND`].
+    pub(super) const BOOKS: u16 = DISK + 0x130;
     pub(super) const END: u16 = DISK + 0x10f;
     pub(super) const WEBHOOKS: u16 = DISK + 0x118;
 }
@@ -135,10 +139,36 @@ impl State {
 
     /// Encodes the whole state piece by piece, so that a large one never lies in memory twice.
     ///
+    /// If a billing segment cannot be read, the bytes end there and do not decode.
+    ///
     /// # Errors
     /// The first one that `out` returns.
-    pub fn encode_into<E>(&self, mut out: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        let out = &mut out;
+    pub fn encode_into<E>(&self, out: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        self.try_encode_into(out).map(drop)
+    }
+
+    /// Like [`Self::encode_into`]; the inner error is that of a billing segment which cannot be read.
+    pub(crate) fn try_encode_into<E>(&self, mut out: impl FnMut(&[u8]) -> Result<(), E>) -> Result<io::Result<()>, E> {
+        self.encode_maps(&mut out)?;
+        if let Some(head) = &self.books.head {
+            out(&frame::encode(kind::BOOKS, head))?;
+        }
+        macro_rules! write {
+            ($offset:literal, $map:ident) => {
+                put(&mut out, kind::BOOKS + $offset, &self.books.$map, Clone::clone)?;
+            };
+        }
+        book_maps!(write);
+        for blob in self.books.blobs.values() {
+            match blob.frame() {
+                Ok(frame) => out(&frame)?,
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        out(&frame::encode_payload(kind::END, &[])).map(Ok)
+    }
+
+    fn encode_maps<E>(&self, out: &mut impl Sink<E>) -> Result<(), E> {
         out(&frame::encode(kind::HEAD, &(self.applied, self.cluster.clone())))?;
         put(out, kind::NODES, &self.nodes, |node| (**node).clone())?;
         put(out, kind::DEVICES, &self.devices, |slot| (**slot).clone())?;
@@ -169,8 +199,7 @@ impl State {
         put(out, kind::WEBHOOKS, &self.webhooks, |hook| (**hook).clone())?;
         put(out, kind::TARIFFS, &self.tariffs, |tariff| (**tariff).clone())?;
         put(out, kind::REQUESTS, &self.requests, Clone::clone)?;
-        put(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())?;
-        out(&frame::encode_payload(kind::END, &[]))
+        put(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())
     }
 
     /// Decodes a state.
@@ -230,7 +259,19 @@ impl State {
             kind::TARIFFS => take(&mut self.tariffs, payload, Arc::new)?,
             kind::REQUESTS => take(&mut self.requests, payload, |answer| answer)?,
             kind::FIELDS => take(&mut self.fields, payload, Arc::new)?,
-            _ => return Ok(false),
+            kind::BOOKS => self.books.head = Some(frame::decode_payload(payload)?),
+            SEGMENT_KIND => self.books.take_segment(payload)?,
+            _ => {
+                macro_rules! read {
+                    ($offset:literal, $map:ident) => {
+                        if kind == kind::BOOKS + $offset {
+                            return take(&mut self.books.$map, payload, |value| value).map(|()| true);
+                        }
+                    };
+                }
+                book_maps!(read);
+                return Ok(false);
+            }
         }
         Ok(true)
     }

@@ -4,10 +4,12 @@
 //! this state (a foreign stream) changes nothing and never panics. Nothing but the record and the state is looked at,
 //! so that any subscriber who folds the public stream gets the same state.
 
+mod billing;
 mod cluster;
 mod index;
 mod lease;
 mod node;
+mod outage;
 mod placement;
 mod reservation;
 mod subscription;
@@ -29,6 +31,7 @@ impl State {
     pub fn fold(&mut self, record: &EventRecord) {
         self.remember(record);
         self.cluster.cursor = record.cursor;
+        billing::fold(self, record);
         self.evolve(record);
     }
 
@@ -102,11 +105,23 @@ impl State {
             | Event::ReservationMoved { .. }
             | Event::ReservationEnded { .. } => reservation::fold(self, record),
             Event::FieldsSet(set) => self.set_fields(set),
+            // Only the books change.
+            Event::ReservationCharged(_)
+            | Event::LedgerPosted(_)
+            | Event::MonthClosed { .. }
+            | Event::AccountSet { .. }
+            | Event::SpendAlerted(_)
+            | Event::TariffScheduled { .. }
+            | Event::PolicySet(_)
+            | Event::SpotPriceAnnounced(_)
+            | Event::SpotPriceChanged(_)
+            | Event::LeaseRepriced { .. }
+            | Event::TransferMetered { .. }
+            | Event::BillsImported(_) => {}
             // Facts for subscribers; the rules do not look at them.
             Event::RollupReported { .. }
             | Event::Annotated { .. }
             | Event::CheckpointPassedOver { .. }
-            | Event::ReservationCharged(_)
             | Event::RequestRefused { .. } => {}
         }
     }

@@ -35,6 +35,7 @@ impl State {
             Entity::Image(_) => true,
             Entity::Token(token) => self.join_tokens.contains_key(token),
             Entity::Webhook(key) => self.webhooks.contains_key(key),
+            Entity::Reservation(reservation) => self.reservations.contains_key(reservation),
             _ => false,
         }
     }

@@ -12,6 +12,7 @@ use rkyv::rancor::Error;
 use rkyv::ser::allocator::ArenaHandle;
 use rkyv::util::AlignedVec;
 
+use super::billing::book_maps;
 use super::map::{Map, Sum};
 use super::state::State;
 
@@ -57,6 +58,10 @@ fn sum<K, V>(map: &Map<K, V>, digest: impl Fn(&K, &V) -> Sum) -> [u8; 32] {
     out
 }
 
+fn owned<K: Clone, V: Clone>(key: &K, value: &V) -> (K, V) {
+    (key.clone(), value.clone())
+}
+
 impl State {
     /// Returns the digest of the state. `applied` is no part of it.
     #[must_use]
@@ -87,7 +92,23 @@ impl State {
                 desk.digest(&(entity.clone(), (**fields).clone()))
             }));
         }
+        self.hash_books(&desk, &mut hasher);
         Digest(*hasher.finalize().as_bytes())
+    }
+
+    fn hash_books(&self, desk: &Desk, hasher: &mut blake3::Hasher) {
+        let Some(head) = &self.books.head else { return };
+        desk.lay(head, |bytes| {
+            hasher.update(bytes);
+        });
+        macro_rules! add {
+            ($offset:literal, $map:ident) => {
+                hasher.update(&sum(&self.books.$map, |key, value| {
+                    desk.digest(&owned(key, value))
+                }));
+            };
+        }
+        book_maps!(add);
     }
 
     /// Parts that came with later builds: without any, the hash is that of builds which do not know them.

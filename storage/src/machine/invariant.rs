@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use holdfast_proto::billing::ledger::Book;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::id::{DeviceId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
@@ -60,6 +61,7 @@ pub fn check(state: &State) -> Vec<Violation> {
         status(lease, &mut found);
         money(lease, &mut found);
     }
+    books(state, &mut found);
     loss(state, &mut found);
     reservations(state, &mut found);
     subscriptions(state, &mut found);
@@ -233,6 +235,33 @@ fn money(lease: &Lease, found: &mut Found) {
     });
     let cap = lease.requested.terms.cap_micros.unwrap_or(u64::MAX);
     found.unless(total <= cap, 8, || format!("{id} costs {total}, its cap is {cap}"));
+}
+
+/// 7: the postings of each currency sum to zero, a tenant owes what its statements say, and only what lives is metered.
+fn books(state: &State, found: &mut Found) {
+    let books = &state.books;
+    let mut sums: BTreeMap<(Option<&TenantId>, &str), i128> = BTreeMap::new();
+    for (book, currency, micros) in books.balances() {
+        *sums.entry((None, currency)).or_default() += micros;
+        if let Book::Tenant(tenant) = book {
+            *sums.entry((Some(tenant), currency)).or_default() += micros;
+        }
+    }
+    for (_, tenant, currency, totals) in books.statements() {
+        *sums.entry((Some(tenant), currency)).or_default() -= i128::from(totals.posted_micros);
+    }
+    for (account, sum) in sums {
+        found.unless(sum == 0, 7, || format!("the ledger of {account:?} is off by {sum}"));
+    }
+    for (id, tab) in &books.tabs {
+        let lease = state.leases.get(id).filter(|lease| !lease.status.is_ended());
+        let settled = lease.is_some_and(|lease| tab.accrued.micros == 0 || lease.meter.open.is_some());
+        found.unless(settled, 7, || format!("{id} is not running and has the tab {tab:?}"));
+    }
+    let booked = books.month().is_none() || books.bookings.keys().eq(state.reservations.keys());
+    found.unless(booked, 7, || {
+        "the reservations are not those that are billed".to_owned()
+    });
 }
 
 /// 10: a member is lost only while its node is lost, in that generation.

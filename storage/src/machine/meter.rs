@@ -4,6 +4,7 @@
 //! Silence is priced from proof: what a returning node says it did, clamped to the stamped gap. A line is rounded
 //! once, never reaches past the lease's time, and is cut so that the sum of all lines stays within the cap.
 
+use holdfast_proto::billing::ledger::DEVICE_TIME;
 use holdfast_proto::id::Cursor;
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::tariff::{ChargeLine, Meter as MeterName, affordable, amount_micros};
@@ -75,7 +76,7 @@ pub(super) fn line(lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
     Some(ChargeLine {
         lease: lease.id(),
         epoch: open.epoch,
-        meter: device_time(),
+        meter: named(DEVICE_TIME),
         from: open.from,
         until,
         unpaid: Span(length.0 - charged.0),
@@ -84,6 +85,12 @@ pub(super) fn line(lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
         amount_micros: amount_micros(charged, open.micros_per_hour).unwrap_or(u64::MAX),
         opened_at: open.opened_at,
     })
+}
+
+/// Returns the line that closes the open stretch at an earlier moment, and that moment, which no line or pause follows.
+pub(super) fn cut(lease: &Lease, at: Timestamp) -> (Timestamp, Option<ChargeLine>) {
+    let at = at.max(lease.since).max(lease.meter.open.map_or(at, |open| open.from));
+    (at, line(lease, at))
 }
 
 /// Returns how much longer the lease can run at a rate before its cost reaches the cap; `None` without a bound.
@@ -117,9 +124,29 @@ pub(super) fn capped_at(lease: &Lease) -> Option<Timestamp> {
     }
 }
 
-/// The one meter of this version.
-fn device_time() -> MeterName {
-    "device-time".parse().expect("a constant of the name's alphabet")
+/// Returns the time that a line charges for.
+pub(super) fn charged(line: &ChargeLine) -> Span {
+    Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0))
+}
+
+/// Returns a line for more time at the rate of the last one, as far as the cap allows.
+pub(super) fn extra(lease: &Lease, meter: &str, from: Timestamp, span: Span, opened_at: Cursor) -> Option<ChargeLine> {
+    let last = lease.meter.lines.last()?;
+    let span = span_left(lease, last.micros_per_hour).map_or(span, |left| left.min(span));
+    let from = from.max(last.until);
+    (span > Span(0) && last.micros_per_hour > 0).then(|| ChargeLine {
+        meter: named(meter),
+        from,
+        until: from.plus(span),
+        unpaid: Span(0),
+        amount_micros: amount_micros(span, last.micros_per_hour).unwrap_or(u64::MAX),
+        opened_at,
+        ..last.clone()
+    })
+}
+
+fn named(meter: &str) -> MeterName {
+    meter.parse().expect("a constant of the name's alphabet")
 }
 
 #[cfg(test)]

@@ -164,12 +164,12 @@ impl State {
             sum.saturating_add(price(model).saturating_mul((*count).into()))
         });
         Used {
-            micros_per_hour: share_of(whole, self.milli_of(lease.id())),
+            micros_per_hour: self.net_rate(tariff, &lease.requested.tenant, whole, self.milli_of(lease.id())),
             models,
         }
     }
 
-    fn models_in<'a>(&self, allocations: impl Iterator<Item = &'a Allocation>) -> BTreeMap<ModelName, u32> {
+    pub(super) fn models_in<'a>(&self, allocations: impl Iterator<Item = &'a Allocation>) -> BTreeMap<ModelName, u32> {
         let mut models: BTreeMap<ModelName, u32> = BTreeMap::new();
         let devices = allocations.flat_map(|allocation| &allocation.devices);
         for slot in devices.filter_map(|device| self.devices.get(device)) {

@@ -29,7 +29,6 @@ impl State {
     pub fn restored(&self) -> Self {
         let mut state = Self {
             nodes: Map::default(),
-            devices: Map::default(),
             drains: Map::default(),
             labels: Map::default(),
             join_tokens: Map::default(),
@@ -52,6 +51,8 @@ impl State {
         for lease in self.leases.values().filter(|lease| !lease.status.is_ended()) {
             state.set_down(lease);
         }
+        // Only now, because the last charges name the models of their GPUs.
+        state.devices = Map::default();
         for reserved in self.reservations.values() {
             // The scheduler finds devices for it once machines have joined; until then it costs nothing.
             let mut without = Reserved::clone(reserved);
@@ -70,6 +71,7 @@ impl State {
             usage.change(usage.devices, 0, state.applied.stamp);
             state.usage.insert(tenant, usage);
         }
+        state.empty_stores(state.applied.stamp);
         state.reindex();
         state
     }
@@ -89,14 +91,18 @@ impl State {
             exit_code: None,
             ..lease.clone()
         };
+        self.begin_outage(id, self.applied.stamp);
         if let Some(line) = meter::line(lease, self.applied.stamp) {
+            self.bill_line(&line, self.applied.stamp, None);
             waiting.meter.charge(&line);
         }
+        self.books.change_tab(id, |tab| tab.stopping = None);
         waiting.meter.open = None;
         if let LeaseStatus::Ending(reason) = lease.status {
             // It only owed proof of its end, which its machines can no longer give.
             waiting.status = LeaseStatus::Ended(reason);
             waiting.reason = None;
+            self.bill_end(id, reason, self.applied.stamp);
             if let Some(retention) = self.retention(id, self.applied.stamp) {
                 self.set_fields(&retention);
             }

@@ -28,6 +28,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::workload::Checkpoint;
 use rkyv::with::Unshare;
 
+use super::billing::Books;
 use super::calendar::Reserved;
 use super::map::Map;
 pub use super::subscribed::{Hooked, Refused, Subscribed};
@@ -101,6 +102,8 @@ pub struct State {
     pub requests: Map<RequestName, Answer>,
     /// Optional fields of all entities.
     pub fields: Map<Entity, Arc<Fields>>,
+    /// The ledger and what is metered for it.
+    pub books: Books,
     /// What is found by other ways than its id. It follows from the maps above, so it is neither written nor hashed.
     pub index: Index,
 }

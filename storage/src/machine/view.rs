@@ -143,7 +143,8 @@ impl State {
         until.since(since) >= Span(SILENCE_MS_MIN)
             && self.cluster.level >= silence::LEVEL
             && self.leases.len() > self.ended.len()
-            && self.live_leases().any(|lease| lease.meter.runs())
+            && (self.live_leases().any(|lease| lease.meter.runs())
+                || self.books.tabs.values().any(|tab| tab.stopping.is_some()))
     }
 
     /// Returns a node's devices in order, bad and missing ones too.
@@ -266,7 +267,9 @@ impl State {
                 renewal: lease.renewal,
             })
         };
-        let up = self.live_leases().filter_map(|lease| due(lease, meter::due(lease)?));
+        let up = self
+            .live_leases()
+            .filter_map(|lease| due(lease, self.lease_due(lease)?));
         // Few leases have conditions, so these are looked through and not all leases once more.
         let waiting = self.conditions.keys().filter_map(|lease| self.leases.get(lease));
         let late = waiting.filter_map(|lease| due(lease, (self.start_by(lease)?, EndReason::NotStarted)));
@@ -296,9 +299,16 @@ impl State {
         }
     }
 
-    /// Returns the price of one device for an hour.
+    /// Returns the price of one device for an hour, before the tenant's discount.
     #[must_use]
     pub fn price(&self, tariff: u32, model: &ModelName, plan: Plan) -> Option<u64> {
+        match plan == Plan::Spot && self.books.month().is_some() {
+            true => self.spot_price(tariff, model),
+            false => self.listed(tariff, model, plan),
+        }
+    }
+
+    pub(super) fn listed(&self, tariff: u32, model: &ModelName, plan: Plan) -> Option<u64> {
         let prices = &self.tariffs.get(&tariff)?.prices;
         let at = prices
             .binary_search_by(|price| (&price.model, price.plan).cmp(&(model, plan)))

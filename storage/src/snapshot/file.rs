@@ -10,6 +10,7 @@ use holdfast_proto::frame::{self, FrameError};
 
 use super::{Folder, PIECE, SnapshotError};
 use crate::disk::DiskFile;
+use crate::machine::State;
 use crate::types::stored::{EntryId, MembersAt, kind};
 
 /// A header is this long at most: members of ten thousand nodes with their addresses take less than a tenth.
@@ -133,6 +134,19 @@ impl SnapshotFile {
             Ok(())
         })?;
         Ok(body)
+    }
+
+    /// Has the state that this file holds read its billing segments from here. The handle outlives the file's name.
+    pub(crate) fn serve_segments(&self, state: &State) {
+        state.books.read_segments_from(self.size(), |offset, length| {
+            let file = self.file.clone();
+            Arc::new(move || {
+                let mut frame = vec![0; length];
+                let got = file.read_at(&mut frame, offset)?;
+                frame.truncate(got);
+                Ok(frame.into())
+            })
+        });
     }
 
     pub(super) fn read_pieces(

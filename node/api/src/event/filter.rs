@@ -145,8 +145,13 @@ impl Filter {
             return tenant == own;
         }
         match &record.event {
+            event if let Some(tenant) = event.account() => tenant == own,
             Event::TenantSet { tenant, .. } | Event::LimitsSet { tenant, .. } => tenant == own,
-            Event::TariffSet(_) => true,
+            // Not the policy, which names other tenants' discounts.
+            Event::TariffSet(_)
+            | Event::SpotPriceAnnounced(_)
+            | Event::SpotPriceChanged(_)
+            | Event::MonthClosed { .. } => true,
             // Checkpoints outlive the lease's record.
             Event::FieldsSet(set) if let Some(checkpoints) = &set.fields.checkpoints => checkpoints.tenant == *own,
             Event::RequestRefused { .. } => record.request.is_some_and(|key| key.principal == self.caller.token.0),
@@ -162,6 +167,7 @@ impl Filter {
             && self.node.is_none_or(|node| mentions(event, node))
             && self.tenant.as_ref().is_none_or(|tenant| match event {
                 Event::TenantSet { tenant: of, .. } | Event::LimitsSet { tenant: of, .. } => of == tenant,
+                event if let Some(of) = event.account() => of == tenant,
                 event if event.reservation().is_some() => event.reservation().map(|(_, of)| of) == Some(tenant),
                 event if event.subscription().is_some() => {
                     event.subscription().and_then(|key| key.tenant.as_ref()) == Some(tenant)

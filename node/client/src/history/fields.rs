@@ -21,6 +21,12 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             let count = fields.retired_secrets.as_ref().map_or(0, Vec::len);
             format!("webhook {} also signs with {count} replaced secrets", key.subscription)
         }
+        Entity::Reservation(id) => format!("{id} is a commitment for {} months", fields.months.unwrap_or(0)),
+        _ if let Some(notice) = fields.notice => match notice.cause {
+            Some(cause) => format!("the workload will be stopped at {}: {cause}", notice.stop),
+            None => "the workload will not be stopped after all".to_owned(),
+        },
+        _ if let Some(heard) = fields.last_heard => format!("{} last responded at {heard}", node.unwrap_or_default()),
         _ if fields.checkpoints.as_ref().is_some_and(|set| set.list.is_empty()) => {
             "the lease's stored files changed".to_owned()
         }

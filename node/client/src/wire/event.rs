@@ -222,6 +222,8 @@ fn subject(event: &Event) -> Option<String> {
         Event::TokenRevoked { token } => Some(token.to_string()),
         Event::TenantSet { tenant, .. } | Event::LimitsSet { tenant, .. } => Some(tenant.to_string()),
         Event::Annotated { subject, .. } => Some(subject.to_string()),
+        Event::SpotPriceAnnounced(price) | Event::SpotPriceChanged(price) => Some(price.model.to_string()),
+        event if let Some(tenant) = event.account() => Some(tenant.to_string()),
         event => event.subscription().map(|key| key.subscription.to_string()),
     }
 }

@@ -228,6 +228,7 @@ fn exited(
         node,
         exit: printable(exit),
     });
+    super::fees::grace(draft, id, epoch);
     quarantine(draft, node, exit);
     follow(draft, id, epoch, node, exit, was_over);
     Ok(())

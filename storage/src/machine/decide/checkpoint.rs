@@ -14,7 +14,7 @@ use super::super::checkpoints::update;
 use super::super::draft::{Draft, owns};
 use super::node::is_present;
 use super::settle::migrate;
-use super::shape;
+use super::{fees, shape};
 
 /// Most holders of a shard: two replicas, and some unreachable ones that may return.
 const HOLDERS_MAX: usize = 8;
@@ -62,13 +62,19 @@ pub(super) fn decide(
             Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
             None => Err(Rejection::CheckpointsInUse { lease }),
             Some(_) => {
-                let mut set = set_of(draft, lease)?;
-                (set.list, set.uploads, set.outputs) = Default::default();
-                store(draft, lease, set);
+                remove_all(draft, lease);
                 Ok(())
             }
         },
         _ => Err(Rejection::CheckpointUnknown { lease }),
+    }
+}
+
+/// Deletes the checkpoints, uploads and outputs of an ended lease.
+pub(super) fn remove_all(draft: &mut Draft, lease: LeaseId) {
+    if let Ok(mut set) = set_of(draft, lease) {
+        (set.list, set.uploads, set.outputs) = Default::default();
+        store(draft, lease, set);
     }
 }
 
@@ -158,6 +164,9 @@ fn commit(
         fence,
         checkpoint: checkpoint.summary(),
     });
+    // Shards of an earlier checkpoint are in the other zones already.
+    let is_new = |shard: &&Shard| set.shards().all(|kept| kept.root != shard.root);
+    fees::transfer(draft, &found, checkpoint.shards.iter().filter(is_new));
     // A step that is committed again has gained files or shards, so its earlier form is no fallback.
     set.list
         .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));

@@ -5,6 +5,7 @@
 //! stopped to make room, or to grow, when it can go on from a saved state and has run for a while, so that two leases
 //! never take turns.
 
+use holdfast_proto::billing::account;
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
@@ -22,7 +23,7 @@ use super::super::state::Lease;
 use super::attempt::{in_epoch, wrong_state};
 use super::preempt::{has_had, yields};
 use super::settle::migrate;
-use super::{lease, shape};
+use super::{fees, lease, shape};
 
 pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cause) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, cause.level(), "displacement")?;
@@ -73,6 +74,10 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             format!("it goes on with {} devices", size.devices)
         }
     };
+    let reclaims = lease.requested.terms.plan == Plan::Spot && !matches!(cause, Cause::Resized(_));
+    if reclaims {
+        fees::warn(draft, &lease, account::Cause::Reclaimed, draft.at());
+    }
     let cause = cause.clone();
     draft.emit(Event::LeaseDisplaced {
         lease: id,
@@ -80,6 +85,9 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
         cause,
     });
     migrate(draft, id, &reason);
+    if reclaims {
+        fees::first_hour(draft, id);
+    }
     Ok(())
 }
 

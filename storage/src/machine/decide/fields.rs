@@ -7,7 +7,8 @@ use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::host::HostReport;
-use holdfast_proto::id::{LeaseId, NodeId, TenantId};
+use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
+use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::NODE_DEVICES_MAX;
 use holdfast_proto::placement::master_port;
 use holdfast_proto::rejection::Rejection;
@@ -36,6 +37,7 @@ const LEASE_FIELDS: &[&str] = &[
     "retries",
     "rdma",
     "job",
+    "spot_ceiling_micros",
 ];
 
 /// Returns the entity that stores a command's fields, and the fields that the command accepts.
@@ -45,6 +47,10 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
             let lease = LeaseId::from_index(draft.index());
             Some((Entity::Lease(lease), LEASE_FIELDS))
         }
+        Command::ReserveDevices(_) | Command::ReserveDevicesWith(_) => {
+            Some((Entity::Reservation(ReservationId(draft.index())), &["months"]))
+        }
+        Command::MarkNodeUnreachable { node, .. } => Some((Entity::Node(*node), &["last_heard"])),
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
         Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), &["sandboxed"])),
         Command::CreateJoinToken { token, .. } => Some((Entity::Token(*token), &["uses"])),
@@ -73,6 +79,13 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let request = &create.request;
     shape::request(draft.level(), request)?;
     check_failover(draft, &create.tenant, fields)?;
+    if let Some(ceiling) = fields.spot_ceiling_micros.filter(|_| create.terms.plan != Plan::Spot) {
+        return Err(shape::out_of_range(
+            "price ceiling",
+            ceiling,
+            "absent unless the plan is spot",
+        ));
+    }
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;
     }

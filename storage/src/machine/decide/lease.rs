@@ -16,11 +16,10 @@ use holdfast_proto::version;
 use holdfast_proto::workload::Checkpoint;
 
 use super::super::draft::Draft;
-use super::super::meter;
 use super::super::state::Lease;
 use super::attempt::wrong_state;
 use super::settle::end;
-use super::shape;
+use super::{account, shape};
 
 /// Most stores that one checkpoint may name.
 const HOLDERS_MAX: usize = 64;
@@ -83,6 +82,13 @@ fn request(
     create: &CreateLease,
     conditions: &[Condition],
 ) -> Result<(), Rejection> {
+    let billed = draft.level() >= version::BILLING;
+    if billed && create.terms.plan == Plan::Reserved {
+        // The discount belongs to reservations, which pay for the leases inside them.
+        let mut on_demand = create.clone();
+        on_demand.terms.plan = Plan::OnDemand;
+        return request(draft, project, &on_demand, conditions);
+    }
     draft.tenant(&create.tenant)?;
     shape::request(draft.level(), &create.request)?;
     shape::terms(&create.terms)?;
@@ -101,6 +107,9 @@ fn request(
         Some(reservation) => claim(draft, create, reservation)?,
         None => limits(draft, create, condition::milli(conditions))?,
     }
+    if billed {
+        account::admit_lease(draft, project, create, conditions)?;
+    }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {
         // The id is the log index, so two replicas cannot name one lease differently.
         lease: LeaseId::from_index(draft.index()),
@@ -113,6 +122,10 @@ fn request(
         workload: create.workload.clone(),
         tariff: draft.state().cluster.tariff,
     })));
+    if draft.state().blocked(&create.tenant, project, false).is_some() {
+        // Money may have come free since the last alert.
+        account::review(draft, Some(&create.tenant));
+    }
     Ok(())
 }
 
@@ -308,7 +321,7 @@ fn end_when_due(draft: &mut Draft, id: LeaseId, reason: EndReason, renewal: u64)
         });
     }
     let due = match reason {
-        EndReason::Capped => meter::capped_at(&lease),
+        EndReason::Capped => draft.state().capped_at(&lease),
         EndReason::NotStarted => draft.state().start_by(&lease),
         _ => lease.expires,
     };

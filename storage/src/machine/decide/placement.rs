@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use holdfast_proto::checkpoint::ShardedCheckpoint;
-use holdfast_proto::condition::share_of;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Epoch, FencingToken, LeaseId, NodeId, ReservationId};
@@ -45,6 +44,10 @@ pub(super) fn commit(
     if !lease.is_placeable() {
         let needed = "only a lease that waits, and of which one member's end is proven, is placed";
         return Err(wrong_state(&lease, needed));
+    }
+    if let Some(cause) = draft.state().account_hold(&lease) {
+        let tenant = lease.requested.tenant.clone();
+        return Err(Rejection::AccountBlocked { tenant, cause });
     }
     let slots = check(draft, &lease, allocations)?;
     let micros_per_hour = rate(draft, &lease, &slots)?;
@@ -258,13 +261,20 @@ fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>]) -> Result<u64, Reject
     }
     let plan = lease.requested.terms.plan;
     let price = |model: &ModelName| {
+        if draft.state().exceeds_ceiling(lease, model) {
+            return Err(conflict(
+                lease,
+                format!("the spot price of {model} is above its ceiling"),
+            ));
+        }
         let unknown = Rejection::PriceUnknown { model: model.clone() };
         draft.state().price(lease.requested.tariff, model, plan).ok_or(unknown)
     };
     let whole = slots
         .iter()
         .try_fold(0_u64, |sum, slot| Ok(sum.saturating_add(price(&slot.device.model)?)))?;
-    Ok(share_of(whole, draft.state().milli_of(lease.id())))
+    let (state, requested) = (draft.state(), &lease.requested);
+    Ok(state.net_rate(requested.tariff, &requested.tenant, whole, state.milli_of(lease.id())))
 }
 
 /// Returns the newest saved state that a store which can be heard holds. Work that has saved its state does not start

@@ -4,6 +4,7 @@
 //! rule: a lease has its devices for a while before they are taken, and only for one that waits. In the queue that one goes
 //! first, so the two never take turns.
 
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::condition;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Epoch, LeaseId};
@@ -16,7 +17,7 @@ use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::attempt::{in_epoch, wrong_state};
 use super::settle::migrate;
-use super::shape;
+use super::{fees, shape};
 
 /// Takes the devices of a spot lease.
 pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId) -> Result<(), Rejection> {
@@ -35,8 +36,19 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
         &better,
         "only a lease that waits and is not spot has a better right",
     )?;
+    // The scheduler asks again until the notice has run out.
+    let notice = draft.state().policy(lease.requested.tariff).reclaim_notice;
+    fees::warn(draft, &lease, Cause::Reclaimed, draft.at().plus(notice));
+    if draft
+        .state()
+        .notice_of(&lease)
+        .is_some_and(|given| draft.at() < given.stop)
+    {
+        return Ok(());
+    }
     draft.emit(Event::LeasePreempted { lease: id, epoch, by });
     migrate(draft, id, &format!("{by} has a better right to its devices"));
+    fees::first_hour(draft, id);
     Ok(())
 }
 

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::billing::month::STANDARD_MONTH;
+use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::Condition;
 use holdfast_proto::event::Event;
@@ -16,6 +18,7 @@ use holdfast_proto::reservation::{
     AHEAD_MS_MAX, CONDITIONS_LEVEL, LEVEL, MoveReservation, RESERVATIONS_MAX, Reservation, ReservationCharge,
     ReserveDevices, ReserveDevicesWith, WINDOW_MS_MAX, WINDOW_MS_MIN, Window,
 };
+use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::tenant::{Limit, Principal};
 use holdfast_proto::time::Span;
 
@@ -23,18 +26,19 @@ use super::super::calendar::{Reserved, peak};
 use super::super::draft::{Draft, owns};
 use super::super::state::Slot;
 use super::gang::Gang;
-use super::{settle, shape};
+use super::{account, settle, shape};
 
 pub(super) fn decide(
     draft: &mut Draft,
     who: &Principal,
     project: Option<&ProjectId>,
     command: &Command,
+    months: Option<u32>,
 ) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, LEVEL, "reservations")?;
     match command {
-        Command::ReserveDevices(asked) => reserve(draft, project, asked, &[]),
-        Command::ReserveDevicesWith(asked) => reserve_with(draft, project, asked),
+        Command::ReserveDevices(asked) => reserve(draft, project, asked, &[], months),
+        Command::ReserveDevicesWith(asked) => reserve_with(draft, project, asked, months),
         Command::CancelReservation { reservation } => cancel(draft, who, *reservation),
         Command::MoveReservation(asked) => relocate(draft, asked),
         Command::EndReservation { reservation } => end(draft, *reservation),
@@ -51,7 +55,12 @@ fn found(draft: &Draft, reservation: ReservationId) -> Result<Arc<Reserved>, Rej
     known.ok_or(Rejection::ReservationUnknown { reservation })
 }
 
-fn reserve_with(draft: &mut Draft, project: Option<&ProjectId>, asked: &ReserveDevicesWith) -> Result<(), Rejection> {
+fn reserve_with(
+    draft: &mut Draft,
+    project: Option<&ProjectId>,
+    asked: &ReserveDevicesWith,
+    months: Option<u32>,
+) -> Result<(), Rejection> {
     let (level, conditions) = (draft.state().cluster.level, &asked.conditions);
     shape::level(level, CONDITIONS_LEVEL, "conditions of reservations")?;
     shape::conditions(level, &asked.reserve.request, conditions)?;
@@ -65,7 +74,7 @@ fn reserve_with(draft: &mut Draft, project: Option<&ProjectId>, asked: &ReserveD
             allowed,
         ));
     }
-    reserve(draft, project, &asked.reserve, conditions)?;
+    reserve(draft, project, &asked.reserve, conditions, months)?;
     draft.emit(Event::ReservationConditioned {
         reservation: ReservationId(draft.index()),
         tenant: asked.reserve.tenant.clone(),
@@ -79,6 +88,7 @@ fn reserve(
     project: Option<&ProjectId>,
     asked: &ReserveDevices,
     conditions: &[Condition],
+    months: Option<u32>,
 ) -> Result<(), Rejection> {
     let ReserveDevices { tenant, request, .. } = asked;
     draft.tenant(tenant)?;
@@ -88,15 +98,18 @@ fn reserve(
     for (field, name) in [("label", asked.label.as_ref()), ("project", project)] {
         name.map_or(Ok(()), |name| shape::name(draft.level(), field, name))?;
     }
-    let window = window(draft, asked)?;
+    let window = window(draft, asked, months)?;
     let own: Vec<Arc<Reserved>> = draft.state().reservations_of(tenant).cloned().collect();
     if own.len() >= RESERVATIONS_MAX {
         let problem = format!("tenant {tenant} has {RESERVATIONS_MAX} reservations, and no more are kept; cancel one");
         return Err(conflict(problem));
     }
     let slots = devices(draft, (request, conditions), &asked.allocations, window)?;
-    let micros_per_hour = draft.state().reserved_rate(&asked.allocations)?;
+    let micros_per_hour = draft.state().reservation_rate(tenant, &asked.allocations, months)?;
     bounds(draft, asked, window, &own, &slots, micros_per_hour)?;
+    // A limited account must cover the first month.
+    let first = amount_micros(window.length().min(STANDARD_MONTH), micros_per_hour).unwrap_or(u64::MAX);
+    account::admit(draft, tenant, project, Some(first.saturating_sub(1)))?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),
@@ -110,13 +123,17 @@ fn reserve(
     Ok(())
 }
 
-fn window(draft: &Draft, asked: &ReserveDevices) -> Result<Window, Rejection> {
+fn window(draft: &Draft, asked: &ReserveDevices, months: Option<u32>) -> Result<Window, Rejection> {
     let from = asked.from.max(draft.at());
     if from.since(draft.at()).0 > AHEAD_MS_MAX {
         let allowed = format!("at most {} ahead", Span(AHEAD_MS_MAX));
         return Err(shape::out_of_range("begin of the reservation", from, &allowed));
     }
-    if !(WINDOW_MS_MIN..=WINDOW_MS_MAX).contains(&asked.span.0) {
+    if let Some(months) = months {
+        shape::within("months", months, 1..=COMMITMENT_MONTHS_MAX)?;
+        let term = Span(STANDARD_MONTH.0 * u64::from(months));
+        shape::within("length of the commitment", asked.span, term..=term)?;
+    } else if !(WINDOW_MS_MIN..=WINDOW_MS_MAX).contains(&asked.span.0) {
         let allowed = format!("{} to {}", Span(WINDOW_MS_MIN), Span(WINDOW_MS_MAX));
         return Err(shape::out_of_range("length of the reservation", asked.span, &allowed));
     }
@@ -289,7 +306,11 @@ fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
 fn close(draft: &mut Draft, reserved: &Reserved, cancelled: bool) {
     let made = &reserved.made;
     let had = reserved.had(draft.at());
-    let least = made.cancelled_micros().filter(|_| cancelled).unwrap_or(0);
+    let least = if cancelled {
+        draft.state().cancellation_micros(reserved, draft.at())
+    } else {
+        0
+    };
     draft.emit(Event::ReservationCharged(Box::new(ReservationCharge {
         reservation: made.reservation,
         tenant: made.tenant.clone(),

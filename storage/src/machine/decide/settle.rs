@@ -12,6 +12,7 @@ use holdfast_proto::node::NodeStatus;
 use super::super::draft::Draft;
 use super::super::meter;
 use super::super::state::{Lease, Member, Placement};
+use super::fees;
 
 /// Lets everything follow that the members' states allow now.
 pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
@@ -59,6 +60,7 @@ fn finish(draft: &mut Draft, id: LeaseId, reason: EndReason) {
         .placements()
         .any(|placement| placement.members.iter().any(|member| !member.released));
     if !owes {
+        fees::finish(draft, &lease);
         if let Some(retention) = draft.state().retention(id, draft.at()) {
             draft.emit(Event::FieldsSet(Box::new(retention)));
         }

@@ -23,7 +23,7 @@ const PRICES_MAX: usize = 1024;
 
 /// Highest price of one device and one hour: a million units. With the limits on devices and durations it keeps every
 /// amount below 2^64.
-const PRICE_MICROS_MAX: u64 = 1_000_000 * 1_000_000;
+pub(super) const PRICE_MICROS_MAX: u64 = 1_000_000 * 1_000_000;
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> Result<(), Rejection> {
     match command {
@@ -48,6 +48,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             check_tariff(tariff)?;
             let next = draft.state().cluster.tariff.saturating_add(1);
             shape::within("version", tariff.version, next..=next)?;
+            super::tariff::check_currency(draft, tariff, draft.state().books.scheduled().is_some())?;
             draft.emit(Event::TariffSet(tariff.clone()));
             Ok(())
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::time::Span;
 
 use super::super::calendar::Reserved;
@@ -41,6 +42,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }
         Event::ReservationEnded { reservation, .. } => {
             state.reserved_with.remove(reservation);
+            state.fields.remove(&Entity::Reservation(*reservation));
             if let Some(reserved) = state.reservations.remove(reservation) {
                 state.index.unreserve(&reserved.made);
             }

@@ -1,0 +1,71 @@
+//! Billing events as text.
+
+use holdfast_proto::billing::account::{Alert, Level, Scope, Status};
+use holdfast_proto::billing::ledger::{Entry, Kind};
+use holdfast_proto::event::Event;
+
+use super::{Priced, micros};
+
+pub(super) fn told(event: &Event, price: Priced<'_>) -> Option<String> {
+    Some(match event {
+        Event::LedgerPosted(entry) => posted(entry),
+        Event::MonthClosed { month, .. } => format!("the invoices of {month} are final"),
+        Event::AccountSet { tenant, account } => match account.status {
+            Status::Active => format!("the account of {tenant} was changed; it is active"),
+            Status::Suspended => format!("tenant {tenant} is suspended"),
+            Status::Closed => format!("tenant {tenant} is closed"),
+        },
+        Event::SpendAlerted(alert) => alerted(alert),
+        Event::TariffScheduled { change } => match change.as_ref().and_then(|change| change.effective) {
+            Some(effective) => format!("a new tariff applies from {effective}"),
+            None => "no tariff is scheduled any more".to_owned(),
+        },
+        Event::PolicySet(_) => "the tariff's fees and billing rules changed".to_owned(),
+        Event::SpotPriceAnnounced(spot) => format!(
+            "spot {} will cost {} per hour from {}",
+            spot.model,
+            price(spot.micros),
+            spot.from
+        ),
+        Event::SpotPriceChanged(spot) => format!("spot {} now costs {} per hour", spot.model, price(spot.micros)),
+        Event::LeaseRepriced { micros_per_hour, .. } => {
+            format!("the spot price changed; now {} per hour", price(*micros_per_hour))
+        }
+        Event::TransferMetered { bytes, .. } => format!("{bytes} bytes of checkpoints copied to other zones"),
+        Event::BillsImported(import) => format!("{} earlier billing records added to the ledger", import.records.len()),
+        _ => return None,
+    })
+}
+
+fn posted(entry: &Entry) -> String {
+    let what = match entry.kind {
+        Kind::Gpu | Kind::Grace | Kind::Minimum => "charged for GPU time so far",
+        Kind::Reservation | Kind::Cancellation => "charged for a reservation so far",
+        Kind::Storage => "charged for storage",
+        Kind::Transfer => "charged for transfer between zones",
+        Kind::SpotCredit => "credited for a spot lease reclaimed in its first hour",
+        Kind::SlaCredit => "credited for missed availability",
+        Kind::Refund => "refunded",
+        Kind::Adjustment => "charged by an operator",
+        Kind::Rounding => "of rounding",
+        Kind::Tax => "of tax",
+        Kind::Payment => "received",
+        Kind::Payout => "paid back",
+    };
+    let (amount, item) = (micros(entry.amount_micros.unsigned_abs()), &entry.item);
+    format!("tenant {}: {amount} {} {what}", item.tenant, item.currency)
+}
+
+fn alerted(alert: &Alert) -> String {
+    let what = match &alert.scope {
+        Scope::Funds => "its funds".to_owned(),
+        Scope::Budget => "its budget".to_owned(),
+        Scope::Project(project) => format!("the budget of project {project}"),
+    };
+    let (tenant, left) = (&alert.tenant, micros(alert.left_micros.max(0).unsigned_abs()));
+    match alert.level {
+        Level::Exhausted => format!("tenant {tenant} has used up {what}"),
+        Level::Ok => format!("tenant {tenant} has {left} {} left of {what}", alert.currency),
+        Level::Low | Level::Critical => format!("tenant {tenant} has only {left} {} left of {what}", alert.currency),
+    }
+}

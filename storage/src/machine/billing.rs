@@ -1,0 +1,310 @@
+//! The books: a double-entry ledger, and everything that is metered for it.
+//!
+//! They open when the cluster reaches [`holdfast_proto::version::BILLING`]. Every charge becomes an entry of the open month;
+//! what still runs at a month's end is accrued, and the rest follows in the next. Totals stay in memory, while the records
+//! behind them are sealed into compressed segments, which snapshots and backups carry.
+
+mod accrual;
+pub mod funds;
+pub mod import;
+mod journal;
+mod price;
+pub(super) mod review;
+mod uptime;
+
+use std::sync::Arc;
+
+use holdfast_proto::billing::account::{Account, Level, Scope};
+use holdfast_proto::billing::ledger::{Book, Entry, ImportPosition, Item, Kind, Record};
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::policy::{Policy, SpotPrice, TariffChange};
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::{Cursor, LeaseId, ProjectId, ReservationId, TenantId};
+use holdfast_proto::time::{Span, Timestamp};
+
+pub(super) use self::journal::{Blob, SEGMENT_KIND, Segment};
+use super::map::Map;
+
+/// Declares values that are stored in snapshots, whose layout is frozen once released.
+macro_rules! stored {
+    ($($item:item)*) => {$(
+        #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+        $item
+    )*};
+}
+
+/// Calls `$each!(offset, name)` for every map of [`Books`] that is stored and hashed. Offsets are never reused.
+macro_rules! book_maps {
+    ($each:ident) => {
+        $each!(1, policies);
+        $each!(2, spot);
+        $each!(3, accounts);
+        $each!(4, levels);
+        $each!(5, balances);
+        $each!(6, statements);
+        $each!(7, project_spend);
+        $each!(8, references);
+        $each!(9, refunded);
+        $each!(10, tabs);
+        $each!(11, bookings);
+        $each!(12, stores);
+        $each!(13, journal);
+        $each!(14, segments);
+    };
+}
+pub(super) use book_maps;
+
+/// The billing part of the state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Books {
+    /// Unset until the books are opened.
+    pub(super) head: Option<Head>,
+    /// By the first tariff version that each applies to.
+    pub(super) policies: Map<u32, Arc<Policy>>,
+    pub(super) spot: Map<ModelName, Spot>,
+    pub(super) accounts: Map<TenantId, Arc<Account>>,
+    /// The last alert about each limit, unless it was `Ok`.
+    pub(super) levels: Map<(TenantId, Scope), Level>,
+    /// By account and currency, debits positive.
+    pub(super) balances: Map<(Book, String), i128>,
+    /// By month, tenant and currency.
+    pub(super) statements: Map<(Month, TenantId, String), Statement>,
+    /// The open month's lines, by tenant, project and currency.
+    pub(super) project_spend: Map<(TenantId, ProjectId, String), i64>,
+    pub(super) references: Map<String, Cursor>,
+    pub(super) refunded: Map<(TenantId, Refunded), u64>,
+    pub(super) tabs: Map<LeaseId, Tab>,
+    pub(super) bookings: Map<ReservationId, Arc<Booking>>,
+    /// Only for leases whose tariff bills storage or transfer.
+    pub(super) stores: Map<LeaseId, Arc<Store>>,
+    /// Records that are not sealed yet, in order.
+    pub(super) journal: Map<u64, Arc<Record>>,
+    pub(super) segments: Map<u64, Segment>,
+    /// The content of each segment; hashed through the segment's digest.
+    pub(super) blobs: Map<u64, Blob>,
+}
+
+stored! {
+    pub(super) struct Head {
+        pub month: Month,
+        /// The event that opened the books, and its time.
+        pub opened: Cursor,
+        pub opened_at: Timestamp,
+        /// Leases that ended before this had left the state by then, and come from the import.
+        pub forgotten_before: Cursor,
+        pub imported: ImportPosition,
+        pub scheduled: Option<Arc<TariffChange>>,
+    }
+
+    /// A model's floating spot price.
+    #[derive(Default)]
+    pub struct Spot {
+        /// The price in force; unset until the first one applies.
+        pub micros: Option<u64>,
+        /// The announced one.
+        pub next: Option<SpotPrice>,
+    }
+
+    /// A tenant's totals for one month and currency.
+    #[derive(Copy, Default)]
+    pub struct Statement {
+        /// The exact sum of the invoice's lines.
+        pub lines_micros: i64,
+        /// The sum of the rounded lines.
+        pub rounded_micros: i64,
+        /// The refunds among the lines, as a negative amount.
+        pub refunds_micros: i64,
+        /// Everything posted to the tenant, with rounding, tax and payments.
+        pub posted_micros: i64,
+    }
+
+    /// What a refund was granted against.
+    #[derive(PartialOrd, Ord)]
+    pub(super) enum Refunded {
+        Month(Month, String),
+        Lease(LeaseId),
+    }
+
+    /// What billing tracks for a live lease beyond its meter. Most leases never need one.
+    #[derive(Copy, Default)]
+    pub(super) struct Tab {
+        /// The part of the running interval that earlier months have billed.
+        pub accrued: Accrued,
+        /// What the lease had cost when the month began.
+        pub before_month_micros: u64,
+        /// When the workload was told to stop, while its grace period may be billed.
+        pub stopping: Option<Timestamp>,
+        pub down: Span,
+        /// Downtime after the end of a month that is not closed yet.
+        pub down_later: Span,
+        pub down_since: Option<Timestamp>,
+        /// The end of the last outage, before which no other can start.
+        pub up_since: Timestamp,
+        pub outages: u32,
+        /// It is stopped by preemption or at its tenant's request, which is no outage.
+        pub excused: bool,
+    }
+
+    #[derive(Copy, Default)]
+    pub(super) struct Accrued {
+        pub micros: u64,
+        pub span: Span,
+        pub until: Timestamp,
+    }
+
+    /// A reservation as it was booked, and what earlier months have billed of it.
+    pub(super) struct Booking {
+        pub item: Item,
+        pub accrued: Accrued,
+    }
+
+    /// The storage and transfer of one lease's checkpoints and outputs.
+    pub(super) struct Store {
+        pub item: Item,
+        pub tariff: u32,
+        /// Start of the period that is not posted yet.
+        pub from: Timestamp,
+        pub bytes: u64,
+        /// Up to when `byte_ms` is counted.
+        pub counted: Timestamp,
+        pub byte_ms: u128,
+        pub transferred_bytes: u64,
+        /// Posted so far.
+        pub storage_micros: i64,
+        pub transfer_micros: i64,
+    }
+}
+
+impl Books {
+    /// Returns the open month; `None` below the cluster version that has billing.
+    #[must_use]
+    pub fn month(&self) -> Option<Month> {
+        self.head.as_ref().map(|head| head.month)
+    }
+
+    /// Returns the month in which the books were opened. Earlier months are rebuilt from events and have no tax.
+    #[must_use]
+    pub fn first_month(&self) -> Option<Month> {
+        self.head.as_ref().map(|head| Month::of(head.opened_at))
+    }
+
+    /// Whether a month's invoices can no longer change.
+    #[must_use]
+    pub fn is_closed(&self, month: Month) -> bool {
+        self.head.as_ref().is_some_and(|head| month < head.month) && !self.is_importing()
+    }
+
+    /// Whether charges from before the opening are still to be added.
+    #[must_use]
+    pub fn is_importing(&self) -> bool {
+        self.head
+            .as_ref()
+            .is_some_and(|head| head.imported.cursor < head.opened)
+    }
+
+    /// Returns the tariff that is scheduled.
+    #[must_use]
+    pub fn scheduled(&self) -> Option<&TariffChange> {
+        self.head.as_ref()?.scheduled.as_deref()
+    }
+
+    /// Returns a model's floating spot price.
+    #[must_use]
+    pub fn spot(&self, model: &ModelName) -> Option<&Spot> {
+        self.spot.get(model)
+    }
+
+    /// Returns a tenant's account settings.
+    #[must_use]
+    pub fn account(&self, tenant: &TenantId) -> Arc<Account> {
+        self.accounts.get(tenant).cloned().unwrap_or_default()
+    }
+
+    /// Returns the level of the last alert about a limit.
+    #[must_use]
+    pub fn level(&self, tenant: &TenantId, scope: &Scope) -> Level {
+        let level = self.levels.get(&(tenant.clone(), scope.clone()));
+        level.copied().unwrap_or_default()
+    }
+
+    /// Returns the posted balance of every account and currency, debits positive.
+    pub fn balances(&self) -> impl Iterator<Item = (&Book, &str, i128)> {
+        let all = self.balances.iter();
+        all.map(|((book, currency), micros)| (book, currency.as_str(), *micros))
+    }
+
+    /// Returns the totals of every month, tenant and currency, in that order. They outlast the retention of records.
+    pub fn statements(&self) -> impl Iterator<Item = (Month, &TenantId, &str, Statement)> {
+        let all = self.statements.iter();
+        all.map(|((month, tenant, currency), totals)| (*month, tenant, currency.as_str(), *totals))
+    }
+
+    /// Returns a tenant's posted totals for a month.
+    #[must_use]
+    pub fn statement(&self, month: Month, tenant: &TenantId, currency: &str) -> Statement {
+        let totals = self.statements.get(&(month, tenant.clone(), currency.to_owned()));
+        totals.copied().unwrap_or_default()
+    }
+
+    /// Returns what a tenant owes by the entries posted so far; negative if it has credit.
+    pub(super) fn owed(&self, tenant: &TenantId, currency: &str) -> i128 {
+        let key = (Book::Tenant(tenant.clone()), currency.to_owned());
+        self.balances.get(&key).copied().unwrap_or(0)
+    }
+
+    pub(super) fn tab(&self, lease: LeaseId) -> Tab {
+        self.tabs.get(&lease).copied().unwrap_or_default()
+    }
+
+    pub(super) fn change_tab(&mut self, lease: LeaseId, change: impl FnOnce(&mut Tab)) {
+        let before = self.tab(lease);
+        let mut tab = before;
+        change(&mut tab);
+        if tab != before {
+            self.tabs.insert(lease, tab);
+        }
+    }
+
+    /// Adds a record to the journal, and an entry's amount to every total.
+    pub(super) fn post(&mut self, record: Record) {
+        if let Record::Entry(entry) = &record {
+            self.total(entry);
+        }
+        self.append(record);
+    }
+
+    fn total(&mut self, entry: &Entry) {
+        let (Item { tenant, currency, .. }, amount) = (&entry.item, entry.amount_micros);
+        for (book, micros) in entry.postings() {
+            update(&mut self.balances, (book, currency.clone()), |sum| *sum += micros);
+        }
+        let add = |sum: &mut i64, micros: i64| *sum = sum.saturating_add(micros);
+        let key = (entry.month, tenant.clone(), currency.clone());
+        update(&mut self.statements, key, |totals| {
+            add(&mut totals.posted_micros, amount);
+            if entry.kind.is_line() {
+                add(&mut totals.lines_micros, amount);
+                add(&mut totals.rounded_micros, entry.rounded_micros);
+            }
+            if entry.kind == Kind::Refund {
+                add(&mut totals.refunds_micros, amount);
+            }
+        });
+        if let Some(project) = &entry.item.project
+            && Some(entry.month) == self.month()
+        {
+            let key = (tenant.clone(), project.clone(), currency.clone());
+            update(&mut self.project_spend, key, |sum| add(sum, amount));
+        }
+    }
+}
+
+/// Changes a value, which starts as its default.
+pub(super) fn update<K: Ord + Clone, V: Clone + Default>(map: &mut Map<K, V>, key: K, change: impl FnOnce(&mut V)) {
+    if let Some(value) = map.get_mut(&key) {
+        return change(value);
+    }
+    let mut value = V::default();
+    change(&mut value);
+    map.insert(key, value);
+}

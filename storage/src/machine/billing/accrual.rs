@@ -1,0 +1,224 @@
+//! Turns metered time and bytes into ledger entries.
+
+use std::sync::Arc;
+
+use holdfast_proto::billing::ledger::{Entry, GRACE_TIME, Item, Kind, MINIMUM_TIME, Subject};
+use holdfast_proto::billing::money::{GB, scale, signed};
+use holdfast_proto::billing::month::{Month, STANDARD_MONTH};
+use holdfast_proto::device::ModelName;
+use holdfast_proto::event::LeaseRequested;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::limits::DEVICE_MILLI;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::reservation::{Reservation, ReservationCharge};
+use holdfast_proto::tariff::{ChargeLine, amount_micros};
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::{Accrued, Booking, Store};
+use crate::machine::meter;
+use crate::machine::state::{Lease, State};
+
+/// Returns the entry for what earlier months have not billed of a line. The lease's earlier lines came to `charged_micros`.
+pub(super) fn line_entry(item: Item, month: Month, line: &ChargeLine, charged_micros: u64, accrued: Accrued) -> Entry {
+    let kind = match line.meter.as_str() {
+        GRACE_TIME => Kind::Grace,
+        MINIMUM_TIME => Kind::Minimum,
+        _ => Kind::Gpu,
+    };
+    let prior = signed(charged_micros.saturating_add(accrued.micros));
+    let amount = signed(line.amount_micros) - signed(accrued.micros);
+    Entry {
+        from: line.from.max(accrued.until).min(line.until),
+        quantity: meter::charged(line).0.saturating_sub(accrued.span.0),
+        unit_micros: line.micros_per_hour,
+        opened_at: Some(line.opened_at),
+        ..Entry::new(item, month, kind, line.until, prior, amount)
+    }
+}
+
+impl Booking {
+    /// Returns the entry for the part of `had` that earlier months have not billed.
+    fn entry(&self, made: &Reservation, month: Month, had: Span, at: Timestamp) -> Option<Entry> {
+        let total = signed(amount_micros(had, made.micros_per_hour).unwrap_or(u64::MAX));
+        let (prior, until) = (signed(self.accrued.micros), at.min(made.window.until));
+        (had > self.accrued.span).then(|| Entry {
+            from: made.window.from.max(self.accrued.until).min(until),
+            quantity: had.0 - self.accrued.span.0,
+            unit_micros: made.micros_per_hour,
+            ..Entry::new(self.item.clone(), month, Kind::Reservation, until, prior, total - prior)
+        })
+    }
+
+    /// Returns the entries of a reservation's final charge.
+    pub(in crate::machine) fn close(
+        &self,
+        made: &Reservation,
+        charge: &ReservationCharge,
+        month: Month,
+        at: Timestamp,
+    ) -> impl Iterator<Item = Entry> + use<> {
+        let used = signed(made.price_micros(charge.had).unwrap_or(u64::MAX));
+        let fee = signed(charge.amount_micros) - used;
+        let fee = (fee > 0).then(|| Entry::new(self.item.clone(), month, Kind::Cancellation, at, used, fee));
+        self.entry(made, month, charge.had, at).into_iter().chain(fee)
+    }
+}
+
+impl Store {
+    /// Counts the stored bytes up to `at`.
+    pub(in crate::machine) fn advance(&mut self, at: Timestamp) {
+        self.byte_ms += u128::from(self.bytes) * u128::from(at.since(self.counted).0);
+        self.counted = self.counted.max(at);
+    }
+}
+
+impl State {
+    /// Returns the models of allocations, or else the requested ones, and the number of GPUs.
+    fn gpus<'a>(
+        &self,
+        allocations: impl Iterator<Item = &'a Allocation> + Clone,
+        asked: &[ModelName],
+    ) -> (Vec<ModelName>, u32) {
+        let count: usize = allocations.clone().map(|part| part.devices.len()).sum();
+        let models: Vec<_> = self.models_in(allocations).into_keys().collect();
+        let models = if models.is_empty() { asked.to_vec() } else { models };
+        (models, u32::try_from(count).unwrap_or(u32::MAX))
+    }
+
+    pub(super) fn item_of<'a>(
+        &self,
+        requested: &LeaseRequested,
+        allocations: impl Iterator<Item = &'a Allocation> + Clone,
+        milli: u16,
+    ) -> Item {
+        let (models, count) = self.gpus(allocations, &requested.request.models);
+        Item {
+            tenant: requested.tenant.clone(),
+            project: requested.project.clone(),
+            subject: Subject::Lease(requested.lease),
+            label: requested.label.clone(),
+            plan: Some(
+                self.claim_of(requested.lease)
+                    .map_or(requested.terms.plan, |_| Plan::Reserved),
+            ),
+            models,
+            gpu_milli: count.max(requested.request.devices_min).saturating_mul(milli.into()),
+            discount_ppm: self.policy(requested.tariff).discount_of(&requested.tenant),
+            currency: self.currency(requested.tariff).to_owned(),
+        }
+    }
+
+    pub(in crate::machine) fn lease_item(&self, lease: &Lease) -> Item {
+        let members = lease.placement.iter().flat_map(|placement| &placement.members);
+        self.item_of(
+            &lease.requested,
+            members.map(|member| &member.allocation),
+            self.milli_of(lease.id()),
+        )
+    }
+
+    pub(in crate::machine) fn booking_of(&self, made: &Reservation) -> Booking {
+        let (models, _) = self.gpus(made.allocations.iter(), &made.request.models);
+        let item = Item {
+            tenant: made.tenant.clone(),
+            project: made.project.clone(),
+            subject: Subject::Reservation(made.reservation),
+            label: made.label.clone(),
+            plan: Some(Plan::Reserved),
+            models,
+            gpu_milli: made.request.devices_min.saturating_mul(DEVICE_MILLI.into()),
+            discount_ppm: self.current_policy().discount_of(&made.tenant),
+            currency: self.currency(self.cluster.tariff).to_owned(),
+        };
+        let accrued = Accrued::default();
+        Booking { item, accrued }
+    }
+
+    /// Returns the entry of a line that the lease's meter does not hold yet.
+    pub(in crate::machine) fn lease_entry(&self, lease: &Lease, line: &ChargeLine, month: Month) -> Entry {
+        let accrued = self.books.tab(lease.id()).accrued;
+        line_entry(self.lease_item(lease), month, line, lease.meter.charged_micros, accrued)
+    }
+
+    /// Returns the leases that hold GPUs, in order, without looking at the queue.
+    pub(in crate::machine) fn placed_leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
+        let mut ids: Vec<LeaseId> = self.index.on_node.keys().map(|(_, lease)| *lease).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        ids.into_iter().filter_map(|id| self.leases.get(&id))
+    }
+
+    pub(in crate::machine) fn store_entries(
+        &self,
+        store: &Store,
+        month: Month,
+        at: Timestamp,
+    ) -> impl Iterator<Item = Entry> + use<> {
+        let (mut store, policy) = (store.clone(), self.policy(store.tariff));
+        store.advance(at);
+        let byte_months = u64::try_from(store.byte_ms / u128::from(STANDARD_MONTH.0)).unwrap_or(u64::MAX);
+        let meters = [
+            (
+                Kind::Storage,
+                byte_months,
+                policy.storage_micros_per_gb_month,
+                store.storage_micros,
+            ),
+            (
+                Kind::Transfer,
+                store.transferred_bytes,
+                policy.transfer_micros_per_gb,
+                store.transfer_micros,
+            ),
+        ];
+        let used = meters
+            .into_iter()
+            .filter(|(_, quantity, price, _)| *quantity > 0 && *price > 0);
+        used.map(move |(kind, quantity, unit_micros, prior)| {
+            let amount = signed(scale(quantity, unit_micros, GB));
+            Entry {
+                from: store.from,
+                quantity,
+                unit_micros,
+                ..Entry::new(store.item.clone(), month, kind, store.counted, prior, amount)
+            }
+        })
+    }
+
+    /// Returns what the chosen tenants have used by `at` and is not posted yet: running leases, reservations and storage.
+    #[must_use]
+    pub fn accruals(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> Vec<Entry> {
+        self.accruals_at(at, at, of)
+    }
+
+    /// Like [`Self::accruals`], with the leases' meters read at `metered`.
+    pub(in crate::machine) fn accruals_at(
+        &self,
+        at: Timestamp,
+        metered: Timestamp,
+        of: &dyn Fn(&TenantId) -> bool,
+    ) -> Vec<Entry> {
+        let Some(month) = self.books.month() else {
+            return Vec::new();
+        };
+        let leases = self.placed_leases().filter(|lease| of(&lease.requested.tenant));
+        let leases = leases.filter_map(|lease| {
+            let mut entry = self.lease_entry(lease, &meter::line(lease, metered)?, month);
+            entry.until = entry.until.min(at).max(entry.from);
+            (entry.quantity > 0).then_some(entry)
+        });
+        let bookings = self
+            .books
+            .bookings
+            .iter()
+            .filter(|(_, booking)| of(&booking.item.tenant));
+        let reservations = bookings.filter_map(|(id, booking)| {
+            let reserved = self.reservations.get(id)?;
+            booking.entry(&reserved.made, month, reserved.had(at), at)
+        });
+        let stores = self.books.stores.values().filter(|store| of(&store.item.tenant));
+        let stores = stores.flat_map(|store| self.store_entries(store, month, at));
+        leases.chain(reservations).chain(stores).collect()
+    }
+}

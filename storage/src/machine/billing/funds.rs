@@ -1,0 +1,211 @@
+//! How much is left of a tenant's funds and budgets, and how fast it goes.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::billing::account::{Level, Scope};
+use holdfast_proto::billing::money::{WHOLE_PPM, signed};
+use holdfast_proto::id::{ProjectId, TenantId};
+use holdfast_proto::tariff::{affordable, amount_micros};
+use holdfast_proto::time::{Span, Timestamp};
+
+use crate::machine::state::State;
+
+/// Funds that last less than this are low.
+const LOW_RUNWAY: Span = Span::seconds(86_400);
+
+/// One limit of a tenant, in the current currency.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gauge {
+    /// Which limit.
+    pub scope: Scope,
+    /// The credit limit or the budget.
+    pub limit_micros: u64,
+    /// What is left after running workloads and their billed grace periods; negative when overdrawn.
+    pub left_micros: i64,
+    /// The rate at which it falls.
+    pub micros_per_hour: u64,
+    /// Whether workloads stop when nothing is left.
+    pub stops: bool,
+}
+
+impl Gauge {
+    /// Returns how long it lasts at this rate; `None` while nothing is being spent.
+    #[must_use]
+    pub fn runway(&self) -> Option<Span> {
+        affordable(self.left_micros.max(0).unsigned_abs(), self.micros_per_hour)
+    }
+
+    /// Whether it limits the workloads of this project.
+    pub(in crate::machine) fn binds(&self, project: Option<&ProjectId>) -> bool {
+        self.stops && !matches!(&self.scope, Scope::Project(own) if Some(own) != project)
+    }
+
+    pub(super) fn level(&self, stop_notice: Span) -> Level {
+        let percent_left = i128::from(self.left_micros) * 100;
+        let within = |percent: i128| percent_left <= i128::from(self.limit_micros) * percent;
+        let lasts_at_most = |span| self.runway().is_some_and(|runway| runway <= span);
+        match self.scope {
+            _ if self.left_micros <= 0 => Level::Exhausted,
+            Scope::Funds if lasts_at_most(stop_notice) => Level::Critical,
+            Scope::Funds if lasts_at_most(LOW_RUNWAY) => Level::Low,
+            Scope::Funds => Level::Ok,
+            _ if within(20) => Level::Critical,
+            _ if within(50) => Level::Low,
+            _ => Level::Ok,
+        }
+    }
+}
+
+/// A tenant's money at one moment, in the current currency.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Funds {
+    /// Payments less all charges so far and the tax on them; negative when the tenant owes money.
+    pub balance_micros: i64,
+    /// This month's charges so far, before tax.
+    pub spent_micros: i64,
+    /// The rate of its running leases and reservations, before tax.
+    pub micros_per_hour: u64,
+    /// Its limits.
+    pub gauges: Vec<Gauge>,
+}
+
+/// What is in flight for a tenant or a project.
+#[derive(Debug, Clone, Copy, Default)]
+struct Flow {
+    accrued: i128,
+    /// What the billed grace periods of running workloads can still cost.
+    reserved: i128,
+    rate: i128,
+}
+
+type Flows = BTreeMap<(TenantId, Option<ProjectId>), Flow>;
+
+fn narrow(micros: i128) -> i64 {
+    i64::try_from(micros).unwrap_or(if micros < 0 { i64::MIN } else { i64::MAX })
+}
+
+impl State {
+    /// Returns the funds of the chosen tenants.
+    #[must_use]
+    pub fn funds(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<TenantId, Funds> {
+        let tenants: Vec<_> = self.tenants.keys().filter(|tenant| of(tenant)).collect();
+        let flows = if tenants.is_empty() {
+            Flows::new()
+        } else {
+            self.flows(at, of)
+        };
+        let funds = |tenant: &TenantId| (tenant.clone(), self.funds_from(tenant, &flows));
+        tenants.into_iter().map(funds).collect()
+    }
+
+    /// Returns one tenant's funds.
+    #[must_use]
+    pub fn funds_of(&self, tenant: &TenantId, at: Timestamp) -> Funds {
+        self.funds_from(tenant, &self.flows(at, &|other| other == tenant))
+    }
+
+    fn flows(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> Flows {
+        let (mut flows, currency) = (Flows::new(), self.currency(self.cluster.tariff));
+        let mut add = |tenant: &TenantId, project: &Option<ProjectId>, change: &dyn Fn(&mut Flow)| {
+            change(flows.entry((tenant.clone(), None)).or_default());
+            if project.is_some() {
+                change(flows.entry((tenant.clone(), project.clone())).or_default());
+            }
+        };
+        for entry in self
+            .accruals(at, of)
+            .iter()
+            .filter(|entry| entry.item.currency == currency)
+        {
+            add(&entry.item.tenant, &entry.item.project, &|flow| {
+                flow.accrued += i128::from(entry.amount_micros)
+            });
+        }
+        for lease in self.placed_leases() {
+            let requested = &lease.requested;
+            if of(&requested.tenant) && self.currency(requested.tariff) == currency {
+                let rate = lease
+                    .placement
+                    .as_ref()
+                    .map_or(0, |placement| placement.micros_per_hour);
+                let grace = amount_micros(self.billed_grace(lease), rate).unwrap_or(u64::MAX);
+                add(&requested.tenant, &requested.project, &|flow| {
+                    flow.reserved += i128::from(grace);
+                    flow.rate += if lease.meter.runs() { i128::from(rate) } else { 0 };
+                });
+            }
+        }
+        for made in self.reservations.values().map(|reserved| &reserved.made) {
+            let is_billed = made.window.has(at) && !made.allocations.is_empty();
+            if is_billed && of(&made.tenant) && self.reservation_currency(made.reservation) == currency {
+                add(&made.tenant, &made.project, &|flow| {
+                    flow.rate += i128::from(made.micros_per_hour)
+                });
+            }
+        }
+        flows
+    }
+
+    /// Adds a tenant's current tax to an amount, without rounding to cents.
+    pub(in crate::machine) fn with_tax(&self, tenant: &TenantId, micros: i128) -> i128 {
+        micros + micros * i128::from(self.current_policy().tax_of(tenant)) / i128::from(WHOLE_PPM)
+    }
+
+    fn funds_from(&self, tenant: &TenantId, flows: &Flows) -> Funds {
+        let (books, currency) = (&self.books, self.currency(self.cluster.tariff));
+        let flow_of = |project: Option<&ProjectId>| {
+            flows
+                .get(&(tenant.clone(), project.cloned()))
+                .copied()
+                .unwrap_or_default()
+        };
+        let (account, flow) = (books.account(tenant), flow_of(None));
+        let posted = i128::from(
+            books
+                .statement(books.month().unwrap_or_default(), tenant, currency)
+                .lines_micros,
+        );
+        let spent = posted + flow.accrued;
+        let balance = -(books.owed(tenant, currency) - posted + self.with_tax(tenant, spent));
+        let gauge = |scope, limit_micros: u64, used: i128, rate: i128, stops| Gauge {
+            scope,
+            limit_micros,
+            left_micros: narrow(i128::from(signed(limit_micros)) - used),
+            micros_per_hour: narrow(rate).unsigned_abs(),
+            stops,
+        };
+        let funds = account.credit_limit_micros.map(|limit| {
+            let (reserved, rate) = (self.with_tax(tenant, flow.reserved), self.with_tax(tenant, flow.rate));
+            gauge(Scope::Funds, limit, reserved - balance, rate, true)
+        });
+        let budget = account.budget.map(|budget| {
+            gauge(
+                Scope::Budget,
+                budget.micros,
+                spent + flow.reserved,
+                flow.rate,
+                budget.stop,
+            )
+        });
+        let projects = account.projects.iter().map(|(project, budget)| {
+            let posted = books
+                .project_spend
+                .get(&(tenant.clone(), project.clone(), currency.to_owned()));
+            let flow = flow_of(Some(project));
+            let used = i128::from(posted.copied().unwrap_or(0)) + flow.accrued + flow.reserved;
+            gauge(
+                Scope::Project(project.clone()),
+                budget.micros,
+                used,
+                flow.rate,
+                budget.stop,
+            )
+        });
+        Funds {
+            balance_micros: narrow(balance),
+            spent_micros: narrow(spent),
+            micros_per_hour: narrow(flow.rate).unsigned_abs(),
+            gauges: funds.into_iter().chain(budget).chain(projects).collect(),
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! The rates that follow from a tariff and its policy. Quotes and charges both come from here.
+
+use std::sync::LazyLock;
+
+use holdfast_proto::billing::account::{Cause, Level, Notice, Scope, Status};
+use holdfast_proto::billing::money::{less, part};
+use holdfast_proto::billing::policy::{Policy, SPOT_FLOOR_PPM, billed_grace};
+use holdfast_proto::condition::share_of;
+use holdfast_proto::device::ModelName;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::{ProjectId, ReservationId, TenantId};
+use holdfast_proto::lease::{EndReason, Plan};
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::{Span, Timestamp};
+
+use crate::machine::calendar::Reserved;
+use crate::machine::meter;
+use crate::machine::state::{Lease, State};
+
+static DEFAULT_POLICY: LazyLock<Policy> = LazyLock::new(Policy::default);
+
+impl State {
+    /// Returns the policy of a tariff version.
+    #[must_use]
+    pub fn policy(&self, tariff: u32) -> &Policy {
+        let earlier = self.books.policies.iter().take_while(|(first, _)| **first <= tariff);
+        earlier.last().map_or(&DEFAULT_POLICY, |(_, policy)| policy)
+    }
+
+    /// Returns the policy in force.
+    #[must_use]
+    pub fn current_policy(&self) -> &Policy {
+        self.policy(self.cluster.tariff)
+    }
+
+    /// Returns the currency of a tariff version, or else the current one.
+    #[must_use]
+    pub fn currency(&self, tariff: u32) -> &str {
+        let known = self
+            .tariffs
+            .get(&tariff)
+            .or_else(|| self.tariffs.get(&self.cluster.tariff));
+        known.map_or("", |tariff| &tariff.currency)
+    }
+
+    /// Returns a spot price: never above the on-demand one, and following the announcements if it floats.
+    pub(in crate::machine) fn spot_price(&self, tariff: u32, model: &ModelName) -> Option<u64> {
+        let (list, fixed) = (
+            self.listed(tariff, model, Plan::OnDemand),
+            self.listed(tariff, model, Plan::Spot),
+        );
+        match list {
+            Some(list) if self.policy(tariff).spot_floating => {
+                let floating = self.books.spot(model).and_then(|spot| spot.micros);
+                Some(
+                    floating
+                        .or(fixed)
+                        .unwrap_or(list)
+                        .clamp(part(list, SPOT_FLOOR_PPM), list),
+                )
+            }
+            _ => fixed.map(|fixed| fixed.min(list.unwrap_or(fixed))),
+        }
+    }
+
+    /// Returns what a tenant pays per hour for `milli` thousandths of GPUs whose prices add up to `whole_micros`.
+    #[must_use]
+    pub fn net_rate(&self, tariff: u32, tenant: &TenantId, whole_micros: u64, milli: u16) -> u64 {
+        less(share_of(whole_micros, milli), self.policy(tariff).discount_of(tenant))
+    }
+
+    /// Returns the current price of one GPU under a commitment, before the tenant's discount.
+    ///
+    /// `None` if the model has no price, or if no commitment that short is on offer.
+    #[must_use]
+    pub fn commitment_price(&self, model: &ModelName, months: u32) -> Option<u64> {
+        let price = |plan| self.price(self.cluster.tariff, model, plan);
+        let discounted = less(
+            price(Plan::OnDemand)?,
+            self.current_policy().commitment_discount(months)?,
+        );
+        Some(discounted.min(price(Plan::Reserved).unwrap_or(discounted)))
+    }
+
+    /// Returns the hourly rate of a new reservation, which is a commitment if it has `months`.
+    ///
+    /// # Errors
+    /// When a model has no price, or no commitment of that length is on offer.
+    pub fn reservation_rate(
+        &self,
+        tenant: &TenantId,
+        allocations: &[Allocation],
+        months: Option<u32>,
+    ) -> Result<u64, Rejection> {
+        let whole = match months {
+            None => self.reserved_rate(allocations)?,
+            Some(months) if self.current_policy().commitment_discount(months).is_none() => {
+                let shortest = self.current_policy().commitments.first();
+                return Err(Rejection::OutOfRange {
+                    field: "months".to_owned(),
+                    given: months.to_string(),
+                    allowed: shortest.map_or("absent: the tariff offers no commitments".to_owned(), |term| {
+                        format!("at least {}", term.months)
+                    }),
+                });
+            }
+            Some(months) => self
+                .models_in(allocations.iter())
+                .into_iter()
+                .try_fold(0_u64, |sum, (model, count)| {
+                    let one = self
+                        .commitment_price(&model, months)
+                        .ok_or(Rejection::PriceUnknown { model })?;
+                    Ok(sum.saturating_add(one.saturating_mul(count.into())))
+                })?,
+        };
+        Ok(less(whole, self.current_policy().discount_of(tenant)))
+    }
+
+    /// Returns the length of a reservation in months, if it is a commitment.
+    #[must_use]
+    pub fn commitment_months(&self, reservation: ReservationId) -> Option<u32> {
+        self.fields_of(&Entity::Reservation(reservation)).months
+    }
+
+    /// Returns the least that a reservation costs in all if it is cancelled at `now`; a commitment owes its remaining term.
+    #[must_use]
+    pub fn cancellation_micros(&self, reserved: &Reserved, now: Timestamp) -> u64 {
+        let made = &reserved.made;
+        if self.commitment_months(made.reservation).is_none() || made.allocations.is_empty() {
+            return made.cancelled_micros().unwrap_or(0);
+        }
+        let remaining = made.window.until.since(now.max(made.window.from));
+        made.price_micros(Span(reserved.had(now).0 + remaining.0))
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Returns the currency in which a reservation was booked.
+    #[must_use]
+    pub fn reservation_currency(&self, reservation: ReservationId) -> &str {
+        let booking = self.books.bookings.get(&reservation);
+        booking.map_or(self.currency(self.cluster.tariff), |booking| &booking.item.currency)
+    }
+
+    /// Returns the part of a lease's grace period that is billed if used. Leases from before the books keep theirs free.
+    #[must_use]
+    pub fn billed_grace(&self, lease: &Lease) -> Span {
+        match &self.books.head {
+            Some(head) if lease.id().index > head.opened.index => billed_grace(lease.requested.terms.grace),
+            _ => Span(0),
+        }
+    }
+
+    /// Returns when a lease must stop for its cost, a full grace period included, to stay within its cap.
+    pub(in crate::machine) fn capped_at(&self, lease: &Lease) -> Option<Timestamp> {
+        meter::capped_at(lease).map(|at| Timestamp(at.0.saturating_sub(self.billed_grace(lease).0)))
+    }
+
+    /// Returns when a lease's time or cap is up, and which of them.
+    #[must_use]
+    pub fn lease_due(&self, lease: &Lease) -> Option<(Timestamp, EndReason)> {
+        let due = meter::due(lease)?;
+        let capped = self.capped_at(lease).filter(|at| *at < due.0);
+        Some(capped.map_or(due, |at| (at, EndReason::Capped)))
+    }
+
+    /// Whether a model's current price is above a spot lease's ceiling.
+    #[must_use]
+    pub fn exceeds_ceiling(&self, lease: &Lease, model: &ModelName) -> bool {
+        let ceiling = self.lease_fields(lease.id()).spot_ceiling_micros;
+        ceiling.is_some() && self.price(lease.requested.tariff, model, Plan::Spot) > ceiling
+    }
+
+    /// Returns why a tenant's account starts no workloads, as of the last alert. Free ones wait only for its status.
+    pub(in crate::machine) fn blocked(
+        &self,
+        tenant: &TenantId,
+        project: Option<&ProjectId>,
+        free: bool,
+    ) -> Option<Cause> {
+        let account = self.books.accounts.get(tenant)?;
+        let exhausted = |scope| self.books.level(tenant, &scope) == Level::Exhausted;
+        let hard_project = project.filter(|project| account.projects.get(project).is_some_and(|budget| budget.stop));
+        match account.status {
+            Status::Suspended => Some(Cause::Suspended),
+            Status::Closed => Some(Cause::Closed),
+            Status::Active if free => None,
+            Status::Active if exhausted(Scope::Funds) => Some(Cause::Funds),
+            Status::Active => {
+                let spent = (account.budget.is_some_and(|budget| budget.stop) && exhausted(Scope::Budget))
+                    || hard_project.is_some_and(|project| exhausted(Scope::Project(project.clone())));
+                spent.then_some(Cause::Budget)
+            }
+        }
+    }
+
+    /// Returns why the tenant's account keeps a lease from being placed.
+    #[must_use]
+    pub fn account_hold(&self, lease: &Lease) -> Option<Cause> {
+        let requested = &lease.requested;
+        self.books.accounts.get(&requested.tenant)?;
+        self.blocked(
+            &requested.tenant,
+            requested.project.as_ref(),
+            self.claim_of(lease.id()).is_some(),
+        )
+    }
+
+    /// Returns the warning that a lease's current placement has been given; its cause is set.
+    #[must_use]
+    pub fn notice_of(&self, lease: &Lease) -> Option<Notice> {
+        let notice = self.lease_fields(lease.id()).notice;
+        notice.filter(|notice| notice.epoch == lease.epoch && notice.cause.is_some())
+    }
+}

@@ -1,0 +1,191 @@
+//! What limits and prices require at a given moment: alerts, warnings to workloads, and stops.
+//!
+//! The leader asks whether anything is required and proposes a tick; the rule for the tick asks again and carries it out.
+
+use holdfast_proto::billing::account::{Alert, Cause, Level, Notice, Scope, Status};
+use holdfast_proto::billing::money::scale;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::silence::SILENCE_MS_MIN;
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::funds::{Funds, Gauge};
+use crate::machine::calendar::LEAVE_MS;
+use crate::machine::state::{Lease, State};
+
+/// A warning is repeated when its estimate moves by more than this, and withdrawn this long after a reclaim that did not come.
+const NOTICE_SLACK_MS: u64 = 30_000;
+
+/// One thing that a review requires.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::machine) enum Step {
+    Alert(Alert),
+    Warn(LeaseId, Notice),
+    /// Stops a lease and bills it up to the given time.
+    Stop(LeaseId, Cause, Timestamp),
+}
+
+/// Returns the moment at which to read the meters for something that was due at `due`.
+///
+/// A leader is never this late, so the log was silent, and the meters have left that time out up to `now`.
+pub(in crate::machine) fn metered_at(due: Timestamp, now: Timestamp) -> Timestamp {
+    if now.since(due) < Span(SILENCE_MS_MIN) {
+        due
+    } else {
+        now
+    }
+}
+
+/// Returns when a limit ran out or will.
+fn runs_out(gauge: &Gauge, now: Timestamp) -> Option<Timestamp> {
+    if gauge.left_micros > 0 {
+        return gauge.runway().map(|runway| now.plus(runway.max(Span(1))));
+    }
+    let overdrawn = scale(gauge.left_micros.unsigned_abs(), 3_600_000, gauge.micros_per_hour);
+    Some(metered_at(Timestamp(now.0.saturating_sub(overdrawn)), now))
+}
+
+impl State {
+    /// Whether a tick at `now` would do anything.
+    #[must_use]
+    pub fn is_tick_due(&self, now: Timestamp) -> bool {
+        self.is_date_due(now) || self.finished_stores().next().is_some() || !self.review(now, None).is_empty()
+    }
+
+    /// Whether a month has ended, or a new tariff or spot price applies. Cheap.
+    #[must_use]
+    pub fn is_date_due(&self, now: Timestamp) -> bool {
+        let books = &self.books;
+        books.month().is_some_and(|month| month < Month::of(now))
+            || books.scheduled().is_some_and(|change| change.effective <= Some(now))
+            || books
+                .spot
+                .values()
+                .any(|spot| spot.next.as_ref().is_some_and(|next| next.from <= now))
+    }
+
+    /// Returns the leases whose stored files are gone and not fully billed.
+    pub(in crate::machine) fn finished_stores(&self) -> impl Iterator<Item = LeaseId> {
+        let leases = self.books.stores.keys().copied();
+        leases.filter(|lease| self.checkpoints_of(*lease).is_none())
+    }
+
+    /// Reviews all tenants, or the one whose account has `changed`. Only then do alert levels fall: they would flap as
+    /// workloads start and stop.
+    pub(in crate::machine) fn review(&self, now: Timestamp, changed: Option<&TenantId>) -> Vec<Step> {
+        let books = &self.books;
+        let chosen = |tenant: &TenantId| changed.is_none_or(|changed| changed == tenant);
+        let limited = |tenant: &TenantId| books.accounts.get(tenant).is_some_and(|account| account.is_limited());
+        let funds = self.funds(now, &|tenant| chosen(tenant) && limited(tenant));
+        let mut steps = Vec::new();
+        for (tenant, gauge) in funds
+            .iter()
+            .flat_map(|(tenant, funds)| funds.gauges.iter().map(move |gauge| (tenant, gauge)))
+        {
+            let (level, last) = (
+                gauge.level(self.current_policy().stop_notice),
+                books.level(tenant, &gauge.scope),
+            );
+            if level > last || (level < last && changed.is_some() && (last == Level::Exhausted || level == Level::Ok)) {
+                steps.push(Step::Alert(Alert {
+                    tenant: tenant.clone(),
+                    scope: gauge.scope.clone(),
+                    level,
+                    left_micros: gauge.left_micros,
+                    currency: self.currency(self.cluster.tariff).to_owned(),
+                }));
+            }
+        }
+        if books.accounts.is_empty() && books.policies.is_empty() {
+            return steps;
+        }
+        let leases = self
+            .placed_leases()
+            .filter(|lease| lease.end_reason().is_none() && chosen(&lease.requested.tenant));
+        steps.extend(leases.filter_map(|lease| self.review_lease(lease, funds.get(&lease.requested.tenant), now)));
+        steps
+    }
+
+    fn review_lease(&self, lease: &Lease, funds: Option<&Funds>, now: Timestamp) -> Option<Step> {
+        let stops = [self.account_stop(lease, funds, now), self.ceiling_stop(lease, now)];
+        let stop = stops.into_iter().flatten().min_by_key(|(at, _)| *at);
+        if let Some((at, cause)) = stop.filter(|(at, _)| *at <= now) {
+            return Some(Step::Stop(lease.id(), cause, at));
+        }
+        let given = self.notice_of(lease);
+        let is_reclaim = |notice: &Notice| notice.cause == Some(Cause::Reclaimed);
+        if !lease.stays() || given.is_some_and(|given| is_reclaim(&given) && now.since(given.stop).0 < NOTICE_SLACK_MS)
+        {
+            return None;
+        }
+        let stop = stop.or_else(|| self.reservation_stop(lease, now));
+        let notice = Notice {
+            epoch: lease.epoch,
+            cause: stop.map(|(_, cause)| cause),
+            stop: stop.map_or(now, |(at, _)| at),
+        };
+        let stands = given.map_or(stop.is_none(), |given| {
+            given.cause == notice.cause && given.stop.0.abs_diff(notice.stop.0) <= NOTICE_SLACK_MS
+        });
+        (!stands).then_some(Step::Warn(lease.id(), notice))
+    }
+
+    /// When the tenant's account stops a lease, if that is within the notice period and before its own end.
+    fn account_stop(&self, lease: &Lease, funds: Option<&Funds>, now: Timestamp) -> Option<(Timestamp, Cause)> {
+        match self.books.accounts.get(&lease.requested.tenant)?.status {
+            Status::Suspended => return Some((now, Cause::Suspended)),
+            Status::Closed => return Some((now, Cause::Closed)),
+            // Its reservation is billed whether it runs or not.
+            Status::Active if self.claim_of(lease.id()).is_some() => return None,
+            Status::Active => {}
+        }
+        let gauges = funds?
+            .gauges
+            .iter()
+            .filter(|gauge| gauge.binds(lease.requested.project.as_ref()));
+        let cause = |gauge: &Gauge| {
+            if gauge.scope == Scope::Funds {
+                Cause::Funds
+            } else {
+                Cause::Budget
+            }
+        };
+        let stops = gauges.filter_map(|gauge| Some((runs_out(gauge, now)?, cause(gauge))));
+        let horizon = now.plus(self.current_policy().stop_notice);
+        let in_time = |at: Timestamp| at <= horizon && lease.expires.is_none_or(|expires| at < expires);
+        stops.filter(|(at, _)| in_time(*at)).min_by_key(|(at, _)| *at)
+    }
+
+    /// When a spot lease's price passes its ceiling, as far as that is announced.
+    fn ceiling_stop(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, Cause)> {
+        let tariff = lease.requested.tariff;
+        let ceiling = self.lease_fields(lease.id()).spot_ceiling_micros;
+        let ceiling = ceiling.filter(|_| lease.stays() && self.policy(tariff).spot_floating)?;
+        let passes = self.lease_item(lease).models.into_iter().filter_map(|model| {
+            if self.exceeds_ceiling(lease, &model) {
+                return Some(now);
+            }
+            let next = self.books.spot(&model)?.next.as_ref()?;
+            let list = self.price(tariff, &model, Plan::OnDemand)?;
+            (next.micros.min(list) > ceiling).then_some(next.from.max(now.plus(Span(1))))
+        });
+        passes.min().map(|at| (at, Cause::PriceCeiling))
+    }
+
+    /// When a spot lease must make way for a reservation, if that is within its reclaim notice.
+    fn reservation_stop(&self, lease: &Lease, now: Timestamp) -> Option<(Timestamp, Cause)> {
+        let (terms, notice) = (
+            &lease.requested.terms,
+            self.policy(lease.requested.tariff).reclaim_notice,
+        );
+        let placement = lease
+            .placement
+            .as_ref()
+            .filter(|_| terms.plan == Plan::Spot && notice > Span(0))?;
+        let from = self.reserved_from(placement.members.iter().map(|member| &member.allocation), now)?;
+        let stop = Timestamp(from.0.saturating_sub(terms.grace.0 + LEAVE_MS));
+        let outstays = lease.expires.is_none_or(|expires| expires.plus(terms.grace) > from);
+        (outstays && now < stop && stop <= now.plus(notice)).then_some((stop, Cause::Reclaimed))
+    }
+}

@@ -1,0 +1,108 @@
+//! A lease's availability, and the credit that it earns.
+
+use holdfast_proto::billing::ledger::{Entry, Kind, LeaseMonth, Uptime};
+use holdfast_proto::billing::money::{part, scale, signed};
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::policy::sla_credit_ppm;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::tariff::amount_micros;
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::Tab;
+use crate::machine::state::{Lease, State};
+
+impl Tab {
+    /// Ends the outage, if there is one.
+    pub(in crate::machine) fn recover(&mut self, at: Timestamp, month: Month) {
+        if let Some(since) = self.down_since.take() {
+            self.down.0 += at.min(month.end()).since(since).0;
+            self.down_later.0 += at.since(since.max(month.end())).0;
+            self.up_since = at;
+        }
+    }
+}
+
+impl State {
+    /// Returns from when a lease's availability counts in the open month; `None` before its first start.
+    pub(in crate::machine) fn covered_from(&self, lease: &Lease) -> Option<Timestamp> {
+        let (head, meter) = (self.books.head.as_ref()?, &lease.meter);
+        let started = meter
+            .lines
+            .first()
+            .map(|line| line.from)
+            .or(meter.open.map(|open| open.from))?;
+        Some(started.max(head.month.start()).max(head.opened_at))
+    }
+
+    /// Returns a live lease's availability in the open month, up to `at`.
+    #[must_use]
+    pub fn uptime(&self, lease: &Lease, at: Timestamp) -> Uptime {
+        let Some(from) = self.covered_from(lease) else {
+            return Uptime::default();
+        };
+        let stopped = lease.end_reason().map(|_| lease.since);
+        let until = [stopped, lease.expires].into_iter().flatten().fold(at, Timestamp::min);
+        let tab = self.books.tab(lease.id());
+        let ongoing = tab.down_since.map_or(0, |since| until.since(since).0);
+        let covered = until.since(from);
+        Uptime {
+            covered,
+            down: Span(tab.down.0 + ongoing).min(covered),
+            outages: tab.outages,
+        }
+    }
+
+    /// Returns the open month so far of every live lease that has started.
+    pub fn lease_months(&self, at: Timestamp) -> impl Iterator<Item = LeaseMonth> {
+        let started = self.live_leases().filter(|lease| lease.expires.is_some());
+        started.filter_map(move |lease| {
+            Some(LeaseMonth {
+                item: self.lease_item(lease),
+                month: self.books.month()?,
+                uptime: self.uptime(lease, at),
+                bill: None,
+            })
+        })
+    }
+
+    /// Returns the credit that a lease has earned in the open month, whose running time must be posted up to `at`.
+    pub(in crate::machine) fn sla_credit(&self, lease: &Lease, at: Timestamp) -> Option<Entry> {
+        if !self.policy(lease.requested.tariff).sla_credits || lease.requested.terms.plan == Plan::Spot {
+            return None;
+        }
+        let (uptime, tab) = (self.uptime(lease, at), self.books.tab(lease.id()));
+        let cost = |span, rate| amount_micros(span, rate).unwrap_or(u64::MAX);
+        let (fee, paid) = match self.claim_of(lease.id()) {
+            Some(reservation) => {
+                let made = &self.reservations.get(&reservation)?.made;
+                let gpus = self.lease_item(lease).gpu_milli.into();
+                let rate = scale(made.micros_per_hour, gpus, u64::from(made.request.devices_min) * 1_000);
+                (cost(uptime.covered, rate), cost(uptime.covered, rate))
+            }
+            None => {
+                let placed = lease.placement.as_ref().map(|placement| placement.micros_per_hour);
+                let rate = placed.or(lease.meter.lines.last().map(|line| line.micros_per_hour))?;
+                let total = lease.meter.charged_micros.saturating_add(tab.accrued.micros);
+                let paid = total.saturating_sub(tab.before_month_micros);
+                // Downtime is not billed, but it is part of the fee that the credit is a share of.
+                (
+                    cost(uptime.covered, rate).min(paid.saturating_add(cost(uptime.down, rate))),
+                    paid,
+                )
+            }
+        };
+        let credit = signed(part(fee, sla_credit_ppm(uptime.availability_ppm())).min(paid));
+        let (from, month) = (self.covered_from(lease)?, self.books.month()?);
+        (credit > 0).then(|| Entry {
+            from,
+            ..Entry::new(
+                self.lease_item(lease),
+                month,
+                Kind::SlaCredit,
+                from.plus(uptime.covered),
+                0,
+                -credit,
+            )
+        })
+    }
+}

@@ -1,0 +1,107 @@
+//! Decides billing commands, and what the passing of time brings: month ends, price changes and exhausted limits.
+
+use holdfast_proto::billing::Action;
+use holdfast_proto::billing::ledger::{Entry, Import, Item, Kind};
+use holdfast_proto::billing::money::tax;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::event::Event;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version::BILLING;
+
+use super::super::billing::review::metered_at;
+use super::super::draft::Draft;
+use super::fees::post;
+use super::{account, shape, tariff};
+
+/// Most months that one tick closes one by one; it bounds the work after the clock was set far ahead.
+const MONTHS_MAX: u32 = 120;
+
+pub(super) fn decide(draft: &mut Draft, action: &Action) -> Result<(), Rejection> {
+    shape::level(draft.level(), BILLING, "billing")?;
+    match action {
+        Action::SetTariff(change) => tariff::set(draft, change),
+        Action::CancelTariff => tariff::cancel(draft),
+        Action::AnnounceSpot { model, micros } => tariff::announce(draft, model, *micros),
+        Action::SetAccount { tenant, change } => account::set(draft, tenant, change),
+        Action::Post(transaction) => account::transact(draft, transaction),
+        Action::Import(batch) => import(draft, batch),
+        Action::Tick => {
+            tick(draft);
+            Ok(())
+        }
+    }
+}
+
+fn tick(draft: &mut Draft) {
+    // First, so that a tariff which applies from a month's first moment does not tax the month before.
+    close_months(draft);
+    tariff::apply_due(draft);
+    let (state, month) = (draft.state(), draft.state().books.month().unwrap_or_default());
+    let finished = state
+        .finished_stores()
+        .filter_map(|lease| state.books.stores.get(&lease));
+    let entries: Vec<Entry> = finished
+        .flat_map(|store| state.store_entries(store, month, store.counted))
+        .collect();
+    post(draft, entries);
+    account::review(draft, None);
+}
+
+fn close_months(draft: &mut Draft) {
+    let current = Month::of(draft.at());
+    for closed in 1..=MONTHS_MAX {
+        let Some(month) = draft.state().books.month().filter(|month| *month < current) else {
+            return;
+        };
+        let end = month.end();
+        post(
+            draft,
+            draft.state().accruals_at(end, metered_at(end, draft.at()), &|_| true),
+        );
+        let state = draft.state();
+        let started = state.live_leases().filter(|lease| lease.expires.is_some());
+        let credits: Vec<Entry> = started.filter_map(|lease| state.sla_credit(lease, end)).collect();
+        post(draft, credits);
+        post(draft, closing_entries(draft, month));
+        // Leases are not billed while nothing is written, so only these can have charges in the months between.
+        let accrues = !(draft.state().reservations.is_empty() && draft.state().books.stores.is_empty());
+        let next = if accrues && closed < MONTHS_MAX {
+            month.next()
+        } else {
+            current
+        };
+        draft.emit(Event::MonthClosed { month, next });
+    }
+}
+
+/// Returns the rounding and the tax of each invoice, after which a tenant owes exactly its total.
+fn closing_entries(draft: &Draft, month: Month) -> Vec<Entry> {
+    let state = draft.state();
+    let mut entries = Vec::new();
+    for (_, tenant, currency, totals) in state.books.statements().filter(|(of, ..)| *of == month) {
+        let rounding = totals.rounded_micros.saturating_sub(totals.lines_micros);
+        let tax = tax(totals.rounded_micros, state.current_policy().tax_of(tenant), currency);
+        for (kind, micros) in [(Kind::Rounding, rounding), (Kind::Tax, tax)] {
+            let item = Item::account(tenant.clone(), currency.to_owned());
+            entries.extend((micros != 0).then(|| Entry {
+                from: month.start(),
+                ..Entry::new(item, month, kind, month.end(), 0, micros)
+            }));
+        }
+    }
+    entries
+}
+
+fn import(draft: &mut Draft, batch: &Import) -> Result<(), Rejection> {
+    let books = &draft.state().books;
+    let head = books.head.as_ref().filter(|_| books.is_importing());
+    if !head.is_some_and(|head| batch.after == head.imported && batch.after < batch.through) {
+        return Err(shape::out_of_range(
+            "start of the import",
+            batch.after.cursor,
+            "where the last batch ended",
+        ));
+    }
+    draft.emit(Event::BillsImported(Box::new(batch.clone())));
+    Ok(())
+}

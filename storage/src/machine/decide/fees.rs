@@ -1,0 +1,140 @@
+//! Decides what a lease costs beyond its running time, and the credits that it earns.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::billing::account::{Cause, Notice};
+use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, MINIMUM_TIME};
+use holdfast_proto::billing::money::signed;
+use holdfast_proto::billing::policy::{FIRST_HOUR, FREE_GRACE};
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::super::draft::Draft;
+use super::super::meter;
+use super::super::state::{Lease, Member, Run};
+
+/// Adds entries to the ledger.
+pub(super) fn post(draft: &mut Draft, entries: impl IntoIterator<Item = Entry>) {
+    for entry in entries {
+        let posted_at = Some(draft.cursor());
+        draft.emit(Event::LedgerPosted(Box::new(Entry { posted_at, ..entry })));
+    }
+}
+
+/// Charges a long stop once its last member has exited. It is free if a node failed meanwhile: nothing proves that it ran.
+pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
+    let state = draft.state();
+    let (Some(stop), Some(lease)) = (state.books.tab(id).stopping, state.leases.get(&id)) else {
+        return;
+    };
+    let proven = |member: &Member| {
+        let node = state.nodes.get(&member.allocation.node);
+        let heard = node.is_some_and(|node| node.status == NodeStatus::Ready && node.since <= stop);
+        heard && matches!(&member.run, Run::Exited(exit) if *exit != Exit::Vanished)
+    };
+    let placement = lease.placements().find(|placement| placement.epoch == epoch);
+    if placement.is_some_and(|placement| placement.members.iter().all(proven)) {
+        let from = stop.plus(FREE_GRACE);
+        let span = draft.at().since(from).min(state.billed_grace(lease));
+        if let Some(line) = meter::extra(lease, GRACE_TIME, from, span, state.cluster.cursor) {
+            draft.emit(Event::LeaseCharged(line));
+        }
+    }
+}
+
+/// Tops a lease that is about to end up to the minimum charge, and credits its outages.
+pub(super) fn finish(draft: &mut Draft, lease: &Lease) {
+    let minimum = draft.state().policy(lease.requested.tariff).minimum;
+    let charged: u64 = lease.meter.lines.iter().map(|line| meter::charged(line).0).sum();
+    let (short, opened_at) = (Span(minimum.0.saturating_sub(charged)), draft.state().cluster.cursor);
+    if let Some(line) = meter::extra(lease, MINIMUM_TIME, Timestamp(0), short, opened_at) {
+        draft.emit(Event::LeaseCharged(line));
+    }
+    let state = draft.state();
+    post(
+        draft,
+        state
+            .leases
+            .get(&lease.id())
+            .and_then(|lease| state.sla_credit(lease, draft.at())),
+    );
+}
+
+/// Warns a lease's workload that it will be stopped, unless it has been told so.
+pub(super) fn warn(draft: &mut Draft, lease: &Lease, cause: Cause, stop: Timestamp) {
+    let told = draft
+        .state()
+        .notice_of(lease)
+        .is_some_and(|given| given.cause == Some(cause) && given.stop <= stop);
+    if !told && draft.state().books.month().is_some() {
+        let (epoch, cause) = (lease.epoch, Some(cause));
+        notify(draft, lease.id(), Notice { epoch, cause, stop });
+    }
+}
+
+pub(super) fn notify(draft: &mut Draft, lease: LeaseId, notice: Notice) {
+    let (entity, mut fields) = (Entity::Lease(lease), Fields::default());
+    fields.notice = Some(notice);
+    draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
+}
+
+/// Credits the placement of a spot lease that has just been reclaimed, if that was in its first hour.
+pub(super) fn first_hour(draft: &mut Draft, id: LeaseId) {
+    let state = draft.state();
+    let (Some(lease), Some(month)) = (state.leases.get(&id), state.books.month()) else {
+        return;
+    };
+    if lease.requested.terms.plan != Plan::Spot || !state.policy(lease.requested.tariff).free_first_hour {
+        return;
+    }
+    // A restore starts the epochs again, so only the latest run of lines counts.
+    let latest = lease
+        .meter
+        .lines
+        .iter()
+        .rev()
+        .take_while(|line| line.epoch == lease.epoch);
+    let granted = lease.placement.as_ref().map(|placement| placement.granted);
+    let lines: Vec<_> = latest
+        .filter(|line| line.meter.as_str() == DEVICE_TIME && Some(line.from) >= granted)
+        .collect();
+    let ran: u64 = lines.iter().map(|line| meter::charged(line).0).sum();
+    let micros = signed(lines.iter().map(|line| line.amount_micros).sum());
+    if let Some(first) = lines.last().filter(|_| ran < FIRST_HOUR.0 && micros > 0) {
+        let prior = signed(lease.meter.charged_micros);
+        let credit = Entry {
+            from: first.from,
+            opened_at: Some(first.opened_at),
+            ..Entry::new(
+                state.lease_item(lease),
+                month,
+                Kind::SpotCredit,
+                draft.at(),
+                prior,
+                -micros,
+            )
+        };
+        post(draft, [credit]);
+    }
+}
+
+/// Meters a new checkpoint: each shard's size, once for every further zone that holds it.
+pub(super) fn transfer<'a>(draft: &mut Draft, lease: &Lease, shards: impl Iterator<Item = &'a Shard>) {
+    let state = draft.state();
+    let copied = |shard: &Shard| {
+        let holders = shard.holders.iter().filter_map(|node| state.nodes.get(node));
+        let zones: BTreeSet<_> = holders.map(|node| &node.spec.zone).collect();
+        shard.bytes.saturating_mul((zones.len() as u64).saturating_sub(1))
+    };
+    let bytes = shards.map(copied).fold(0, u64::saturating_add);
+    if bytes > 0 && state.policy(lease.requested.tariff).transfer_micros_per_gb > 0 {
+        let lease = lease.id();
+        draft.emit(Event::TransferMetered { lease, bytes });
+    }
+}

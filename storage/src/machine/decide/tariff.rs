@@ -1,0 +1,196 @@
+//! Decides tariffs with their policy and effective date, and floating spot prices.
+
+use holdfast_proto::billing::money::{WHOLE_PPM, part};
+use holdfast_proto::billing::policy::{
+    COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, FREE_GRACE, Policy, SPOT_FLOOR_PPM, SpotPrice, TariffChange,
+};
+use holdfast_proto::device::ModelName;
+use holdfast_proto::event::Event;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tariff::Tariff;
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::super::billing::review::metered_at;
+use super::super::draft::Draft;
+use super::super::meter;
+use super::super::state::Lease;
+use super::tenant::{PRICE_MICROS_MAX, check_tariff};
+use super::{account, shape};
+
+const HOUR: Span = Span::seconds(3_600);
+const DAY: Span = Span::seconds(86_400);
+
+/// How far ahead a tariff can be scheduled.
+const AHEAD_MAX: Span = Span(400 * DAY.0);
+
+pub(super) fn set(draft: &mut Draft, change: &TariffChange) -> Result<(), Rejection> {
+    check_tariff(&change.tariff)?;
+    let next = draft.state().cluster.tariff.saturating_add(1);
+    shape::within("version", change.tariff.version, next..=next)?;
+    check_policy(draft, &change.policy)?;
+    let Some(effective) = change.effective.filter(|effective| *effective != draft.at()) else {
+        check_currency(draft, &change.tariff, false)?;
+        apply(draft, change);
+        return Ok(());
+    };
+    shape::within("effective date", effective, draft.at()..=draft.at().plus(AHEAD_MAX))?;
+    check_currency(draft, &change.tariff, true)?;
+    let change = Some(Box::new(change.clone()));
+    draft.emit(Event::TariffScheduled { change });
+    Ok(())
+}
+
+pub(super) fn cancel(draft: &mut Draft) -> Result<(), Rejection> {
+    if draft.state().books.scheduled().is_none() {
+        return Err(shape::out_of_range("scheduled tariff", "absent", "set to be cancelled"));
+    }
+    draft.emit(Event::TariffScheduled { change: None });
+    Ok(())
+}
+
+/// Rejects a change of currency that would relabel limits, budgets or a `scheduled` tariff.
+pub(super) fn check_currency(draft: &Draft, tariff: &Tariff, scheduled: bool) -> Result<(), Rejection> {
+    let state = draft.state();
+    let current = state.currency(state.cluster.tariff);
+    let reason = match state.books.accounts.values().any(|account| account.is_limited()) {
+        _ if tariff.currency == current => return Ok(()),
+        true => "tenants have credit limits or budgets",
+        false if scheduled => "a tariff is scheduled",
+        false => return Ok(()),
+    };
+    Err(shape::out_of_range(
+        "currency",
+        &tariff.currency,
+        &format!("{current} while {reason}"),
+    ))
+}
+
+fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
+    shape::within(
+        "storage price in micro-units",
+        policy.storage_micros_per_gb_month,
+        0..=PRICE_MICROS_MAX,
+    )?;
+    shape::within(
+        "transfer price in micro-units",
+        policy.transfer_micros_per_gb,
+        0..=PRICE_MICROS_MAX,
+    )?;
+    shape::within("minimum charge", policy.minimum, Span(0)..=DAY)?;
+    shape::within("longest grace period", policy.grace_max, FREE_GRACE..=HOUR)?;
+    shape::within("notice of spot prices", policy.spot_notice, Span::seconds(1)..=DAY)?;
+    shape::within("reclaim notice", policy.reclaim_notice, Span(0)..=HOUR)?;
+    shape::within("stop notice", policy.stop_notice, Span(0)..=DAY)?;
+    shape::within("months of retention", policy.keep_months.unwrap_or(1), 1..=u32::MAX)?;
+    let mut shortest = 1;
+    for term in &policy.commitments {
+        shape::within("months of a commitment", term.months, shortest..=COMMITMENT_MONTHS_MAX)?;
+        shape::within(
+            "commitment discount in parts per million",
+            term.discount_ppm,
+            COMMITMENT_DISCOUNT_PPM,
+        )?;
+        shortest = term.months + 1;
+    }
+    for (tenant, ppm) in policy.discounts.iter().chain(&policy.tenant_tax) {
+        draft.tenant(tenant)?;
+        shape::within("discount or tax in parts per million", *ppm, 0..=WHOLE_PPM)?;
+    }
+    shape::within("tax in parts per million", policy.tax_ppm, 0..=WHOLE_PPM)?;
+    shape::text("name of the tax", &policy.tax_name)?;
+    account::check_address("seller", &policy.seller)
+}
+
+fn apply(draft: &mut Draft, change: &TariffChange) {
+    let version = draft.state().cluster.tariff.saturating_add(1);
+    let policy = (*draft.state().current_policy() != change.policy).then(|| Box::new(change.policy.clone()));
+    if draft.state().books.scheduled().is_some() {
+        draft.emit(Event::TariffScheduled { change: None });
+    }
+    draft.emit(Event::TariffSet(Tariff {
+        version,
+        ..change.tariff.clone()
+    }));
+    if let Some(policy) = policy {
+        draft.emit(Event::PolicySet(policy));
+    }
+}
+
+pub(super) fn announce(draft: &mut Draft, model: &ModelName, micros: u64) -> Result<(), Rejection> {
+    let (state, policy) = (draft.state(), draft.state().current_policy());
+    let list = state.price(state.cluster.tariff, model, Plan::OnDemand);
+    let list = list.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
+    if !policy.spot_floating || state.books.spot(model).is_some_and(|spot| spot.next.is_some()) {
+        return Err(shape::out_of_range(
+            "model",
+            model,
+            "one whose spot price floats and has no pending change",
+        ));
+    }
+    shape::within("spot price in micro-units", micros, part(list, SPOT_FLOOR_PPM)..=list)?;
+    let (model, from) = (model.clone(), draft.at().plus(policy.spot_notice));
+    draft.emit(Event::SpotPriceAnnounced(Box::new(SpotPrice { model, micros, from })));
+    Ok(())
+}
+
+/// Applies the scheduled tariff and the announced spot prices whose time has come.
+pub(super) fn apply_due(draft: &mut Draft) {
+    let (books, now) = (&draft.state().books, draft.at());
+    let change = books
+        .scheduled()
+        .filter(|change| change.effective <= Some(now))
+        .cloned();
+    let announced = books.spot.values().filter_map(|spot| spot.next.clone());
+    let mut prices: Vec<SpotPrice> = announced.filter(|price| price.from <= now).collect();
+    prices.sort_by_key(|price| price.from);
+    if let Some(change) = change {
+        apply(draft, &change);
+    }
+    for price in prices {
+        let from = metered_at(price.from, now);
+        draft.emit(Event::SpotPriceChanged(Box::new(price)));
+        let floats = |lease: &Lease| {
+            lease.requested.terms.plan == Plan::Spot && draft.state().policy(lease.requested.tariff).spot_floating
+        };
+        let leases: Vec<_> = draft
+            .state()
+            .placed_leases()
+            .filter(|lease| floats(lease))
+            .cloned()
+            .collect();
+        leases.iter().for_each(|lease| reprice(draft, lease, from));
+    }
+}
+
+/// Moves a lease to the current spot price. One whose ceiling is passed keeps its rate until the review stops it.
+fn reprice(draft: &mut Draft, lease: &Lease, from: Timestamp) {
+    let state = draft.state();
+    let Some(placement) = lease
+        .placement
+        .as_ref()
+        .filter(|placement| !placement.given_up && lease.end_reason().is_none())
+    else {
+        return;
+    };
+    let allocations: Vec<_> = placement
+        .members
+        .iter()
+        .map(|member| member.allocation.clone())
+        .collect();
+    let used = state.used_with(lease, &allocations);
+    if used.micros_per_hour == placement.micros_per_hour
+        || used.models.keys().any(|model| state.exceeds_ceiling(lease, model))
+    {
+        return;
+    }
+    let (from, line) = meter::cut(lease, state.books.tab(lease.id()).accrued.until.max(from));
+    if let Some(line) = line {
+        draft.emit(Event::LeaseCharged(line));
+    }
+    draft.emit(Event::LeaseRepriced {
+        lease: lease.id(),
+        micros_per_hour: used.micros_per_hour,
+        from,
+    });
+}

@@ -1,0 +1,374 @@
+//! Folds events into the books. It runs before the other folds, so it sees a lease as the event found it.
+
+use std::sync::Arc;
+
+use holdfast_proto::billing::account::{Account, Level, Scope};
+use holdfast_proto::billing::ledger::{
+    DEVICE_TIME, Entry, FinalBill, ImportPosition, InvoiceHead, Kind, LeaseMonth, Record, Subject,
+};
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::{Entity, FieldsSet};
+use holdfast_proto::id::{Cursor, LeaseId, TenantId};
+use holdfast_proto::lease::{EndReason, LeaseStatus};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::reservation::ReservationCharge;
+use holdfast_proto::tariff::ChargeLine;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::BILLING;
+
+use super::super::billing::import::{past_end, past_entry};
+use super::super::billing::{Accrued, Head, Refunded, Store, Tab, update};
+use super::super::map::Map;
+use super::super::state::{Lease, State, Stretch};
+use super::outage;
+
+pub(super) fn fold(state: &mut State, record: &EventRecord) {
+    let Some(month) = state.books.month() else {
+        if matches!(record.event, Event::MachineLevelRaised { level } if level >= BILLING) {
+            open(state, record);
+        }
+        return;
+    };
+    outage::fold(state, record, month);
+    let (at, books) = (record.at, &mut state.books);
+    match &record.event {
+        Event::LeaseCharged(line) => state.bill_line(line, at, Some(record.cursor)),
+        Event::LeaseActivated { lease, .. } => books.change_tab(*lease, |tab| tab.stopping = None),
+        Event::LeaseEnded { lease, reason, .. } => state.bill_end(*lease, *reason, at),
+        Event::LeaseRepriced {
+            lease,
+            micros_per_hour,
+            from,
+        } => repriced(state, *lease, *micros_per_hour, *from, record.cursor),
+        Event::ReservationMade(made) => {
+            let booking = state.booking_of(made);
+            state.books.bookings.insert(made.reservation, Arc::new(booking));
+        }
+        Event::ReservationCharged(charge) => reservation_charged(state, charge, month, record),
+        Event::FieldsSet(set) => stored_files(state, set, at),
+        Event::TransferMetered { lease, bytes } => {
+            change_store(state, *lease, at, |store| {
+                store.transferred_bytes = store.transferred_bytes.saturating_add(*bytes)
+            });
+        }
+        Event::LedgerPosted(entry) => posted(state, entry, record),
+        Event::MonthClosed { month, next } => closed(state, *month, *next),
+        Event::AccountSet { tenant, account } => account_set(state, tenant, account),
+        Event::SpendAlerted(alert) => match (alert.level, (alert.tenant.clone(), alert.scope.clone())) {
+            (Level::Ok, key) => drop(books.levels.remove(&key)),
+            (level, key) => drop(books.levels.insert(key, level)),
+        },
+        Event::TariffScheduled { change } if let Some(head) = &mut books.head => {
+            head.scheduled = change.as_deref().cloned().map(Arc::new);
+        }
+        Event::PolicySet(policy) => drop(books.policies.insert(state.cluster.tariff, Arc::from(policy.clone()))),
+        Event::SpotPriceAnnounced(price) => update(&mut books.spot, price.model.clone(), |spot| {
+            spot.next = Some((**price).clone())
+        }),
+        Event::SpotPriceChanged(price) => {
+            update(&mut books.spot, price.model.clone(), |spot| {
+                (spot.micros, spot.next) = (Some(price.micros), None)
+            });
+        }
+        Event::BillsImported(import) if let Some(head) = &mut books.head => {
+            head.imported = import.through;
+            import.records.iter().for_each(|record| books.post(record.clone()));
+        }
+        _ => {}
+    }
+}
+
+/// Opens the books with what the state still knows: live and recently ended leases, and reservations.
+fn open(state: &mut State, record: &EventRecord) {
+    let month = Month::of(record.at);
+    state.books.head = Some(Head {
+        month,
+        opened: record.cursor,
+        opened_at: record.at,
+        forgotten_before: state.ended.first().map_or(record.cursor, |(end, _)| *end),
+        imported: ImportPosition::default(),
+        scheduled: None,
+    });
+    for lease in state
+        .leases
+        .clone()
+        .values()
+        .filter(|lease| lease.queue_key().is_none() || lease.expires.is_some())
+    {
+        let (item, mut charged) = (state.lease_item(lease), 0_u64);
+        for line in &lease.meter.lines {
+            state
+                .books
+                .post(Record::Entry(past_entry(item.clone(), line, charged, month)));
+            charged = charged.saturating_add(line.amount_micros);
+        }
+        match lease.status {
+            LeaseStatus::Ended(reason) => {
+                state
+                    .books
+                    .post(past_end(item, final_bill(lease, reason, lease.since), month))
+            }
+            _ => state
+                .books
+                .change_tab(lease.id(), |tab| tab.before_month_micros = charged),
+        }
+    }
+    for (id, reserved) in &state.reservations {
+        let booking = state.booking_of(&reserved.made);
+        state.books.bookings.insert(*id, Arc::new(booking));
+    }
+}
+
+fn final_bill(lease: &Lease, reason: EndReason, at: Timestamp) -> FinalBill {
+    FinalBill {
+        at,
+        reason,
+        tariff: lease.requested.tariff,
+        lines: lease.meter.lines.clone(),
+    }
+}
+
+impl State {
+    /// Posts a line that is about to be added to its lease's meter.
+    pub(in super::super) fn bill_line(&mut self, line: &ChargeLine, at: Timestamp, posted_at: Option<Cursor>) {
+        let (Some(lease), Some(month)) = (self.leases.get(&line.lease), self.books.month()) else {
+            return;
+        };
+        let entry = self.lease_entry(lease, line, month);
+        let stops = line.meter.as_str() == DEVICE_TIME && lease.meter.runs() && self.billed_grace(lease) > Span(0);
+        // At the end of its time, the supervisors have told it to stop before the log did.
+        let stopping = stops.then(|| lease.expires.map_or(at, |expires| expires.min(at)));
+        self.books.change_tab(line.lease, |tab| {
+            (tab.accrued, tab.stopping) = (Accrued::default(), stopping)
+        });
+        self.books.post(Record::Entry(Entry { posted_at, ..entry }));
+    }
+
+    /// Records the bill of a lease that is about to end.
+    pub(in super::super) fn bill_end(&mut self, id: LeaseId, reason: EndReason, at: Timestamp) {
+        let (Some(lease), Some(month)) = (self.leases.get(&id), self.books.month()) else {
+            return;
+        };
+        let record = LeaseMonth {
+            item: self.lease_item(lease),
+            month,
+            uptime: self.uptime(lease, at),
+            bill: Some(final_bill(lease, reason, at)),
+        };
+        self.books.post(Record::Lease(record));
+        self.books.tabs.remove(&id);
+    }
+
+    /// Stops charging for every stored file, because the nodes that held them are gone.
+    pub(in super::super) fn empty_stores(&mut self, at: Timestamp) {
+        for lease in self.books.stores.clone().keys() {
+            change_store(self, *lease, at, |store| store.bytes = 0);
+        }
+    }
+}
+
+fn repriced(state: &mut State, id: LeaseId, micros_per_hour: u64, from: Timestamp, opened_at: Cursor) {
+    state.books.change_tab(id, |tab| tab.stopping = None);
+    state.change_lease(id, |lease| {
+        let Some(placement) = &mut lease.placement else { return };
+        placement.micros_per_hour = micros_per_hour;
+        let metered = matches!(lease.status, LeaseStatus::Active | LeaseStatus::Frozen);
+        lease.meter.open = metered.then_some(Stretch {
+            epoch: placement.epoch,
+            from,
+            unpaid: Span(0),
+            suspended: (lease.status == LeaseStatus::Frozen).then_some(from),
+            frozen: None,
+            micros_per_hour,
+            opened_at,
+        });
+    });
+}
+
+fn reservation_charged(state: &mut State, charge: &ReservationCharge, month: Month, record: &EventRecord) {
+    let booking = state.books.bookings.remove(&charge.reservation);
+    if let Some((booking, reserved)) = booking.zip(state.reservations.get(&charge.reservation)) {
+        let posted_at = Some(record.cursor);
+        for entry in booking.close(&reserved.made, charge, month, record.at) {
+            state.books.post(Record::Entry(Entry { posted_at, ..entry }));
+        }
+    }
+}
+
+/// Meters the checkpoints and outputs that a node of the cluster holds.
+fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
+    let (Entity::Checkpoints(lease), Some(files)) = (&set.entity, &set.fields.checkpoints) else {
+        return;
+    };
+    let shards = files
+        .list
+        .iter()
+        .flat_map(|checkpoint| &checkpoint.shards)
+        .chain(&files.outputs);
+    let held = shards.filter(|shard| {
+        shard
+            .holders
+            .iter()
+            .any(|node| state.status_of(*node) != NodeStatus::Removed)
+    });
+    let bytes = held.map(|shard| shard.bytes).fold(0, u64::saturating_add);
+    change_store(state, *lease, at, |store| store.bytes = bytes);
+    if files.is_empty() && files.expires.is_some() {
+        drop_if_billed(state, *lease, at);
+    }
+}
+
+/// Changes a lease's storage meter as of `at`, and starts one if its tariff has a price for storage or transfer.
+fn change_store(state: &mut State, id: LeaseId, at: Timestamp, change: impl FnOnce(&mut Store)) {
+    if let Some(lease) = state.leases.get(&id).filter(|_| !state.books.stores.contains_key(&id)) {
+        let (tariff, policy) = (lease.requested.tariff, state.policy(lease.requested.tariff));
+        if policy.storage_micros_per_gb_month > 0 || policy.transfer_micros_per_gb > 0 {
+            let store = Store {
+                item: state.lease_item(lease),
+                tariff,
+                from: at,
+                bytes: 0,
+                counted: at,
+                byte_ms: 0,
+                transferred_bytes: 0,
+                storage_micros: 0,
+                transfer_micros: 0,
+            };
+            state.books.stores.insert(id, Arc::new(store));
+        }
+    }
+    if let Some(store) = state.books.stores.get_mut(&id).map(Arc::make_mut) {
+        store.advance(at);
+        change(store);
+    }
+}
+
+fn drop_if_billed(state: &mut State, lease: LeaseId, at: Timestamp) {
+    let store = state.books.stores.get(&lease);
+    if store.is_some_and(|store| state.store_entries(store, Month::default(), at).next().is_none()) {
+        state.books.stores.remove(&lease);
+    }
+}
+
+fn posted(state: &mut State, entry: &Entry, record: &EventRecord) {
+    let accrue = |accrued: &mut Accrued| {
+        accrued.micros = accrued.micros.saturating_add_signed(entry.amount_micros);
+        accrued.span.0 = accrued.span.0.saturating_add(entry.quantity);
+        accrued.until = entry.until;
+    };
+    let books = &mut state.books;
+    match (entry.kind, entry.item.subject) {
+        (Kind::Gpu, Subject::Lease(lease)) => books.change_tab(lease, |tab| accrue(&mut tab.accrued)),
+        (Kind::Reservation, Subject::Reservation(id)) if let Some(booking) = books.bookings.get_mut(&id) => {
+            accrue(&mut Arc::make_mut(booking).accrued);
+        }
+        (Kind::Storage | Kind::Transfer, Subject::Lease(lease)) => {
+            change_store(state, lease, entry.until, |store| match entry.kind {
+                Kind::Storage => {
+                    (store.byte_ms, store.storage_micros) =
+                        (0, store.storage_micros.saturating_add(entry.amount_micros))
+                }
+                _ => {
+                    (store.transferred_bytes, store.transfer_micros) =
+                        (0, store.transfer_micros.saturating_add(entry.amount_micros))
+                }
+            });
+            if state.checkpoints_of(lease).is_none() {
+                drop_if_billed(state, lease, entry.until);
+            }
+        }
+        (Kind::Refund, subject) => {
+            let against = match subject {
+                Subject::Lease(lease) => Refunded::Lease(lease),
+                _ => Refunded::Month(Month::of(entry.from), entry.item.currency.clone()),
+            };
+            let key = (entry.item.tenant.clone(), against);
+            update(&mut books.refunded, key, |sum| {
+                *sum = sum.saturating_add(entry.amount_micros.unsigned_abs())
+            });
+        }
+        _ => {}
+    }
+    if !entry.reference.is_empty() {
+        state.books.references.insert(entry.reference.clone(), record.cursor);
+    }
+    state.books.post(Record::Entry(entry.clone()));
+}
+
+fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
+    let books = &mut state.books;
+    let is_limit = |scope: &Scope| match scope {
+        Scope::Funds => account.credit_limit_micros.is_some(),
+        Scope::Budget => account.budget.is_some(),
+        Scope::Project(project) => account.projects.contains_key(project),
+    };
+    for key in books
+        .levels
+        .clone()
+        .keys()
+        .filter(|(of, scope)| of == tenant && !is_limit(scope))
+    {
+        books.levels.remove(key);
+    }
+    books.accounts.insert(tenant.clone(), Arc::new(account.clone()));
+}
+
+fn closed(state: &mut State, month: Month, next: Month) {
+    let (end, policy) = (month.end(), state.current_policy().clone());
+    let mut records: Vec<Record> = state.lease_months(end).map(Record::Lease).collect();
+    let mut billed: Vec<&TenantId> = state
+        .books
+        .statements()
+        .filter(|(of, ..)| *of == month)
+        .map(|(_, tenant, ..)| tenant)
+        .collect();
+    billed.dedup();
+    records.extend(billed.into_iter().map(|tenant| {
+        Record::Invoice(InvoiceHead {
+            tenant: tenant.clone(),
+            month,
+            seller: policy.seller.clone(),
+            buyer: state.books.account(tenant).address.clone(),
+            tax_name: policy.tax_name.clone(),
+            tax_ppm: policy.tax_of(tenant),
+        })
+    }));
+    let books = &mut state.books;
+    for record in records {
+        if let Some(lease) = record.lease().and_then(|lease| state.leases.get(&lease)) {
+            books.change_tab(lease.id(), |tab| {
+                *tab = Tab {
+                    before_month_micros: lease.meter.charged_micros.saturating_add(tab.accrued.micros),
+                    down: tab.down_later,
+                    down_later: Span(0),
+                    down_since: tab.down_since.map(|since| since.max(next.start())),
+                    outages: u32::from(tab.down_since.is_some() || tab.down_later > Span(0)),
+                    ..*tab
+                };
+            });
+        }
+        books.post(record);
+    }
+    books.seal();
+    if let Some(keep) = policy.keep_months {
+        books.expire(Month(next.0.saturating_sub(keep)));
+    }
+    for lease in books.stores.clone().keys() {
+        books
+            .stores
+            .get_mut(lease)
+            .into_iter()
+            .for_each(|store| Arc::make_mut(store).from = end);
+    }
+    books.project_spend = Map::new();
+    books.levels = books
+        .levels
+        .iter()
+        .filter(|((_, scope), _)| *scope == Scope::Funds)
+        .map(|(key, level)| (key.clone(), *level))
+        .collect();
+    if let Some(head) = &mut books.head {
+        head.month = next;
+    }
+}

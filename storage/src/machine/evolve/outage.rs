@@ -1,0 +1,123 @@
+//! Folds the start and end of a lease's outages.
+//!
+//! An outage starts when the platform fails a lease that has run, and ends when the lease runs again or is told to end.
+//! Preemption, resizing, a migration on request and the workload's own failures are not outages.
+
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::limits::NODE_SILENCE_MS;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::time::Timestamp;
+
+use super::super::state::{Placement, State};
+
+pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
+    let at = record.at;
+    match &record.event {
+        Event::NodeUnreachable { node, .. } => {
+            for id in state.leases_on(*node) {
+                if state.leases.get(&id).is_some_and(|lease| lease.awaits(*node)) {
+                    // It has been silent for at least this long; `last_heard` follows if the leader knows better.
+                    state.begin_outage(id, Timestamp(at.0.saturating_sub(NODE_SILENCE_MS)));
+                }
+            }
+        }
+        Event::FieldsSet(set) if let Some((node, heard)) = set.node().zip(set.fields.last_heard) => {
+            for id in state.leases_on(node) {
+                if state.books.tab(id).down_since.is_some() {
+                    state.begin_outage(id, heard);
+                }
+            }
+        }
+        Event::SilenceEnded { since } => silence(state, *since, at, month),
+        Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
+        Event::PlacementAbandoned { lease, avoid, .. } => {
+            // Otherwise a lost checkpoint caused it, and not a request or a price ceiling.
+            let warned = state
+                .leases
+                .get(lease)
+                .is_some_and(|lease| state.notice_of(lease).is_some());
+            if warned || !avoid.is_empty() {
+                excuse(state, *lease);
+            }
+        }
+        Event::LeaseMigrating { lease, .. } => state.begin_outage(*lease, at),
+        Event::AllocationExited {
+            lease,
+            epoch,
+            exit: Exit::Vanished | Exit::Stopped,
+            ..
+        } => {
+            let found = state
+                .leases
+                .get(lease)
+                .filter(|lease| lease.epoch == *epoch && lease.meter.open.is_some());
+            if found.is_some_and(|lease| state.lease_due(lease).is_none_or(|(due, _)| at < due)) {
+                state.begin_outage(*lease, at);
+            }
+        }
+        Event::LeaseThawed { lease, .. } => {
+            let runs = |placement: &Placement| placement.attempt_runs() && placement.activated;
+            if state
+                .leases
+                .get(lease)
+                .and_then(|lease| lease.placement.as_ref())
+                .is_some_and(runs)
+            {
+                state.books.change_tab(*lease, |tab| tab.recover(at, month));
+            }
+        }
+        Event::LeaseActivated { lease, .. } | Event::LeaseEnding { lease, .. } => {
+            let until = state
+                .leases
+                .get(lease)
+                .and_then(|lease| lease.expires)
+                .map_or(at, |expires| expires.min(at));
+            state.books.change_tab(*lease, |tab| {
+                tab.recover(until, month);
+                tab.excused = false;
+            });
+        }
+        _ => {}
+    }
+}
+
+fn excuse(state: &mut State, lease: LeaseId) {
+    state.books.change_tab(lease, |tab| tab.excused = true);
+}
+
+/// Without a quorum, running workloads were frozen and stopping ones were not billed.
+fn silence(state: &mut State, since: Timestamp, at: Timestamp, month: Month) {
+    let leases: Vec<_> = state
+        .placed_leases()
+        .map(|lease| (lease.id(), lease.meter.runs()))
+        .collect();
+    for (id, runs) in leases {
+        if runs {
+            state.begin_outage(id, since);
+            state.books.change_tab(id, |tab| tab.recover(at, month));
+        }
+        state.books.change_tab(id, |tab| {
+            tab.stopping = tab.stopping.map(|stop| stop.plus(at.since(since)))
+        });
+    }
+}
+
+impl State {
+    /// Starts an outage, or moves the start of the current one back.
+    pub(in super::super) fn begin_outage(&mut self, id: LeaseId, fault: Timestamp) {
+        let lease = self.leases.get(&id).filter(|lease| lease.end_reason().is_none());
+        let Some(from) = lease.and_then(|lease| self.covered_from(lease)) else {
+            return;
+        };
+        self.books.change_tab(id, |tab| {
+            if !tab.excused {
+                let fault = fault.max(from).max(tab.up_since);
+                // One that continues an outage is not another.
+                tab.outages += u32::from(tab.down_since.is_none() && fault > tab.up_since);
+                tab.down_since = Some(tab.down_since.map_or(fault, |since| since.min(fault)));
+            }
+        });
+    }
+}
