@@ -87,12 +87,6 @@ pub(super) fn line(lease: &Lease, at: Timestamp) -> Option<ChargeLine> {
     })
 }
 
-/// Returns the line that closes the open stretch at an earlier moment, and that moment, which no line or pause follows.
-pub(super) fn cut(lease: &Lease, at: Timestamp) -> (Timestamp, Option<ChargeLine>) {
-    let at = at.max(lease.since).max(lease.meter.open.map_or(at, |open| open.from));
-    (at, line(lease, at))
-}
-
 /// Returns how much longer the lease can run at a rate before its cost reaches the cap; `None` without a bound.
 fn span_left(lease: &Lease, micros_per_hour: u64) -> Option<Span> {
     let cap = lease.requested.terms.cap_micros?;

@@ -141,6 +141,28 @@ impl State {
         line_entry(self.lease_item(lease), month, line, lease.meter.charged_micros, accrued)
     }
 
+    /// Returns the line that closes a lease's running interval at a moment just past, and that moment.
+    ///
+    /// It is moved past anything that the meter has counted already: an accrual, a pause or an outage.
+    pub(in crate::machine) fn cut(&self, lease: &Lease, at: Timestamp) -> (Timestamp, Option<ChargeLine>) {
+        let (tab, opened) = (self.books.tab(lease.id()), lease.meter.open.map(|open| open.from));
+        let at = [lease.since, tab.accrued.until, tab.up_since]
+            .into_iter()
+            .chain(opened)
+            .fold(at, Timestamp::max);
+        (at, meter::line(lease, at))
+    }
+
+    /// Returns when a pause that lasts until `at` stops counting against a lease's billed time.
+    ///
+    /// Before the books, the part after the lease's own end was subtracted too, which could cancel a whole bill.
+    pub(in crate::machine) fn pause_end(&self, lease: LeaseId, at: Timestamp) -> Timestamp {
+        let expires = self.leases.get(&lease).and_then(|lease| lease.expires);
+        expires
+            .filter(|_| self.books.head.is_some())
+            .map_or(at, |expires| expires.min(at))
+    }
+
     /// Returns the leases that hold GPUs, in order, without looking at the queue.
     pub(in crate::machine) fn placed_leases(&self) -> impl Iterator<Item = &Arc<Lease>> {
         let mut ids: Vec<LeaseId> = self.index.on_node.keys().map(|(_, lease)| *lease).collect();
@@ -204,7 +226,11 @@ impl State {
         };
         let leases = self.placed_leases().filter(|lease| of(&lease.requested.tenant));
         let leases = leases.filter_map(|lease| {
-            let mut entry = self.lease_entry(lease, &meter::line(lease, metered)?, month);
+            let mut entry = self.lease_entry(
+                lease,
+                &meter::line(lease, metered.max(self.books.tab(lease.id()).up_since))?,
+                month,
+            );
             entry.until = entry.until.min(at).max(entry.from);
             (entry.quantity > 0).then_some(entry)
         });

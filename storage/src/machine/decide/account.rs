@@ -21,7 +21,6 @@ use holdfast_proto::time::{Span, Timestamp};
 use super::super::billing::Refunded;
 use super::super::billing::review::Step;
 use super::super::draft::Draft;
-use super::super::meter;
 use super::{checkpoint, fees, settle, shape};
 
 /// The largest balance that payments and corrections may bring about: a hundred of the largest, far from overflow.
@@ -319,7 +318,7 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
         });
         return settle::migrate(draft, id, "the spot price is above its ceiling");
     }
-    if let (_, Some(line)) = meter::cut(&lease, draft.state().books.tab(id).accrued.until.max(at)) {
+    if let (_, Some(line)) = draft.state().cut(&lease, at) {
         draft.emit(Event::LeaseCharged(line));
     }
     let spent = matches!(cause, Cause::Funds | Cause::Budget);

@@ -39,7 +39,7 @@ pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
         heard && matches!(&member.run, Run::Exited(exit) if *exit != Exit::Vanished)
     };
     let placement = lease.placements().find(|placement| placement.epoch == epoch);
-    if placement.is_some_and(|placement| placement.members.iter().all(proven)) {
+    if placement.is_some_and(|placement| placement.activated && placement.members.iter().all(proven)) {
         let from = stop.plus(FREE_GRACE);
         let span = draft.at().since(from).min(state.billed_grace(lease));
         if let Some(line) = meter::extra(lease, GRACE_TIME, from, span, state.cluster.cursor) {

@@ -13,7 +13,6 @@ use holdfast_proto::time::{Span, Timestamp};
 
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
-use super::super::meter;
 use super::super::state::Lease;
 use super::tenant::{PRICE_MICROS_MAX, check_tariff};
 use super::{account, shape};
@@ -184,7 +183,7 @@ fn reprice(draft: &mut Draft, lease: &Lease, from: Timestamp) {
     {
         return;
     }
-    let (from, line) = meter::cut(lease, state.books.tab(lease.id()).accrued.until.max(from));
+    let (from, line) = state.cut(lease, from);
     if let Some(line) = line {
         draft.emit(Event::LeaseCharged(line));
     }

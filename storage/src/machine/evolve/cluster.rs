@@ -59,7 +59,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             let running = state.live_leases().filter(|lease| lease.meter.runs());
             let running: Vec<_> = running.map(|lease| lease.id()).collect();
             for lease in running {
-                state.change_lease(lease, |lease| meter::leave_out(lease, record.at.since(*since)));
+                let silence = state.pause_end(lease, record.at).since(*since);
+                state.change_lease(lease, |lease| meter::leave_out(lease, silence));
             }
         }
         _ => {}

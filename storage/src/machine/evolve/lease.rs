@@ -36,14 +36,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             lease.enter(LeaseStatus::Frozen, at);
             meter::suspend(lease, at);
         }),
-        Event::LeaseThawed { lease, .. } => state.change_lease(*lease, |lease| {
-            let status = lease.resumed_status();
-            lease.enter(status, at);
-            lease.reason = None;
-            if status == LeaseStatus::Active {
-                meter::resume(lease, at, record.cursor);
-            }
-        }),
+        Event::LeaseThawed { lease, .. } => thawed(state, *lease, record),
         Event::LeaseMigrating { lease, reason, .. } => state.change_lease(*lease, |lease| {
             lease.enter(LeaseStatus::Migrating, at);
             lease.reason = Some(reason.clone());
@@ -77,6 +70,19 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }),
         _ => {}
     }
+}
+
+fn thawed(state: &mut State, lease: LeaseId, record: &EventRecord) {
+    let pause_end = state.pause_end(lease, record.at);
+    state.change_lease(lease, |lease| {
+        let status = lease.resumed_status();
+        lease.enter(status, record.at);
+        lease.reason = None;
+        if status == LeaseStatus::Active {
+            let at = lease.meter.open.map_or(record.at, |_| pause_end);
+            meter::resume(lease, at, record.cursor);
+        }
+    });
 }
 
 fn lease_requested(state: &mut State, requested: &LeaseRequested, record: &EventRecord) {
