@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "samples/billing.rs"]
+mod billing;
 #[path = "samples/commands.rs"]
 mod commands;
 #[path = "samples/events.rs"]

@@ -143,6 +143,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_skipped_local_time_is_later_and_a_repeated_one_is_the_first() {
+        let (berlin, new_york) = ("CET-1CEST,M3.5.0,M10.5.0/3", "EST5EDT,M3.2.0,M11.1.0");
+        for (zone, local, utc) in [
+            (berlin, "2027-03-28 02:30", "2027-03-28T01:30:00Z"),
+            (berlin, "2027-10-31 02:30", "2027-10-31T00:30:00Z"),
+            (new_york, "2027-03-14 02:30", "2027-03-14T07:30:00Z"),
+            (new_york, "2027-11-07 01:30", "2027-11-07T05:30:00Z"),
+        ] {
+            let ms = |text| parse(text).unwrap().ms(0, &TimeZone::posix(zone).unwrap());
+            assert_eq!(ms(local), ms(utc), "{local}");
+        }
+    }
+
+    #[test]
     fn moments_read_as_they_are_written() {
         // 2027-01-15T08:00:00Z, and a place that is an hour ahead.
         let now_ms = 1_800_000_000_000;

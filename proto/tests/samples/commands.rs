@@ -31,6 +31,7 @@ pub fn all() -> Vec<Command> {
     all.extend(reservations());
     all.extend(labels());
     all.push(Command::CreateLease(Box::new(create())).with_fields(super::values::fields()));
+    all.extend(super::billing::commands());
     all.sort_by_key(Command::tag);
     all
 }

@@ -30,6 +30,7 @@ pub fn all() -> Vec<Event> {
     all.extend(placements());
     all.extend(subscriptions());
     all.extend(reservations());
+    all.extend(super::billing::events());
     all.push(Event::FieldsSet(Box::new(FieldsSet {
         entity: Entity::Node(NODE),
         fields: super::values::fields(),

@@ -1,6 +1,9 @@
 //! The state machine, under golden scripts, random commands and forged commands.
 
+mod billing;
+mod books;
 mod checkpoint;
+mod examples;
 mod forged;
 mod random;
 mod randomized;

@@ -27,7 +27,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
     let shard = |world: &mut World, (rank, holders): (u32, &str)| Shard {
         rank,
         root: root(rank.into()),
-        bytes: 1,
+        bytes: words.number_or("bytes", 1).unwrap(),
         holders: holders.split('+').map(|label| world.node(label)).collect(),
     };
     let change = match words.get("do")? {

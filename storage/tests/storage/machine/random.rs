@@ -3,8 +3,10 @@
 
 #![allow(unreachable_pub)]
 
+use holdfast_proto::billing::month::Month;
 use holdfast_proto::lease::{LeaseStatus, Plan};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::{Lease, Node, Run};
 use holdfast_storage::machine::view::Want;
 
@@ -46,6 +48,8 @@ pub struct Author {
     /// Lines of some time ago, for late copies.
     said: Vec<String>,
     incarnation: u64,
+    /// It also writes billing commands, and lets days pass.
+    billing: bool,
 }
 
 impl Author {
@@ -55,6 +59,46 @@ impl Author {
             now_ms: 1000,
             said: Vec::new(),
             incarnation: 1,
+            billing: false,
+        }
+    }
+
+    pub fn with_billing(self, billing: bool) -> Self {
+        Self { billing, ..self }
+    }
+
+    /// What operators and the leader say about money.
+    fn money(&mut self, world: &World) -> String {
+        let (tenant, number) = (["blue", "green"][self.below(2)], self.below(50));
+        let (on, amount) = (number % 2 == 0, number * 20_000);
+        match self.below(12) {
+            0 => format!(
+                "set-policy prices=a100:12/5,h100:{}/9 policy={{'minimum':{},'spot_floating':{on},'spot_notice':1000,\
+                 'sla_credits':true,'free_first_hour':true,'tax_ppm':{amount},'discounts':{{'blue':{amount}}}}}",
+                24 + number,
+                number * 1_000,
+            ),
+            1 => format!("post tenant={tenant} amount=0.{number:02}1 reference=p{number}"),
+            2 if on => format!("set-account tenant={tenant} change={{'credit-limit':{}}}", amount * 20),
+            2 => format!("set-account tenant={tenant} change={{'credit-limit':null}}"),
+            3 => format!(
+                "set-account tenant={tenant} change={{'budget':{{'project':null,'budget':{{'micros':{amount},'stop':{on}}}}}}}"
+            ),
+            4 => format!("announce-spot model=h100 price={}", 10 + number / 2),
+            5 => {
+                let month = world.machine.state().books.month().unwrap_or_default();
+                format!("post tenant={tenant} kind=refund month={month} amount=0.01 reference=r{number}")
+            }
+            6 if number < 10 => {
+                // To just before the month's end.
+                self.now_ms = self.now_ms.max(Month::of(Timestamp(self.now_ms)).end().0 - 2_000);
+                "keep-time".to_owned()
+            }
+            7 => format!(
+                "create-lease tenant={tenant} devices=1 grace=60 cap=900000 plan={}",
+                ["on-demand", "spot"][number % 2]
+            ),
+            _ => "tick".to_owned(),
         }
     }
 
@@ -86,7 +130,8 @@ impl Author {
             }
         }
         let text = loop {
-            let tried = match self.below(23) {
+            let tried = match self.below(if self.billing { 29 } else { 23 }) {
+                23.. => Some(self.money(world)),
                 0..=8 => self.member(world),
                 9..=10 => self.place(world),
                 11..=13 => self.node(world),

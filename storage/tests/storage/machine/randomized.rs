@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use holdfast_storage::machine::{Machine, State, invariant};
 
+use super::billing::audit;
 use super::random::Author;
 use super::words::Words;
 use super::world::World;
@@ -22,11 +23,14 @@ fn line(world: &mut World, text: &str) -> bool {
     world.apply(&envelope).outcome.is_ok()
 }
 
-fn play(seed: u64, seen: &mut BTreeMap<&'static str, u64>) {
-    let mut author = Author::new(seed);
+fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
+    let mut author = Author::new(seed).with_billing(billing);
     let mut world = World::default();
     for text in super::random::cluster() {
         assert!(line(&mut world, &text), "{text}");
+    }
+    for level in (8..=13).filter(|_| billing) {
+        assert!(line(&mut world, &format!("raise-machine-level level={level}")));
     }
     let mut witness = super::witness::Witness::default();
     let mut told = 0;
@@ -49,6 +53,7 @@ fn play(seed: u64, seen: &mut BTreeMap<&'static str, u64>) {
                 broken.is_empty(),
                 "seed {seed}, restored after entry {entry}: {broken:?}"
             );
+            assert_eq!(audit(&restored), Ok(()), "seed {seed}, restored after entry {entry}");
             assert_eq!(State::decode(&restored.encode()).unwrap(), restored);
         }
         let broken = invariant::check(world.machine.state());
@@ -59,6 +64,7 @@ fn play(seed: u64, seen: &mut BTreeMap<&'static str, u64>) {
         );
     }
     let state = world.machine.state();
+    assert_eq!(audit(state), Ok(()), "seed {seed}");
     let mut replayed = Machine::default();
     world
         .log
@@ -85,7 +91,7 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
     let mut seen = BTreeMap::new();
     let asked = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
     for seed in 0..asked.unwrap_or(SEEDS) {
-        play(seed, &mut seen);
+        play(seed, false, &mut seen);
     }
     // Histories that never reach the hard parts would prove nothing.
     for (event, least) in [
@@ -101,5 +107,23 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
     ] {
         let count = seen.get(event).copied().unwrap_or(0);
         assert!(count >= least, "{event}: {count} of at least {least}; all: {seen:?}");
+    }
+}
+
+#[test]
+fn random_histories_with_billing_keep_the_ledger_whole() {
+    let mut seen = BTreeMap::new();
+    let asked = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
+    for seed in 0..asked.unwrap_or(SEEDS) {
+        play(seed, true, &mut seen);
+    }
+    for event in [
+        "month-closed",
+        "ledger-posted",
+        "spend-alerted",
+        "spot-price-changed",
+        "lease-repriced",
+    ] {
+        assert!(seen.contains_key(event), "no {event} in {seen:?}");
     }
 }

@@ -4,7 +4,7 @@
 //! cluster; `shown` shows its events), `run lease=L1` (prepares and starts all members), `twin key=value` (the last
 //! refused command again, with one value changed; it must be accepted), `fresh` (an empty machine), `again` (the last
 //! line's envelope once more), `free` and `show lease=L1` (what the views say), `subscribe-many`
-//! (subscriptions until an owner has so many).
+//! (subscriptions until an owner has so many), `wait until=SECONDS` (a leader keeps time and ticks), `funds tenant=blue`.
 
 #![allow(unreachable_pub)]
 
@@ -15,6 +15,7 @@ use std::sync::Arc;
 use holdfast_proto::command::Envelope;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::Incarnation;
+use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Run;
 use holdfast_storage::machine::view::Want;
 use holdfast_storage::machine::{Applied, Machine, State, invariant};
@@ -81,6 +82,8 @@ impl Player<'_> {
             }
             "run" => return self.run(&words),
             "free" => return self.free(),
+            "wait" => return self.wait(&words),
+            "funds" => return self.funds(&words),
             "subscribe-many" => return self.subscribe_many(&words),
             "show" => return self.show(&words),
             "again" => {
@@ -198,9 +201,46 @@ impl Player<'_> {
             let token = tenant_token(tenant).0;
             self.accept(&format!("create-access-token token={token} tenant={tenant}"))?;
         }
+        for level in 2..=words.number_or("level", 1)? {
+            self.accept(&format!("raise-machine-level level={level}"))?;
+        }
         if !shown {
             self.out.truncate(length);
         }
+        Ok(())
+    }
+
+    /// Lets time pass with a leader, and shows what its ticks decide.
+    fn wait(&mut self, words: &Words) -> Result<(), String> {
+        let until = words.seconds("until")?;
+        while self.world.now_ms < until {
+            self.world.now_ms = until.min(self.world.now_ms + 1_000);
+            let length = self.out.len();
+            match self.world.machine.state().is_tick_due(Timestamp(self.world.now_ms)) {
+                true => {
+                    self.say(&format!("at {}:", self.world.now_ms / 1_000));
+                    self.accept("tick")?;
+                }
+                false => {
+                    self.accept("keep-time")?;
+                    self.out.truncate(length);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn funds(&mut self, words: &Words) -> Result<(), String> {
+        let tenant = super::world::name(words.opt("tenant").unwrap_or("blue"))?;
+        let funds = self
+            .world
+            .machine
+            .state()
+            .funds_of(&tenant, Timestamp(self.world.now_ms));
+        self.say(&format!(
+            "balance={} spent={}",
+            funds.balance_micros, funds.spent_micros
+        ));
         Ok(())
     }
 
@@ -282,7 +322,7 @@ impl Player<'_> {
             self.say("gone");
             return Ok(());
         };
-        let bill = state.bill(lease, holdfast_proto::time::Timestamp(self.world.now_ms));
+        let bill = state.bill(lease, Timestamp(self.world.now_ms));
         let status = serde_json::to_string(&lease.status).map_err(|error| error.to_string())?;
         self.say(&format!(
             "status={} epoch={} cost={}",
@@ -330,6 +370,7 @@ fn verify(world: &World) -> Result<(), String> {
     if folded.hash() != state.hash() {
         return Err("folding the public stream gives another state".to_owned());
     }
+    super::billing::audit(state)?;
     let decoded = State::decode(&state.encode()).map_err(|error| error.to_string())?;
     if decoded != *state || decoded.hash() != state.hash() {
         return Err("the decoded state is another".to_owned());
@@ -339,6 +380,9 @@ fn verify(world: &World) -> Result<(), String> {
 
 /// Writes an event as its name and its fields, the bulky ones shortened.
 pub fn render(event: &Event) -> String {
+    if let Some(text) = super::billing::render(event) {
+        return text;
+    }
     let mut value = serde_json::to_value(event).unwrap();
     let fields = value.as_object_mut().unwrap();
     let name = fields.remove("type").unwrap();

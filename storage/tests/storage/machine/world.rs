@@ -199,7 +199,7 @@ impl World {
     }
 
     /// Turns a script's JSON, with single quotes and `L1` for the first lease, into real JSON.
-    fn json(&self, text: &str) -> String {
+    pub fn json(&self, text: &str) -> String {
         let first = self.leases.first().map(ToString::to_string).unwrap_or_default();
         text.replace('\'', "\"").replace("L1", &first)
     }
@@ -257,6 +257,9 @@ impl World {
             | "move-reservation"
             | "end-reservation" => self.reservation_command(words),
             "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
+            "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "tick" | "import" => {
+                super::billing::command(self, words)
+            }
             "set" => Ok(Command::Set {
                 setting: serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?,
             }),
@@ -830,15 +833,16 @@ fn rollup(device: DeviceId) -> Rollup {
 }
 
 /// Reads `prices=h100:24,a100:12`, in units for one device and one hour, under all three plans at the same price.
-fn tariff(words: &Words, version: u32) -> Made<Tariff> {
+pub fn tariff(words: &Words, version: u32) -> Made<Tariff> {
     let mut prices = Vec::new();
     for text in words.list("prices") {
         let (model, units) = text.split_once(':').ok_or("prices=MODEL:UNITS")?;
-        for plan in [Plan::OnDemand, Plan::Reserved, Plan::Spot] {
+        let (units, spot) = units.split_once('/').unwrap_or((units, units));
+        for (plan, units) in [(Plan::OnDemand, units), (Plan::Reserved, units), (Plan::Spot, spot)] {
             prices.push(Price {
                 model: name(model)?,
                 plan,
-                micros_per_device_hour: units.parse::<u64>().map_err(|_| "price")? * 1_000_000,
+                micros_per_device_hour: super::billing::micros(units)?,
             });
         }
     }
