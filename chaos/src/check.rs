@@ -7,6 +7,7 @@
 pub mod acknowledged;
 pub mod agreement;
 pub mod attempts;
+pub(crate) mod books;
 pub mod content;
 pub mod copies;
 pub mod grants;

@@ -4,6 +4,7 @@
 //! one rule: a workload never waits and never reads a clock, so that one seed asks the same things whatever the cluster
 //! answers.
 
+pub(crate) mod billing;
 pub mod client;
 mod fleet;
 pub mod setup;

@@ -7,13 +7,17 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_proto::billing::account::{Cause, Notice};
+use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::condition;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{DeviceId, Epoch, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::ChargeLine;
+use holdfast_proto::version::BILLING;
 
 use super::{Checker, Observation};
 
@@ -44,6 +48,16 @@ struct Account {
     activated: bool,
     stretch: Option<Stretch>,
     paid: u128,
+    /// The time that is paid for, and until when.
+    paid_ms: u64,
+    paid_until_ms: u64,
+    grace_ms: u64,
+    discount_ppm: u128,
+    minimum_ms: u64,
+    devices: Vec<DeviceId>,
+    /// It runs or is frozen, and whether all members are heard.
+    metered: bool,
+    heard: bool,
 }
 
 /// What a line must say: until when, how much of it is paid for, and the amount.
@@ -67,6 +81,25 @@ impl Account {
     }
 
     fn charge(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
+        let paid_ms = line.until.since(line.from).0.saturating_sub(line.unpaid.0);
+        match line.meter.as_str() {
+            "device-time" => self.running_time(line, at_ms)?,
+            "grace-time"
+                if line.from.0 >= self.paid_until_ms + 10_000
+                    && line.until.0 <= at_ms
+                    && paid_ms + 10_000 <= self.grace_ms => {}
+            "minimum-time" if self.paid_ms > 0 && self.paid_ms + paid_ms <= self.minimum_ms => {}
+            meter => return Err(format!("{} owes no {paid_ms} ms of {meter}", line.lease)),
+        }
+        (self.paid_ms, self.paid_until_ms) = (self.paid_ms + paid_ms, line.until.0);
+        self.paid += u128::from(line.amount_micros);
+        match self.cap.filter(|cap| self.paid > *cap) {
+            Some(cap) => Err(format!("{} costs {}, and its cap is {cap}", line.lease, self.paid)),
+            None => Ok(()),
+        }
+    }
+
+    fn running_time(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
         let due = self.due(at_ms);
         let from_ms = self.stretch.take().map(|stretch| stretch.from_ms);
         let length_ms = line.until.0.saturating_sub(line.from.0);
@@ -91,11 +124,7 @@ impl Account {
                 self.rate
             ));
         }
-        self.paid += said.2;
-        match self.cap.filter(|cap| self.paid > *cap) {
-            Some(cap) => Err(format!("{} costs {}, and its cap is {cap}", line.lease, self.paid)),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// The stretch is over, and the line for it has been written if one was due.
@@ -109,12 +138,13 @@ impl Account {
     }
 
     /// All members are heard again.
-    fn resume(&mut self, at_ms: u64) {
-        let alone = self.members == 1;
+    fn resume(&mut self, at_ms: u64, booked: bool) {
+        let (alone, pauses_until_ms) = (self.members == 1, if booked { self.expires_ms } else { u64::MAX });
+        self.heard = true;
         match &mut self.stretch {
             Some(stretch) => {
                 if let Some(since_ms) = stretch.silent_ms.take() {
-                    let gap_ms = at_ms.saturating_sub(since_ms);
+                    let gap_ms = at_ms.min(pauses_until_ms).saturating_sub(since_ms);
                     let frozen_ms = stretch.frozen_ms.take().filter(|_| alone);
                     stretch.unpaid_ms += frozen_ms.map_or(gap_ms, |frozen| frozen.min(gap_ms));
                 }
@@ -125,6 +155,7 @@ impl Account {
     }
 
     fn open(&mut self, at_ms: u64) {
+        self.metered = true;
         self.stretch = Some(Stretch {
             from_ms: at_ms,
             unpaid_ms: 0,
@@ -140,25 +171,64 @@ pub struct Ledger {
     prices: BTreeMap<(u32, ModelName, Plan), u128>,
     models: BTreeMap<DeviceId, ModelName>,
     accounts: BTreeMap<LeaseId, Account>,
+    /// By the first tariff that each applies to.
+    policies: BTreeMap<u32, Policy>,
+    tariff: u32,
+    /// The cluster has a ledger, and a pause counts only up to the end of a lease's time.
+    booked: bool,
+    spot: BTreeMap<ModelName, u128>,
+    /// The entry that is being replayed changes a price or stops leases for lack of money, as of a moment just past.
+    cuts: bool,
 }
 
 impl Ledger {
     /// What all devices together cost for an hour.
-    fn rate(&self, account: &Account, allocations: &[Allocation]) -> u128 {
+    fn rate(&self, account: &Account) -> u128 {
+        let floats =
+            account.plan == Plan::Spot && self.policy(account.tariff).is_some_and(|policy| policy.spot_floating);
         let price = |device: &DeviceId| {
             let model = self.models.get(device)?;
-            self.prices.get(&(account.tariff, model.clone(), account.plan))
+            let floating = self.spot.get(model).filter(|_| floats);
+            floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
         };
-        let devices = allocations.iter().flat_map(|allocation| &allocation.devices);
-        let whole: u128 = devices.filter_map(price).sum();
-        (whole * account.milli + 500) / 1_000
+        let whole: u128 = account.devices.iter().filter_map(price).sum();
+        ((whole * account.milli + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
+    }
+
+    fn policy(&self, tariff: u32) -> Option<&Policy> {
+        self.policies.range(..=tariff).next_back().map(|(_, policy)| policy)
+    }
+
+    fn reprice(&mut self, lease: LeaseId, said: u64, from_ms: u64) -> Result<(), String> {
+        let Some(rate) = self.accounts.get(&lease).map(|account| self.rate(account)) else {
+            return Ok(());
+        };
+        if let Some(account) = self.accounts.get_mut(&lease) {
+            account.close(lease, from_ms)?;
+            account.rate = rate;
+            if account.metered {
+                account.open(from_ms);
+                account
+                    .stretch
+                    .iter_mut()
+                    .filter(|_| !account.heard)
+                    .for_each(|stretch| stretch.silent_ms = Some(from_ms));
+            }
+        }
+        match u128::from(said) == rate {
+            true => Ok(()),
+            false => Err(format!(
+                "{lease} is repriced to {said} an hour, and its devices cost {rate}"
+            )),
+        }
     }
 
     fn place(&mut self, lease: LeaseId, epoch: Epoch, allocations: &[Allocation], said: u64) -> Result<(), String> {
-        let Some(account) = self.accounts.get(&lease) else {
+        let Some(account) = self.accounts.get_mut(&lease) else {
             return Ok(());
         };
-        let rate = self.rate(account, allocations);
+        account.devices = allocations.iter().flat_map(|part| part.devices.clone()).collect();
+        let rate = self.rate(&self.accounts[&lease]);
         if let Some(account) = self.accounts.get_mut(&lease) {
             (account.epoch, account.members, account.rate) = (epoch, allocations.len(), rate);
             account.activated = false;
@@ -172,18 +242,19 @@ impl Ledger {
     }
 
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
-        let at_ms = record.at.0;
+        let (at_ms, booked) = (record.at.0, self.booked);
         let mut with = |lease: &LeaseId, change: &mut dyn FnMut(&mut Account) -> Result<(), String>| {
             self.accounts.get_mut(lease).map_or(Ok(()), change)
         };
         match &record.event {
             Event::LeaseActivated { lease, expires, .. } => with(lease, &mut |account| {
                 account.expires_ms = expires.0;
-                account.activated = true;
+                (account.activated, account.heard) = (true, true);
                 account.open(at_ms);
                 Ok(())
             }),
             Event::LeaseFrozen { lease, .. } => with(lease, &mut |account| {
+                account.heard = false;
                 if let Some(stretch) = &mut account.stretch {
                     stretch.silent_ms.get_or_insert(at_ms);
                     stretch.frozen_ms = None;
@@ -191,7 +262,7 @@ impl Ledger {
                 Ok(())
             }),
             Event::LeaseThawed { lease, .. } => with(lease, &mut |account| {
-                account.resume(at_ms);
+                account.resume(at_ms, booked);
                 Ok(())
             }),
             Event::NodeReturned { work, .. } => work.iter().try_for_each(|done| {
@@ -207,12 +278,13 @@ impl Ledger {
                 Ok(())
             }),
             Event::AttemptEnded { lease, .. } => with(lease, &mut |account| {
-                account.activated = false;
+                (account.activated, account.metered) = (false, false);
                 account.close(*lease, at_ms)
             }),
-            Event::LeaseMigrating { lease, .. } | Event::LeaseEnding { lease, .. } => {
-                with(lease, &mut |account| account.close(*lease, at_ms))
-            }
+            Event::LeaseMigrating { lease, .. } | Event::LeaseEnding { lease, .. } => with(lease, &mut |account| {
+                account.metered = false;
+                account.close(*lease, at_ms)
+            }),
             Event::LeaseRenewed { lease, expires, .. } => with(lease, &mut |account| {
                 account.expires_ms = expires.map_or(account.expires_ms, |expires| expires.0);
                 Ok(())
@@ -221,16 +293,6 @@ impl Ledger {
                 account.milli = condition::milli(conditions).into();
                 Ok(())
             }),
-            Event::SilenceEnded { since } => {
-                let running = self
-                    .accounts
-                    .values_mut()
-                    .filter_map(|account| account.stretch.as_mut());
-                for stretch in running.filter(|stretch| stretch.silent_ms.is_none()) {
-                    stretch.unpaid_ms += at_ms.saturating_sub(since.0);
-                }
-                Ok(())
-            }
             _ => self.keep_books(record),
         }
     }
@@ -244,12 +306,30 @@ impl Ledger {
                     (name, u128::from(price.micros_per_device_hour))
                 };
                 self.prices.extend(tariff.prices.iter().map(price));
+                self.tariff = tariff.version;
             }
+            Event::MachineLevelRaised { level } => self.booked = *level >= BILLING,
+            Event::SilenceEnded { since } => {
+                for account in self.accounts.values_mut() {
+                    let until_ms = record.at.0.min(if self.booked { account.expires_ms } else { u64::MAX });
+                    if let Some(stretch) = account.stretch.as_mut().filter(|stretch| stretch.silent_ms.is_none()) {
+                        stretch.unpaid_ms += until_ms.saturating_sub(since.0);
+                    }
+                }
+            }
+            Event::PolicySet(policy) => drop(self.policies.insert(self.tariff, (**policy).clone())),
+            Event::SpotPriceChanged(price) => drop(self.spot.insert(price.model.clone(), price.micros.into())),
+            Event::LeaseRepriced {
+                lease,
+                micros_per_hour,
+                from,
+            } => return self.reprice(*lease, *micros_per_hour, from.0),
             Event::InventoryReported { inventory, .. } => {
                 let models = inventory.devices.iter().map(|device| (device.id, device.model.clone()));
                 self.models.extend(models);
             }
             Event::LeaseRequested(requested) => {
+                let policy = self.policy(requested.tariff);
                 let account = Account {
                     plan: requested.terms.plan,
                     tariff: requested.tariff,
@@ -262,6 +342,14 @@ impl Ledger {
                     activated: false,
                     stretch: None,
                     paid: 0,
+                    paid_ms: 0,
+                    paid_until_ms: 0,
+                    grace_ms: requested.terms.grace.0,
+                    discount_ppm: policy.map_or(0, |policy| policy.discount_of(&requested.tenant).into()),
+                    minimum_ms: policy.map_or(0, |policy| policy.minimum.0),
+                    devices: Vec::new(),
+                    metered: false,
+                    heard: true,
                 };
                 self.accounts.insert(requested.lease, account);
             }
@@ -275,7 +363,9 @@ impl Ledger {
             Event::LeaseCharged(line) => {
                 let ended = || format!("{} is charged after its end", line.lease);
                 let account = self.accounts.get_mut(&line.lease).ok_or_else(ended)?;
-                return account.charge(line, record.at.0);
+                let cut =
+                    self.cuts && record.at.since(line.until).0 < SILENCE_MS_MIN && line.meter.as_str() == "device-time";
+                return account.charge(line, if cut { line.until.0 } else { record.at.0 });
             }
             Event::LeaseEnded { lease, .. } => drop(self.accounts.remove(lease)),
             _ => {}
@@ -291,7 +381,15 @@ impl Checker for Ledger {
 
     fn observe(&mut self, observation: &Observation) -> Result<(), String> {
         match observation {
-            Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
+            Observation::Decided { events, .. } => {
+                let spent = |notice: Notice| matches!(notice.cause, Some(Cause::Funds | Cause::Budget));
+                self.cuts = events.iter().any(|record| match &record.event {
+                    Event::SpotPriceChanged(_) | Event::SpendAlerted(_) => true,
+                    Event::FieldsSet(set) => set.fields.notice.is_some_and(spent),
+                    _ => false,
+                });
+                events.iter().try_for_each(|record| self.replay(record))
+            }
             _ => Ok(()),
         }
     }

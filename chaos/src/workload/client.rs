@@ -68,6 +68,8 @@ pub struct Client {
     scale: u64,
     /// It uses secrets and switches the tenant between trusted and sandboxed.
     sandboxes: bool,
+    /// It changes tariffs and accounts, and asks for long grace periods and price ceilings.
+    billing: bool,
     draws: Stream,
     serial: u64,
     leases: BTreeMap<LeaseId, ()>,
@@ -100,6 +102,7 @@ impl Client {
             habit,
             scale,
             sandboxes: false,
+            billing: false,
             draws,
             serial: 0,
             leases: BTreeMap::new(),
@@ -108,6 +111,10 @@ impl Client {
 
     pub(crate) fn with_sandboxes(self, sandboxes: bool) -> Self {
         Self { sandboxes, ..self }
+    }
+
+    pub(crate) fn with_billing(self, billing: bool) -> Self {
+        Self { billing, ..self }
     }
 
     fn principal(&self) -> Principal {
@@ -139,7 +146,10 @@ impl Client {
 
     /// The next request. `client_ms` is the client's own wall clock.
     pub fn next(&mut self, client_ms: u64) -> Envelope {
-        let command = self.command();
+        let command = match self.billing && self.number == 1 && self.draws.chance(250) {
+            true => super::billing::command(self.draws.below(1_000), client_ms),
+            false => self.command(),
+        };
         self.ask(command, client_ms)
     }
 
@@ -302,7 +312,7 @@ impl Client {
                 cap_micros,
                 isolation,
                 priority: u8::try_from(self.draws.below(4)).unwrap_or(0),
-                grace: Span::seconds(1),
+                grace: Span::seconds(if self.billing && self.draws.chance(50) { 11 } else { 1 }),
             },
             ..lease
         };
@@ -311,7 +321,8 @@ impl Client {
             let conditions = vec![Condition::Share(Box::new(Share { milli }))];
             return Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }));
         }
-        let fields = self.fields(devices, work_ms, saves);
+        let mut fields = self.fields(devices, work_ms, saves);
+        fields.spot_ceiling_micros = (self.billing && plan == Plan::Spot && work_ms % 2 == 1).then_some(2_500_000);
         Command::CreateLease(Box::new(lease)).with_fields(fields)
     }
 

@@ -27,6 +27,9 @@ const LARGE_PER_1000: u64 = 10;
 /// How many of 1,000 worlds have sandboxes.
 const SANDBOXES_PER_1000: u64 = 150;
 
+/// How many of 1,000 worlds have fees and limits.
+const BILLING_PER_1000: u64 = 250;
+
 /// The one tenant.
 pub const TENANT: &str = "blue";
 
@@ -88,6 +91,11 @@ pub fn devices_per_node() -> u16 {
 /// Whether the nodes of this world can sandbox, and its operators switch the tenant between trusted and sandboxed.
 pub(crate) fn has_sandboxes() -> bool {
     runtime::stream("sandboxes", &[]).chance(SANDBOXES_PER_1000)
+}
+
+/// Whether the operators of this world set fees and limits.
+pub(crate) fn has_billing() -> bool {
+    runtime::stream("billing", &[]).chance(BILLING_PER_1000)
 }
 
 /// The cards of a node: those that the product simulates.

@@ -11,8 +11,8 @@ use holdfast_base::env::{Clock, Entropy};
 use crate::random::Stream;
 use crate::runtime::{self, Host};
 
-/// True wall-clock time when a simulation starts: a day in 2027, so that every stamp is plausible.
-const EPOCH_MS: u64 = 1_800_000_000_000;
+/// True wall-clock time when a simulation starts: 12 s before February 2027, so that a month is closed amid the faults.
+const EPOCH_MS: u64 = 1_801_440_000_000 - 12_000;
 
 /// One host's clocks; clones share them.
 #[derive(Debug, Clone)]

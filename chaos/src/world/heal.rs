@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use holdfast_consensus::leadership::Lead as _;
+use holdfast_proto::billing::account::Status;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
@@ -23,10 +24,10 @@ use holdfast_storage::machine::state::{Lease, Slot};
 use super::assembly::Live;
 use super::cluster::Cluster;
 use super::people;
-use crate::check::Observation;
+use crate::check::{Observation, books};
 use crate::report::{LEADER_CHANGES_MIN, LOSSY_CRASHES_MIN};
 use crate::runtime::{self, Host};
-use crate::workload::{client, setup};
+use crate::workload::{billing, client, setup};
 
 /// How long a run may make up for what it lacks.
 const MAKE_UP_SECS: u64 = 20;
@@ -101,6 +102,9 @@ pub(super) async fn give_back(cluster: &Cluster) {
         let (_, live) = leader(cluster).ok_or("nobody leads")?;
         let state = live.state();
         let open = state.live_leases().next().map(|lease| describe(cluster, lease));
+        if !owed(&state).is_empty() && open.is_none() {
+            return Err("the operator has not put everything back".to_owned());
+        }
         let mut nodes = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
         let idle = nodes.find(|node| !node.takes_work());
         let sick = state.devices.values().find(|slot| is_sick(slot));
@@ -205,12 +209,15 @@ fn owed(state: &State) -> Vec<Command> {
     let goes_on = state.live_leases().filter(|lease| lease.end_reason().is_none());
     let release = goes_on.map(|lease| Command::ReleaseLease { lease: lease.id() });
     let tenant = setup::name(setup::TENANT);
+    let account = state.books.account(&tenant);
+    let held = account.is_limited() || account.status != Status::Active;
+    let reopen = held.then(billing::reopen).into_iter().flatten();
     let bound = state.tenants.get(&tenant).filter(|tenant| tenant.quota != setup::QUOTA);
     let quota = bound.map(|_| Command::SetTenant {
         tenant,
         quota: setup::QUOTA,
     });
-    open.chain(release).chain(quota).collect()
+    open.chain(release).chain(quota).chain(reopen).collect()
 }
 
 fn repaired(state: &State) -> impl Iterator<Item = Command> {
@@ -252,6 +259,11 @@ pub(super) async fn converge(cluster: &Cluster) {
     if demand(cluster, "does not converge", stands).await
         && demand(cluster, "does not have every event on every replica", whole).await
     {
+        for live in cluster.members().filter_map(super::cluster::Machine::live) {
+            if let Err(wrong) = books::audit(&live.state()) {
+                cluster.judge.violate("books", wrong);
+            }
+        }
         // Subscribers read on to the end.
         runtime::sleep(Duration::from_secs(3)).await;
     }

@@ -87,6 +87,8 @@ struct Run {
     still_ms: Option<u64>,
     /// When it leaves because of SIGTERM.
     leaves_ms: Option<u64>,
+    /// How long it ignores SIGTERM: all but the last second of its grace period.
+    lingers_ms: u64,
     save_ms: Option<u64>,
     silent_until_ms: Option<u64>,
     code: Option<i32>,
@@ -355,7 +357,7 @@ impl Supervisors {
                 run.still_ms = None;
                 self.go(key, run, at_ms);
             }
-            Some(Act::Terminate) => run.leaves_ms = Some(at_ms + draws.between(0, LEAVE_MS_MAX)),
+            Some(Act::Terminate) => run.leaves_ms = Some(at_ms + run.lingers_ms + draws.between(0, LEAVE_MS_MAX)),
             Some(Act::Freeze) | None => {}
         }
     }
@@ -423,6 +425,7 @@ impl Processes for Supervisors {
                 since_ms: None,
                 still_ms: None,
                 leaves_ms: None,
+                lingers_ms: spec.grace_ms.saturating_sub(1_000),
                 save_ms: None,
                 silent_until_ms: None,
                 code: None,

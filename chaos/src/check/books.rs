@@ -1,0 +1,125 @@
+//! Invariant 7 in the ledger: postings sum to zero, and no time is billed twice or left out.
+//!
+//! [`super::ledger`] proves each line of a bill from the events. This reads the stored journal back, segments included, and
+//! compares it with those lines.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::billing::ledger::{Book, Kind, Record};
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+
+/// Checks the books of a replica.
+pub(crate) fn audit(state: &State) -> Result<(), String> {
+    let (books, mut records) = (&state.books, Vec::new());
+    let first = books
+        .statements()
+        .map(|(month, ..)| month)
+        .chain(books.first_month())
+        .min();
+    for month in first
+        .zip(books.month())
+        .into_iter()
+        .flat_map(|(first, last)| first.0..=last.0)
+    {
+        books
+            .records(Month(month), |record| records.push(record))
+            .map_err(|error| error.to_string())?;
+    }
+    check(
+        &records,
+        books
+            .balances()
+            .map(|(book, _, micros)| (book.clone(), micros))
+            .collect(),
+    )
+}
+
+fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), String> {
+    let sum: i128 = balances.values().sum();
+    if sum != 0 {
+        return Err(format!("the postings sum to {sum}"));
+    }
+    let mut leases: BTreeMap<LeaseId, (Timestamp, i128)> = BTreeMap::new();
+    let (mut references, mut ended) = (BTreeSet::new(), BTreeSet::new());
+    for record in records {
+        match (record, record.lease()) {
+            (Record::Entry(entry), lease) => {
+                for (book, micros) in entry.postings() {
+                    *balances.entry(book).or_default() -= micros;
+                }
+                if !entry.reference.is_empty() && !references.insert(&entry.reference) {
+                    return Err(format!("{} is recorded twice", entry.reference));
+                }
+                if let (Kind::Gpu | Kind::Grace | Kind::Minimum, Some(lease)) = (entry.kind, lease) {
+                    let (until, posted) = leases.entry(lease).or_default();
+                    if entry.from < *until && entry.quantity > 0 {
+                        return Err(format!("{lease} is billed twice from {} to {until}", entry.from));
+                    }
+                    (*until, *posted) = (entry.until, *posted + i128::from(entry.amount_micros));
+                }
+            }
+            (Record::Lease(month), Some(lease)) if let Some(bill) = &month.bill => {
+                leases.entry(lease).or_default().1 -= bill
+                    .lines
+                    .iter()
+                    .map(|line| i128::from(line.amount_micros))
+                    .sum::<i128>();
+                ended.insert(lease);
+            }
+            _ => {}
+        }
+    }
+    if let Some((lease, (_, off))) = leases
+        .iter()
+        .find(|(lease, (_, off))| *off != 0 && ended.contains(lease))
+    {
+        return Err(format!("the entries of {lease} differ from its bill by {off}"));
+    }
+    match balances.iter().find(|(_, rest)| **rest != 0) {
+        Some((book, rest)) => Err(format!("{rest} of {book:?} are in no entry")),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::billing::ledger::{Entry, Item, Subject};
+
+    use super::*;
+    use crate::workload::setup;
+
+    fn outcome(intervals: &[(u64, u64)], revenue: i128) -> Result<(), String> {
+        let tenant = setup::name("blue");
+        let item = Item {
+            subject: Subject::Lease(LeaseId::from_index(9)),
+            ..Item::account(tenant.clone(), "USD".to_owned())
+        };
+        let entry = |&(from, until): &(u64, u64)| {
+            Record::Entry(Entry {
+                from: Timestamp(from),
+                quantity: until - from,
+                ..Entry::new(item.clone(), Month(0), Kind::Gpu, Timestamp(until), 0, 5)
+            })
+        };
+        let balances = [(Book::Tenant(tenant), 10), (Book::Revenue(Kind::Gpu), -revenue)];
+        check(&intervals.iter().map(entry).collect::<Vec<_>>(), balances.into())
+    }
+
+    #[test]
+    fn unbalanced_missing_and_double_entries_are_caught() {
+        assert_eq!(outcome(&[(0, 5), (5, 9)], 10), Ok(()));
+        for (intervals, revenue, wrong) in [
+            (&[(0, 5), (5, 9)][..], 9, "sum to 1"),
+            (&[(0, 5), (4, 9)], 10, "billed twice"),
+            (&[(0, 5)], 10, "in no entry"),
+        ] {
+            assert!(
+                outcome(intervals, revenue).is_err_and(|text| text.contains(wrong)),
+                "{wrong}"
+            );
+        }
+    }
+}
