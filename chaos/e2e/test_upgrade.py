@@ -179,12 +179,12 @@ def test_rolling_upgrade(cluster, webhook):
         assert cluster.ok("logs", lease) == "started\nfinished\n"
         assert_readable(cluster, lease, "started\nfinished\n")
 
-    # The old CLI reads a lease that uses new fields, and misses only the event type that it cannot decode.
+    # The old CLI reads a lease that uses new fields, and misses only the event types that it cannot decode.
     gang = cluster.lease("echo rank $NODE_RANK", "--nodes", 2, gpus="2xh100", binary=NEW)
     assert cluster.reaches(gang, "ended")["exit_code"] == 0
     assert_readable(cluster, gang, "rank 0")
     hidden = set(event_ids(cluster)) - set(event_ids(cluster, binary=OLD))
-    assert hidden == set(event_ids(cluster, "--type", "fields-set"))
+    assert hidden == set(event_ids(cluster, "--type", "fields-set,bills-imported"))
 
     # The checkpoint from before the upgrade is restored, and then committed in the new format.
     cluster.ok("migrate", saved, binary=NEW)
