@@ -123,7 +123,7 @@ def test_checkpoints_outlive_the_lease_until_deleted_or_expired(cluster):
     token = cluster.token("tenant", "--tenant", "stranger")
     for method, path in [("GET", ""), ("GET", "/archive"), ("DELETE", "")]:
         assert cluster.http(method, f"/v1/leases/{first}/checkpoints{path}", token=token)[0] == 404
-    assert json.loads(cluster.http("GET", "/v1/transfers", token=token)[1]) == {"transfers": []}
+    assert json.loads(cluster.http("GET", "/v1/transfers", token=token)[1]) == {"transfers": [], "total": 0}
     assert cluster.run("true", "--tenant", "stranger", "--resume-from", first).returncode == 65
 
     second = cluster.lease(f"{CD} cat model.pt; {IDLE}", "--resume-from", "first", "--keep-checkpoints", "1s")
