@@ -66,11 +66,3 @@ impl Action {
 }
 
 archive_as_json!(Action, json_archive::exact);
-
-impl From<Action> for crate::command::Command {
-    fn from(action: Action) -> Self {
-        Self::Billing {
-            action: Box::new(action),
-        }
-    }
-}

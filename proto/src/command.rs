@@ -9,6 +9,7 @@
 pub mod extended;
 mod table;
 
+use crate::billing::Action;
 use crate::checkpoint::CheckpointChange;
 use crate::command::extended::Extended;
 use crate::condition::Condition;
@@ -485,8 +486,15 @@ pub enum Command {
     /// Tag 74. Changes the tariff, an account or the ledger.
     Billing {
         /// The change.
-        action: Box<crate::billing::Action>,
+        action: Box<Action>,
     },
+}
+
+impl From<Action> for Command {
+    fn from(action: Action) -> Self {
+        let action = Box::new(action);
+        Self::Billing { action }
+    }
 }
 
 /// The first entry of a cluster.

@@ -47,11 +47,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::GradeDevice { .. }
         | Command::SetTime { .. }
         | Command::Annotate { .. } => Allowed::Operator,
-        Command::Set { setting } => match &**setting {
-            Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
-            Setting::Image { .. } => Allowed::Operator,
-            Setting::Progress { .. } => Allowed::LeaseOwner,
-        },
+        Command::Set { setting } => of_setting(setting),
         Command::Billing { action } if action.is_of_leader() => Allowed::Voter,
         Command::Billing { .. } => Allowed::Operator,
         Command::CreateLease(create) => Allowed::TenantOf(&create.tenant),
@@ -104,6 +100,14 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         // Only the leader can know that every replica has the rules; a person's word for it could stop all others.
         | Command::RaiseMachineLevel { .. }
         | Command::ReportClockSuspect { .. } => Allowed::Voter,
+    }
+}
+
+fn of_setting(setting: &Setting) -> Allowed<'_> {
+    match setting {
+        Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
+        Setting::Image { .. } => Allowed::Operator,
+        Setting::Progress { .. } => Allowed::LeaseOwner,
     }
 }
 

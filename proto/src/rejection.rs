@@ -10,6 +10,7 @@
 
 mod codes;
 
+use crate::billing::account::Cause;
 use crate::id::{
     Attempt, Cursor, Epoch, Era, Generation, Incarnation, LeaseId, Name, NodeId, ReservationId, TenantId, TokenId,
 };
@@ -502,7 +503,7 @@ pub enum Rejection {
         /// The tenant.
         tenant: TenantId,
         /// Why.
-        cause: crate::billing::account::Cause,
+        cause: Cause,
     },
 }
 

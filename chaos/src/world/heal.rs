@@ -102,8 +102,8 @@ pub(super) async fn give_back(cluster: &Cluster) {
         let (_, live) = leader(cluster).ok_or("nobody leads")?;
         let state = live.state();
         let open = state.live_leases().next().map(|lease| describe(cluster, lease));
-        if !owed(&state).is_empty() && open.is_none() {
-            return Err("the operator has not put everything back".to_owned());
+        if is_held(&state) {
+            return Err("the tenant's account is still limited".to_owned());
         }
         let mut nodes = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
         let idle = nodes.find(|node| !node.takes_work());
@@ -199,6 +199,11 @@ fn describe(cluster: &Cluster, lease: &Lease) -> String {
     text
 }
 
+fn is_held(state: &State) -> bool {
+    let account = state.books.account(&setup::name(setup::TENANT));
+    account.is_limited() || account.status != Status::Active
+}
+
 fn owed(state: &State) -> Vec<Command> {
     let cordoned = state.nodes.values().filter(|node| node.cordoned.is_some());
     let open = cordoned.map(|node| Command::CordonNode {
@@ -209,9 +214,7 @@ fn owed(state: &State) -> Vec<Command> {
     let goes_on = state.live_leases().filter(|lease| lease.end_reason().is_none());
     let release = goes_on.map(|lease| Command::ReleaseLease { lease: lease.id() });
     let tenant = setup::name(setup::TENANT);
-    let account = state.books.account(&tenant);
-    let held = account.is_limited() || account.status != Status::Active;
-    let reopen = held.then(billing::reopen).into_iter().flatten();
+    let reopen = is_held(state).then(billing::reopen).into_iter().flatten();
     let bound = state.tenants.get(&tenant).filter(|tenant| tenant.quota != setup::QUOTA);
     let quota = bound.map(|_| Command::SetTenant {
         tenant,

@@ -114,6 +114,10 @@ stored! {
         pub rounded_micros: i64,
         /// The refunds among the lines, as a negative amount.
         pub refunds_micros: i64,
+        /// The tax, once the month is closed.
+        pub tax_micros: i64,
+        /// Payments less payouts.
+        pub paid_micros: i64,
         /// Everything posted to the tenant, with rounding, tax and payments.
         pub posted_micros: i64,
     }
@@ -286,8 +290,11 @@ impl Books {
                 add(&mut totals.lines_micros, amount);
                 add(&mut totals.rounded_micros, entry.rounded_micros);
             }
-            if entry.kind == Kind::Refund {
-                add(&mut totals.refunds_micros, amount);
+            match entry.kind {
+                Kind::Refund => add(&mut totals.refunds_micros, amount),
+                Kind::Tax => add(&mut totals.tax_micros, amount),
+                Kind::Payment | Kind::Payout => add(&mut totals.paid_micros, amount.saturating_neg()),
+                _ => {}
             }
         });
         if let Some(project) = &entry.item.project

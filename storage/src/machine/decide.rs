@@ -44,7 +44,7 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
 }
 
 fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<(), Rejection> {
-    let (who, (_, fields)) = (&envelope.principal, envelope.command.split());
+    let (who, project, (_, fields)) = (&envelope.principal, envelope.project.as_ref(), envelope.command.split());
     match command {
         Command::Extended(_) => unreachable!("nested extended commands do not decode"),
         Command::InitCluster(_)
@@ -79,15 +79,13 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         | Command::SetTenant { .. }
         | Command::SetLimits { .. }
         | Command::SetTariff(_) => tenant::decide(draft, command, fields),
-        Command::CreateLease(create) => lease::create(draft, envelope.project.as_ref(), create),
-        Command::CreateLeaseWith(create) => lease::create_with(draft, envelope.project.as_ref(), create),
+        Command::CreateLease(create) => lease::create(draft, project, create),
+        Command::CreateLeaseWith(create) => lease::create_with(draft, project, create),
         Command::ReserveDevices(_)
         | Command::ReserveDevicesWith(_)
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
-        | Command::EndReservation { .. } => {
-            reservation::decide(draft, who, envelope.project.as_ref(), command, fields.months)
-        }
+        | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields.months),
         Command::Billing { action } => billing::decide(draft, action),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),

@@ -1,5 +1,7 @@
 //! Decides billing commands, and what the passing of time brings: month ends, price changes and exhausted limits.
 
+use std::collections::BTreeSet;
+
 use holdfast_proto::billing::Action;
 use holdfast_proto::billing::ledger::{Entry, Import, Item, Kind};
 use holdfast_proto::billing::money::tax;
@@ -62,7 +64,7 @@ fn close_months(draft: &mut Draft) {
         let started = state.live_leases().filter(|lease| lease.expires.is_some());
         let credits: Vec<Entry> = started.filter_map(|lease| state.sla_credit(lease, end)).collect();
         post(draft, credits);
-        post(draft, closing_entries(draft, month));
+        post(draft, closing_entries(draft, month, true));
         // Leases are not billed while nothing is written, so only these can have charges in the months between.
         let accrues = !(draft.state().reservations.is_empty() && draft.state().books.stores.is_empty());
         let next = if accrues && closed < MONTHS_MAX {
@@ -75,13 +77,13 @@ fn close_months(draft: &mut Draft) {
 }
 
 /// Returns the rounding and the tax of each invoice, after which a tenant owes exactly its total.
-fn closing_entries(draft: &Draft, month: Month) -> Vec<Entry> {
+fn closing_entries(draft: &Draft, month: Month, taxed: bool) -> Vec<Entry> {
     let state = draft.state();
     let mut entries = Vec::new();
     for (_, tenant, currency, totals) in state.books.statements().filter(|(of, ..)| *of == month) {
         let rounding = totals.rounded_micros.saturating_sub(totals.lines_micros);
         let tax = tax(totals.rounded_micros, state.current_policy().tax_of(tenant), currency);
-        for (kind, micros) in [(Kind::Rounding, rounding), (Kind::Tax, tax)] {
+        for (kind, micros) in [(Kind::Rounding, rounding), (Kind::Tax, if taxed { tax } else { 0 })] {
             let item = Item::account(tenant.clone(), currency.to_owned());
             entries.extend((micros != 0).then(|| Entry {
                 from: month.start(),
@@ -103,5 +105,15 @@ fn import(draft: &mut Draft, batch: &Import) -> Result<(), Rejection> {
         ));
     }
     draft.emit(Event::BillsImported(Box::new(batch.clone())));
+    let books = &draft.state().books;
+    if !books.is_importing() {
+        let past = books
+            .statements()
+            .map(|(month, ..)| month)
+            .filter(|month| Some(*month) < books.first_month());
+        for month in past.collect::<BTreeSet<_>>() {
+            post(draft, closing_entries(draft, month, false));
+        }
+    }
     Ok(())
 }

@@ -146,7 +146,7 @@ pub(super) fn audit(state: &State) -> Result<(), String> {
             *leases.entry(lease).or_default() += entry.amount_micros;
         }
         let is_invoiced = !matches!(entry.kind, Kind::Payment | Kind::Payout);
-        if is_invoiced && Some(entry.month) < state.books.month() && Some(entry.month) >= state.books.first_month() {
+        if is_invoiced && state.books.is_closed(entry.month) {
             *months.entry((entry.month, entry.item.tenant)).or_insert(0) += entry.amount_micros;
         }
     }

@@ -226,6 +226,20 @@ fn an_outage_across_a_month_end_is_split_and_billed_to_neither_month() {
 }
 
 #[test]
+fn a_month_from_before_the_ledger_is_rounded_and_not_taxed() {
+    let mut desk = desk(100, 12);
+    let lease = desk.start("devices=1", "n1:0");
+    desk.0.now_ms += 1_234;
+    desk.exit(lease, "code:0");
+    desk.wait(200);
+    desk.say("raise-machine-level level=13");
+    desk.say("set-policy policy={'tax_ppm':500000}");
+    desk.say("import");
+    let totals = desk.state().books.statements().next().unwrap().3;
+    assert_eq!((totals.lines_micros, totals.posted_micros), (12_340, 10_000));
+}
+
+#[test]
 fn an_outage_that_outlasts_a_lease_does_not_cancel_its_bill() {
     let mut desk = desk(90_000, 13);
     let (silent, frozen) = (
