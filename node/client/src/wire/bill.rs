@@ -1,5 +1,7 @@
 //! The bill of a lease.
 
+use holdfast_proto::billing::ledger::{Entry, Kind};
+use holdfast_proto::billing::month::Month;
 use holdfast_proto::id::{Cursor, LeaseId, Name};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -62,4 +64,63 @@ pub struct OpenStretch {
     pub so_far_micros: u64,
     /// Position of the event that opened it.
     pub opened_at: Cursor,
+}
+
+/// A [`Bill`] with the lease's other ledger entries.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FullBill {
+    /// Its GPU time.
+    #[serde(flatten)]
+    pub bill: Bill,
+    /// Storage, transfer, credits and refunds, in log order. `total_micros` does not include them.
+    #[serde(default)]
+    pub other_entries: Vec<BillEntry>,
+    /// Their sum.
+    #[serde(default)]
+    pub other_micros: i64,
+}
+
+/// A ledger entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BillEntry {
+    /// What it is for.
+    pub kind: Kind,
+    /// The invoice that it is on.
+    pub month: Month,
+    /// Start of the period that it covers.
+    pub from_ms: u64,
+    /// End of that period.
+    pub until_ms: u64,
+    /// Milliseconds billed; byte-months for storage; bytes for transfer; otherwise 0.
+    pub quantity: u64,
+    /// The price of an hour of all its GPUs, of a GB-month or of a GB; otherwise 0.
+    pub unit_micros: u64,
+    /// The exact amount; negative for a credit.
+    pub amount_micros: i64,
+    /// Position of the event that started the metered interval.
+    pub opened_at: Option<Cursor>,
+    /// Position of the event that posted it; unset while it accrues, and for some entries from before the ledger.
+    pub posted_at: Option<Cursor>,
+    /// The operator's reference for a correction.
+    pub reference: String,
+    /// The operator's note.
+    pub note: String,
+}
+
+impl From<&Entry> for BillEntry {
+    fn from(entry: &Entry) -> Self {
+        Self {
+            kind: entry.kind,
+            month: entry.month,
+            from_ms: entry.from.0,
+            until_ms: entry.until.0,
+            quantity: entry.quantity,
+            unit_micros: entry.unit_micros,
+            amount_micros: entry.amount_micros,
+            opened_at: entry.opened_at,
+            posted_at: entry.posted_at,
+            reference: entry.reference.clone(),
+            note: entry.note.clone(),
+        }
+    }
 }

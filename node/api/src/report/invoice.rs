@@ -1,0 +1,216 @@
+//! Builds an invoice from a month's entries.
+
+pub(super) mod focus;
+pub(super) mod html;
+pub(super) mod journal;
+pub(super) mod text;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::http::StatusCode;
+use holdfast_client::wire::report::{Invoice, InvoiceLine, InvoicePayment};
+use holdfast_proto::billing::ledger::{Entry, InvoiceHead, Kind, Record, Subject};
+use holdfast_proto::billing::money::tax;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::id::TenantId;
+
+use super::InvoiceRequest;
+use super::ledger::{Ledger, Scope, sum};
+use crate::problem::Failure;
+
+/// Everything that an invoice depends on.
+pub(super) struct Source {
+    head: InvoiceHead,
+    currency: String,
+    other_currencies: Vec<String>,
+    /// In the order of their posting.
+    pub(super) entries: Vec<Entry>,
+    opening_balance_micros: i64,
+    /// Set for a draft.
+    as_of_ms: Option<u64>,
+    /// The month is open, so its rounding and tax are not posted.
+    is_open: bool,
+    is_rebuilt: bool,
+}
+
+impl Source {
+    /// Blocks on the disk.
+    pub(super) fn read(ledger: &Ledger<'_>, request: &InvoiceRequest) -> Result<Self, Failure> {
+        let (tenant, month, books) = (&request.tenant, ledger.begun(request.period)?, &ledger.state.books);
+        let scope = Scope {
+            tenant: Some(tenant.clone()),
+            project: None,
+        };
+        let (mut entries, mut head) = (Vec::new(), unclosed_head(ledger, tenant, month));
+        ledger.visit(month, &scope, |record| match record {
+            Record::Entry(entry) => entries.push(entry),
+            Record::Invoice(closed) => head = closed,
+            Record::Lease(_) => {}
+        })?;
+        let used: BTreeSet<&str> = entries.iter().map(|entry| entry.item.currency.as_str()).collect();
+        let earlier = books.statements().filter(|(of, own, ..)| *of < month && *own == tenant);
+        let earlier: Vec<(&str, i64)> = earlier
+            .map(|(_, _, currency, totals)| (currency, totals.posted_micros))
+            .collect();
+        // The tariff can change, so only the open month may depend on it.
+        let current = (month == ledger.month).then(|| ledger.state.currency(ledger.state.cluster.tariff));
+        let by_preference = (current.filter(|current| used.contains(current)).into_iter())
+            .chain(used.iter().copied())
+            .chain(current)
+            .chain(earlier.iter().rev().map(|(currency, _)| *currency));
+        let currency = choose(by_preference, request, month)?;
+        let others = used.into_iter().filter(|other| *other != currency);
+        let other_currencies = others.map(str::to_owned).collect();
+        entries.retain(|entry| entry.item.currency == currency);
+        let posted = earlier.iter().filter(|(of, _)| *of == currency);
+        Ok(Self {
+            head,
+            other_currencies,
+            entries,
+            opening_balance_micros: sum(posted.map(|(_, micros)| *micros)).saturating_neg(),
+            currency,
+            as_of_ms: (!books.is_closed(month)).then_some(ledger.now.0),
+            is_open: month == ledger.month,
+            is_rebuilt: Some(month) < books.first_month(),
+        })
+    }
+
+    pub(super) fn invoice(&self, explain: bool) -> Invoice {
+        let (head, currency) = (self.head.clone(), self.currency.clone());
+        let lines = lines(&self.entries, explain);
+        let of = |kind: Kind| self.entries.iter().filter(move |entry| entry.kind == kind);
+        let total_micros = sum(lines.iter().map(|line| line.amount_micros));
+        let subtotal_micros = sum(lines.iter().map(|line| line.rounded_micros));
+        let tax_micros = match self.is_open {
+            true => tax(subtotal_micros, head.tax_ppm, &currency),
+            false => sum(of(Kind::Tax).map(|entry| entry.amount_micros)),
+        };
+        let gross_micros = subtotal_micros.saturating_add(tax_micros);
+        let is_payment = |entry: &&Entry| matches!(entry.kind, Kind::Payment | Kind::Payout);
+        let payments: Vec<_> = self.entries.iter().filter(is_payment).map(payment).collect();
+        let paid = sum(payments.iter().map(|payment| payment.amount_micros));
+        let charged = if self.is_rebuilt { total_micros } else { gross_micros };
+        let number = format!("{}-{}-{currency}", head.month, head.tenant);
+        Invoice {
+            number: number.trim_end_matches('-').to_owned(),
+            tenant: head.tenant,
+            month: head.month,
+            currency,
+            other_currencies: self.other_currencies.clone(),
+            is_final: self.as_of_ms.is_none(),
+            is_rebuilt: self.is_rebuilt,
+            as_of_ms: self.as_of_ms,
+            seller: head.seller,
+            buyer: head.buyer,
+            lines,
+            total_micros,
+            subtotal_micros,
+            tax_name: head.tax_name,
+            tax_ppm: head.tax_ppm,
+            tax_micros,
+            gross_micros,
+            opening_balance_micros: self.opening_balance_micros,
+            payments,
+            closing_balance_micros: sum([self.opening_balance_micros, paid, charged.saturating_neg()]),
+        }
+    }
+}
+
+/// Returns the head of a month that recorded none: today's settings for the open month, and nothing for any other.
+fn unclosed_head(ledger: &Ledger<'_>, tenant: &TenantId, month: Month) -> InvoiceHead {
+    let (policy, is_open) = (ledger.state.current_policy(), month == ledger.month);
+    let setting = |text: &str| if is_open { text.to_owned() } else { String::new() };
+    InvoiceHead {
+        tenant: tenant.clone(),
+        month,
+        seller: setting(&policy.seller),
+        buyer: setting(&ledger.state.books.account(tenant).address),
+        tax_name: setting(&policy.tax_name),
+        tax_ppm: if is_open { policy.tax_of(tenant) } else { 0 },
+    }
+}
+
+/// Returns the requested currency if it is among the known ones, or else the first of them.
+fn choose<'a>(
+    mut known: impl Iterator<Item = &'a str> + Clone,
+    request: &InvoiceRequest,
+    month: Month,
+) -> Result<String, Failure> {
+    let Some(asked) = &request.currency else {
+        return Ok(known.next().unwrap_or_default().to_owned());
+    };
+    if known.clone().any(|currency| currency == asked) {
+        return Ok(asked.clone());
+    }
+    let mut detail = format!("tenant {} has no invoice in {asked} for {month}", request.tenant);
+    let others = Vec::from_iter(known.collect::<BTreeSet<_>>());
+    if !others.is_empty() {
+        detail += &format!("; use {}", others.join(" or "));
+    }
+    Err(Failure::new(StatusCode::NOT_FOUND, "invoice-unknown", detail))
+}
+
+fn payment(entry: &Entry) -> InvoicePayment {
+    InvoicePayment {
+        at_ms: entry.until.0,
+        amount_micros: entry.amount_micros.saturating_neg(),
+        reference: entry.reference.clone(),
+        note: entry.note.clone(),
+        posted_at: entry.posted_at,
+    }
+}
+
+fn lines(entries: &[Entry], explain: bool) -> Vec<InvoiceLine> {
+    let mut groups: BTreeMap<_, Vec<&Entry>> = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| entry.kind.is_line()) {
+        // Each correction has a reference and a note of its own.
+        let key = (entry.item.subject, entry.kind, entry.unit_micros, &entry.reference);
+        groups.entry(key).or_default().push(entry);
+    }
+    groups.values().map(|entries| line(entries, explain)).collect()
+}
+
+/// Adds up the entries of one line; there is at least one.
+fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
+    let (first, item, all) = (entries[0], &entries[0].item, || entries.iter().copied());
+    let models: BTreeSet<_> = all().flat_map(|entry| &entry.item.models).collect();
+    InvoiceLine {
+        kind: first.kind,
+        lease: item.lease(),
+        reservation: match item.subject {
+            Subject::Reservation(reservation) => Some(reservation),
+            _ => None,
+        },
+        label: item.label.clone(),
+        project: item.project.clone(),
+        plan: item.plan,
+        models: models.into_iter().cloned().collect(),
+        gpu_milli: all().map(|entry| entry.item.gpu_milli).fold(0, u32::max),
+        discount_ppm: item.discount_ppm,
+        from_ms: all().map(|entry| entry.from.0).fold(u64::MAX, u64::min),
+        until_ms: all().map(|entry| entry.until.0).fold(0, u64::max),
+        quantity: all().map(|entry| entry.quantity).fold(0, u64::saturating_add),
+        unit_micros: first.unit_micros,
+        amount_micros: sum(all().map(|entry| entry.amount_micros)),
+        rounded_micros: sum(all().map(|entry| entry.rounded_micros)),
+        reference: first.reference.clone(),
+        note: first.note.clone(),
+        entries: all().filter(|_| explain).map(Into::into).collect(),
+        events_command: explain.then(|| events_command(first)),
+    }
+}
+
+/// Returns the command that prints the events of a line, from those of its first entry on.
+fn events_command(first: &Entry) -> String {
+    let filter = match first.item.lease() {
+        Some(lease) => format!("--lease {lease}"),
+        None => format!("--tenant {} --topic billing", first.item.tenant),
+    };
+    match first.opened_at.or(first.posted_at) {
+        Some(at) => format!("holdfast events {filter} --after {}", at.index.saturating_sub(1)),
+        None => format!("holdfast events {filter}"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,57 @@
+//! An invoice's ledger entries as an hledger journal.
+//!
+//! It has no opening balance, so the journals of several tenants and months can be concatenated.
+
+use std::collections::BTreeSet;
+
+use holdfast_base::text::plain;
+use holdfast_client::wire::report::Invoice;
+use holdfast_proto::billing::ledger::{Book, Entry, Subject};
+
+use super::text::heading;
+use crate::report::words::{self, annotated, day, decimal, title};
+
+/// Names contain no spaces, colons or semicolons, so they are valid parts of an account name.
+fn account(book: &Book) -> String {
+    match book {
+        Book::Tenant(tenant) => format!("assets:receivable:{tenant}"),
+        Book::Revenue(kind) => format!("revenue:{}", words::key(*kind)),
+        Book::Tax => "liabilities:tax".to_owned(),
+        Book::Cash => "assets:cash".to_owned(),
+    }
+}
+
+pub(in crate::report) fn journal(invoice: &Invoice, entries: &[Entry]) -> String {
+    let (month, currency) = (invoice.month, &invoice.currency);
+    let mut text = format!("; {} {}\n", heading(invoice), invoice.number);
+    if !entries.is_empty() {
+        text += &format!("\ncommodity 1000.000000 {currency}\n");
+    }
+    let books: BTreeSet<Book> = entries.iter().flat_map(Entry::postings).map(|(book, _)| book).collect();
+    text.extend(books.iter().map(|book| format!("account {}\n", account(book))));
+    // What is posted at the month's end belongs to its last day.
+    let date = |entry: &Entry| entry.until.0.clamp(month.start().0, month.end().0 - 1);
+    let mut entries: Vec<&Entry> = entries.iter().collect();
+    entries.sort_by_key(|entry| date(entry));
+    for entry in entries {
+        let subject = match entry.item.subject {
+            Subject::Lease(lease) => format!("{lease} "),
+            Subject::Reservation(reservation) => format!("{reservation} "),
+            Subject::Account => String::new(),
+        };
+        // A semicolon would start a comment, in which text can become tags.
+        let what = plain(&annotated(title(entry.kind), &entry.reference, &entry.note)).replace(';', ",");
+        let mark = if invoice.is_final || entry.posted_at.is_some() {
+            '*'
+        } else {
+            '!'
+        };
+        text += &format!("\n{} {mark} {} | {subject}{what}", day(date(entry)), invoice.tenant);
+        text.extend(entry.posted_at.map(|at| format!("  ; event:{at}")));
+        for (book, micros) in entry.postings() {
+            text += &format!("\n    {}  {} {currency}", account(&book), decimal(micros, 6, 6));
+        }
+        text.push('\n');
+    }
+    text
+}

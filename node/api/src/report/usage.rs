@@ -1,0 +1,144 @@
+//! GPU time and cost, grouped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use holdfast_client::wire::report::{UsageReport, UsageRow};
+use holdfast_proto::billing::ledger::{Entry, Kind, Record, Subject};
+use holdfast_proto::billing::money::scale;
+use holdfast_proto::billing::month::Month;
+
+use super::ledger::{Ledger, Scope};
+use super::sheet;
+use super::sheet::Column::{self, Number, Text};
+use super::words::{self, amount, hours, optional};
+use crate::problem::Failure;
+
+/// A grouping: its name, and an entry's value.
+pub(super) type Grouping = (&'static str, fn(&Entry) -> String);
+
+const GROUPINGS: [Grouping; 6] = [
+    ("month", |entry| entry.month.to_string()),
+    ("tenant", |entry| entry.item.tenant.to_string()),
+    ("project", |entry| optional(entry.item.project.as_ref())),
+    ("model", |entry| words::models(&entry.item.models)),
+    ("plan", |entry| words::plan(entry.item.plan).to_owned()),
+    ("lease", |entry| match entry.item.subject {
+        Subject::Lease(lease) => lease.to_string(),
+        Subject::Reservation(reservation) => reservation.to_string(),
+        Subject::Account => String::new(),
+    }),
+];
+
+/// Returns the names of all groupings with a separator between them.
+pub(crate) fn grouping_names(separator: &str) -> String {
+    GROUPINGS.map(|(name, _)| name).join(separator)
+}
+
+/// Parses comma-separated groupings; a repeated one counts once.
+pub(super) fn groupings(text: &str) -> Result<Vec<Grouping>, Failure> {
+    let mut chosen: Vec<Grouping> = Vec::new();
+    for word in text.split(',') {
+        let grouping = GROUPINGS.into_iter().find(|(name, _)| *name == word).ok_or_else(|| {
+            let names = grouping_names(", ");
+            Failure::bad_request(format!("invalid query parameter `by`: expected one or more of {names}"))
+        })?;
+        if chosen.iter().all(|(name, _)| *name != word) {
+            chosen.push(grouping);
+        }
+    }
+    Ok(chosen)
+}
+
+fn add(row: &mut UsageRow, other: &UsageRow) {
+    row.gpu_ms = row.gpu_ms.saturating_add(other.gpu_ms);
+    row.reserved_gpu_ms = row.reserved_gpu_ms.saturating_add(other.reserved_gpu_ms);
+    row.amount_micros = row.amount_micros.saturating_add(other.amount_micros);
+    row.rounded_micros = row.rounded_micros.saturating_add(other.rounded_micros);
+}
+
+fn usage_of(entry: &Entry) -> UsageRow {
+    let gpu_ms = |counts: bool| u64::from(counts) * scale(entry.quantity, entry.item.gpu_milli.into(), 1_000);
+    UsageRow {
+        gpu_ms: gpu_ms(matches!(entry.kind, Kind::Gpu | Kind::Grace)),
+        reserved_gpu_ms: gpu_ms(entry.kind == Kind::Reservation),
+        amount_micros: entry.amount_micros,
+        rounded_micros: entry.rounded_micros,
+        ..UsageRow::default()
+    }
+}
+
+/// Blocks on the disk.
+pub(super) fn report(
+    ledger: &Ledger<'_>,
+    scope: &Scope,
+    months: RangeInclusive<Month>,
+    by: &[Grouping],
+) -> Result<UsageReport, Failure> {
+    let books = &ledger.state.books;
+    let billed = books.statements().map(|(month, ..)| month).chain([ledger.month]);
+    let mut groups: BTreeMap<(Vec<String>, String), UsageRow> = BTreeMap::new();
+    for month in billed.filter(|month| months.contains(month)).collect::<BTreeSet<_>>() {
+        ledger.visit(month, scope, |record| {
+            if let Record::Entry(entry) = record
+                && entry.kind.is_line()
+            {
+                let (values, usage) = (by.iter().map(|(_, value)| value(&entry)).collect(), usage_of(&entry));
+                add(groups.entry((values, entry.item.currency)).or_default(), &usage);
+            }
+        })?;
+    }
+    let rows = groups.into_iter().map(|((values, currency), row)| UsageRow {
+        group: by.iter().map(|(name, _)| (*name).to_owned()).zip(values).collect(),
+        currency,
+        ..row
+    });
+    Ok(UsageReport {
+        month: *months.start(),
+        through: *months.end(),
+        is_final: books.is_closed(*months.end()),
+        rows: rows.collect(),
+    })
+}
+
+fn columns(by: &[Grouping], figures: [&'static str; 3]) -> Vec<Column<'static>> {
+    let groups = by.iter().map(|(name, _)| Text(name));
+    groups.chain([Text("currency")]).chain(figures.map(Number)).collect()
+}
+
+fn cells(row: &UsageRow, by: &[Grouping], missing: &str) -> Vec<String> {
+    let value = |name: &str| row.group.get(name).filter(|value| !value.is_empty());
+    let groups = by
+        .iter()
+        .map(|(name, _)| value(name).map_or(missing, String::as_str).to_owned());
+    let (currency, cost) = (row.currency.clone(), amount(row.rounded_micros, &row.currency));
+    groups
+        .chain([currency, hours(row.gpu_ms), hours(row.reserved_gpu_ms), cost])
+        .collect()
+}
+
+pub(super) fn csv(report: &UsageReport, by: &[Grouping]) -> String {
+    let columns = columns(by, ["gpu_hours", "reserved_gpu_hours", "cost"]);
+    sheet::csv(&columns, report.rows.iter().map(|row| cells(row, by, "")))
+}
+
+/// The rows, and a total per currency where there are several.
+pub(super) fn table(report: &UsageReport, by: &[Grouping]) -> String {
+    let mut totals: BTreeMap<&str, UsageRow> = BTreeMap::new();
+    for row in &report.rows {
+        let total = totals.entry(&row.currency).or_default();
+        total.currency.clone_from(&row.currency);
+        add(total, row);
+    }
+    let is_split = totals.len() < report.rows.len();
+    let totals = totals.values().filter(|_| is_split).map(|total| {
+        let mut cells = cells(total, by, "");
+        "Total".clone_into(&mut cells[0]);
+        cells
+    });
+    let rows = report.rows.iter().map(|row| cells(row, by, "-")).chain(totals);
+    let through = optional((report.through > report.month).then(|| format!(" to {}", report.through)));
+    let so_far = if report.is_final { "" } else { " so far" };
+    let table = sheet::table(&columns(by, ["GPU hours", "Reserved GPU hours", "Cost"]), rows);
+    format!("Usage in {}{through}{so_far}, before tax\n\n{table}", report.month)
+}

@@ -1,0 +1,267 @@
+//! Invoices, usage and availability reports.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use holdfast_proto::billing::ledger::Kind;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::{Cursor, LeaseId, Name, ProjectId, ReservationId, TenantId};
+use holdfast_proto::lease::Plan;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::bill::BillEntry;
+
+/// A month as a request names it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub enum Period {
+    /// The open month, by the cluster's clock.
+    #[default]
+    Current,
+    /// The month before it.
+    Last,
+    /// A calendar month in UTC.
+    Month(Month),
+}
+
+impl Period {
+    /// The text that [`FromStr`] accepts.
+    pub const PATTERN: &str = "^(current|last|[2-9][0-9]{3}-(0?[1-9]|1[0-2]))$";
+}
+
+impl FromStr for Period {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let plausible = text.len() <= 7 && text.find('-') == Some(4) && text >= "2000";
+        match (text, text.parse()) {
+            ("current", _) => Ok(Self::Current),
+            ("last", _) => Ok(Self::Last),
+            (_, Ok(month)) if plausible => Ok(Self::Month(month)),
+            _ => Err("expected a month such as 2027-01, `current` or `last`"),
+        }
+    }
+}
+
+impl TryFrom<String> for Period {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for Period {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Current => out.write_str("current"),
+            Self::Last => out.write_str("last"),
+            Self::Month(month) => month.fmt(out),
+        }
+    }
+}
+
+/// A tenant's invoice for one month and currency.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Invoice {
+    /// Unique in the cluster, such as `2027-01-blue-USD`.
+    pub number: String,
+    /// Who pays.
+    pub tenant: TenantId,
+    /// The billing period.
+    pub month: Month,
+    /// ISO 4217 code; empty in a closed month before the tenant's first charge or payment.
+    pub currency: String,
+    /// The currencies of the tenant's other invoices for this month.
+    pub other_currencies: Vec<String>,
+    /// The month is closed, and this invoice no longer changes.
+    pub is_final: bool,
+    /// The month precedes the ledger. It has no tax, and the balance carries `total_micros`.
+    pub is_rebuilt: bool,
+    /// The cluster's time up to which a draft is counted.
+    pub as_of_ms: Option<u64>,
+    /// The operator's name and address.
+    pub seller: String,
+    /// The tenant's name and address.
+    pub buyer: String,
+    /// One per subject, kind and rate, and one per correction.
+    pub lines: Vec<InvoiceLine>,
+    /// The exact sum of the lines, before rounding and tax.
+    pub total_micros: i64,
+    /// The sum of the rounded lines.
+    pub subtotal_micros: i64,
+    /// What the tax is called.
+    pub tax_name: String,
+    /// Its rate, in parts per million.
+    pub tax_ppm: u32,
+    /// The tax on the subtotal.
+    pub tax_micros: i64,
+    /// The subtotal and its tax.
+    pub gross_micros: i64,
+    /// The balance when the month began; negative when the tenant owes money.
+    pub opening_balance_micros: i64,
+    /// The month's payments and payouts.
+    pub payments: Vec<InvoicePayment>,
+    /// The balance after this invoice and its payments.
+    pub closing_balance_micros: i64,
+}
+
+/// One line of an invoice.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoiceLine {
+    /// What it is for.
+    pub kind: Kind,
+    /// The lease, if it is about one.
+    pub lease: Option<LeaseId>,
+    /// The reservation, if it is about one.
+    pub reservation: Option<ReservationId>,
+    /// The name of either.
+    pub label: Option<Name>,
+    /// The project.
+    pub project: Option<ProjectId>,
+    /// The plan.
+    pub plan: Option<Plan>,
+    /// The GPU models.
+    #[schema(value_type = Vec<String>)]
+    pub models: Vec<ModelName>,
+    /// The most GPUs held at once, in thousandths.
+    pub gpu_milli: u32,
+    /// The tenant's discount, which GPU rates already include.
+    pub discount_ppm: u32,
+    /// Start of its first entry.
+    pub from_ms: u64,
+    /// End of its last entry.
+    pub until_ms: u64,
+    /// Milliseconds billed; byte-months for storage; bytes for transfer; otherwise 0.
+    pub quantity: u64,
+    /// The price of an hour of all its GPUs, of a GB-month or of a GB; otherwise 0.
+    pub unit_micros: u64,
+    /// The exact amount; negative for a credit.
+    pub amount_micros: i64,
+    /// The amount as printed.
+    pub rounded_micros: i64,
+    /// The operator's reference for a correction.
+    pub reference: String,
+    /// The operator's note.
+    pub note: String,
+    /// With `explain`: the ledger entries behind it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub entries: Vec<BillEntry>,
+    /// With `explain`: the command that prints their events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub events_command: Option<String>,
+}
+
+/// Money received from a tenant or paid back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoicePayment {
+    /// When it was recorded.
+    pub at_ms: u64,
+    /// What it added to the balance; negative for a payout.
+    pub amount_micros: i64,
+    /// The operator's reference.
+    pub reference: String,
+    /// The operator's note.
+    pub note: String,
+    /// Position of its event.
+    pub posted_at: Option<Cursor>,
+}
+
+/// Monthly totals, by month, tenant and currency.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoiceList {
+    /// The totals.
+    pub invoices: Vec<InvoiceTotals>,
+}
+
+/// The totals of one invoice. They outlast the retention of its lines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoiceTotals {
+    /// The billing period.
+    pub month: Month,
+    /// Who pays.
+    pub tenant: TenantId,
+    /// ISO 4217 code.
+    pub currency: String,
+    /// The month is closed.
+    pub is_final: bool,
+    /// The exact sum of the lines, before rounding and tax.
+    pub total_micros: i64,
+    /// The sum of the rounded lines.
+    pub subtotal_micros: i64,
+    /// The balance after this invoice, its tax and its payments; negative when the tenant owes money.
+    pub closing_balance_micros: i64,
+}
+
+/// GPU time and cost over some months.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UsageReport {
+    /// The first month.
+    pub month: Month,
+    /// The last month.
+    pub through: Month,
+    /// All of them are closed.
+    pub is_final: bool,
+    /// One per group and currency.
+    pub rows: Vec<UsageRow>,
+}
+
+/// The usage of one group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UsageRow {
+    /// The value of each grouping; empty where it does not apply.
+    pub group: BTreeMap<String, String>,
+    /// ISO 4217 code.
+    pub currency: String,
+    /// GPU-milliseconds that leases ran, inside reservations too.
+    pub gpu_ms: u64,
+    /// GPU-milliseconds that were reserved, used or not.
+    pub reserved_gpu_ms: u64,
+    /// The exact cost before tax, net of credits and refunds.
+    pub amount_micros: i64,
+    /// The same as invoices round it.
+    pub rounded_micros: i64,
+}
+
+/// Availability per lease and month.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SlaReport {
+    /// The objective, in parts per million.
+    pub objective_ppm: u32,
+    /// The availability of all rows together, weighted by time; unset if none was measured.
+    pub availability_ppm: Option<u32>,
+    /// Lowest availability first.
+    pub leases: Vec<SlaRow>,
+}
+
+/// A lease's availability in one month.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SlaRow {
+    /// The lease.
+    pub lease: LeaseId,
+    /// Its name.
+    pub label: Option<Name>,
+    /// Its tenant.
+    pub tenant: TenantId,
+    /// The month.
+    pub month: Month,
+    /// The lease or the month has ended.
+    pub is_final: bool,
+    /// The time measured: the part of the month between its first start and its end.
+    pub covered_ms: u64,
+    /// How much of that it lost to faults of the platform.
+    pub down_ms: u64,
+    /// The number of outages.
+    pub outages: u32,
+    /// In parts per million, rounded down; unset if it was not measured.
+    pub availability_ppm: Option<u32>,
+    /// ISO 4217 code.
+    pub currency: String,
+    /// The credit that has been posted.
+    pub credit_micros: i64,
+    /// The share of its fee that would be credited if it ended now, in parts per million.
+    pub pending_credit_ppm: u32,
+}
