@@ -18,11 +18,12 @@ use holdfast_storage::machine::state::State as Machine;
 
 use crate::Api;
 use crate::auth::Caller;
+use crate::backend::HistoryError;
 use crate::cluster::currency_of;
 use crate::problem::Failure;
 
-/// Most events read of one lease.
-const EVENTS_MAX: usize = 10_000;
+/// Events of one lease that are read at once.
+const PAGE_EVENTS: usize = 10_000;
 
 /// A lease that the state has forgotten.
 pub struct Archived {
@@ -33,10 +34,22 @@ pub struct Archived {
 
 /// Looks a lease up that the state does not have; `None` when there never was one, or when it is not the caller's to see.
 pub async fn find(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<Archived>, Failure> {
+    unless_expired(read(api, caller, lease).await)
+}
+
+/// Like [`find`], but expired events are an error.
+pub(crate) async fn read(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<Archived>, HistoryError> {
     let ended = api.parts().committed.ended_lease(lease).await?;
     match ended.filter(|ended| caller.sees(&ended.tenant)) {
         Some(ended) => open(api, ended).await,
         None => Ok(None),
+    }
+}
+
+fn unless_expired(read: Result<Option<Archived>, HistoryError>) -> Result<Option<Archived>, Failure> {
+    match read {
+        Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. }) => Ok(None),
+        other => Ok(other?),
     }
 }
 
@@ -57,7 +70,7 @@ pub async fn list(
     let mut views = Vec::new();
     for ended in api.parts().committed.ended(only, kept, limit).await? {
         if caller.sees(&ended.tenant)
-            && let Some(archived) = open(api, ended).await?
+            && let Some(archived) = unless_expired(open(api, ended).await)?
         {
             views.push(archived.view(state));
         }
@@ -65,14 +78,28 @@ pub async fn list(
     Ok(views)
 }
 
-/// Reads the events of an ended lease; `None` when they are no longer kept.
-async fn open(api: &Api, ended: EndedLease) -> Result<Option<Archived>, Failure> {
-    let records = api
-        .parts()
-        .committed
-        .lease_events(ended.lease, Cursor::default(), EVENTS_MAX)
-        .await
-        .unwrap_or_default();
+/// Returns a lease's request, conditions and charges, however many other events lie between them.
+pub(crate) async fn events(api: &Api, lease: LeaseId) -> Result<Vec<Arc<EventRecord>>, HistoryError> {
+    let (mut found, mut after) = (Vec::new(), Cursor::default());
+    loop {
+        let page = api.parts().committed.lease_events(lease, after, PAGE_EVENTS).await?;
+        let more = page.get(PAGE_EVENTS - 1).map(|last| last.cursor);
+        found.extend(page.into_iter().filter(|record| {
+            matches!(
+                record.event,
+                Event::LeaseRequested(_) | Event::LeaseConditioned { .. } | Event::LeaseCharged(_)
+            )
+        }));
+        match more {
+            Some(last) => after = last,
+            None => return Ok(found),
+        }
+    }
+}
+
+/// Reads the events of an ended lease; `None` when its request is not among them.
+async fn open(api: &Api, ended: EndedLease) -> Result<Option<Archived>, HistoryError> {
+    let records = events(api, ended.lease).await?;
     let requested = records.iter().find_map(|record| match &record.event {
         Event::LeaseRequested(requested) => Some(LeaseRequested::clone(requested)),
         _ => None,
@@ -131,6 +158,10 @@ impl Archived {
     /// The version of the prices that it was requested under.
     pub fn tariff(&self) -> u32 {
         self.requested.tariff
+    }
+
+    pub(crate) fn tenant(&self) -> &TenantId {
+        &self.ended.tenant
     }
 
     fn share_milli(&self) -> Option<u16> {

@@ -1,27 +1,29 @@
 //! `/v1/leases/{lease}/bill`: what a lease has cost, line by line.
+//!
+//! Its lines come from the state while that has the lease, and then from the ledger. Events serve until the ledger is complete.
 
 use std::collections::BTreeMap;
 
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
-use holdfast_client::wire::bill::{Bill, OpenStretch};
+use holdfast_client::wire::bill::{Bill, BillEntry, FullBill, OpenStretch};
+use holdfast_proto::billing::ledger::{Entry, Kind, LeaseMonth, Record};
 use holdfast_proto::event::Event;
-use holdfast_proto::id::{Cursor, LeaseId};
+use holdfast_proto::id::{Cursor, LeaseId, TenantId};
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::state::Stretch;
+use holdfast_storage::machine::state::{Lease, Stretch};
 use serde::Deserialize;
 
 #[doc(hidden)]
 pub use crate::archive::charged_line;
 use crate::auth::Caller;
+use crate::backend::HistoryError;
 use crate::cluster::currency_of;
 use crate::problem::Failure;
-use crate::read::Reading;
+use crate::read::{Reading, off_runtime};
+use crate::report::{sum, unreadable};
 use crate::{Api, archive};
-
-/// Most events read to explain one bill.
-const EXPLAIN_EVENTS_MAX: usize = 10_000;
 
 /// How much of the bill to tell.
 #[derive(Debug, Default, Deserialize)]
@@ -35,7 +37,7 @@ pub struct BillQuery {
     params(("lease" = String, Path, description = "Lease ID"),
         ("explain" = Option<bool>, Query, description = "Include the event that charged each line"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
-    responses((status = 200, description = "The bill", body = Bill)))]
+    responses((status = 200, description = "The bill", body = FullBill)))]
 pub async fn bill(
     State(api): State<Api>,
     caller: Caller,
@@ -43,41 +45,93 @@ pub async fn bill(
     Path(id): Path<String>,
     Query(query): Query<BillQuery>,
 ) -> Result<Response, Failure> {
-    let state = &reading.state;
-    let lease = match caller.lease(state, &id) {
-        Ok(lease) => lease,
-        Err(unknown) => {
-            let archived = archive::find(&api, &caller, id.parse()?).await?.ok_or(unknown)?;
-            return Ok(reading.answer(&archived.bill(state)));
+    let (state, lease) = (&reading.state, id.parse()?);
+    let mut records = {
+        let state = state.clone();
+        off_runtime(move || state.books.records_of(lease).map_err(unreadable)).await?
+    };
+    records.retain(|record| caller.sees(record.tenant()));
+    let is_complete = state.books.month().is_some() && !state.books.is_importing();
+    let (mut bill, tenant) = match caller.lease(state, &id) {
+        Ok(lease) => (from_state(lease, &reading), lease.requested.tenant.clone()),
+        Err(unknown) if is_complete => from_ledger(lease, &records).ok_or(unknown)?,
+        Err(unknown) => match archive::read(&api, &caller, lease).await? {
+            Some(archived) => (archived.bill(state), archived.tenant().clone()),
+            None => from_ledger(lease, &records).ok_or(unknown)?,
+        },
+    };
+    let entries = records.into_iter().filter_map(|record| match record {
+        Record::Entry(entry) if entry.item.tenant == tenant => Some(entry),
+        _ => None,
+    });
+    let (time, mut other): (Vec<Entry>, Vec<Entry>) = entries.partition(is_time);
+    if query.explain || !state.leases.contains_key(&lease) {
+        let posted = |entry: &Entry| Some(((entry.opened_at?, entry.until), entry.posted_at?));
+        locate(&mut bill, &time.iter().filter_map(posted).collect());
+    }
+    // Lines from before the ledger have no position in it.
+    if query.explain && bill.lines.iter().any(|line| line.charged_at.is_none()) {
+        match charges(&api, lease).await {
+            Ok(charged) => locate(&mut bill, &charged),
+            Err(HistoryError::Compacted { .. } | HistoryError::Reset { .. }) if is_complete => {}
+            Err(error) => return Err(error.into()),
         }
-    };
-    let charged = match query.explain {
-        true => charges(&api, lease.id()).await?,
-        false => BTreeMap::new(),
-    };
-    let bill = Bill {
+    }
+    // Accruals cost a pass over all running leases.
+    let policy = state.policy(bill.tariff);
+    if policy.storage_micros_per_gb_month > 0 || policy.transfer_micros_per_gb > 0 {
+        let accruals = state.accruals(reading.now, &|other| *other == tenant).into_iter();
+        other.extend(accruals.filter(|entry| entry.item.lease() == Some(lease) && !is_time(entry)));
+    }
+    other.retain(|entry| entry.item.currency == bill.currency);
+    Ok(reading.answer(&FullBill {
+        bill,
+        other_entries: other.iter().map(BillEntry::from).collect(),
+        other_micros: sum(other.iter().map(|entry| entry.amount_micros)),
+    }))
+}
+
+/// Whether an entry is part of one of the bill's lines.
+fn is_time(entry: &Entry) -> bool {
+    matches!(entry.kind, Kind::Gpu | Kind::Grace | Kind::Minimum)
+}
+
+fn from_state(lease: &Lease, reading: &Reading) -> Bill {
+    let (state, is_final) = (&reading.state, lease.status.is_ended());
+    Bill {
         lease: lease.id(),
         currency: currency_of(state, lease.requested.tariff),
         tariff: lease.requested.tariff,
-        lines: lease
-            .meter
-            .lines
-            .iter()
-            .map(|line| charged_line(line, charged.get(&key(line)).copied()))
-            .collect(),
+        lines: lease.meter.lines.iter().map(|line| charged_line(line, None)).collect(),
         total_micros: lease.meter.charged_micros,
         open: lease.meter.open.as_ref().map(|stretch| {
             let bill = state.bill(lease, reading.now);
             running(stretch, bill.running.map_or(0, |line| line.amount_micros))
         }),
-        as_of_ms: if lease.status.is_ended() {
-            lease.since.0
-        } else {
-            reading.now.0
-        },
-        is_final: lease.status.is_ended(),
+        as_of_ms: if is_final { lease.since.0 } else { reading.now.0 },
+        is_final,
+    }
+}
+
+/// Returns an ended lease's bill and its tenant. An imported bill may span several records.
+fn from_ledger(lease: LeaseId, records: &[Record]) -> Option<(Bill, TenantId)> {
+    let parts = records.iter().filter_map(|record| match record {
+        Record::Lease(LeaseMonth { item, bill, .. }) => Some((item, bill.as_ref()?)),
+        _ => None,
+    });
+    let (item, first) = parts.clone().next()?;
+    let lines = parts.flat_map(|(_, part)| &part.lines);
+    let bill = Bill {
+        lease,
+        currency: item.currency.clone(),
+        tariff: first.tariff,
+        lines: lines.clone().map(|line| charged_line(line, None)).collect(),
+        total_micros: lines.map(|line| line.amount_micros).fold(0, u64::saturating_add),
+        open: None,
+        as_of_ms: first.at.0,
+        is_final: true,
     };
-    Ok(reading.answer(&bill))
+    Some((bill, item.tenant.clone()))
 }
 
 /// Tells the lines of one lease apart.
@@ -87,13 +141,16 @@ fn key(line: &ChargeLine) -> Key {
     (line.opened_at, line.until)
 }
 
+/// Gives the lines that lack one the position of the event that charged them.
+fn locate(bill: &mut Bill, charged: &BTreeMap<Key, Cursor>) {
+    for line in bill.lines.iter_mut().filter(|line| line.charged_at.is_none()) {
+        line.charged_at = charged.get(&(line.opened_at, Timestamp(line.until_ms))).copied();
+    }
+}
+
 /// The positions of the events that charged a lease's lines.
-async fn charges(api: &Api, lease: LeaseId) -> Result<BTreeMap<Key, Cursor>, Failure> {
-    let records = api
-        .parts()
-        .committed
-        .lease_events(lease, Cursor::default(), EXPLAIN_EVENTS_MAX)
-        .await?;
+async fn charges(api: &Api, lease: LeaseId) -> Result<BTreeMap<Key, Cursor>, HistoryError> {
+    let records = archive::events(api, lease).await?;
     let charged = records.iter().filter_map(|record| match &record.event {
         Event::LeaseCharged(line) => Some((key(line), record.cursor)),
         _ => None,

@@ -1,8 +1,10 @@
 //! `holdfast bill`: what a lease has cost, line by line.
 
 use clap::Args;
+use holdfast_api::report::words;
 use holdfast_client::Client;
-use holdfast_client::wire::bill::{Bill, BillLine};
+use holdfast_client::wire::bill::{Bill, BillEntry, BillLine, FullBill};
+use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
 use holdfast_proto::time::Span;
 
 use super::console::Console;
@@ -28,11 +30,47 @@ pub struct BillArgs {
 /// When the cluster cannot be asked, or says no.
 pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
-    let bill: Bill = client
+    let bill: FullBill = client
         .get(&format!("/v1/leases/{lease}/bill?explain={}", args.explain))
         .await?
         .body;
-    console.show(&bill, |console, bill| told(console, bill, args.explain))
+    console.show(&bill, |console, full| {
+        told(console, &full.bill, args.explain) + &other_entries(console, full, args.explain)
+    })
+}
+
+fn what(line: &BillLine) -> String {
+    match line.meter.as_str() {
+        GRACE_TIME => format!("grace period (epoch {})", line.epoch),
+        MINIMUM_TIME => "top-up to the minimum charge".to_owned(),
+        meter => format!("{meter} (epoch {})", line.epoch),
+    }
+}
+
+/// Lists storage, transfer, credits and refunds, and the total with them.
+fn other_entries(console: &Console<'_>, full: &FullBill, explain: bool) -> String {
+    if full.other_entries.is_empty() {
+        return String::new();
+    }
+    let (bill, currency) = (&full.bill, full.bill.currency.as_str());
+    let amount = format!("amount {currency}");
+    let mut head = vec!["other entries", "invoice", "quantity", "rate", &amount];
+    head.extend(explain.then_some("posted at"));
+    let row = |entry: &BillEntry| {
+        let what = words::annotated(words::title(entry.kind), &entry.reference, &entry.note);
+        let mut cells = vec![what, entry.month.to_string()];
+        cells.extend(words::metered(entry.kind, entry.quantity, entry.unit_micros, currency));
+        cells.push(words::amount(entry.amount_micros, currency));
+        cells.extend(explain.then(|| entry.posted_at.map(|at| at.to_string()).unwrap_or_default()));
+        cells
+    };
+    let running = bill.open.map_or(0, |open| open.so_far_micros);
+    let all = i128::from(bill.total_micros) + i128::from(running) + i128::from(full.other_micros);
+    let table = render::table(console.width, &head, full.other_entries.iter().map(row));
+    format!(
+        "\n{table}with other entries {} {currency}\n",
+        words::amount(all, currency)
+    )
 }
 
 fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
@@ -47,7 +85,7 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     let row = |line: &BillLine| {
         let span = line.until_ms.saturating_sub(line.from_ms);
         let mut cells = vec![
-            format!("{} (epoch {})", line.meter, line.epoch),
+            what(line),
             render::when(line.from_ms, &console.zone),
             Span(span).to_string(),
             Span(line.unpaid_ms).to_string(),
