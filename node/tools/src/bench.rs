@@ -9,6 +9,7 @@ mod events;
 mod failover;
 mod gangs;
 mod grants;
+mod invoice;
 mod lease;
 mod log;
 mod replica;
@@ -50,6 +51,8 @@ enum Bench {
     Replica(replica::ReplicaFlags),
     /// Measure checkpoint replication against rsync, over a lossy link, and in a failover.
     Transfer(transfer::TransferFlags),
+    /// Measure the time to invoice a month of leases, and the ledger's size.
+    Invoice(invoice::InvoiceFlags),
     #[command(hide = true)]
     LogClient(log::ClientFlags),
     #[command(hide = true)]
@@ -101,6 +104,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::Events(flags) => events::measure(&program, flags, json).await,
             Bench::Replica(flags) => replica::measure(&program, flags, json).await,
             Bench::Transfer(flags) => transfer::measure(&program, flags, json).await,
+            Bench::Invoice(flags) => invoice::measure(flags, json),
             Bench::LogClient(flags) => log::load(flags).await,
             Bench::EventClient(flags) => events::subscribe(flags).await,
             Bench::EventReader(flags) => catch_up::read(flags).await,
