@@ -38,6 +38,7 @@ pub mod queue;
 mod release;
 pub mod render;
 pub mod replay;
+mod report;
 pub mod reserve;
 pub mod resource;
 mod run;
@@ -233,6 +234,14 @@ pub enum Command {
     Webhook(webhook::WebhookCommand),
     /// Show a lease's charges.
     Bill(bill::BillArgs),
+    /// Print a tenant's invoice for a month.
+    Invoice(report::InvoiceArgs),
+    /// List monthly totals per tenant.
+    Invoices(report::InvoicesArgs),
+    /// Show GPU hours and cost by tenant, project, model, plan or lease.
+    Usage(report::UsageArgs),
+    /// Show the availability of leases, and SLA credits.
+    Sla(report::SlaArgs),
     /// Inspect and administer the cluster.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -354,6 +363,10 @@ fn reads(command: &Command) -> bool {
         | Command::Why(_)
         | Command::Events(_)
         | Command::Subscriptions
+        | Command::Invoice(_)
+        | Command::Invoices(_)
+        | Command::Usage(_)
+        | Command::Sla(_)
         | Command::Bill(_) => true,
         _ => false,
     }
@@ -441,6 +454,10 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Unsubscribe(args) => subscribe::unsubscribe(args, client, console).await?,
         Command::Webhook(command) => webhook::webhook(command, client, console).await?,
         Command::Bill(args) => bill::bill(args, client, console).await?,
+        Command::Invoice(args) => report::invoice(args, client, console).await?,
+        Command::Invoices(args) => report::invoices(args, client, console).await?,
+        Command::Usage(args) => report::usage(args, client, console).await?,
+        Command::Sla(args) => report::sla(args, client, console).await?,
         Command::Cluster(command) => cluster::cluster(command, client, console).await?,
         Command::Note(args) => cluster::note(args, client, console).await?,
         other => unreachable!("{other:?} is not a client command"),

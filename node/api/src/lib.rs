@@ -42,6 +42,8 @@ pub mod problem;
 pub mod queue;
 pub mod quote;
 pub mod read;
+#[doc(hidden)]
+pub mod report;
 pub mod reservation;
 pub mod route;
 pub mod schema;

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
+use holdfast_client::wire::report::Period;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, DeviceId, LeaseId, Name, NodeId, ReservationId, TokenId};
 use holdfast_proto::label::Label;
@@ -65,6 +66,14 @@ impl Kind {
                 Self::Checked(format!("^{place}(,{place})*$"))
             }
             ("/v1/events" | "/v1/subscriptions", "node") => Self::Node,
+            ("/v1/invoices/{month}", "format") => Self::OneOf(&["json", "table", "csv", "html", "focus", "hledger"]),
+            ("/v1/invoices" | "/v1/usage" | "/v1/sla", "format") => Self::OneOf(&["json", "table", "csv"]),
+            ("/v1/invoices/{month}", "currency") => Self::Checked("^[A-Z]{3}$".to_owned()),
+            ("/v1/invoices/{month}" | "/v1/invoices" | "/v1/usage" | "/v1/sla", "month") | ("/v1/usage", "through") => {
+                Self::Checked(Period::PATTERN.to_owned())
+            }
+            ("/v1/usage", "by") => Self::Checked(format!("^({0})(,({0}))*$", crate::report::grouping_names("|"))),
+            ("/v1/usage", "project") => Self::Name,
             (_, "tenant" | "owner" | "name" | "webhook" | "subscription") => Self::Name,
             (_, "lease") => Self::Lease,
             (_, "gpu") => Self::Device,

@@ -112,9 +112,9 @@ pub async fn fresh(api: &Api) -> Result<Reading, Failure> {
 }
 
 /// Runs a read that visits every lease or node on a thread where it delays no other request.
-pub(crate) async fn off_runtime(
-    read: impl FnOnce() -> Result<Response, Failure> + Send + 'static,
-) -> Result<Response, Failure> {
+pub(crate) async fn off_runtime<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
     let failed = |error| {
         Failure::new(
             StatusCode::INTERNAL_SERVER_ERROR,

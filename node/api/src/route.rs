@@ -25,6 +25,7 @@ use self::parameter::Parameters;
 use crate::auth::{Needs, require};
 use crate::list::table::List;
 use crate::problem::{self, Failure};
+use crate::report::endpoint as report;
 use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
@@ -54,7 +55,22 @@ impl Route {
 
 /// Every endpoint.
 pub fn table() -> Vec<Route> {
-    cluster_routes().into_iter().chain(job_routes()).collect()
+    cluster_routes()
+        .into_iter()
+        .chain(job_routes())
+        .chain(report_routes())
+        .collect()
+}
+
+/// Invoices, usage and availability.
+#[rustfmt::skip]
+fn report_routes() -> Vec<Route> {
+    vec![
+        route::<report::__path_invoices, _, _>(Needs::Reads, report::invoices),
+        route::<report::__path_invoice, _, _>(Needs::Reads, report::invoice),
+        route::<report::__path_usage, _, _>(Needs::Reads, report::usage),
+        route::<report::__path_sla, _, _>(Needs::Reads, report::sla),
+    ]
 }
 
 /// Access to workloads, uploads, secrets and images.

@@ -62,7 +62,9 @@ impl Clock for OsClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        read(ClockId::Realtime)
+        // Through libc, like TLS, so that both see the same clock under libfaketime.
+        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 }
 

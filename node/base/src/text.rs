@@ -1,4 +1,4 @@
-//! Decodes text files as editors and spreadsheets save them.
+//! Decodes text files as editors and spreadsheets save them, and makes text safe to display.
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. Invalid bytes become U+FFFD.
 pub fn decode(bytes: &[u8]) -> String {
@@ -31,4 +31,13 @@ pub fn without_bom(bytes: &[u8]) -> &[u8] {
 /// Turns CRLF and CR line ends into LF.
 pub fn with_lf(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// Replaces what could act on a screen: control characters, and those that turn or hide text.
+pub fn plain(text: &str) -> String {
+    let acts = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{2028}' | '\u{2029}')
+    };
+    text.chars().map(|c| if acts(c) { '\u{fffd}' } else { c }).collect()
 }

@@ -19,6 +19,7 @@ pub mod page;
 pub mod preview;
 pub mod problem;
 pub mod queue;
+pub mod report;
 pub mod reservation;
 pub mod state;
 pub mod subscription;

@@ -15,7 +15,10 @@ const GROUPS: [(&str, &str); 9] = [
         "Find and reserve capacity",
         "gpus plan queue reserve reservations unreserve",
     ),
-    ("Tenants and billing", "tenant token price bill"),
+    (
+        "Tenants and billing",
+        "tenant token price bill invoice invoices usage sla",
+    ),
     ("Set up a node", "doctor init join serve completions help"),
     ("Operate the cluster", "cluster nodes node cordon uncordon"),
     (

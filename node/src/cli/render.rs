@@ -3,21 +3,13 @@
 //! The one rule: text that came from elsewhere cannot move the cursor, change colours, hide other text or break a table.
 
 use comfy_table::{ContentArrangement, Table, presets};
+pub use holdfast_base::text::plain;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use unicode_width::UnicodeWidthStr;
 
 /// Longest cell; the rest is cut and marked. Room for any reason why a lease waits; a narrow screen breaks it into lines.
 const CELL_CHARS_MAX: usize = 200;
-
-/// Replaces what could act on a screen: control characters, and those that turn or hide text.
-pub fn plain(text: &str) -> String {
-    let acts = |c: char| {
-        c.is_control()
-            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{2028}' | '\u{2029}')
-    };
-    text.chars().map(|c| if acts(c) { '\u{fffd}' } else { c }).collect()
-}
 
 /// One cell of a table.
 pub fn cell(text: &str) -> String {

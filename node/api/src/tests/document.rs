@@ -128,6 +128,7 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
     let lease = if method == "delete" { ending } else { lease };
     let filled = path
         .replace("{lease}", &lease.to_string())
+        .replace("{month}", "current")
         .replace("{node}", "n1")
         .replace("{gpu}", "GPU-08080808-0808-0808-0808-080808080808")
         .replace("{token}", "tok-00000000000000ff")
