@@ -89,7 +89,6 @@ impl Source {
         let is_payment = |entry: &&Entry| matches!(entry.kind, Kind::Payment | Kind::Payout);
         let payments: Vec<_> = self.entries.iter().filter(is_payment).map(payment).collect();
         let paid = sum(payments.iter().map(|payment| payment.amount_micros));
-        let charged = if self.is_rebuilt { total_micros } else { gross_micros };
         let number = format!("{}-{}-{currency}", head.month, head.tenant);
         Invoice {
             number: number.trim_end_matches('-').to_owned(),
@@ -111,7 +110,7 @@ impl Source {
             gross_micros,
             opening_balance_micros: self.opening_balance_micros,
             payments,
-            closing_balance_micros: sum([self.opening_balance_micros, paid, charged.saturating_neg()]),
+            closing_balance_micros: sum([self.opening_balance_micros, paid, gross_micros.saturating_neg()]),
         }
     }
 }

@@ -411,5 +411,5 @@ async fn imported_records_make_one_bill_and_an_invoice_without_tax() {
     let past = rental.json("/v1/invoices/last?tenant=blue").await;
     assert!(past["is_final"] == true && past["is_rebuilt"] == true && past["gross_micros"] == 1_230_000);
     let next = rental.json("/v1/invoices/current?tenant=blue").await;
-    assert!(past["closing_balance_micros"] == -1_234_567 && next["opening_balance_micros"] == -1_234_567);
+    assert!(past["closing_balance_micros"] == -1_230_000 && next["opening_balance_micros"] == -1_230_000);
 }

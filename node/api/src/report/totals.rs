@@ -11,12 +11,14 @@ use super::ledger::{Ledger, Scope, sum};
 use super::sheet::Column::{self, Number, Text};
 use super::words::{amount, status};
 
-pub(super) const COLUMNS: [Column<'static>; 6] = [
+pub(super) const COLUMNS: [Column<'static>; 8] = [
     Text("month"),
     Text("tenant"),
     Text("status"),
     Text("currency"),
     Number("subtotal"),
+    Number("tax"),
+    Number("paid"),
     Number("closing_balance"),
 ];
 
@@ -36,10 +38,10 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
     }
     let (mut balances, mut invoices) = (BTreeMap::<_, i64>::new(), Vec::new());
     for ((month, tenant, currency), totals) in statements {
-        let (subtotal, mut posted) = (totals.rounded_micros, totals.posted_micros);
+        let (subtotal, mut posted, mut tax_micros) = (totals.rounded_micros, totals.posted_micros, totals.tax_micros);
         if month == ledger.month {
-            let tax = tax(subtotal, ledger.state.current_policy().tax_of(tenant), currency);
-            posted = sum([posted, subtotal.saturating_sub(totals.lines_micros), tax]);
+            tax_micros = tax(subtotal, ledger.state.current_policy().tax_of(tenant), currency);
+            posted = sum([posted, subtotal.saturating_sub(totals.lines_micros), tax_micros]);
         }
         let balance = balances.entry((tenant, currency)).or_default();
         *balance = balance.saturating_sub(posted);
@@ -50,6 +52,8 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
             is_final: books.is_closed(month),
             total_micros: totals.lines_micros,
             subtotal_micros: subtotal,
+            tax_micros,
+            paid_micros: totals.paid_micros,
             closing_balance_micros: *balance,
         }));
     }
@@ -63,6 +67,8 @@ pub(super) fn cells(totals: &InvoiceTotals) -> Vec<String> {
         status(totals.is_final),
         totals.currency.clone(),
         amount(totals.subtotal_micros, &totals.currency),
+        amount(totals.tax_micros, &totals.currency),
+        amount(totals.paid_micros, &totals.currency),
         amount(totals.closing_balance_micros, &totals.currency),
     ]
 }

@@ -192,6 +192,10 @@ pub struct InvoiceTotals {
     pub total_micros: i64,
     /// The sum of the rounded lines.
     pub subtotal_micros: i64,
+    /// The tax on the subtotal.
+    pub tax_micros: i64,
+    /// Payments less payouts.
+    pub paid_micros: i64,
     /// The balance after this invoice, its tax and its payments; negative when the tenant owes money.
     pub closing_balance_micros: i64,
 }

@@ -87,17 +87,13 @@ pub(super) fn account(invoice: &Invoice) -> Vec<(String, i64)> {
         let what = annotated(title(kind), &payment.reference, &payment.note);
         (format!("{} {what}", day(payment.at_ms)), payment.amount_micros)
     });
-    let charged = match invoice.is_rebuilt {
-        true => ("This invoice, before rounding", invoice.total_micros),
-        false => ("This invoice", invoice.gross_micros),
-    };
     let closing = match invoice.closing_balance_micros {
         ..0 => "Closing balance (owed)",
         _ => "Closing balance",
     };
     let mut rows = vec![("Opening balance".to_owned(), invoice.opening_balance_micros)];
     rows.extend(payments);
-    rows.push((charged.0.to_owned(), charged.1.saturating_neg()));
+    rows.push(("This invoice".to_owned(), invoice.gross_micros.saturating_neg()));
     rows.push((closing.to_owned(), invoice.closing_balance_micros));
     rows
 }
