@@ -16,6 +16,7 @@ pub mod server;
 pub mod thread;
 pub mod wire;
 
+mod contact;
 mod notes;
 mod phase;
 mod rules;

@@ -14,10 +14,12 @@ use holdfast_consensus::nodelease::thread::{Duty, Keeper, Leadership, Surroundin
 use holdfast_consensus::replica::Replica;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::node::{BootProof, NodeAddress};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version;
 use holdfast_storage::source::ReadState;
 use holdfast_storage::types::Types;
 use openraft::AsyncRuntime;
@@ -127,6 +129,17 @@ pub async fn tell_leaders<S: Surroundings, RT: AsyncRuntime>(keeper: Weak<Keeper
     }
 }
 
+/// Returns the `last_heard` of [`DutyTask::run_with`]. It yields nothing until the cluster version has that field.
+pub fn last_heard<S: Surroundings, RT: AsyncRuntime>(
+    keeper: Weak<Keeper<S, RT>>,
+    state: ReadState,
+) -> impl Fn(NodeId) -> Option<Timestamp> + Send + Sync {
+    move |node| {
+        let keeper = keeper.upgrade().filter(|_| state().cluster.level >= version::BILLING)?;
+        keeper.last_heard(node)
+    }
+}
+
 /// Proposes what the node lease asks for.
 pub struct DutyTask {
     /// This node.
@@ -147,7 +160,16 @@ pub struct DutyTask {
 
 impl DutyTask {
     /// Runs until the node lease ends. One registration or return is in flight at a time; verdicts are not awaited.
-    pub async fn run<RT: AsyncRuntime>(self, mut duties: mpsc::UnboundedReceiver<Duty>) {
+    pub async fn run<RT: AsyncRuntime>(self, duties: mpsc::UnboundedReceiver<Duty>) {
+        self.run_with::<RT>(duties, |_| None).await;
+    }
+
+    /// Like [`Self::run`], and records when an unreachable node was last heard, from which its leases' downtime counts.
+    pub async fn run_with<RT: AsyncRuntime>(
+        self,
+        mut duties: mpsc::UnboundedReceiver<Duty>,
+        last_heard: impl Fn(NodeId) -> Option<Timestamp>,
+    ) {
         let busy = Arc::new(OneAtATime::default());
         while let Some(duty) = duties.recv().await {
             match duty {
@@ -163,7 +185,7 @@ impl DutyTask {
                     },
                 ),
                 Duty::Superseded => (self.superseded)(),
-                Duty::Verdict(verdict) => self.verdict::<RT>(verdict),
+                Duty::Verdict(verdict) => self.verdict::<RT>(verdict, &last_heard),
             }
         }
     }
@@ -192,10 +214,14 @@ impl DutyTask {
         }));
     }
 
-    fn verdict<RT: AsyncRuntime>(&self, verdict: Verdict) {
+    fn verdict<RT: AsyncRuntime>(&self, verdict: Verdict, last_heard: impl Fn(NodeId) -> Option<Timestamp>) {
         let commands: Vec<Command> = match verdict {
             Verdict::Unreachable(nodes) => {
-                let mark = |(node, generation)| Command::MarkNodeUnreachable { node, generation };
+                let mark = |(node, generation)| {
+                    let mut fields = Fields::default();
+                    fields.last_heard = last_heard(node);
+                    Command::MarkNodeUnreachable { node, generation }.with_fields(fields)
+                };
                 nodes.into_iter().map(mark).collect()
             }
             Verdict::Lost(nodes) => nodes

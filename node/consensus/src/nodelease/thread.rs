@@ -24,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::client::{Applied, Asker, AskerSetup, Permit};
+use super::contact::Contacts;
 use super::server::{Answerer, ClusterView, Now, Verdict};
 use super::wire::{Message, Renew, Reply, decode, encode};
 use super::{Rules, Timing, client, server};
@@ -177,6 +178,7 @@ enum Input {
 struct Core {
     asker: Asker,
     answerer: Answerer,
+    contacts: Contacts,
     pending: BTreeMap<NodeId, VecDeque<(Nonce, oneshot::Sender<Bytes>)>>,
 }
 
@@ -209,6 +211,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         let core = Core {
             asker: Asker::with_rules(setup.timing, rules, setup.asker, leadership.voters),
             answerer: Answerer::with_rules(setup.timing, rules),
+            contacts: Contacts::default(),
             pending: BTreeMap::new(),
         };
         let keeper = Arc::new(Self {
@@ -273,6 +276,16 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         self.lock().asker.quiet(asked_ms, for_ms);
     }
 
+    /// Returns the cluster time at which a node last asked this replica for a renewal or, if that is later, at which another
+    /// leader last renewed this node.
+    pub fn last_heard(&self, node: NodeId) -> Option<Timestamp> {
+        let heard_ms = self.lock().contacts.last_ms(node)?;
+        let now = self.now();
+        Some(Timestamp(
+            now.stamp.0.saturating_sub(now.boot_ms.saturating_sub(heard_ms)),
+        ))
+    }
+
     /// Reports whether this leader may propose `ReturnNode` with that nonce: it gave the nonce itself, in its present term.
     pub fn admits_return(&self, node: NodeId, generation: Generation, nonce: Nonce) -> bool {
         self.lock().answerer.admits_return(node, generation, nonce)
@@ -313,6 +326,10 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         let mut core = self.lock();
         match input {
             Input::Question { from, renew, answer } => {
+                // A node that sends but cannot receive has frozen its workloads.
+                if renew.in_force {
+                    core.contacts.requested(from, now.boot_ms);
+                }
                 let pending = core.pending.entry(from).or_default();
                 if pending.len() == PENDING_MAX {
                     pending.pop_front();
@@ -322,6 +339,9 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
                 self.answerer_outputs(&mut core, outputs);
             }
             Input::Reply { from, reply } => {
+                if from != self.node && matches!(reply, Reply::Renewed(_)) {
+                    core.contacts.renewed_elsewhere(now.boot_ms);
+                }
                 let outputs = core.asker.reply(now.boot_ms, from, &reply);
                 drop(core);
                 self.ask(outputs);
