@@ -13,6 +13,7 @@ use holdfast_proto::placement::master_port;
 
 use crate::assignment::{Duty, Part, RunKey, Work};
 use crate::cgroup::spec::GroupLimits;
+use crate::notice;
 use crate::supervisor::spec::{DeadlinePolicy, Spec};
 
 /// Where checkpoints of an attempt are saved, below its folder. A path of its own for each attempt: what a late
@@ -115,6 +116,7 @@ impl Outfit {
             ("HOLDFAST_LOCAL_DEVICES", work.allocation.devices.len().to_string()),
             ("HOLDFAST_DEVICES", devices),
             ("HOLDFAST_GRACE_MS", work.requested.terms.grace.0.to_string()),
+            (notice::VARIABLE, notice::path(folder).display().to_string()),
             (
                 "HOLDFAST_CHECKPOINT_DIR",
                 folder.join(CHECKPOINTS_DIR).display().to_string(),

@@ -19,6 +19,8 @@ pub mod isolation;
 pub mod journal;
 pub mod launch;
 pub mod launch_config;
+#[doc(hidden)]
+pub mod notice;
 pub mod processes;
 pub mod procfs;
 pub mod supervised;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::record;
 use super::spec::Spec;
+use crate::notice;
 
 /// File name of the [`Setup`].
 pub const SETUP_FILE: &str = "setup.json";
@@ -93,6 +94,11 @@ impl Setup {
             setup.overrides.clone(),
         ];
         spec.env = layers.into_iter().flatten().collect();
+        if setup.container.is_some()
+            && let Some(path) = spec.env.get_mut(notice::VARIABLE)
+        {
+            notice::CONTAINER_PATH.clone_into(path);
+        }
         if setup.container.is_some()
             && let Some(visible) = spec.env.get_mut("CUDA_VISIBLE_DEVICES")
             && visible.split(',').all(|index| index.parse::<u32>().is_ok())
