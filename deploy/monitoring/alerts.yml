@@ -51,6 +51,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: 'Subscription {{ $labels.subscription }} is far behind and has acknowledged nothing for an hour.'}
+      - alert: HoldfastTenantOutOfFunds
+        expr: max by (tenant) (holdfast_tenant_limit_exhausted{limit="funds"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: 'Tenant {{ $labels.tenant }} has no funds left and cannot run workloads. See `holdfast balance`.'}
       - alert: HoldfastBackupFailing
         expr: increase(holdfast_backup_failures_total[1h]) > 0
         labels: {severity: warning}

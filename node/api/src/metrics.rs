@@ -3,6 +3,7 @@
 //! Owns the series of the interface and of the state that this replica has applied; devices and the rest come from
 //! [`crate::backend::MetricSource`]s. The one rule: a series is documented where it is written, and no label holds a secret or a free text.
 
+mod accounts;
 pub(crate) mod histograms;
 
 use std::collections::BTreeMap;
@@ -19,8 +20,8 @@ use holdfast_proto::rejection::status_name;
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_storage::machine::state::State as Machine;
 
-use crate::Api;
 use crate::subscription::behind;
+use crate::{Api, account, read};
 
 /// Counts of answers by method, path and status.
 #[derive(Debug, Default)]
@@ -102,7 +103,11 @@ pub async fn metrics(State(api): State<Api>) -> Response {
         "1 if this node is the leader, otherwise 0.",
         u64::from(leadership.leader == Some(parts.node)),
     );
-    write_state(&mut out, &parts.committed.state());
+    let reading = read::stale(&api);
+    write_state(&mut out, &reading.state);
+    // There are none below the cluster version that has billing.
+    let accounts = account::views(&reading.state, reading.now, &|_| true).unwrap_or_default();
+    accounts::write(&mut out, &accounts);
     let mut out = out.into_text();
     api.histograms.write(&mut out);
     for source in &parts.metrics {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Path, State};
 use axum::response::Response;
+use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::token::{LimitsOrder, ModelLimitView, TenantList, TenantOrder, TenantView};
 use holdfast_proto::command::Command;
@@ -88,8 +89,12 @@ pub async fn limit(
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Tenants", body = TenantList)))]
 pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
-    let tenants = views(&reading.state, &caller);
-    Ok(reading.answer(&TenantList { tenants }))
+    let with_status = |tenant: TenantView| TenantWithStatus {
+        status: reading.state.books.account(&tenant.tenant).status,
+        tenant,
+    };
+    let tenants = views(&reading.state, &caller).into_iter().map(with_status).collect();
+    Ok(reading.answer(&TenantStatusList { tenants }))
 }
 
 /// How many devices the leases of each tenant have now.

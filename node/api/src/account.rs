@@ -1,0 +1,241 @@
+//! Tenants' accounts: balances, credit limits, budgets, status and billing address.
+//!
+//! Only operators change an account. Every token that sees a tenant's leases and events also reads its account.
+
+pub(crate) mod notice;
+#[cfg(test)]
+mod tests;
+pub(crate) mod transaction;
+
+use std::collections::BTreeMap;
+
+use axum::extract::{FromRequestParts, Path, Query};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use holdfast_client::wire::account::{
+    AccountList, AccountView, AddressOrder, BudgetOrder, CreditLimitOrder, SpendLimitKind, SpendLimitView, StatusOrder,
+};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::problem::code;
+use holdfast_proto::billing::Action;
+use holdfast_proto::billing::account::{AccountChange, Budget, Level, Scope};
+use holdfast_proto::billing::ledger::Book;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::id::{ProjectId, RequestId, TenantId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::version;
+use holdfast_storage::machine::billing::funds::Gauge;
+use holdfast_storage::machine::state::State as Machine;
+use serde::Deserialize;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::command::issue;
+use crate::problem::Failure;
+use crate::read::{Reading, off_runtime};
+
+/// Lists accounts. A token that is bound to a tenant sees only that tenant's.
+#[utoipa::path(get, path = "/v1/accounts", tag = "accounts",
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Accounts", body = AccountList)))]
+pub(crate) async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
+    off_runtime(move || {
+        let accounts = views(&reading.state, reading.now, &|tenant| caller.sees(tenant))?;
+        Ok(reading.answer(&AccountList { accounts }))
+    })
+    .await
+}
+
+/// Shows a tenant's balance, spend and limits.
+#[utoipa::path(get, path = "/v1/tenants/{tenant}/account", tag = "accounts",
+    params(("tenant" = String, Path, description = "Tenant name"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "The account", body = AccountView)))]
+pub(crate) async fn show(caller: Caller, reading: Reading, Path(tenant): Path<TenantId>) -> Result<Response, Failure> {
+    off_runtime(move || {
+        let chosen = |other: &TenantId| *other == tenant && caller.sees(other);
+        match views(&reading.state, reading.now, &chosen)?.first() {
+            Some(account) => Ok(reading.answer(account)),
+            None => Err(Failure::refused(Rejection::TenantUnknown { tenant }, None)),
+        }
+    })
+    .await
+}
+
+/// Suspends, closes or reactivates a tenant. Closing revokes its tokens and deletes its checkpoints and outputs.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/status", tag = "accounts", request_body = StatusOrder,
+    params(("tenant" = String, Path, description = "Tenant name")),
+    responses((status = 200, description = "Status set", body = Applied)))]
+pub(crate) async fn set_status(target: Target, Posted(order): Posted<StatusOrder>) -> Result<Response, Failure> {
+    target.change(AccountChange::Status(order.status)).await
+}
+
+/// Sets how far a tenant's balance may go below zero before its workloads stop.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/credit-limit", tag = "accounts", request_body = CreditLimitOrder,
+    params(("tenant" = String, Path, description = "Tenant name")),
+    responses((status = 200, description = "Credit limit set", body = Applied)))]
+pub(crate) async fn set_limit(target: Target, Posted(order): Posted<CreditLimitOrder>) -> Result<Response, Failure> {
+    let limit = Some(order.amount_micros);
+    target.change(AccountChange::CreditLimit(limit)).await
+}
+
+/// Removes a tenant's credit limit, so that its balance stops no workload.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/credit-limit", tag = "accounts",
+    params(("tenant" = String, Path, description = "Tenant name")),
+    responses((status = 200, description = "Credit limit removed", body = Applied)))]
+pub(crate) async fn remove_limit(target: Target) -> Result<Response, Failure> {
+    target.change(AccountChange::CreditLimit(None)).await
+}
+
+/// Whose budget. A misspelled parameter must not select the whole tenant's.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BudgetQuery {
+    project: Option<ProjectId>,
+}
+
+/// Sets the monthly budget of a tenant or of one of its projects.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "accounts", request_body = BudgetOrder,
+    params(("tenant" = String, Path, description = "Tenant name"),
+        ("project" = Option<String>, Query, description = "Project name; the whole tenant when absent")),
+    responses((status = 200, description = "Budget set", body = Applied)))]
+pub(crate) async fn set_budget(
+    target: Target,
+    Query(BudgetQuery { project }): Query<BudgetQuery>,
+    Posted(order): Posted<BudgetOrder>,
+) -> Result<Response, Failure> {
+    let budget = Some(Budget {
+        micros: order.amount_micros,
+        stop: order.stop,
+    });
+    target.change(AccountChange::Budget { project, budget }).await
+}
+
+/// Removes the monthly budget of a tenant or of one of its projects.
+#[utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "accounts",
+    params(("tenant" = String, Path, description = "Tenant name"),
+        ("project" = Option<String>, Query, description = "Project name; the whole tenant when absent")),
+    responses((status = 200, description = "Budget removed", body = Applied)))]
+pub(crate) async fn remove_budget(
+    target: Target,
+    Query(BudgetQuery { project }): Query<BudgetQuery>,
+) -> Result<Response, Failure> {
+    target.change(AccountChange::Budget { project, budget: None }).await
+}
+
+/// Sets a tenant's name and address on invoices. Closed months keep theirs.
+#[utoipa::path(put, path = "/v1/tenants/{tenant}/address", tag = "accounts", request_body = AddressOrder,
+    params(("tenant" = String, Path, description = "Tenant name")),
+    responses((status = 200, description = "Address set", body = Applied)))]
+pub(crate) async fn set_address(target: Target, Posted(order): Posted<AddressOrder>) -> Result<Response, Failure> {
+    target.change(AccountChange::Address(order.address)).await
+}
+
+/// The account that a request changes, and who sent the request.
+pub(crate) struct Target {
+    api: Api,
+    caller: Caller,
+    request: RequestId,
+    tenant: TenantId,
+}
+
+impl FromRequestParts<Api> for Target {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Failure> {
+        let path = Path::from_request_parts(parts, api).await;
+        Ok(Self {
+            api: api.clone(),
+            caller: Caller::from_request_parts(parts, api).await?,
+            request: Named::from_request_parts(parts, api).await?.0,
+            tenant: path.map_err(|error| Failure::bad_request(error.body_text()))?.0,
+        })
+    }
+}
+
+impl Target {
+    async fn issue(&self, action: Action) -> Result<Response, Failure> {
+        let done = issue(&self.api, &self.caller, self.request, action.into()).await?;
+        Ok(done.applied())
+    }
+
+    async fn change(&self, change: AccountChange) -> Result<Response, Failure> {
+        let tenant = self.tenant.clone();
+        self.issue(Action::SetAccount { tenant, change }).await
+    }
+}
+
+/// Returns the open month, or why there are no accounts yet.
+fn open_month(state: &Machine) -> Result<Month, Failure> {
+    state.books.month().ok_or_else(|| {
+        let detail = format!(
+            "accounts require cluster version {}, but the cluster is at {}; upgrade every node first",
+            version::BILLING,
+            state.cluster.level
+        );
+        Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail)
+    })
+}
+
+/// Returns the accounts of the chosen tenants.
+pub(crate) fn views(
+    state: &Machine,
+    now: Timestamp,
+    chosen: &dyn Fn(&TenantId) -> bool,
+) -> Result<Vec<AccountView>, Failure> {
+    let (month, currency) = (open_month(state)?, state.currency(state.cluster.tariff));
+    let mut others: BTreeMap<&TenantId, BTreeMap<String, i64>> = BTreeMap::new();
+    for (book, other, owed) in state.books.balances() {
+        if let (Book::Tenant(tenant), Ok(balance)) = (book, i64::try_from(-owed))
+            && other != currency
+            && balance != 0
+        {
+            others.entry(tenant).or_default().insert(other.to_owned(), balance);
+        }
+    }
+    let accounts = state.funds(now, chosen).into_iter().map(|(tenant, funds)| {
+        let account = state.books.account(&tenant);
+        let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, &tenant, gauge)).collect();
+        let stopping = limits.iter().filter(|limit| limit.stop && limit.project.is_none());
+        AccountView {
+            status: account.status,
+            address: account.address.clone(),
+            currency: currency.to_owned(),
+            balance_micros: funds.balance_micros,
+            other_balances_micros: others.remove(&tenant).unwrap_or_default(),
+            month,
+            spent_micros: funds.spent_micros,
+            micros_per_hour: funds.micros_per_hour,
+            lasts_ms: stopping.filter_map(|limit| limit.lasts_ms).min(),
+            limits,
+            as_of_ms: now.0,
+            tenant,
+        }
+    });
+    Ok(accounts.collect())
+}
+
+fn limit(state: &Machine, tenant: &TenantId, gauge: &Gauge) -> SpendLimitView {
+    let (kind, project) = match &gauge.scope {
+        Scope::Funds => (SpendLimitKind::Funds, None),
+        Scope::Budget => (SpendLimitKind::Budget, None),
+        Scope::Project(project) => (SpendLimitKind::Budget, Some(project.clone())),
+    };
+    SpendLimitView {
+        kind,
+        project,
+        limit_micros: gauge.limit_micros,
+        left_micros: gauge.left_micros,
+        micros_per_hour: gauge.micros_per_hour,
+        lasts_ms: gauge.runway().map(|runway| runway.0),
+        stop: gauge.stops,
+        level: match state.books.level(tenant, &gauge.scope) {
+            // What was held back for a grace period and not used can be spent again.
+            Level::Exhausted if gauge.left_micros > 0 => Level::Critical,
+            level => level,
+        },
+    }
+}
