@@ -5,6 +5,7 @@ mod status;
 
 use holdfast_base::interrupt::Interrupts;
 use holdfast_client::event::Item;
+use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::event::Event;
@@ -110,11 +111,16 @@ async fn follow(
         }
     }
     output.finish(console)?;
-    let view: LeaseView = client.get(&format!("/v1/leases/{lease}")).await?.body;
+    let LeaseWithNotice { lease: view, notice } = client.get(&format!("/v1/leases/{lease}")).await?.body;
     if console.json {
-        console.print_json(&json!({ "lease": lease, "status": view.status, "end_reason": view.end_reason, "exit_code": view.exit_code }))?;
+        let mut end = json!({ "lease": lease, "status": view.status, "end_reason": view.end_reason, "exit_code": view.exit_code });
+        if let Some(notice) = &notice {
+            end["notice"] = json!(notice);
+        }
+        console.print_json(&end)?;
     }
-    for line in status.summary(&view).iter().filter(|_| !options.quiet) {
+    let cause = notice.map(|notice| notice.cause);
+    for line in status.summary(&view, cause).iter().filter(|_| !options.quiet) {
         output.tell(line, console);
     }
     // A pipeline must not take part of its data for all of it.

@@ -28,6 +28,8 @@ pub mod code {
     pub const UNAVAILABLE: u8 = 69;
     /// The node failed.
     pub const FAILED: u8 = 70;
+    /// The tenant's funds, budget or status allow no new lease or reservation.
+    pub const ACCOUNT_BLOCKED: u8 = 73;
     /// Reading or writing here failed.
     pub const IO: u8 = 74;
     /// The outcome is not known.
@@ -130,6 +132,7 @@ impl CliError {
             Self::Usage(_) => code::USAGE,
             Self::Help(_) => code::DONE,
             Self::Client(ClientError::Refused { problem }) if matches!(problem.status, 401 | 403) => code::NO_RIGHTS,
+            Self::Client(ClientError::Refused { problem }) if problem.status == 402 => code::ACCOUNT_BLOCKED,
             Self::Client(ClientError::Refused { problem }) if problem.status == 503 => code::UNAVAILABLE,
             Self::Client(ClientError::Refused { .. }) => code::REFUSED,
             Self::NodeUnknown(_) | Self::LeaseUnknown(_) | Self::Declined | Self::Backup { .. } | Self::NotTaken(_) => {

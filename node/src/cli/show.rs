@@ -4,6 +4,7 @@ use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
 use holdfast_client::history::micros;
+use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView};
@@ -104,7 +105,7 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
 /// When the cluster cannot be asked, or says no.
 pub async fn show(args: ShowArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let lease = args.lease.find(client).await?;
-    let lease: LeaseView = client.get(&format!("/v1/leases/{lease}")).await?.body;
+    let lease: LeaseWithNotice = client.get(&format!("/v1/leases/{lease}")).await?.body;
     console.show(&lease, told)
 }
 
@@ -188,22 +189,48 @@ fn retries(failover: &FailoverView) -> String {
     }
 }
 
-fn told(console: &Console<'_>, lease: &LeaseView) -> String {
-    let when = |at: u64| render::when(at, &console.zone);
-    let failover = lease.failover.clone().unwrap_or_default();
-    let rows = [
+/// Why a lease's workload will be stopped, or was.
+pub(super) fn notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<String> {
+    let notice = shown.notice.as_ref()?;
+    let (when, cause) = (render::when(notice.stop_ms, &console.zone), notice.cause);
+    Some(
+        match notice.stop_ms > shown.lease.as_of_ms && shown.lease.end_reason.is_none() {
+            true => format!("the workload will be stopped at {when}: {cause}"),
+            false => format!("the workload was stopped at {when}: {cause}"),
+        },
+    )
+}
+
+fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 7] {
+    let lease = &shown.lease;
+    // The end reason would be `capped` or `released`.
+    let status = match shown.notice.as_ref().filter(|_| lease.end_reason.is_some()) {
+        Some(notice) => format!("{} ({})", lease.status, word(&notice.cause)),
+        None => status(lease),
+    };
+    let since = render::when(lease.since_ms, &console.zone);
+    [
         ("lease", lease.id.to_string()),
         ("tenant", lease.tenant.to_string()),
         (
             "label",
             lease.label.as_ref().map(ToString::to_string).unwrap_or_default(),
         ),
-        ("status", format!("{} since {}", status(lease), when(lease.since_ms))),
+        ("status", format!("{status} since {since}")),
+        ("notice", notice(console, shown).unwrap_or_default()),
         ("wait reason", lease.waits_because.clone().unwrap_or_default()),
         (
             "exit code",
             lease.exit_code.map(|code| code.to_string()).unwrap_or_default(),
         ),
+    ]
+}
+
+fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
+    let lease = &shown.lease;
+    let when = |at: u64| render::when(at, &console.zone);
+    let failover = lease.failover.clone().unwrap_or_default();
+    let rows = [
         ("devices", asked(lease)),
         (
             "reservation",
@@ -253,7 +280,7 @@ fn told(console: &Console<'_>, lease: &LeaseView) -> String {
         ),
         ("command", render::command(&lease.command)),
     ];
-    let mut text = render::fields(&[&rows[..], &super::job::rows(lease)].concat());
+    let mut text = render::fields(&[&state_rows(console, shown)[..], &rows, &super::job::rows(lease)].concat());
     text.extend(lease.members.iter().map(member_lines));
     text
 }

@@ -2,12 +2,15 @@
 
 use clap::{Args, Subcommand};
 use holdfast_client::history::{allowance, micros};
+use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::token::{LimitsOrder, TenantList, TenantOrder, TenantView};
+use holdfast_client::wire::token::{LimitsOrder, TenantOrder, TenantView};
 use holdfast_client::{Client, segment};
+use holdfast_proto::billing::account::Status;
 use holdfast_proto::id::Name;
 use reqwest::Method;
 
+use super::account::status::{self, AccountCommand};
 use super::console::Console;
 use super::error::CliError;
 use super::{amount, render};
@@ -31,6 +34,9 @@ pub enum TenantCommand {
     Limit(LimitArgs),
     /// List tenants.
     List,
+    /// Change its status or billing address.
+    #[command(flatten)]
+    Account(AccountCommand),
 }
 
 /// How limits count, for `--help`.
@@ -138,16 +144,21 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             })
         }
         TenantCommand::Limit(args) => limit(args, client, console).await,
+        TenantCommand::Account(command) => status::change(command, client, console).await,
         TenantCommand::List => {
-            let list: TenantList = client.get("/v1/tenants").await?.body;
+            let list: TenantStatusList = client.get("/v1/tenants").await?.body;
             console.show(&list, |console, list| {
-                let rows = list.tenants.iter().map(|tenant| {
+                let rows = list.tenants.iter().map(|TenantWithStatus { tenant, status }| {
+                    let mode = if tenant.trusted { "trusted" } else { "sandboxed" };
                     vec![
                         tenant.tenant.to_string(),
                         allowance(tenant.devices_max),
                         has(tenant),
                         limits(tenant),
-                        if tenant.trusted { "trusted" } else { "sandboxed" }.to_owned(),
+                        match status {
+                            Status::Active => mode.to_owned(),
+                            _ => format!("{mode}, {}", render::word(status)),
+                        },
                     ]
                 });
                 render::table(console.width, &["tenant", "quota", "in use", "limits", "mode"], rows)

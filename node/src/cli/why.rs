@@ -2,13 +2,14 @@
 
 use clap::Args;
 use holdfast_client::Client;
+use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::event::LeaseHistory;
 use holdfast_client::wire::preview::Preview;
 
 use super::console::Console;
 use super::error::CliError;
 use super::which::{self, Which};
-use super::{plan, render};
+use super::{plan, render, show};
 
 /// Which lease.
 #[derive(Debug, Args)]
@@ -44,6 +45,11 @@ pub async fn why(args: WhyArgs, client: &Client, console: &mut Console<'_>) -> R
     })?;
     if console.json {
         return Ok(());
+    }
+    if let Ok(shown) = client.get::<LeaseWithNotice>(&format!("/v1/leases/{lease}")).await
+        && let Some(notice) = show::notice(console, &shown.body).filter(|_| shown.body.lease.end_reason.is_none())
+    {
+        return console.print(&format!("now: {notice}\n"));
     }
     // Only a lease that waits has more to tell, and only a node that knows how to.
     match client.get::<Preview>(&format!("/v1/leases/{lease}/preview")).await {

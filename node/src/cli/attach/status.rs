@@ -6,6 +6,7 @@ use holdfast_client::Client;
 use holdfast_client::history::{end_sentence, ended_how, memory_advice, micros};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::node::GpuList;
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::EndReason;
@@ -27,6 +28,8 @@ pub(super) struct Status {
     placement: String,
     announced: bool,
     launched: bool,
+    /// A stop notice is in force.
+    warned: bool,
     /// Causes of failure, kept for the next status line so that they follow the output.
     failures: Vec<String>,
 }
@@ -40,6 +43,7 @@ impl Status {
             placement: String::new(),
             announced: false,
             launched: false,
+            warned: false,
             failures: Vec::new(),
         }
     }
@@ -58,6 +62,7 @@ impl Status {
             ..
         } = event
         {
+            self.warned = false;
             let path = format!("/v1/leases/{}?consistency=stale", self.lease);
             let (labels, view) = tokio::join!(Labels::fetch(client), client.get(&path));
             (self.labels, self.view) = (labels, view.ok().map(|view| view.body));
@@ -104,6 +109,15 @@ impl Status {
                 self.labels.of(*node)
             )),
             Event::LeaseThawed { node, .. } => Some(format!("Resumed: {} is reachable again", self.labels.of(*node))),
+            Event::FieldsSet(set) if let Some(notice) = set.fields.notice => {
+                self.warned = notice.cause.is_some();
+                Some(format!("Notice: {}", self.labels.told(event)))
+            }
+            // The reason would be `capped` or `released`; the summary has the real one.
+            Event::LeaseEnding {
+                reason: EndReason::Capped | EndReason::Released,
+                ..
+            } if self.warned => Some("Stopping the workload".to_owned()),
             // A failed preparation is in the output too, where `logs` finds it.
             Event::FieldsSet(set) if let Some(text) = &set.fields.progress => {
                 Some(text.clone()).filter(|text| text.starts_with(char::is_uppercase))
@@ -131,9 +145,10 @@ impl Status {
         }
     }
 
-    /// The last lines: causes of failure, then the outcome and the cost.
-    pub(super) fn summary(mut self, view: &LeaseView) -> Vec<String> {
+    /// The last lines: causes of failure, then the outcome and the cost. `cause` is set if billing ended the lease.
+    pub(super) fn summary(mut self, view: &LeaseView, cause: Option<Cause>) -> Vec<String> {
         let outcome = match view.end_reason {
+            _ if cause.is_some() => "was stopped",
             Some(reason @ (EndReason::Completed | EndReason::Failed | EndReason::Released)) => end_sentence(reason),
             Some(EndReason::Expired) => "expired",
             Some(EndReason::Preempted) => "was preempted",
@@ -153,8 +168,9 @@ impl Status {
             .map(|code| format!("exit code {code}, "))
             .unwrap_or_default();
         let cost = price(view.charged_micros, &view.currency);
+        let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
         self.failures
-            .push(format!("{} {outcome} after {after} ({code}{cost})", self.lease));
+            .push(format!("{} {outcome} after {after} ({code}{cost}){cause}", self.lease));
         self.failures
     }
 

@@ -1,0 +1,133 @@
+//! `holdfast balance`: tenants' balances, spend and limits.
+
+use clap::Args;
+use holdfast_client::Client;
+use holdfast_client::wire::account::{AccountList, AccountView, SpendLimitKind, SpendLimitView};
+use holdfast_proto::billing::account::{Level, Status};
+
+use super::{Tenant, signed};
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::render::{self, word};
+use crate::cli::show::money;
+
+/// Whose balance; every tenant that the token sees by default.
+#[derive(Debug, Args)]
+#[command(mut_group("Tenant", |group| group.required(false)))]
+pub struct BalanceArgs {
+    #[command(flatten)]
+    tenant: Tenant,
+}
+
+pub(in crate::cli) async fn balance(
+    args: BalanceArgs,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    if !args.tenant.name().is_empty() {
+        let account: AccountView = client.get(&args.tenant.path("account")).await?.body;
+        return console.show(&account, details);
+    }
+    let list: AccountList = client.get("/v1/accounts").await?.body;
+    console.show(&list, |console, list| match &list.accounts[..] {
+        [account] => details(console, account),
+        accounts => overview(console, accounts),
+    })
+}
+
+fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
+    let rows = accounts.iter().map(|account| {
+        let limits = account.limits.iter().map(|limit| {
+            let (name, left) = (
+                name(limit, &account.currency),
+                signed(limit.left_micros, &account.currency),
+            );
+            format!("{name}: {left} left ({})", word(&limit.level))
+        });
+        vec![
+            account.tenant.to_string(),
+            word(&account.status),
+            balances(account),
+            signed(account.spent_micros, &account.currency),
+            money(account.micros_per_hour, &account.currency),
+            lasts(account.lasts_ms),
+            limits.collect::<Vec<_>>().join(", "),
+        ]
+    });
+    let head = [
+        "tenant",
+        "status",
+        "balance",
+        "this month",
+        "per hour",
+        "lasts",
+        "limits",
+    ];
+    render::table(console.width, &head, rows)
+}
+
+fn details(console: &Console<'_>, account: &AccountView) -> String {
+    let currency = &account.currency;
+    let spent = signed(account.spent_micros, currency);
+    let text = render::fields(&[
+        ("tenant", account.tenant.to_string()),
+        ("status", word(&account.status)),
+        ("address", account.address.replace('\n', ", ")),
+        ("balance", balances(account)),
+        ("spent", format!("{spent} in {}, before tax", account.month)),
+        ("rate", format!("{} per hour", money(account.micros_per_hour, currency))),
+        ("lasts", lasts(account.lasts_ms)),
+        ("limits", if account.limits.is_empty() { "none" } else { "" }.to_owned()),
+        ("warning", obstacle(account).unwrap_or_default()),
+    ]);
+    if account.limits.is_empty() {
+        return text;
+    }
+    let rows = account.limits.iter().map(|limit| {
+        vec![
+            name(limit, currency),
+            signed(limit.left_micros, currency),
+            lasts(limit.lasts_ms),
+            word(&limit.level),
+            if limit.stop { "stops workloads" } else { "warns" }.to_owned(),
+        ]
+    });
+    let head = ["limit", "left", "lasts", "level", "at zero"];
+    format!("{text}\n{}", render::table(console.width, &head, rows))
+}
+
+fn name(limit: &SpendLimitView, currency: &str) -> String {
+    let amount = money(limit.limit_micros, currency);
+    match (limit.kind, &limit.project) {
+        (SpendLimitKind::Funds, _) if limit.limit_micros == 0 => "prepaid".to_owned(),
+        (SpendLimitKind::Funds, _) => format!("credit limit of {amount}"),
+        (SpendLimitKind::Budget, None) => format!("budget of {amount}"),
+        (SpendLimitKind::Budget, Some(project)) => format!("budget of {amount} for {project}"),
+    }
+}
+
+fn lasts(ms: Option<u64>) -> String {
+    ms.map(render::length).unwrap_or_default()
+}
+
+/// The balance, followed by any in earlier currencies.
+pub(super) fn balances(account: &AccountView) -> String {
+    let all = std::iter::once((&account.currency, &account.balance_micros)).chain(&account.other_balances_micros);
+    let amounts: Vec<_> = all.map(|(currency, micros)| signed(*micros, currency)).collect();
+    amounts.join(" and ")
+}
+
+/// Why the tenant cannot run workloads, if it cannot.
+pub(super) fn obstacle(account: &AccountView) -> Option<String> {
+    let blocks = |limit: &&SpendLimitView| limit.stop && limit.project.is_none() && limit.level == Level::Exhausted;
+    let cause = match (
+        account.status,
+        account.limits.iter().find(blocks).map(|limit| limit.kind),
+    ) {
+        (Status::Suspended | Status::Closed, _) => "`holdfast tenant resume`",
+        (Status::Active, Some(SpendLimitKind::Funds)) => "a payment or a higher credit limit",
+        (Status::Active, Some(SpendLimitKind::Budget)) => "a higher budget or the next month",
+        (Status::Active, None) => return None,
+    };
+    Some(format!("workloads cannot run until {cause}"))
+}

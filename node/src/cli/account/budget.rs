@@ -1,0 +1,69 @@
+//! `holdfast budget`: monthly budgets of tenants and projects.
+
+use clap::Subcommand;
+use holdfast_client::history::micros;
+use holdfast_client::wire::account::BudgetOrder;
+use holdfast_client::{Client, segment};
+use holdfast_proto::id::Name;
+
+use super::{Tenant, TenantAmount, parse_amount};
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+
+/// What to do with a budget.
+#[derive(Debug, Subcommand)]
+pub enum BudgetCommand {
+    /// Limit a calendar month's charges before tax; `spend-alerted` events warn at 50, 80 and 100 %.
+    Set {
+        #[command(flatten)]
+        target: TenantAmount,
+        /// Budget for one project, as named by `token create --project`.
+        #[arg(long)]
+        project: Option<Name>,
+        /// Also stop workloads and reject new leases when it is spent.
+        #[arg(long)]
+        stop: bool,
+    },
+    /// Remove a budget.
+    #[command(alias = "rm")]
+    Remove {
+        #[command(flatten)]
+        tenant: Tenant,
+        /// Remove this project's budget instead of the tenant's.
+        #[arg(long)]
+        project: Option<Name>,
+    },
+}
+
+pub(in crate::cli) async fn budget(
+    command: BudgetCommand,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let (tenant, project, order) = match command {
+        BudgetCommand::Set { target, project, stop } => {
+            let (tenant, amount) = target.split()?;
+            let amount_micros = parse_amount(&amount, None, client).await?;
+            (tenant, project, Some(BudgetOrder { amount_micros, stop }))
+        }
+        BudgetCommand::Remove { tenant, project } => (tenant, project, None),
+    };
+    let (resource, whose) = match project {
+        Some(project) => (
+            format!("budget?project={}", segment(project.as_str())),
+            format!("project {project} of tenant {}", tenant.name()),
+        ),
+        None => ("budget".to_owned(), format!("tenant {}", tenant.name())),
+    };
+    let done = tenant.set(&resource, order.as_ref(), client).await?;
+    console.show(&done, |_, _| match order {
+        Some(BudgetOrder { amount_micros, stop }) => {
+            let effect = match stop {
+                true => "workloads stop when it is spent",
+                false => "it only warns (`--stop` also stops workloads)",
+            };
+            format!("{whose} has a budget of {} per month; {effect}", micros(amount_micros))
+        }
+        None => format!("{whose} has no budget"),
+    })
+}
