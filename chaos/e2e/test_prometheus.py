@@ -67,6 +67,7 @@ def prometheus(tmp_path_factory):
             scraper = Prometheus(cluster, port)
             scraper.value("sum(up) == 3")
             cluster.ok("webhook", "add", f"http://{HOST}:{next(cluster.ports)}/", "--name", "nobody")
+            cluster.ok("credit", "limit", "default", "prepaid")
             cluster.ok("tenant", "set", "研发部", "--trusted")
             scraper.lease = cluster.lease("sleep 600", "--tenant", "研发部")
             cluster.reaches(scraper.lease, "active")
@@ -104,7 +105,7 @@ def test_alerts_use_real_series_and_notice_only_what_is_wrong(prometheus):
     for rule in rules():
         for name in re.findall(r"holdfast_\w+", rule["query"]):
             prometheus.value(name)
-    expected = {"HoldfastNodeDown", "HoldfastNodeLost", "HoldfastWebhookFailing"}
+    expected = {"HoldfastNodeDown", "HoldfastNodeLost", "HoldfastWebhookFailing", "HoldfastTenantOutOfFunds"}
     # Requests fail while a lost leader is replaced.
     possible = expected | {"HoldfastApiErrors", "HoldfastLeaderFlapping"}
     wait(lambda: expected <= {rule["name"] for rule in rules() if rule["alerts"]} <= possible, str(expected))

@@ -4,6 +4,7 @@
 //! [`holdfast_client`]; those that are a node (`init`, `join`, `serve`, `demo`, `bench`) are handed to a [`Daemon`], which `main.rs` gives.
 //! The one rule: standard output carries what was asked for and nothing else, so that it can be piped; with `--json` also failures.
 
+mod account;
 pub mod amount;
 pub mod attach;
 pub mod backup;
@@ -81,6 +82,7 @@ Exit codes:
    66  lease ended before its workload (released, expired, preempted, capped, or failed to start)
    69  no node is reachable
    70  internal node error
+   73  lease or reservation rejected: insufficient funds, budget spent, or tenant suspended
    74  local I/O error
    75  outcome unknown; check whether the command took effect before retrying
    76  invalid response from a node
@@ -140,6 +142,14 @@ pub enum Command {
     /// Manage tenants, quotas and limits.
     #[command(subcommand)]
     Tenant(tenant::TenantCommand),
+    /// Show tenants' balances, spend, credit limits and budgets.
+    Balance(account::balance::BalanceArgs),
+    /// Record payments and refunds, and set credit limits.
+    #[command(subcommand)]
+    Credit(account::credit::CreditCommand),
+    /// Set monthly budgets of tenants and projects.
+    #[command(subcommand)]
+    Budget(account::budget::BudgetCommand),
     /// List and set device prices.
     #[command(subcommand)]
     Price(price::PriceCommand),
@@ -352,6 +362,7 @@ fn reads(command: &Command) -> bool {
         Command::Cluster(command) => matches!(command, Cluster::Status | Cluster::State | Cluster::Backup { .. }),
         Command::Nodes
         | Command::Gpus
+        | Command::Balance(_)
         | Command::Plan(_)
         | Command::ListQueue(_)
         | Command::Reservations
@@ -422,6 +433,9 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Image(command) => image::image(command, client, console).await?,
         Command::Token(command) => token::token(command, client, console).await?,
         Command::Tenant(command) => tenant::tenant(command, client, console).await?,
+        Command::Balance(args) => account::balance::balance(args, client, console).await?,
+        Command::Credit(command) => account::credit::credit(command, client, console).await?,
+        Command::Budget(command) => account::budget::budget(command, client, console).await?,
         Command::Price(command) => price::price(command, client, console).await?,
         Command::Nodes => node::nodes(client, console).await?,
         Command::Gpus => node::gpus(client, console).await?,

@@ -24,6 +24,7 @@ use holdfast_storage::machine::state::{Lease, Member, Run, State as Machine};
 use serde::Deserialize;
 
 pub use self::list::ListQuery;
+use crate::account::notice;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::checkpoint::failover;
@@ -110,7 +111,7 @@ pub async fn show(
             .ok_or(unknown)?
             .view(state),
     };
-    Ok(reading.answer(&view))
+    Ok(reading.answer(&notice::attach(state, view)))
 }
 
 /// Releases a lease. Billing ends once its workload is confirmed stopped.
@@ -229,13 +230,15 @@ pub async fn history(
         _ => String::new(),
     };
     let members = shown.map(|shown| shown.members).unwrap_or_default();
+    let stopped = notice::end_cause(&records);
     let lines = records
         .iter()
         .filter(|record| record.event.reader_version() <= version::READER_DEFAULT)
         .map(|record| HistoryLine {
             cursor: record.cursor,
             at_ms: record.at.0,
-            text: sentence(&record.event, &name, &currency)
+            text: notice::end_sentence(&record.event, stopped)
+                .unwrap_or_else(|| sentence(&record.event, &name, &currency))
                 + &memory_advice(&record.event, &members)
                 + &cause(&record.event),
             event: present(

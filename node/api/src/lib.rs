@@ -5,6 +5,7 @@
 //! [`holdfast_consensus::Linearize`]. Every endpoint is a row of [`route::table`], which also sets its permission and generates the
 //! OpenAPI document.
 
+mod account;
 mod admission;
 pub mod archive;
 pub mod auth;

@@ -30,7 +30,7 @@ use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
-use crate::{connect, files, image, list, secret, upload};
+use crate::{account, connect, files, image, list, secret, upload};
 
 /// One endpoint.
 pub struct Route {
@@ -59,6 +59,7 @@ pub fn table() -> Vec<Route> {
         .into_iter()
         .chain(job_routes())
         .chain(report_routes())
+        .chain(account_routes())
         .collect()
 }
 
@@ -70,6 +71,21 @@ fn report_routes() -> Vec<Route> {
         route::<report::__path_invoice, _, _>(Needs::Reads, report::invoice),
         route::<report::__path_usage, _, _>(Needs::Reads, report::usage),
         route::<report::__path_sla, _, _>(Needs::Reads, report::sla),
+    ]
+}
+
+#[rustfmt::skip]
+fn account_routes() -> Vec<Route> {
+    vec![
+        route::<account::__path_list, _, _>(Needs::Reads, account::list),
+        route::<account::__path_show, _, _>(Needs::Reads, account::show),
+        route::<account::__path_set_status, _, _>(Needs::Operator, account::set_status),
+        route::<account::__path_set_limit, _, _>(Needs::Operator, account::set_limit),
+        route::<account::__path_remove_limit, _, _>(Needs::Operator, account::remove_limit),
+        route::<account::__path_set_budget, _, _>(Needs::Operator, account::set_budget),
+        route::<account::__path_remove_budget, _, _>(Needs::Operator, account::remove_budget),
+        route::<account::__path_set_address, _, _>(Needs::Operator, account::set_address),
+        route::<account::transaction::__path_post, _, _>(Needs::Operator, account::transaction::post),
     ]
 }
 

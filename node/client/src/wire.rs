@@ -4,6 +4,7 @@
 //! is made from them. Times are milliseconds of UTC since 1970, money is micro-units of the tariff's currency. The one rule: fields are
 //! added, never changed or removed, and a field that is not known is refused in requests and ignored in answers.
 
+pub mod account;
 pub mod bill;
 pub mod checkpoint;
 pub mod cluster;

@@ -105,6 +105,8 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         Some(_) => None,
         None => Limits::default().narrow(state, lease, &mut ask).err(),
     };
+    let held = request::ready(state, &mut Limits::default(), lease).err();
+    let limited = held.filter(|reason| matches!(reason, Reason::Billing(_))).or(limited);
     let now = state.applied.stamp;
     let place = |queue: &[&Arc<Lease>]| queue.iter().position(|waiting| waiting.id() == lease.id());
     let mut ahead = queue::head(state, PLANNED_MAX, |head| place(head).is_some());

@@ -61,6 +61,9 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
     let (mut limits, mut from, mut starts) = (Limits::default(), now, BTreeMap::new());
     let mut claims = BTreeMap::new();
     for (place, lease) in queue.iter().enumerate() {
+        if state.account_hold(lease).is_some() {
+            continue;
+        }
         // When its reservation begins is known; when its tenant's limits leave more is not.
         if let Some(claimed) = state.claim_of(lease.id()) {
             let reserved = state.reservations.get(&claimed);

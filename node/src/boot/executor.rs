@@ -15,6 +15,7 @@ use holdfast_executor::assigned::duties;
 use holdfast_executor::assignment::{Duties, RunKey};
 use holdfast_executor::core::{Authority, PrepareOrder};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::notice::Notices;
 use holdfast_executor::worker::{Prepared, Surroundings};
 use holdfast_job::Jobs;
 use holdfast_proto::command::{Command, by_node};
@@ -34,6 +35,7 @@ pub(super) struct ExecutorSurroundings {
     pub(super) engine: Arc<Engine>,
     pub(super) jobs: Arc<Jobs>,
     pub(super) starts: Starts,
+    pub(super) notices: Notices,
     /// Devices that are here now.
     pub(super) devices: watch::Receiver<Vec<Device>>,
     /// `None` with simulated devices.
@@ -53,6 +55,7 @@ impl Surroundings for ExecutorSurroundings {
         let duties = duties(&state, self.me, runs);
         self.engine.follow(&state, runs, &mut self.starts);
         self.jobs.follow(&state, runs);
+        self.notices.follow(&state, runs);
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));

@@ -185,7 +185,7 @@ impl Running {
             .set_gate(Arc::new(move |envelope| gate.admits(&envelope.command)));
         let (worker, engine, jobs) =
             workloads::start_executor(shared, beginning, &storage.disk, &keeper, &devices, link)?;
-        workloads::start_duties(shared, beginning, duties, &worker);
+        workloads::start_duties(shared, beginning, duties, &keeper, &worker);
         device::report(config, &devices, shared);
         let labels = config.node.labels.clone().unwrap_or_default().into_iter();
         host::report(labels.map(|(key, value)| Label { key, value }).collect(), shared);

@@ -8,11 +8,12 @@ use holdfast_consensus::nodelease::thread::{Duty, KeeperSetup, LeaseRuntime};
 use holdfast_consensus::nodelease::{AskerSetup, Timing};
 use holdfast_control::context::{NodeKeeper, Shared};
 use holdfast_control::executor::watch_executor;
-use holdfast_control::node_lease::{DutyTask, NodeSurroundings, tell_leaders};
+use holdfast_control::node_lease::{DutyTask, NodeSurroundings, last_heard, tell_leaders};
 use holdfast_executor::core::Core;
 use holdfast_executor::journal::Journal;
 use holdfast_executor::launch::Launcher;
 use holdfast_executor::launch_config::Outfit;
+use holdfast_executor::notice::Notices;
 use holdfast_executor::procfs;
 use holdfast_executor::supervised::Supervised;
 use holdfast_executor::worker::Worker;
@@ -111,6 +112,7 @@ pub(super) fn start_executor(
         engine: engine.clone(),
         jobs: jobs.clone(),
         starts,
+        notices: Notices::new(folder),
         devices: devices.inventory(),
         gpus: devices.gpus(),
         telemetry: devices.telemetry(),
@@ -128,6 +130,7 @@ pub(super) fn start_duties(
     parts: &Shared,
     beginning: &Beginning,
     duties: mpsc::UnboundedReceiver<Duty>,
+    keeper: &Arc<NodeKeeper>,
     worker: &Arc<Worker>,
 ) {
     let stopper = parts.stopper.clone();
@@ -143,5 +146,6 @@ pub(super) fn start_duties(
             stopper.stop("another instance of this node has taken over; two daemons must not share one identity");
         }),
     };
-    tokio::spawn(task.run::<TokioRuntime>(duties));
+    let last_heard = last_heard(Arc::downgrade(keeper), parts.state.clone());
+    tokio::spawn(task.run_with::<TokioRuntime>(duties, last_heard));
 }

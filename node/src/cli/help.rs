@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 use super::error::CliError;
 
-const GROUPS: [(&str, &str); 9] = [
+const GROUPS: [(&str, &str); 10] = [
     ("Run jobs", "run lease leases show logs why renew resize release"),
     ("Work with a job", "exec cp port-forward secret image"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
@@ -15,10 +15,8 @@ const GROUPS: [(&str, &str); 9] = [
         "Find and reserve capacity",
         "gpus plan queue reserve reservations unreserve",
     ),
-    (
-        "Tenants and billing",
-        "tenant token price bill invoice invoices usage sla",
-    ),
+    ("Tenants and prices", "tenant token price"),
+    ("Billing", "bill usage invoice invoices sla balance credit budget"),
     ("Set up a node", "doctor init join serve completions help"),
     ("Operate the cluster", "cluster nodes node cordon uncordon"),
     (

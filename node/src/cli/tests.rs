@@ -28,6 +28,7 @@ use super::error::{CliError, code};
 use super::run;
 use crate::config::Config;
 
+mod accounts;
 mod lists;
 mod placing;
 

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use holdfast_proto::billing::account::Status;
 use holdfast_proto::device::Grade;
 use holdfast_proto::node::{NodeRole, NodeStatus};
 
@@ -100,6 +101,7 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
             name(&["/tenant"]),
             filter("trusted", Kind::Flag, &["/trusted"], "Only trusted, or only sandboxed, tenants"),
         ]),
+        list("/v1/accounts", "accounts", &[Ascending("/tenant")], vec![tenant(), status(Kind::any_variant::<Status>())]),
         list("/v1/tokens", "tokens", &[Descending("/created_ms"), Ascending("/id")], vec![
             filter("kind", Kind::any_of(&["access", "join"]), &["/kind"], "Filter by kind"),
             filter("role", Kind::Text, &["/role"], "Filter by role"),

@@ -174,6 +174,9 @@ async fn a_closed_invoice_equals_its_draft_and_ignores_later_settings() {
         draft["closing_balance_micros"]
     );
 
+    let listed = &listed["invoices"][0];
+    assert!(listed["tax_micros"] == draft["tax_micros"] && listed["paid_micros"] == 50_000_000);
+
     let month = rental.next_month();
     (draft["is_final"], draft["as_of_ms"]) = (json!(true), Value::Null);
     assert_eq!(rental.json("/v1/invoices/last?tenant=blue").await, draft);

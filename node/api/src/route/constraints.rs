@@ -1,5 +1,8 @@
 //! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
 
+use holdfast_client::wire::account::NoticeView;
+use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
+use holdfast_proto::billing::month::Month;
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::condition::{PREFERRED_MAX, WEIGHT_MAX};
 use holdfast_proto::id::{ClusterId, Cursor, DeviceId, Digest, LeaseId, Name, NodeId, ReservationId, TokenId};
@@ -110,6 +113,12 @@ fn cluster_rules() -> Vec<Rule> {
         ("LimitsOrder", "models", json!({ "maxProperties": TENANT_LIMITS_MAX, "propertyNames": model() })),
         ("LimitsOrder", "micros_per_hour_max", range(0, CAP_MICROS_MAX)),
         ("LimitsOrder", "priority_max", range(0, u8::MAX)),
+        ("CreditLimitOrder BudgetOrder", "amount_micros", range(0, CAP_MICROS_MAX)),
+        ("AddressOrder", "address", json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x09\x0b-\x1f\x7f-\x9f]*$" })),
+        ("TransactionOrder", "amount_micros", range(1, CAP_MICROS_MAX)),
+        ("TransactionOrder", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
+        ("TransactionOrder", "reference note", text()),
+        ("TransactionOrder", "reference", json!({ "minLength": 1, "maxLength": REFERENCE_BYTES_MAX })),
         ("TokenOrder/oneOf/0", "role", named("NodeRole")),
         ("TokenOrder/oneOf/0", "life_ms", range(1, FLEET_TOKEN_MS_MAX)),
         ("TokenOrder/oneOf/0", "uses", range(1, JOIN_TOKEN_USES_MAX)),
@@ -159,6 +168,10 @@ pub(super) fn apply(schemas: &mut Value) {
     pattern(register::<ClusterId>(schemas), &hex("32"));
     pattern(register::<Digest>(schemas), &hex("64"));
     pattern(register::<Cursor>(schemas), POSITION);
+    pattern(
+        register::<Month>(schemas),
+        "(19[7-9][0-9]|[2-9][0-9]{3})-(0?[1-9]|1[0-2])",
+    );
     register::<Label>(schemas);
     let name = schemas["Name"]["pattern"].as_str().unwrap_or("[^=]+");
     let name = name.trim_start_matches('^').trim_end_matches('$').to_owned();
@@ -171,6 +184,10 @@ pub(super) fn apply(schemas: &mut Value) {
     // `TokenRequest` adds it beside the order.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
         json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });
+    // `LeaseWithNotice` and `TenantWithStatus` add them beside the views.
+    register::<NoticeView>(schemas);
+    schemas["LeaseView"]["properties"]["notice"] = named("NoticeView");
+    schemas["TenantView"]["properties"]["status"] = named("AccountStatus");
     // utoipa omits this for the variants of a tagged enum.
     for variant in schemas["TokenOrder"]["oneOf"].as_array_mut().into_iter().flatten() {
         variant["additionalProperties"] = json!(false);

@@ -110,6 +110,14 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
             { "model": "h100", "plan": "on-demand", "micros_per_device_hour": 1 } ] } })),
         ("post", "/v1/tokens") => Some(json!({ "kind": "access", "role": "read-only" })),
         ("put", "/v1/tenants/{tenant}/limits") => Some(json!({ "models": { "h100": 4 }, "micros_per_hour_max": null })),
+        ("put", "/v1/tenants/{tenant}/status") => Some(json!({ "status": "suspended" })),
+        ("put", "/v1/tenants/{tenant}/address") => Some(json!({ "address": "Blue Ltd" })),
+        ("put", "/v1/tenants/{tenant}/budget" | "/v1/tenants/{tenant}/credit-limit") => {
+            Some(json!({ "amount_micros": 5 }))
+        }
+        ("post", "/v1/tenants/{tenant}/transactions") => {
+            Some(json!({ "kind": "payment", "amount_micros": 5, "reference": "r" }))
+        }
         ("put", "/v1/tenants/{tenant}") => Some(json!({ "devices_max": 4 })),
         ("post", "/v1/subscriptions") => Some(json!({ "name": "new", "topic": "lease" })),
         ("post", "/v1/webhooks") => {

@@ -47,7 +47,17 @@ async fn the_pages_of_every_list_add_up_to_the_whole() {
         let items = |page: &Value| -> Vec<Value> {
             let mut items = page[list.member].as_array().unwrap().clone();
             for item in items.iter_mut().filter_map(Value::as_object_mut) {
-                item.retain(|name, _| !["so_far_micros", "as_of_ms", "starts_by_ms", "failover"].contains(&&**name));
+                item.retain(|name, _| {
+                    ![
+                        "so_far_micros",
+                        "as_of_ms",
+                        "starts_by_ms",
+                        "failover",
+                        "balance_micros",
+                        "spent_micros",
+                    ]
+                    .contains(&&**name)
+                });
             }
             items
         };
