@@ -48,7 +48,7 @@ def test_a_prepaid_workload_is_warned_stopped_and_resumed(cluster):
     tenant = Tenant(cluster, "prepaid", "--trusted")
     cluster.ok("credit", "limit", tenant.name, "prepaid")
     assert tenant.fails(*lease_args("true"))[0] == ACCOUNT_BLOCKED
-    cluster.ok("credit", "add", tenant.name, "2", "--reference", "wire-1")
+    cluster.ok("credit", "add", tenant.name, "4", "--reference", "wire-1")
 
     stopped = tenant.cli(*lease_args(WORKLOAD, "--checkpoints", "--name", "first"))
     output, status = stopped.stdout.decode(), stopped.stderr.decode()
@@ -61,13 +61,13 @@ def test_a_prepaid_workload_is_warned_stopped_and_resumed(cluster):
     for text in (status, tenant.ok("show", "first"), tenant.ok("why", "first")):
         assert "funds are insufficient" in text and "cost cap" not in text, text
     lease = json.loads(tenant.ok("show", "first", "--json"))
-    assert (lease["end_reason"], lease["charged_micros"]) == ("capped", 2_000_000)
+    assert (lease["end_reason"], lease["charged_micros"]) == ("capped", 4_000_000)
     assert balance(tenant)["balance_micros"] == 0
 
     for rejected in (
-        ["add", tenant.name, "2", "--reference", "wire-1"],
+        ["add", tenant.name, "4", "--reference", "wire-1"],
         ["add", tenant.name, "1" + "0" * 20, "--reference", "wire-2"],
-        ["refund", tenant.name, "2.01", "--reference", "wire-2", "--lease", lease["id"]],
+        ["refund", tenant.name, "4.01", "--reference", "wire-2", "--lease", lease["id"]],
     ):
         assert cluster.cli("credit", *rejected).returncode in {64, REJECTED}
         assert balance(tenant)["balance_micros"] == 0
@@ -127,9 +127,9 @@ def test_an_outage_is_dated_to_the_kill(cluster, leads):
         return [one["fields"]["last_heard"] for one in events(cluster, "fields-set") if "last_heard" in one["fields"]]
 
     known = len(heard())
-    killed_ms = time.time() * 1000
+    before_ms = time.time() * 1000
     victim.power_off()
+    after_ms = time.time() * 1000
     last_heard = wait(lambda: heard()[known:], "the node to be unreachable")[0]
-    print(f"last heard {killed_ms - last_heard:.0f} ms before the kill")
-    # Detection takes at least 1.5 s, and an election longer.
-    assert abs(killed_ms - last_heard) < 1000
+    # A healthy node renews within the 4 s of its lease, and detection takes at least 1.5 s.
+    assert before_ms - 4000 < last_heard < after_ms + 1400

@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use holdfast_base::env::Clock as _;
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::{Outcome, Propose};
-use holdfast_control::node_lease::DutyTask;
+use holdfast_control::node_lease::{self, DutyTask};
 use holdfast_control::scheduler::LeaderDuty;
 use holdfast_control::view;
 use holdfast_executor::assigned;
@@ -126,6 +126,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         propose: Arc::downgrade(&propose),
         work: work.clone(),
     };
+    let last_heard = node_lease::last_heard(Arc::downgrade(&keeper), state.clone());
     let executor = Executor {
         engine: checkpoints::start(cluster, machine, incarnation, state.clone(), propose.clone()),
         node,
@@ -167,7 +168,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         work: Arc::new(move || held(&work).clone()),
         superseded: Arc::new(move || judge.violate("node-lease", format!("the only start of {node} was superseded"))),
     };
-    runtime::spawn_on(host, task.run::<Simulated>(duties));
+    runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
     devices::start(machine, incarnation, live, &propose);
     schedule(node, host, live, propose);
     running
