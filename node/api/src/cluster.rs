@@ -166,13 +166,18 @@ pub async fn set_preemption(
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Prices", body = TariffView)))]
 pub async fn tariff(reading: Reading) -> Result<Response, Failure> {
-    let present = reading.state.tariffs.get(&reading.state.cluster.tariff);
-    let tariff = present.map(|tariff| Tariff::clone(tariff)).unwrap_or_else(|| Tariff {
+    let tariff = tariff_of(&reading.state);
+    Ok(reading.answer(&TariffView { tariff }))
+}
+
+/// Returns the prices in force, which are empty before the cluster has any.
+pub(crate) fn tariff_of(state: &Machine) -> Tariff {
+    let present = state.tariffs.get(&state.cluster.tariff);
+    present.map(|tariff| Tariff::clone(tariff)).unwrap_or_else(|| Tariff {
         version: 0,
         currency: String::new(),
         prices: Vec::new(),
-    });
-    Ok(reading.answer(&TariffView { tariff }))
+    })
 }
 
 /// Sets the prices for new leases.
@@ -191,9 +196,5 @@ pub async fn set_tariff(
 
 /// The currency of a tariff; empty when there is none.
 pub fn currency_of(state: &Machine, tariff: u32) -> String {
-    let known = state
-        .tariffs
-        .get(&tariff)
-        .or_else(|| state.tariffs.get(&state.cluster.tariff));
-    known.map(|tariff| tariff.currency.clone()).unwrap_or_default()
+    state.currency(tariff).to_owned()
 }

@@ -16,6 +16,7 @@ use holdfast_client::wire::lease::{
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Cursor, LeaseId};
+use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
 use holdfast_proto::time::{Span, Timestamp};
@@ -32,12 +33,13 @@ use crate::command::issue;
 use crate::event::present;
 use crate::event::redact::redacted;
 use crate::order::alias::Resolved;
+use crate::order::claim::claim;
 use crate::order::shares;
 #[doc(hidden)]
 pub use crate::order::{command, conditions, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
-use crate::read::Reading;
+use crate::read::{Reading, fresh};
 use crate::{Api, archive};
 
 /// Most events of one history.
@@ -55,6 +57,12 @@ pub async fn create(
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     crate::image::admit(&api, &tenant, &mut order).await?;
+    if order.plan == Plan::Reserved && api.parts().committed.state().books.month().is_some() {
+        // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but the log
+        // answers it by its request ID.
+        let reading = fresh(&api).await?;
+        claim(&reading.state, &tenant, &mut order, reading.now);
+    }
     let (wanted, limits) = (resources(order.clone()), conditions(&order));
     powered(&api.parts().committed.state(), &wanted, &limits)?;
     let shares = shares(&order, api.parts().committed.state().cluster.level);

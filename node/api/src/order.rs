@@ -1,6 +1,7 @@
 //! Translates a JSON lease request into a command.
 
 pub(crate) mod alias;
+pub(crate) mod claim;
 
 use std::collections::BTreeMap;
 
@@ -39,6 +40,7 @@ pub(crate) fn fields(order: &LeaseOrder) -> Fields {
     fields.keep_checkpoints = order.keep_checkpoints_ms.map(Span);
     fields.resume_from = order.resume_from;
     fields.retries = Some(order.retries).filter(|retries| *retries > 0);
+    fields.spot_ceiling_micros = order.spot_ceiling_micros;
     fields.rdma = order.rdma.then_some(true);
     fields.job = (order.job != Job::default()).then(|| Box::new(order.job.clone()));
     fields

@@ -19,6 +19,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::command::rehearse;
 use crate::order::alias::Resolved;
+use crate::order::claim::{billed_plan, claim};
 use crate::order::{command, conditions, fields, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
@@ -32,10 +33,11 @@ pub async fn preview(
     State(api): State<Api>,
     caller: Caller,
     reading: Reading,
-    Resolved(order): Resolved<LeaseOrder>,
+    Resolved(mut order): Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
-    let (plan, priority) = (order.plan, order.priority);
+    claim(&reading.state, &tenant, &mut order, reading.now);
+    let (plan, priority) = (billed_plan(&reading.state, order.plan), order.priority);
     let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
     let (wanted, conditions) = (resources(order.clone()), conditions(&order));
     let fields = fields(&order);

@@ -2,30 +2,40 @@
 //!
 //! The one rule: the rate quoted is the rate that is charged, because a lease keeps the prices that it was requested under.
 
+pub(crate) mod compare;
+pub(crate) mod cost;
+
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::conditioned;
 use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
-use holdfast_proto::condition::{Condition, claimed, milli, only, share_of};
+use holdfast_client::wire::pricing::Fees;
+use holdfast_proto::billing::money::{round, signed, tax};
+use holdfast_proto::condition::{Condition, claimed, milli, only};
 use holdfast_proto::device::Grade;
-use holdfast_proto::id::{LeaseId, Name};
+use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::label::Label;
-use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::lease::{Plan, ResourceRequest};
 use holdfast_proto::limits::{DEVICE_MILLI, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN};
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::tariff::{Tariff, affordable, amount_micros};
+use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::Span;
 use holdfast_scheduler::power;
 use holdfast_scheduler::request::any;
 use holdfast_storage::machine::state::State as Machine;
 
+use self::cost::{TimeCost, fees, highest_price};
 use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
+use crate::order::claim::{billed_plan, claim};
 use crate::order::{conditions, resources, tenant_of};
+use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;
 
@@ -44,10 +54,15 @@ const LABELS_TOLD_MAX: usize = 16;
 pub async fn quote(
     State(api): State<Api>,
     caller: Caller,
-    Resolved(order): Resolved<LeaseOrder>,
+    Resolved(mut order): Resolved<LeaseOrder>,
 ) -> Result<Response, Failure> {
-    tenant_of(&caller, order.tenant.clone())?;
+    let tenant = tenant_of(&caller, order.tenant.take())?;
     let reading = fresh(&api).await?;
+    if order.spot_ceiling_micros.is_some() {
+        require_billing(&reading.state)?;
+    }
+    claim(&reading.state, &tenant, &mut order, reading.now);
+    order.tenant = Some(tenant);
     powered(&reading.state, &resources(order.clone()), &conditions(&order))?;
     let quote = price(&reading.state, &order).map_err(|rejection| unpriced(&reading.state, order, rejection))?;
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
@@ -227,52 +242,90 @@ fn best(state: &Machine) -> String {
 }
 
 /// Prices an order under the prices in force, for every accepted model that the cluster has.
+///
+/// The discount and tax are those of the order's tenant, or else of `default`.
 pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
-    let out_of_range = |field: &str, given: u64, allowed: String| Rejection::OutOfRange {
+    check(state, order)?;
+    let tenant = order.tenant.clone();
+    let tenant = tenant.unwrap_or_else(|| "default".parse().expect("a valid name"));
+    let fees = fees(state, &tenant, Span(order.grace_ms));
+    let terms = fees.clone().unwrap_or_default();
+    let offers = offered(state, order)?
+        .iter()
+        .map(|model| offer(state, &tenant, &terms, order, model))
+        .collect::<Result<Vec<_>, _>>()?;
+    let dearest = offers.iter().map(|offer| offer.most_micros).max().unwrap_or(0);
+    let most_micros = order.cap_micros.map_or(dearest, |cap| cap.min(dearest));
+    let currency = state.currency(state.cluster.tariff);
+    Ok(Quote {
+        currency: currency.to_owned(),
+        tariff: state.cluster.tariff,
+        offers,
+        most_micros,
+        tax_micros: tax_on(most_micros, terms.tax_ppm, currency),
+        fees,
+        reservation: order.reservation,
+        overage: order.reservation.is_none() && billed_plan(state, order.plan) != order.plan,
+    })
+}
+
+/// Returns the tax on an invoice that has only this amount.
+pub(crate) fn tax_on(micros: u64, tax_ppm: u32, currency: &str) -> u64 {
+    tax(round(signed(micros), currency), tax_ppm, currency).unsigned_abs()
+}
+
+fn out_of_range(field: &str, given: impl Display, allowed: impl Into<String>) -> Rejection {
+    Rejection::OutOfRange {
         field: field.to_owned(),
         given: given.to_string(),
-        allowed,
-    };
-    if order.devices == 0 || order.devices > LEASE_DEVICES_MAX {
-        return Err(out_of_range(
-            "devices",
-            order.devices.into(),
-            format!("1 to {LEASE_DEVICES_MAX}"),
-        ));
+        allowed: allowed.into(),
     }
+}
+
+/// Rejects a value outside a range in the state machine's words.
+pub(crate) fn within<T: PartialOrd + Display>(
+    field: &str,
+    given: T,
+    range: RangeInclusive<T>,
+) -> Result<(), Rejection> {
+    match range.contains(&given) {
+        true => Ok(()),
+        false => Err(out_of_range(
+            field,
+            given,
+            format!("{} to {}", range.start(), range.end()),
+        )),
+    }
+}
+
+fn too_costly() -> Rejection {
+    out_of_range("cost", "more than can be counted", "shorter or smaller")
+}
+
+/// Checks the members of an order that its price depends on.
+fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
+    within("devices", order.devices, 1..=LEASE_DEVICES_MAX)?;
     if !(LEASE_DURATION_MS_MIN..=LEASE_DURATION_MS_MAX).contains(&order.duration_ms) {
         let allowed = format!("{} to {}", Span(LEASE_DURATION_MS_MIN), Span(LEASE_DURATION_MS_MAX));
         return Err(out_of_range("duration", order.duration_ms, allowed));
     }
     if let Some(milli) = order.share_milli {
-        if !(1..DEVICE_MILLI).contains(&milli) {
-            let allowed = format!("1 to {}", DEVICE_MILLI - 1);
-            return Err(out_of_range("share in thousandths of a device", milli.into(), allowed));
-        }
+        within("share in thousandths of a device", milli, 1..=DEVICE_MILLI - 1)?;
         if order.devices_max.unwrap_or(order.devices) != 1 {
-            let asked = order.devices.into();
-            return Err(out_of_range("devices of which a share is asked", asked, "1".to_owned()));
+            return Err(out_of_range("devices of which a share is asked", order.devices, "1"));
         }
     }
-    let known = offered(state, order)?;
-    let empty = Tariff {
-        version: 0,
-        currency: String::new(),
-        prices: Vec::new(),
-    };
-    let tariff = state.tariffs.get(&state.cluster.tariff).map_or(&empty, |tariff| tariff);
-    let offers = known
-        .iter()
-        .map(|model| offer(state, tariff, order, model))
-        .collect::<Result<Vec<_>, _>>()?;
-    let dearest = offers.iter().map(|offer| offer.total_micros).max().unwrap_or(0);
-    let most_micros = order.cap_micros.map_or(dearest, |cap| cap.min(dearest));
-    Ok(Quote {
-        currency: tariff.currency.clone(),
-        tariff: tariff.version,
-        offers,
-        most_micros,
-    })
+    if let Some(ceiling) = order.spot_ceiling_micros.filter(|_| order.plan != Plan::Spot) {
+        return Err(out_of_range("price ceiling", ceiling, "absent unless the plan is spot"));
+    }
+    match state.books.month() {
+        Some(_) => within(
+            "grace",
+            Span(order.grace_ms),
+            Span(0)..=state.current_policy().grace_max,
+        ),
+        None => Ok(()),
+    }
 }
 
 /// The models to price, if the order could ever fit.
@@ -281,7 +334,8 @@ fn offered(state: &Machine, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> 
     let mut models = order.models.clone();
     if models.is_empty() {
         models = any(state, &conditions);
-        let priced = |model: &Name| state.price(state.cluster.tariff, model, order.plan).is_some();
+        let plan = billed_plan(state, order.plan);
+        let priced = |model: &Name| state.price(state.cluster.tariff, model, plan).is_some();
         if models.iter().any(priced) {
             models.retain(priced);
         }
@@ -304,30 +358,35 @@ fn offered(state: &Machine, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> 
     Ok(models)
 }
 
-fn offer(state: &Machine, tariff: &Tariff, order: &LeaseOrder, model: &Name) -> Result<Offer, Rejection> {
-    let price = tariff
-        .prices
-        .iter()
-        .find(|price| price.model == *model && price.plan == order.plan);
-    let price = price.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
+fn offer(
+    state: &Machine,
+    tenant: &TenantId,
+    fees: &Fees,
+    order: &LeaseOrder,
+    model: &Name,
+) -> Result<Offer, Rejection> {
+    let (tariff, plan) = (state.cluster.tariff, billed_plan(state, order.plan));
+    let prices = state.price(tariff, model, plan).zip(highest_price(state, model, plan));
+    let (price, highest) = prices.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
+    let highest = highest.min(order.spot_ceiling_micros.unwrap_or(highest));
     let milli = milli(&conditions(order));
     // Of one that grows, what it comes to with all that it may have.
     let devices = order.devices_max.unwrap_or(order.devices);
-    let whole = price.micros_per_device_hour.checked_mul(devices.into());
-    // What is reserved is paid by its reservation.
-    let rate = match order.reservation {
-        Some(_) => Some(0),
-        None => whole.map(|whole| share_of(whole, milli)),
+    let priced = |price: u64| {
+        // What is reserved is paid by its reservation.
+        let whole = order
+            .reservation
+            .map_or(price.checked_mul(devices.into()), |_| Some(0))?;
+        let rate = state.net_rate(tariff, tenant, whole, milli);
+        Some((rate, TimeCost::of_lease(rate, Span(order.duration_ms), fees)?))
     };
-    let total = rate.and_then(|rate| amount_micros(Span(order.duration_ms), rate));
-    let (Some(micros_per_hour), Some(total_micros)) = (rate, total) else {
-        return Err(Rejection::OutOfRange {
-            field: "cost".to_owned(),
-            given: "more than can be counted".to_owned(),
-            allowed: "shorter or smaller".to_owned(),
-        });
-    };
-    let cap = order.cap_micros.filter(|cap| *cap < total_micros);
+    let ((micros_per_hour, time), (most_micros_per_hour, most)) =
+        priced(price).zip(priced(highest)).ok_or_else(too_costly)?;
+    // The cap stops the workload early enough to pay for its grace period.
+    let cap = order
+        .cap_micros
+        .filter(|cap| *cap < time.gpu.saturating_add(time.grace));
+    let affordable = cap.and_then(|cap| affordable(cap, micros_per_hour));
     let free = state
         .present_nodes()
         .filter(|node| node.takes_work())
@@ -337,10 +396,17 @@ fn offer(state: &Machine, tariff: &Tariff, order: &LeaseOrder, model: &Name) -> 
         .count();
     Ok(Offer {
         model: model.clone(),
-        micros_per_device_hour: price.micros_per_device_hour,
+        micros_per_device_hour: price,
         micros_per_hour,
-        total_micros,
+        total_micros: time.gpu,
         free: u32::try_from(free).unwrap_or(u32::MAX),
-        capped_after_ms: cap.and_then(|cap| affordable(cap, micros_per_hour)).map(|span| span.0),
+        capped_after_ms: affordable.map(|span| span.0.saturating_sub(fees.billed_grace_ms)),
+        grace_micros: time.grace,
+        minimum_micros: time.minimum,
+        most_micros_per_hour,
+        most_micros: most.sum(),
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,9 +10,12 @@ use holdfast_client::history::conditioned;
 use holdfast_client::wire::reservation::{
     ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
 };
+use holdfast_proto::billing::month::STANDARD_MONTH;
+use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::ReservationId;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
@@ -25,15 +28,17 @@ use holdfast_storage::machine::state::{RequestName, State as Machine};
 use crate::Api;
 use crate::auth::Caller;
 use crate::body::Named;
-use crate::cluster::currency_of;
 use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::order::{conditions, resources, tenant_of};
 use crate::preview::member;
+use crate::pricing::require_billing;
 use crate::problem::Failure;
+use crate::quote::cost::fees;
+use crate::quote::{tax_on, within};
 use crate::read::{Reading, fresh};
 
-/// Reserves GPUs for a time window. Leases claim them with `reservation`.
+/// Reserves GPUs for a time window, or commits to them for months. Leases claim them with `reservation`.
 #[utoipa::path(post, path = "/v1/reservations", tag = "reservations", request_body = ReservationOrder,
     params(("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not create a second reservation")),
     responses((status = 201, description = "Reservation created", body = ReservationAccepted)))]
@@ -45,7 +50,7 @@ pub async fn create(
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;
-    let window = window(&reading, &order);
+    let window = window(&reading, &order)?;
     let name = RequestName::of(&caller.principal(), request);
     let allocations = match reading.state.requests.contains_key(&name) {
         // A retry is answered as before. It finds its devices taken: by itself.
@@ -64,7 +69,9 @@ pub async fn create(
         none if none.is_empty() => Command::ReserveDevices(Box::new(reserve)),
         conditions => Command::ReserveDevicesWith(Box::new(ReserveDevicesWith { reserve, conditions })),
     };
-    let done = issue(&api, &caller, request, command).await?;
+    let mut fields = Fields::default();
+    fields.months = order.months;
+    let done = issue(&api, &caller, request, command.with_fields(fields)).await?;
     let accepted = ReservationAccepted {
         reservation: ReservationId(done.index),
         index: done.index,
@@ -82,10 +89,13 @@ pub async fn quote(
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;
-    let window = window(&reading, &order);
+    let window = window(&reading, &order)?;
     let allocations = planned(&reading, &order, window)?;
     let state = &reading.state;
-    let micros_per_hour = state.reserved_rate(&allocations).map_err(refused)?;
+    let micros_per_hour = state
+        .reservation_rate(&tenant, &allocations, order.months)
+        .map_err(refused)?;
+    let (currency, fees) = (state.currency(state.cluster.tariff), fees(state, &tenant, Span(0)));
     let members = allocations.iter().filter_map(|part| member(state, part)).collect();
     let reservation = Reservation {
         reservation: ReservationId(0),
@@ -97,14 +107,21 @@ pub async fn quote(
         micros_per_hour,
         allocations,
     };
+    let total_micros = reservation.price_micros(window.length()).unwrap_or(u64::MAX);
     let quote = ReservationQuote {
         from_ms: window.from.0,
         until_ms: window.until.0,
         members,
-        currency: currency_of(state, state.cluster.tariff),
+        currency: currency.to_owned(),
         micros_per_hour,
-        total_micros: reservation.price_micros(window.length()).unwrap_or(u64::MAX),
-        cancelled_micros: reservation.cancelled_micros().unwrap_or(u64::MAX),
+        total_micros,
+        cancelled_micros: match order.months {
+            Some(_) => total_micros,
+            None => reservation.cancelled_micros().unwrap_or(u64::MAX),
+        },
+        months: order.months,
+        tax_micros: tax_on(total_micros, fees.as_ref().map_or(0, |fees| fees.tax_ppm), currency),
+        fees,
     };
     let mut response = (StatusCode::OK, axum::Json(&quote)).into_response();
     reading.mark(&mut response);
@@ -118,12 +135,23 @@ fn refused(rejection: Rejection) -> Failure {
     Failure::refused(rejection, None)
 }
 
-fn window(reading: &Reading, order: &ReservationOrder) -> Window {
-    let from = order.from_ms.map_or(reading.now, Timestamp).max(reading.now);
-    Window {
-        from,
-        until: from.plus(Span(order.duration_ms)),
+fn window(reading: &Reading, order: &ReservationOrder) -> Result<Window, Failure> {
+    let mut length = Span(order.duration_ms);
+    if let Some(months) = order.months {
+        require_billing(&reading.state)?;
+        within("months", months, 1..=COMMITMENT_MONTHS_MAX).map_err(refused)?;
+        length = Span(STANDARD_MONTH.0 * u64::from(months));
+        if ![0, length.0].contains(&order.duration_ms) {
+            return Err(Failure::bad_request("give either `duration_ms` or `months`"));
+        }
+    } else if order.duration_ms == 0 {
+        return Err(Failure::bad_request("give either `duration_ms`, above 0, or `months`"));
     }
+    let from = order.from_ms.map_or(reading.now, Timestamp).max(reading.now);
+    Ok(Window {
+        from,
+        until: from.plus(length),
+    })
 }
 
 /// The devices of an order, as they are free now.
@@ -183,6 +211,8 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
 
 fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
     let made = &one.made;
+    let price = |span| made.price_micros(span).unwrap_or(u64::MAX);
+    let (had, remaining) = (one.had(now), made.window.until.since(now.max(made.window.from)));
     ReservationView {
         id: made.reservation,
         tenant: made.tenant.clone(),
@@ -194,13 +224,17 @@ fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
         until_ms: made.window.until.0,
         members: made.allocations.iter().filter_map(|part| member(state, part)).collect(),
         leases: state.claimants(made.reservation).map(|lease| lease.id()).collect(),
-        currency: currency_of(state, state.cluster.tariff),
+        currency: state.reservation_currency(made.reservation).to_owned(),
         micros_per_hour: made.micros_per_hour,
-        so_far_micros: made.price_micros(one.had(now)).unwrap_or(u64::MAX),
+        so_far_micros: price(had),
+        total_micros: price(Span(had.0 + remaining.0)),
+        cancelled_micros: state.cancellation_micros(one, now).max(price(had)),
+        months: state.commitment_months(made.reservation),
     }
 }
 
-/// Cancels a reservation, charging the time held and at least 10 % of the total. Leases that claim it are released first.
+/// Cancels a reservation, charging the time held and at least 10 % of the total; a commitment owes its remaining term.
+/// Leases that claim it must be released first.
 #[utoipa::path(delete, path = "/v1/reservations/{reservation}", tag = "reservations",
     params(("reservation" = String, Path, description = "Reservation ID")),
     responses((status = 200, description = "Reservation cancelled", body = ReservationCancelled)))]

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use axum::extract::{FromRequest, Request};
 use holdfast_client::wire::cluster::TariffView;
 use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::pricing::{ComparisonOrder, PricingOrder};
 use holdfast_client::wire::reservation::ReservationOrder;
 use holdfast_client::wire::token::LimitsOrder;
 use holdfast_device::catalog::resolve;
 use holdfast_proto::id::Name;
-use holdfast_proto::tariff::Price;
+use holdfast_proto::tariff::{Price, Tariff};
 use holdfast_storage::machine::state::State as Machine;
 use serde::de::DeserializeOwned;
 
@@ -70,14 +71,38 @@ impl NamesModels for LimitsOrder {
     }
 }
 
+impl NamesModels for ComparisonOrder {
+    fn resolve(&mut self, state: &Machine) {
+        list(&mut self.models, state);
+    }
+}
+
 impl NamesModels for TariffView {
+    fn resolve(&mut self, state: &Machine) {
+        self.tariff.resolve(state);
+    }
+}
+
+impl NamesModels for PricingOrder {
+    fn resolve(&mut self, state: &Machine) {
+        self.tariff.resolve(state);
+    }
+}
+
+impl NamesModels for Tariff {
     /// Clients send back the tariff that they read. Its entries keep their names, and yield to a new one under an alias.
     fn resolve(&mut self, state: &Machine) {
-        let prices = &mut self.tariff.prices;
+        let prices = &mut self.prices;
         if prices.len() > PRICES_MAX {
             return;
         }
-        let exists = |price: &Price| state.price(state.cluster.tariff, &price.model, price.plan).is_some();
+        let listed = state.tariffs.get(&state.cluster.tariff);
+        let listed = listed.map_or(&[][..], |tariff| &tariff.prices);
+        let exists = |price: &Price| {
+            listed
+                .iter()
+                .any(|old| (&old.model, old.plan) == (&price.model, price.plan))
+        };
         let (mut kept, mut added): (Vec<_>, Vec<_>) = prices.drain(..).partition(exists);
         let present = state.models();
         for price in &mut added {

@@ -186,7 +186,7 @@ pub struct TariffView {
 }
 
 /// Accepts models as people type them.
-fn typed_tariff<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Tariff, D::Error> {
+pub(super) fn typed_tariff<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Tariff, D::Error> {
     #[derive(Deserialize)]
     struct TypedPrice {
         #[serde(deserialize_with = "holdfast_base::gpus::deserialize_model")]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::checkpoint::FailoverView;
+use super::pricing::Fees;
 
 /// CPU or memory that an order leaves out: the default is reserved, and the workload may use its GPUs' share of the node.
 pub const NODE_SHARE: u32 = u32::MAX;
@@ -115,9 +116,13 @@ pub struct LeaseOrder {
     /// then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_by_ms: Option<u64>,
-    /// `on-demand`, `reserved` or `spot`.
+    /// `on-demand`, `spot` or `reserved`. Without `reservation`, `reserved` claims one of the tenant's current reservations that
+    /// has room, and is otherwise billed on demand.
     #[serde(default = "default_plan")]
     pub plan: Plan,
+    /// The highest spot price of one GPU and one hour at which it runs, before the tenant's discount.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spot_ceiling_micros: Option<u64>,
     /// Most that the lease may cost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cap_micros: Option<u64>,
@@ -199,7 +204,7 @@ fn default_isolation() -> Isolation {
 fn default_priority() -> u8 {
     PRIORITY_DEFAULT
 }
-fn default_grace() -> u64 {
+pub(super) fn default_grace() -> u64 {
     GRACE_MS_DEFAULT
 }
 
@@ -242,6 +247,7 @@ impl LeaseOrder {
             duration_ms,
             start_by_ms: None,
             plan: default_plan(),
+            spot_ceiling_micros: None,
             cap_micros: None,
             isolation: default_isolation(),
             priority: PRIORITY_DEFAULT,
@@ -410,8 +416,20 @@ pub struct Quote {
     pub tariff: u32,
     /// One offer for each accepted model that the cluster has, in the order of preference.
     pub offers: Vec<Offer>,
-    /// The most that the lease can cost: the dearest offer for the whole duration, or the cap.
+    /// The most that its GPU time can cost: the dearest offer's `most_micros`, or the cap. Storage, transfer and tax are extra.
     pub most_micros: u64,
+    /// The tax on `most_micros`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tax_micros: u64,
+    /// The tenant's discount, fees and tax rate; absent below cluster version 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fees: Option<Fees>,
+    /// The reservation that pays for its GPU time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reservation: Option<ReservationId>,
+    /// The plan is `reserved`, but no current reservation has room, so it is billed on demand.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub overage: bool,
 }
 
 /// The price of one model.
@@ -419,9 +437,9 @@ pub struct Quote {
 pub struct Offer {
     /// The model.
     pub model: Name,
-    /// Price of one device for one hour.
+    /// Price of one device for one hour, before the tenant's discount.
     pub micros_per_device_hour: u64,
-    /// Price of all devices for one hour; of a lease that grows, of the most that it may have.
+    /// Price of all devices for one hour, after the discount; of a lease that grows, of the most that it may have.
     pub micros_per_hour: u64,
     /// Price of the whole duration at that rate, not capped.
     pub total_micros: u64,
@@ -429,6 +447,18 @@ pub struct Offer {
     pub free: u32,
     /// How long the work can run before the cap ends it, when the cap is less than the total.
     pub capped_after_ms: Option<u64>,
+    /// What the grace period adds if the workload uses all of it.
+    #[serde(default)]
+    pub grace_micros: u64,
+    /// What the minimum charge adds to that.
+    #[serde(default)]
+    pub minimum_micros: u64,
+    /// The highest rate that the lease can run at: a floating spot price is bounded by the on-demand price and the ceiling.
+    #[serde(default)]
+    pub most_micros_per_hour: u64,
+    /// The duration, grace period and minimum charge at that rate, not capped.
+    #[serde(default)]
+    pub most_micros: u64,
 }
 
 /// A line that the work wrote.

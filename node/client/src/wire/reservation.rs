@@ -11,6 +11,7 @@ use utoipa::ToSchema;
 
 use super::lease::{LeaseOrder, default_cpu, default_memory, default_spread, is_default};
 use super::preview::PreviewMember;
+use super::pricing::Fees;
 
 /// An order for devices in a window of time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -25,8 +26,12 @@ pub struct ReservationOrder {
     /// When the window begins, in milliseconds since 1970; now when absent or past.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from_ms: Option<u64>,
-    /// How long it is.
+    /// How long it is; required unless `months` is given.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub duration_ms: u64,
+    /// Makes it a commitment for this many months of 730 hours, at a discount. Cancelling owes the remaining term.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub months: Option<u32>,
     /// How many devices.
     pub devices: u32,
     /// Accepted models, best first; empty accepts any.
@@ -90,6 +95,7 @@ impl ReservationOrder {
             label: shape.label,
             from_ms,
             duration_ms: shape.duration_ms,
+            months: None,
             devices: shape.devices,
             models: shape.models,
             same_model: shape.same_model,
@@ -143,12 +149,21 @@ pub struct ReservationQuote {
     pub members: Vec<PreviewMember>,
     /// ISO 4217 code of the currency.
     pub currency: String,
-    /// Price of all devices for one hour.
+    /// Price of all devices for one hour, after the tenant's discount.
     pub micros_per_hour: u64,
     /// Price of the whole window, used or not.
     pub total_micros: u64,
     /// What is due at least when it is cancelled.
     pub cancelled_micros: u64,
+    /// The length of a commitment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub months: Option<u32>,
+    /// The tax on `total_micros`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tax_micros: u64,
+    /// The tenant's discount, fees and tax rate; absent below cluster version 13.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fees: Option<Fees>,
 }
 
 /// A reservation that now exists.
@@ -194,12 +209,21 @@ pub struct ReservationView {
     pub members: Vec<PreviewMember>,
     /// Leases that claim it.
     pub leases: Vec<LeaseId>,
-    /// ISO 4217 code of the currency.
+    /// ISO 4217 code of the currency in which it was booked.
     pub currency: String,
-    /// Rate of all devices.
+    /// Rate of all devices, after the tenant's discount.
     pub micros_per_hour: u64,
     /// What it costs so far.
     pub so_far_micros: u64,
+    /// What it costs in all if it is kept to its end.
+    #[serde(default)]
+    pub total_micros: u64,
+    /// What it costs in all if it is cancelled now.
+    #[serde(default)]
+    pub cancelled_micros: u64,
+    /// The length of a commitment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub months: Option<u32>,
 }
 
 /// A list of reservations.

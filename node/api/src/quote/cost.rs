@@ -1,0 +1,55 @@
+//! What a rate comes to with the policy's fees, in the lines that the ledger would have.
+
+use holdfast_client::wire::pricing::Fees;
+use holdfast_proto::billing::policy::billed_grace;
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::tariff::amount_micros;
+use holdfast_proto::time::Span;
+use holdfast_storage::machine::state::State as Machine;
+
+/// Returns a tenant's terms for a lease with this grace period; `None` below the cluster version that has fees.
+pub(crate) fn fees(state: &Machine, tenant: &TenantId, grace: Span) -> Option<Fees> {
+    let policy = state.current_policy();
+    state.books.month().map(|_| Fees {
+        discount_ppm: policy.discount_of(tenant),
+        minimum_ms: policy.minimum.0,
+        billed_grace_ms: billed_grace(grace).0,
+        storage_micros_per_gb_month: policy.storage_micros_per_gb_month,
+        transfer_micros_per_gb: policy.transfer_micros_per_gb,
+        tax_name: policy.tax_name.clone(),
+        tax_ppm: policy.tax_of(tenant),
+    })
+}
+
+/// Returns the highest price of one GPU that a lease can meet: a floating spot price rises up to the on-demand one.
+pub(super) fn highest_price(state: &Machine, model: &ModelName, plan: Plan) -> Option<u64> {
+    let price = |plan| state.price(state.cluster.tariff, model, plan);
+    let floats = plan == Plan::Spot && state.current_policy().spot_floating;
+    price(Plan::OnDemand).filter(|_| floats).or_else(|| price(plan))
+}
+
+/// The charges for GPU time.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct TimeCost {
+    pub gpu: u64,
+    pub grace: u64,
+    pub minimum: u64,
+}
+
+impl TimeCost {
+    /// Prices a lease that runs for `duration` and then uses its whole grace period. `None` on overflow.
+    pub(super) fn of_lease(micros_per_hour: u64, duration: Span, fees: &Fees) -> Option<Self> {
+        let billed = duration.0.checked_add(fees.billed_grace_ms)?;
+        Some(Self {
+            gpu: amount_micros(duration, micros_per_hour)?,
+            grace: amount_micros(Span(fees.billed_grace_ms), micros_per_hour)?,
+            minimum: amount_micros(Span(fees.minimum_ms.saturating_sub(billed)), micros_per_hour)?,
+        })
+    }
+
+    pub(super) fn sum(self) -> u64 {
+        self.gpu.saturating_add(self.grace).saturating_add(self.minimum)
+    }
+}
