@@ -1,10 +1,11 @@
-//! Amounts on the command line: money, CPU and memory.
+//! Amounts on the command line: money, percentages, CPU and sizes.
 
 use clap::{ArgMatches, Command};
 use holdfast_base::decimal::Decimal;
 use holdfast_base::money::Money;
 pub use holdfast_base::size::{gpu_mib as card_memory, host_mib as memory};
 use holdfast_client::wire::cluster::TariffView;
+use holdfast_proto::billing::money::{decimals, round, signed};
 
 use super::console::Console;
 use super::error::CliError;
@@ -54,6 +55,43 @@ pub(super) fn check_currencies(
     Ok(())
 }
 
+/// Formats an amount in whole cents, or whatever the currency's minor unit is.
+pub(super) fn rounded(micros: u64, currency: &str) -> String {
+    let micros = round(signed(micros), currency);
+    let exact = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
+    let kept = exact.len() - 6 + decimals(currency) as usize;
+    exact[..kept].trim_end_matches('.').to_owned()
+}
+
+/// Parses a percentage into parts per million. Only 0 may omit the sign, because 0.2 could be 20% or 0.2%.
+pub(super) fn ppm(text: &str) -> Result<u32, String> {
+    let expected = "expected a percentage with its sign and at most four decimals, such as 20% or 8.875%";
+    let (number, sign) = Decimal::prefix(text.trim()).map_err(|why| format!("{why}; {expected}"))?;
+    let is_percent = matches!(sign.trim(), "%" | "％") || (sign.is_empty() && number.is_zero());
+    let ppm = number.exactly(10_000).filter(|_| is_percent).ok_or(expected)?;
+    Ok(ppm.try_into().unwrap_or(u32::MAX))
+}
+
+/// Formats parts per million, such as `8.875%`.
+pub(super) fn percent(ppm: u32) -> String {
+    format!("{}%", f64::from(ppm) / 10_000.0)
+}
+
+/// Parses a size into bytes. `GB` is decimal, as in prices; `GiB` is binary.
+pub(super) fn bytes(text: &str) -> Result<u64, String> {
+    let expected = "expected a size with its unit, such as 200GB or 1.5TiB";
+    let (number, unit) = Decimal::prefix(text.trim()).map_err(|why| format!("{why}; {expected}"))?;
+    let unit = unit.trim().to_ascii_lowercase();
+    let (prefix, rest) = unit.split_at_checked(1).ok_or(expected)?;
+    let scale = match ("bkmgt".find(prefix), rest) {
+        (Some(0), "") => 1,
+        (Some(power @ 1..), "" | "b") => 1_000_u64.pow(power as u32),
+        (Some(power @ 1..), "i" | "ib") => 1_024_u64.pow(power as u32),
+        _ => return Err(expected.to_owned()),
+    };
+    number.times(scale).ok_or_else(|| "size is too large".to_owned())
+}
+
 /// Reads a number of cores into thousandths: `4`, `0.5`, or `500m`.
 ///
 /// # Errors
@@ -82,6 +120,31 @@ fn scaled(text: &str, unit: u64) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn percentages_sizes_and_rounded_amounts_are_exact() {
+        assert_eq!(
+            ["8.875%", "20 %", "0", "0.0001%"].map(ppm),
+            [88_750, 200_000, 0, 1].map(Ok)
+        );
+        assert_eq!([88_750, 200_000, 1].map(percent), ["8.875%", "20%", "0.0001%"]);
+        assert!(
+            ["20", "0.2", "-1%", "8,5%", "0.00001%", "%"]
+                .iter()
+                .all(|text| ppm(text).is_err())
+        );
+        assert_eq!(
+            ["1.5GB", "2 GiB", "3m", "7B"].map(bytes),
+            [1_500_000_000, 2 << 30, 3_000_000, 7].map(Ok)
+        );
+        assert!(
+            ["5", "-1GB", "1,5GB", "5é", "5bb", "99999999TB"]
+                .iter()
+                .all(|text| bytes(text).is_err())
+        );
+        let shown = ["USD", "JPY", "KWD"].map(|currency| rounded(12_345_600, currency));
+        assert_eq!(shown, ["12.35", "12", "12.346"]);
+    }
 
     #[test]
     fn cores_are_exact_to_a_thousandth() {

@@ -8,8 +8,7 @@ use holdfast_base::interrupt::Interrupts;
 use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
-use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
-use holdfast_device::catalog;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
@@ -23,10 +22,9 @@ use super::exec;
 use super::interrupt::interrupted;
 use super::job::JobArgs;
 use super::shape::ShapeArgs;
-use super::show::money;
 use super::upload::Upload;
 use super::which::{self, Which};
-use super::{amount, render};
+use super::{amount, quote};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
@@ -59,7 +57,7 @@ pub struct LeaseArgs {
     /// Run on this reservation's devices at no extra cost; the lease waits for the window and ends with it.
     #[arg(long, value_name = "RESERVATION")]
     pub reservation: Option<ReservationId>,
-    /// Maximum total cost, in the cluster's currency.
+    /// Maximum cost of the GPU time, grace period included, in the cluster's currency.
     #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
     pub cap: Option<u64>,
     /// Pricing plan.
@@ -70,6 +68,9 @@ pub struct LeaseArgs {
         default_value_if("spot", "true", "spot")
     )]
     pub plan: PlanWord,
+    /// Highest spot price per GPU and hour, before any discount; above it, the lease waits or is preempted.
+    #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
+    pub max_price: Option<u64>,
     /// What to do with the workload while its node is unreachable.
     #[arg(long, value_enum, default_value = "freeze")]
     pub isolation: IsolationWord,
@@ -100,7 +101,7 @@ pub struct LeaseArgs {
     /// Working directory on the node.
     #[arg(long, value_name = "DIRECTORY")]
     pub folder: Option<String>,
-    /// Grace period between SIGTERM and SIGKILL.
+    /// Grace period between SIGTERM and SIGKILL; use beyond 10s is billed.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10s")]
     pub grace: Span,
     /// Lease name, usable in place of its ID.
@@ -128,7 +129,7 @@ pub(super) fn spot() -> Arg {
 pub enum PlanWord {
     /// Billed per second; preemptible by higher priority if the operator enables it.
     OnDemand,
-    /// Billed at the reserved rate; to book capacity, use `holdfast reserve`.
+    /// Runs on one of the tenant's current reservations that has room, and otherwise on demand; see `holdfast reserve`.
     Reserved,
     /// Preemptible by non-spot leases, with the grace period as notice.
     Spot,
@@ -201,6 +202,12 @@ impl LeaseArgs {
         if self.cap == Some(0) {
             return Err(CliError::Usage("--cap must be greater than 0".to_owned()));
         }
+        if self.max_price.is_some() && order.plan != Plan::Spot {
+            return Err(CliError::Usage(
+                "--max-price applies only to spot leases; add --spot".to_owned(),
+            ));
+        }
+        order.spot_ceiling_micros = self.max_price;
         order.cap_micros = self.cap;
         order.reservation = self.reservation;
         order.grace_ms = self.grace.0;
@@ -272,7 +279,7 @@ pub(super) async fn submit(
     }
     optional.warn(client, console).await;
     if !yes {
-        confirm(&order, client, console).await?;
+        confirm(&mut order, client, console).await?;
     }
     if let Some(project) = project.filter(|project| !project.is_empty()) {
         order.job.upload = Some(project.send(order.tenant.as_ref(), quiet, client, console).await?);
@@ -288,6 +295,9 @@ pub(super) async fn submit(
             return Err(interrupted(exit_code, told));
         }
     };
+    if order.plan == Plan::Reserved && order.reservation.is_none() && !quiet {
+        report_claim(&accepted, client, console).await;
+    }
     if detach {
         console.show(&accepted, |_, accepted| accepted.lease.to_string())?;
         return Ok(code::DONE);
@@ -308,57 +318,39 @@ pub(super) async fn submit(
     attach_with(accepted.lease, options, client, console, &mut interrupts).await
 }
 
-async fn confirm(order: &LeaseOrder, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+async fn confirm(order: &mut LeaseOrder, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     if !console.is_terminal {
         return Err(CliError::Usage(
             "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost"
                 .to_owned(),
         ));
     }
-    let quote: Quote = client.ask("/v1/quotes", order).await?.body;
-    console.tell(&priced(&quote, order));
+    let quote: Quote = client.ask("/v1/quotes", &*order).await?.body;
+    quote::priced(&quote, order).iter().for_each(|line| console.tell(line));
     if !console.ask("lease?")? {
         return Err(CliError::Declined);
     }
+    // If another lease takes the room meanwhile, this one waits for it rather than paying what was not quoted.
+    order.reservation = order.reservation.or(quote.reservation);
     Ok(())
+}
+
+/// Says whether a `reserved` lease got a reservation. The lease exists, so a failure to read it does not fail the command.
+async fn report_claim(accepted: &LeaseAccepted, client: &Client, console: &mut Console<'_>) {
+    match client.get::<LeaseView>(&format!("/v1/leases/{}", accepted.lease)).await {
+        Ok(shown) => match shown.body.reservation {
+            Some(reservation) => console.tell(&quote::claims(reservation)),
+            None if shown.body.plan == Plan::OnDemand => console.tell(quote::OVERAGE),
+            None => {}
+        },
+        Err(error) => console.tell(&format!(
+            "warning: cannot tell whether a reservation pays for the lease: {error}"
+        )),
+    }
 }
 
 /// Whether a model names a MIG profile, such as `a100-1g-10gb`.
 fn is_mig_profile(model: &Name) -> bool {
     let mut parts = model.as_str().split('-');
     parts.any(|part| matches!(part.as_bytes(), [b'1'..=b'8', b'g']))
-}
-
-fn priced(quote: &Quote, order: &LeaseOrder) -> String {
-    let mut text = String::new();
-    for offer in &quote.offers {
-        let rate = money(offer.micros_per_hour, &quote.currency);
-        let total = money(offer.total_micros, &quote.currency);
-        let devices = match order.devices_max {
-            Some(most) => format!("with all {most}x{}", offer.model),
-            None => format!("{}x{}", order.devices, offer.model),
-        };
-        text.push_str(&format!(
-            "{devices}: {rate} per hour, {total} for {}",
-            Span(order.duration_ms)
-        ));
-        text.push_str(&match offer.capped_after_ms {
-            Some(ms) => format!(
-                ", the cap ends it after {}; {} free now. ",
-                render::length(ms),
-                offer.free
-            ),
-            None => format!("; {} free now. ", offer.free),
-        });
-    }
-    let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
-    let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
-    for absent in asked.filter(|model| !offered.contains(model)) {
-        text.push_str(&format!("This cluster has no {absent}. "));
-    }
-    text.push_str(&format!(
-        "At most {}, billed per second.",
-        money(quote.most_micros, &quote.currency)
-    ));
-    text
 }

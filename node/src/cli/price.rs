@@ -3,11 +3,15 @@
 use clap::Subcommand;
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::{Applied, TariffView};
+use holdfast_client::wire::pricing::{PricingView, SpotView};
+use holdfast_client::wire::problem::code;
 use holdfast_device::catalog;
 use holdfast_proto::id::Name;
 use holdfast_proto::lease::Plan;
-use holdfast_proto::tariff::Price;
+use holdfast_proto::tariff::{Price, Tariff};
+use holdfast_proto::time::Timestamp;
 use reqwest::Method;
+use serde::Serialize;
 
 use super::console::Console;
 use super::error::CliError;
@@ -18,7 +22,7 @@ use super::{amount, render, resource};
 /// What to do with prices.
 #[derive(Debug, Subcommand)]
 pub enum PriceCommand {
-    /// List prices.
+    /// List prices per GPU and hour, with the spot prices that are charged now.
     List,
     /// Set a model's price per device-hour for new leases; existing leases keep their prices.
     Set {
@@ -39,10 +43,29 @@ pub enum PriceCommand {
 /// # Errors
 /// When the cluster cannot be asked, or says no.
 pub async fn price(command: PriceCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let mut shown: TariffView = client.get("/v1/tariff").await?.body;
-    let PriceCommand::Set { model, amount, plan } = command else {
-        return console.show(&shown, |console, shown| table(console, shown));
+    let (tariff, pricing) = match client.get::<PricingView>("/v1/pricing").await {
+        Ok(response) => (response.body.tariff.clone(), Some(response.body)),
+        // During an upgrade, the node or the cluster has only the listed prices.
+        Err(error)
+            if error
+                .problem()
+                .is_some_and(|problem| [code::NO_SUCH_PATH, code::LEVEL_TOO_LOW].contains(&&*problem.code)) =>
+        {
+            (client.get::<TariffView>("/v1/tariff").await?.body.tariff, None)
+        }
+        Err(error) => return Err(error.into()),
     };
+    let scheduled = pricing.as_ref().and_then(|pricing| pricing.scheduled.as_ref());
+    let scheduled = scheduled.map(|next| Timestamp(next.effective_ms));
+    let PriceCommand::Set { model, amount, plan } = command else {
+        let spot = pricing.map(|pricing| pricing.spot);
+        console.show(&Prices { tariff, spot }, table)?;
+        if let Some(at) = scheduled {
+            console.tell(&format!("another tariff applies from {at}; see `holdfast tariff show`"));
+        }
+        return Ok(());
+    };
+    let mut shown = TariffView { tariff };
     let present = resource::present(client).await?;
     let (model, plan) = (catalog::resolve(&model, &present), Plan::from(plan));
     let tariff = &mut shown.tariff;
@@ -66,10 +89,48 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
         Plan::Spot => " as spot",
     };
     resource::warn_absent([&model], &present, console);
+    if let Some(at) = scheduled {
+        console.tell(&format!(
+            "warning: the tariff scheduled for {at} will replace this price"
+        ));
+    }
+    let listed = |plan| {
+        shown
+            .tariff
+            .prices
+            .iter()
+            .find(|price| price.model == model && price.plan == plan)
+    };
+    if let Some((spot, list)) = listed(Plan::Spot)
+        .zip(listed(Plan::OnDemand))
+        .filter(|_| pricing.is_some())
+        && spot.micros_per_device_hour > list.micros_per_device_hour
+    {
+        console.tell("warning: the spot price is above the on-demand price, which is charged instead");
+    }
     console.show(&done, |_, _| format!("{model} now costs {costs} per hour{under}"))
 }
 
-fn table(console: &Console<'_>, shown: &TariffView) -> String {
+/// The listed prices, and the spot prices that follow from them.
+#[derive(Serialize)]
+struct Prices {
+    tariff: Tariff,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spot: Option<Vec<SpotView>>,
+}
+
+fn spot_cell(console: &Console<'_>, spot: &SpotView, currency: &str) -> String {
+    let next = spot.next.as_ref().map(|next| {
+        format!(
+            ", {} from {}",
+            money(next.micros, currency),
+            render::when(next.from.0, &console.zone)
+        )
+    });
+    money(spot.micros_per_device_hour, currency) + &next.unwrap_or_default()
+}
+
+fn table(console: &Console<'_>, shown: &Prices) -> String {
     let tariff = &shown.tariff;
     let mut models: Vec<&Name> = tariff.prices.iter().map(|price| &price.model).collect();
     models.dedup();
@@ -81,11 +142,12 @@ fn table(console: &Console<'_>, shown: &TariffView) -> String {
                 money(price.micros_per_device_hour, &tariff.currency)
             })
         };
+        let spot = shown.spot.iter().flatten().find(|spot| spot.model == *model);
         vec![
             model.to_string(),
             of(Plan::OnDemand),
             of(Plan::Reserved),
-            of(Plan::Spot),
+            spot.map_or_else(|| of(Plan::Spot), |spot| spot_cell(console, spot, &tariff.currency)),
         ]
     };
     let head = ["model", "on demand", "reserved", "spot"];

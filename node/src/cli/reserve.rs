@@ -1,6 +1,7 @@
-//! `holdfast reserve`, `reservations` and `unreserve`: devices for a window of time, booked ahead.
+//! `holdfast reserve`, `reservations` and `unreserve`: devices for a window of time, or a commitment for months.
 
 use clap::Args;
+use clap::builder::ArgPredicate;
 use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
@@ -8,13 +9,17 @@ use holdfast_client::wire::preview::PreviewMember;
 use holdfast_client::wire::reservation::{
     ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
 };
+use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
 use holdfast_proto::id::{Name, ReservationId};
+use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
+use super::amount::rounded;
 use super::console::Console;
 use super::error::CliError;
+use super::quote::{fee_notes, plan_name, plus_tax};
 use super::render;
 use super::shape::PlaceArgs;
 use super::show::money;
@@ -29,7 +34,12 @@ not; leases on the reservation cost nothing extra:
   holdfast lease 8xh100 --reservation reservation-12 --for 4h --yes -- python3 train.py
 
 Such a lease waits for the window and cannot outlast it. Failed devices and nodes are replaced; billing pauses while no
-replacement is available. `holdfast unreserve` cancels and charges for the time held, at least 10 % of the total.";
+replacement is available. `holdfast unreserve` cancels and charges for the time held, at least 10 % of the total.
+
+With --months it is a commitment at a discount (see `holdfast quote`), and cancelling owes the remaining term. Leases with
+--plan reserved run on it while it has room, and on demand beyond that:
+
+  holdfast reserve 8xh100 --months 12";
 
 /// What to reserve, and when.
 #[derive(Debug, Args)]
@@ -44,7 +54,15 @@ pub struct ReserveArgs {
     pub from: Moment,
     /// Reservation duration, such as 4h.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(
+        required = false,
+        required_unless_present = "months",
+        default_value_if("months", ArgPredicate::IsPresent, "0s")
+    )]
     pub length: Span,
+    /// Commit for this many months of 730 hours, at a discount.
+    #[arg(long, value_name = "N", conflicts_with = "length", value_parser = clap::value_parser!(u32).range(1..=i64::from(COMMITMENT_MONTHS_MAX)))]
+    pub months: Option<u32>,
     /// Reservation name.
     #[arg(long)]
     pub name: Option<Name>,
@@ -58,6 +76,9 @@ pub struct ReserveArgs {
 pub struct UnreserveArgs {
     /// Reservation ID, such as reservation-12.
     pub reservation: ReservationId,
+    /// Cancel a commitment without confirmation, although its remaining term is owed.
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// Reserves devices.
@@ -74,6 +95,8 @@ pub async fn reserve(args: ReserveArgs, client: &Client, console: &mut Console<'
         }
         let quote: ReservationQuote = client.ask("/v1/reservations/quote", &order).await?.body;
         console.tell(&offered(&quote, console));
+        let notes = quote.fees.iter().flat_map(|fees| fee_notes(fees, &quote.currency));
+        notes.for_each(|note| console.tell(&note));
         if !console.ask("reserve?")? {
             return Err(CliError::Declined);
         }
@@ -97,19 +120,26 @@ fn order(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, 
     };
     let mut shape = place.clone().order(args.length.0, Vec::new())?;
     shape.label = args.name.clone();
-    Ok(ReservationOrder::of(shape, from_ms))
+    Ok(ReservationOrder {
+        months: args.months,
+        ..ReservationOrder::of(shape, from_ms)
+    })
 }
 
 fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
     let price = |amount| money(amount, &quote.currency);
+    let cancelling = match quote.months {
+        Some(months) => format!("cancelling this {months}-month commitment owes the remaining term"),
+        None => format!("at least {} if cancelled", price(quote.cancelled_micros)),
+    };
     format!(
-        "{} from {} until {}: {} per hour, {} in total, used or not; at least {} if cancelled.",
+        "{} from {} until {}: {} per hour, {} in total{}, used or not; {cancelling}.",
         places(&quote.members),
         render::when(quote.from_ms, &console.zone),
         render::when(quote.until_ms, &console.zone),
         price(quote.micros_per_hour),
         price(quote.total_micros),
-        price(quote.cancelled_micros)
+        plus_tax(quote.tax_micros, quote.fees.as_ref(), &quote.currency)
     )
 }
 
@@ -130,6 +160,11 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
     let list: ReservationList = client.get("/v1/reservations").await?.body;
     console.show(&list, |console, list| {
         let row = |one: &ReservationView| {
+            // An older node reports no totals.
+            let cost = |micros| match one.total_micros {
+                0 => String::new(),
+                _ => rounded(micros, &one.currency),
+            };
             let leases: Vec<String> = one.leases.iter().map(ToString::to_string).collect();
             let places = match one.members.is_empty() {
                 true => format!("none of {} available now", one.devices),
@@ -143,6 +178,9 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
                 places,
                 leases.join(", "),
                 format!("{} per hour", money(one.micros_per_hour, &one.currency)),
+                one.months.map(|months| format!("{months} mo")).unwrap_or_default(),
+                cost(one.total_micros),
+                cost(one.cancelled_micros),
                 one.label.as_ref().map(ToString::to_string).unwrap_or_default(),
             ]
         };
@@ -154,6 +192,9 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
             "devices",
             "leases",
             "rate",
+            "term",
+            "total",
+            "if cancelled",
             "label",
         ];
         render::table(console.width, &head, list.reservations.iter().map(row))
@@ -166,10 +207,34 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
 /// When the cluster cannot be asked, or says no.
 pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let id = args.reservation;
+    let list: ReservationList = client.get("/v1/reservations").await?.body;
+    let found = list.reservations.iter().find(|one| one.id == id);
+    if let Some(commitment) = found.filter(|one| one.months.is_some() && !args.yes) {
+        confirm_cancel(commitment, console)?;
+    }
     let path = format!("/v1/reservations/{id}");
     let done: ReservationCancelled = client.command(Method::DELETE, &path, &json!({})).await?.body;
     console.show(&done, |_, done| match done.charged_micros {
-        Some(amount) => format!("{id} ended; charged {}", holdfast_client::history::micros(amount)),
+        Some(amount) => format!(
+            "{id} ended; charged {}",
+            money(amount, found.map_or("", |one| &one.currency))
+        ),
         None => format!("{id} ended"),
     })
+}
+
+fn confirm_cancel(commitment: &ReservationView, console: &mut Console<'_>) -> Result<(), CliError> {
+    let price = |micros| format!("{} {}", rounded(micros, &commitment.currency), commitment.currency);
+    let cost = format!(
+        "{} is a {}: cancelling gives up its GPUs and still owes the remaining term, {} of {} in all, before tax",
+        commitment.id,
+        plan_name(Plan::Reserved, commitment.months),
+        price(commitment.cancelled_micros.saturating_sub(commitment.so_far_micros)),
+        price(commitment.cancelled_micros),
+    );
+    if !console.is_terminal {
+        return Err(CliError::Usage(format!("{cost}; pass --yes to cancel it")));
+    }
+    console.tell(&format!("{cost}."));
+    console.ask("cancel it?")?.then_some(()).ok_or(CliError::Declined)
 }

@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue as Value};
 
 use super::console::Console;
 use super::error::CliError;
-use super::job::text;
+use super::job::text::{self, scalar};
 use super::lease::{self, LeaseArgs, Run};
 
 pub(super) const RUN_HELP: &str = "\
@@ -109,18 +109,6 @@ fn find<'a>(run: &'a Command, key: &str) -> Option<&'a Arg> {
         run.get_arguments().find(is).filter(|arg| arg.get_id() != "file")
     };
     named(key).or_else(|| named(key.strip_suffix('s')?))
-}
-
-fn scalar(value: &Value<'_>) -> Result<String, String> {
-    match value {
-        Value::String(text) => Ok(text.to_string()),
-        Value::Integer(number) => Ok(number.to_string()),
-        // As written, so that a version such as 3.10 keeps its zero.
-        Value::Float(number) => Ok(number.as_str().to_owned()),
-        Value::Boolean(switch) => Ok(switch.to_string()),
-        Value::Datetime(time) => Ok(time.to_string()),
-        Value::Array(_) | Value::Table(_) => Err("expected a single value".to_owned()),
-    }
 }
 
 /// The command-line words for one key.

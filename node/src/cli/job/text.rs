@@ -1,4 +1,4 @@
-//! Text files that people write: their encodings, and `--env-file`.
+//! Text files that people write: their encodings, TOML values, and `--env-file`.
 
 use std::io::Read;
 use std::path::Path;
@@ -6,6 +6,7 @@ use std::path::Path;
 use holdfast_base::document;
 pub(in crate::cli) use holdfast_base::text::decode_strictly as decode;
 use holdfast_proto::setting::is_variable_name;
+use toml::de::DeValue as Value;
 
 use crate::cli::error::CliError;
 
@@ -21,6 +22,19 @@ pub(in crate::cli) fn read(file: &Path) -> Result<String, CliError> {
         return Err(invalid("larger than 1 MiB"));
     }
     document::decode(&bytes).map_err(|error| invalid(&error.to_string()))
+}
+
+/// Returns a TOML value as it would be typed on the command line.
+pub(in crate::cli) fn scalar(value: &Value<'_>) -> Result<String, String> {
+    match value {
+        Value::String(text) => Ok(text.to_string()),
+        Value::Integer(number) => Ok(number.to_string()),
+        // As written, so that a version such as 3.10 keeps its zero.
+        Value::Float(number) => Ok(number.as_str().to_owned()),
+        Value::Boolean(switch) => Ok(switch.to_string()),
+        Value::Datetime(time) => Ok(time.to_string()),
+        Value::Array(_) | Value::Table(_) => Err("expected a single value".to_owned()),
+    }
 }
 
 /// Parses `NAME=VALUE` lines as Docker and dotenv files have them. Nothing is expanded, and no error repeats a value.

@@ -1,0 +1,230 @@
+//! `holdfast quote`, and the wording of prices and fees in every confirmation.
+
+use clap::Args;
+use holdfast_base::duration;
+use holdfast_client::Client;
+use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
+use holdfast_client::wire::pricing::{Comparison, ComparisonOrder, Fees, PlanCost};
+use holdfast_device::catalog;
+use holdfast_proto::id::{Name, ReservationId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::time::Span;
+
+use super::amount::{self, percent, rounded};
+use super::console::Console;
+use super::error::CliError;
+use super::render;
+use super::resource::{Devices, Optional};
+use super::show::money;
+
+const QUOTE_HELP: &str = "\
+The grace period counts as fully used. Checkpoints count as evenly spaced, with the three newest kept. A commitment is
+priced for its whole term, which is billed used or not. Nothing is reserved.
+
+  holdfast quote 8xh100 --for 30d --checkpoint-size 200GB --checkpoint-count 60";
+
+/// The usage to price.
+#[derive(Debug, Args)]
+#[command(after_help = QUOTE_HELP)]
+pub struct QuoteArgs {
+    /// GPUs, such as 8xh100, '4x(a100|h100)' or 1xa100:40%; an elastic range is priced at its largest size.
+    #[arg(value_name = "GPUS", default_value = "1xany")]
+    devices: Devices,
+    /// How long the workload runs, such as 2h or 30d.
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
+    length: Span,
+    /// Grace period between SIGTERM and SIGKILL.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10s")]
+    grace: Span,
+    /// Size of one checkpoint, such as 200GB.
+    #[arg(long, value_name = "SIZE", value_parser = amount::bytes)]
+    checkpoint_size: Option<u64>,
+    /// How many checkpoints the workload writes.
+    #[arg(
+        long,
+        value_name = "N",
+        alias = "checkpoints",
+        requires = "checkpoint_size",
+        default_value_t = 1
+    )]
+    checkpoint_count: u32,
+    /// How long checkpoints are kept after the lease ends [default: 7d].
+    #[arg(long, value_name = "DURATION", requires = "checkpoint_size", value_parser = duration::parse)]
+    keep_checkpoints: Option<Span>,
+    /// Tenant whose discount and tax apply.
+    #[arg(long)]
+    tenant: Option<Name>,
+}
+
+pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let order = ComparisonOrder {
+        tenant: args.tenant,
+        devices: args.devices.most.unwrap_or(args.devices.count),
+        share_milli: args.devices.share_milli,
+        models: args.devices.models,
+        duration_ms: args.length.0,
+        grace_ms: args.grace.0,
+        checkpoints: args.checkpoint_count,
+        checkpoint_bytes: args.checkpoint_size.unwrap_or(0),
+        keep_checkpoints_ms: args.keep_checkpoints.map(|span| span.0),
+    };
+    let comparison: Comparison = client.ask("/v1/quotes/compare", &order).await?.body;
+    if order.models.len() > 1 {
+        Optional(order.models.clone()).warn(client, console).await;
+    }
+    console.show(&comparison, |console, comparison| table(console, comparison, &order))
+}
+
+/// Names a plan, such as `12-month commitment`.
+pub(super) fn plan_name(plan: Plan, months: Option<u32>) -> String {
+    match (plan, months) {
+        (Plan::OnDemand, _) => "on demand".to_owned(),
+        (Plan::Spot, _) => "spot".to_owned(),
+        (Plan::Reserved, None) => "reservation".to_owned(),
+        (Plan::Reserved, Some(months)) => format!("{months}-month commitment"),
+    }
+}
+
+type Column = (&'static str, fn(&PlanCost) -> u64);
+
+fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder) -> String {
+    let Comparison {
+        currency, fees, plans, ..
+    } = comparison;
+    let parts: [Column; 6] = [
+        ("gpu time", |cost| cost.gpu_micros),
+        ("grace", |cost| cost.grace_micros),
+        ("minimum", |cost| cost.minimum_micros),
+        ("storage", |cost| cost.storage_micros),
+        ("transfer", |cost| cost.transfer_micros),
+        ("tax", |cost| cost.tax_micros),
+    ];
+    let mut columns: Vec<Column> = parts.into();
+    columns.retain(|(_, of)| plans.iter().any(|cost| of(cost) > 0));
+    columns.push(("total", |cost| cost.total_micros));
+    let floats = plans.iter().any(|cost| cost.most_micros > cost.total_micros);
+    columns.extend(floats.then_some::<Column>(("at most", |cost| cost.most_micros)));
+    let share = order
+        .share_milli
+        .map(|milli| format!(":{}", percent(u32::from(milli) * 1_000)));
+    let row = |cost: &PlanCost| {
+        let gpus = format!(
+            "{}x{}{}",
+            order.devices,
+            cost.model,
+            share.as_deref().unwrap_or_default()
+        );
+        let amounts = columns.iter().map(|(_, of)| rounded(of(cost), currency));
+        let start = [gpus, plan_name(cost.plan, cost.months), money(cost.micros_per_hour, "")];
+        start.into_iter().chain(amounts).collect()
+    };
+    let titles = columns.iter().map(|(title, _)| *title);
+    let head: Vec<&str> = ["gpus", "plan", "per hour"].into_iter().chain(titles).collect();
+    let mut notes = vec![format!("Amounts are in {currency}, for {}.", Span(order.duration_ms))];
+    if plans.iter().any(|cost| cost.plan == Plan::Reserved) {
+        notes.push("Reservations and commitments are billed for their whole term, used or not.".to_owned());
+    }
+    notes.extend(floats.then(|| "Spot prices float, and can rise to the on-demand price.".to_owned()));
+    notes.extend(time_notes(fees).chain(fee_notes(fees, currency)));
+    notes.extend((fees.tax_ppm > 0).then(|| format!("Totals include {}.", tax_name(fees))));
+    let notes: Vec<String> = notes.iter().map(|note| render::plain(note)).collect();
+    render::table(console.width, &head, plans.iter().map(row)) + "\n" + &notes.join("\n")
+}
+
+fn tax_name(fees: &Fees) -> String {
+    format!("{} at {}", fees.tax_name, percent(fees.tax_ppm))
+}
+
+/// Describes the time that a lease is billed beyond its duration.
+fn time_notes(fees: &Fees) -> impl Iterator<Item = String> {
+    let (grace, minimum) = (Span(fees.billed_grace_ms), Span(fees.minimum_ms));
+    let grace = (grace.0 > 0).then(|| format!("Up to {grace} of the grace period is billed if the workload uses it."));
+    let minimum = (minimum.0 > 0).then(|| format!("A lease that runs is billed for at least {minimum}."));
+    grace.into_iter().chain(minimum)
+}
+
+/// Describes the discount, and the fees that apply under every plan.
+pub(super) fn fee_notes(fees: &Fees, currency: &str) -> impl Iterator<Item = String> + use<> {
+    let priced = |micros| (micros > 0).then(|| money(micros, currency));
+    let (storage, transfer) = (
+        priced(fees.storage_micros_per_gb_month),
+        priced(fees.transfer_micros_per_gb),
+    );
+    let notes = [
+        (fees.discount_ppm > 0).then(|| format!("Rates include a discount of {}.", percent(fees.discount_ppm))),
+        storage.map(|price| format!("Stored checkpoints and outputs cost {price} per GB-month.")),
+        transfer.map(|price| format!("Copying checkpoints to another zone costs {price} per GB.")),
+    ];
+    notes.into_iter().flatten()
+}
+
+/// Describes the tax on an amount, as the end of a sentence.
+pub(super) fn plus_tax(tax_micros: u64, fees: Option<&Fees>, currency: &str) -> String {
+    let taxed = fees.filter(|fees| fees.tax_ppm > 0);
+    taxed.map_or_else(String::new, |fees| {
+        format!(" plus {} ({})", money(tax_micros, currency), tax_name(fees))
+    })
+}
+
+/// What a `reserved` lease without a reservation is told.
+pub(super) const OVERAGE: &str =
+    "No current reservation has room for this lease, so it is billed on demand as overage.";
+
+/// What a lease on a reservation is told.
+pub(super) fn claims(reservation: ReservationId) -> String {
+    format!("This lease runs on {reservation}, which pays for its GPUs, and cannot outlast it.")
+}
+
+/// Returns the lines that precede the confirmation of a lease.
+pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
+    let (currency, fees) = (&quote.currency, quote.fees.as_ref());
+    let mut lines = Vec::from_iter(quote.overage.then(|| OVERAGE.to_owned()));
+    lines.extend(quote.reservation.map(claims));
+    lines.extend(quote.offers.iter().map(|offer| offered(offer, order, currency)));
+    let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
+    let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
+    let absent = asked.filter(|model| !offered.contains(model));
+    lines.extend(absent.map(|model| format!("This cluster has no {model}.")));
+    lines.extend(
+        fees.filter(|_| quote.reservation.is_none())
+            .into_iter()
+            .flat_map(time_notes),
+    );
+    lines.extend(fees.into_iter().flat_map(|fees| fee_notes(fees, currency)));
+    let has_extras = fees.is_some_and(|fees| fees.storage_micros_per_gb_month > 0 || fees.transfer_micros_per_gb > 0);
+    lines.push(format!(
+        "At most {}{}{}, billed per second.",
+        money(quote.most_micros, currency),
+        plus_tax(quote.tax_micros, fees, currency),
+        if has_extras { " for GPU time" } else { "" }
+    ));
+    lines
+}
+
+fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
+    let mut text = match order.devices_max {
+        Some(most) => format!("with all {most}x{}", offer.model),
+        None => format!("{}x{}", order.devices, offer.model),
+    };
+    let (rate, total) = (
+        money(offer.micros_per_hour, currency),
+        money(offer.total_micros, currency),
+    );
+    text += &format!(": {rate} per hour, {total} for {}", Span(order.duration_ms));
+    if let Some(ms) = offer.capped_after_ms {
+        text += &format!(", the cap ends it after {}", render::length(ms));
+    }
+    if offer.most_micros_per_hour > offer.micros_per_hour {
+        text += &format!(
+            "; the spot price floats, up to {} per hour",
+            money(offer.most_micros_per_hour, currency)
+        );
+    }
+    if order
+        .spot_ceiling_micros
+        .is_some_and(|ceiling| offer.micros_per_device_hour > ceiling)
+    {
+        text += "; the lease does not start while this price is above --max-price";
+    }
+    text + &format!("; {} free now.", offer.free)
+}
