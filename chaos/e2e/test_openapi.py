@@ -45,6 +45,7 @@ RELATIONAL = re.compile(
     "|^(expires|devices) is |^duration is 9\\d{3}h|tenant is absent|number of limits is 0|`path` must be relative"
     "|^life is .* at most 24h|absent for a metrics token|longer than 63 bytes|expected one model"
     "|either `lease` or `month`|^(amount|currency|bytes of the (reference|address)|number of the tenant's .*) is "
+    "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
 )
 
 

@@ -36,6 +36,7 @@ pub mod plan;
 mod port;
 pub mod price;
 pub mod queue;
+mod quote;
 mod release;
 pub mod render;
 pub mod replay;
@@ -49,6 +50,8 @@ mod service;
 pub mod shape;
 pub mod show;
 pub mod subscribe;
+mod tariff;
+mod tco;
 pub mod tenant;
 pub mod token;
 mod upload;
@@ -153,6 +156,15 @@ pub enum Command {
     /// List and set device prices.
     #[command(subcommand)]
     Price(price::PriceCommand),
+    /// Show, apply and schedule the tariff: prices, fees, discounts and tax.
+    #[command(subcommand)]
+    Tariff(tariff::TariffCommand),
+    /// Compare the cost of models and plans, with every fee.
+    Quote(quote::QuoteArgs),
+    /// Compare the total cost of renting and of owning GPUs.
+    ///
+    /// Needs no cluster.
+    Tco(Box<tco::TcoArgs>),
     /// List nodes.
     Nodes,
     /// List GPUs and other devices.
@@ -187,7 +199,7 @@ pub enum Command {
     /// List waiting leases in order, and recent tenant usage.
     #[command(name = "queue", after_help = queue::QUEUE_HELP)]
     ListQueue(queue::QueueArgs),
-    /// Reserve GPUs for a time window.
+    /// Reserve GPUs for a time window, or commit to them for months.
     Reserve(reserve::ReserveArgs),
     /// List reservations.
     Reservations,
@@ -353,6 +365,7 @@ fn reads(command: &Command) -> bool {
         Command::Secret(command) => matches!(command, secret::SecretCommand::List(_)),
         Command::Image(command) => matches!(command, image::ImageCommand::List),
         Command::Price(command) => matches!(command, price::PriceCommand::List),
+        Command::Tariff(command) => matches!(command, tariff::TariffCommand::Show { .. }),
         Command::Webhook(command) => {
             matches!(
                 command,
@@ -395,6 +408,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Checkpoint(CheckpointCommand::Commit(args)) => done(checkpoint::commit(&args, console)),
         Command::Doctor(args) => doctor::doctor(args, console),
         Command::Replay(args) => done(replay::replay(args, console)),
+        Command::Tco(args) => done(tco::tco(&args, console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),
         Command::Chaos(args) => Err(daemon::become_chaos(&args.arguments, console.json)),
@@ -437,6 +451,8 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Credit(command) => account::credit::credit(command, client, console).await?,
         Command::Budget(command) => account::budget::budget(command, client, console).await?,
         Command::Price(command) => price::price(command, client, console).await?,
+        Command::Tariff(command) => tariff::tariff(command, client, console).await?,
+        Command::Quote(args) => quote::quote(args, client, console).await?,
         Command::Nodes => node::nodes(client, console).await?,
         Command::Gpus => node::gpus(client, console).await?,
         Command::Cordon(args) => node::cordon(args, client, console).await?,

@@ -39,6 +39,7 @@ pub mod node;
 pub mod order;
 mod parameter;
 pub mod preview;
+mod pricing;
 pub mod problem;
 pub mod queue;
 pub mod quote;

@@ -30,7 +30,7 @@ use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
-use crate::{account, connect, files, image, list, secret, upload};
+use crate::{account, connect, files, image, list, pricing, secret, upload};
 
 /// One endpoint.
 pub struct Route {
@@ -60,6 +60,7 @@ pub fn table() -> Vec<Route> {
         .chain(job_routes())
         .chain(report_routes())
         .chain(account_routes())
+        .chain(pricing_routes())
         .collect()
 }
 
@@ -86,6 +87,17 @@ fn account_routes() -> Vec<Route> {
         route::<account::__path_remove_budget, _, _>(Needs::Operator, account::remove_budget),
         route::<account::__path_set_address, _, _>(Needs::Operator, account::set_address),
         route::<account::transaction::__path_post, _, _>(Needs::Operator, account::transaction::post),
+    ]
+}
+
+/// The whole tariff, and the comparison of plans.
+#[rustfmt::skip]
+fn pricing_routes() -> Vec<Route> {
+    vec![
+        route::<pricing::__path_show, _, _>(Needs::AnyToken, pricing::show),
+        route::<pricing::__path_set, _, _>(Needs::Operator, pricing::set),
+        route::<pricing::__path_cancel, _, _>(Needs::Operator, pricing::cancel),
+        route::<quote::compare::__path_compare, _, _>(Needs::Reads, quote::compare::compare),
     ]
 }
 

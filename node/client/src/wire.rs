@@ -18,6 +18,7 @@ pub mod log;
 pub mod node;
 pub mod page;
 pub mod preview;
+pub mod pricing;
 pub mod problem;
 pub mod queue;
 pub mod report;

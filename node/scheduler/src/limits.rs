@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_proto::condition::share_of;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::Plan;
@@ -64,7 +63,7 @@ fn narrow(
     let least = ask.request.devices_min;
     let rate = |model: &ModelName, devices: u32| {
         let price = state.price(tariff, model, plan).unwrap_or(0);
-        share_of(price.saturating_mul(devices.into()), ask.milli)
+        state.net_rate(tariff, tenant, price.saturating_mul(devices.into()), ask.milli)
     };
     let may = |model: &ModelName, devices: u32| devices <= left.of(model) && left.pays(rate(model, devices));
     let models: Vec<ModelName> = ask.models.iter().filter(|model| may(model, least)).cloned().collect();

@@ -84,7 +84,7 @@ pub enum CliError {
         source: BackupError,
     },
     /// The person said no.
-    #[error("not leased")]
+    #[error("declined; nothing changed")]
     Declined,
     /// A signal came: the person pressed Ctrl-C, or the terminal is gone.
     #[error("{told}")]

@@ -13,9 +13,9 @@ const GROUPS: [(&str, &str); 10] = [
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (
         "Find and reserve capacity",
-        "gpus plan queue reserve reservations unreserve",
+        "gpus plan quote queue reserve reservations unreserve",
     ),
-    ("Tenants and prices", "tenant token price"),
+    ("Tenants and prices", "tenant token price tariff tco"),
     ("Billing", "bill usage invoice invoices sla balance credit budget"),
     ("Set up a node", "doctor init join serve completions help"),
     ("Operate the cluster", "cluster nodes node cordon uncordon"),

@@ -31,6 +31,7 @@ use crate::config::Config;
 mod accounts;
 mod lists;
 mod placing;
+mod pricing;
 
 /// A command line that runs no node.
 struct NoDaemon;

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_proto::billing::money::less;
 use holdfast_proto::condition::share_of;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::TenantId;
@@ -142,9 +143,10 @@ impl State {
                 _ => None,
             };
             let milli = self.milli_of(lease.id());
+            let listed = self.least_rate(request, requested.terms.plan, requested.tariff, milli);
             return Used {
                 models: only.into_iter().collect(),
-                micros_per_hour: self.least_rate(request, requested.terms.plan, requested.tariff, milli),
+                micros_per_hour: less(listed, self.policy(requested.tariff).discount_of(&requested.tenant)),
             };
         };
         let granted = placement.members.iter().map(|member| &member.allocation);

@@ -1,8 +1,11 @@
 //! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
 
 use holdfast_client::wire::account::NoticeView;
+use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
+use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::policy::{COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, FREE_GRACE};
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::condition::{PREFERRED_MAX, WEIGHT_MAX};
 use holdfast_proto::id::{ClusterId, Cursor, DeviceId, Digest, LeaseId, Name, NodeId, ReservationId, TokenId};
@@ -98,6 +101,33 @@ fn lease_rules() -> Vec<Rule> {
 }
 
 #[rustfmt::skip]
+fn pricing_rules() -> Vec<Rule> {
+    let by_tenant = json!({ "propertyNames": named("Name"), "additionalProperties": { "type": "integer", "minimum": 0, "maximum": WHOLE_PPM } });
+    vec![
+        ("ReservationOrder CommitmentTerm", "months", range(1, COMMITMENT_MONTHS_MAX)),
+        ("CommitmentTerm", "discount_ppm", range((*COMMITMENT_DISCOUNT_PPM.start()).into(), COMMITMENT_DISCOUNT_PPM.end())),
+        ("ComparisonOrder", "devices", range(1, LEASE_DEVICES_MAX)),
+        ("ComparisonOrder", "share_milli", range(1, DEVICE_MILLI - 1)),
+        ("ComparisonOrder", "models", json!({ "maxItems": REQUEST_MODELS_MAX, "items": model() })),
+        ("ComparisonOrder", "duration_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
+        ("ComparisonOrder", "grace_ms", range(0, 3_600_000)),
+        ("ComparisonOrder", "checkpoints", range(0, CHECKPOINTS_MAX)),
+        ("ComparisonOrder", "checkpoint_bytes", range(0, CHECKPOINT_BYTES_MAX)),
+        ("ComparisonOrder", "keep_checkpoints_ms", range(0, RETENTION_MAX)),
+        ("BillingPolicy", "storage_micros_per_gb_month transfer_micros_per_gb", range(0, 1_000_000_000_000_u64)),
+        ("BillingPolicy", "minimum stop_notice", range(0, 86_400_000)),
+        ("BillingPolicy", "grace_max", range(FREE_GRACE.0, 3_600_000)),
+        ("BillingPolicy", "spot_notice", range(1_000, 86_400_000)),
+        ("BillingPolicy", "reclaim_notice", range(0, 3_600_000)),
+        ("BillingPolicy", "tax_ppm", range(0, WHOLE_PPM)),
+        ("BillingPolicy", "keep_months", range(1, u32::MAX)),
+        ("BillingPolicy", "discounts tenant_tax", by_tenant),
+        ("BillingPolicy", "tax_name", text()),
+        ("BillingPolicy", "seller", json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x09\x0b-\x1f\x7f-\x9f]*$" })),
+    ]
+}
+
+#[rustfmt::skip]
 fn cluster_rules() -> Vec<Rule> {
     let mut rules = vec![
         ("CordonOrder DrainOrder GradeOrder", "reason", text()),
@@ -177,6 +207,8 @@ pub(super) fn apply(schemas: &mut Value) {
     let name = name.trim_start_matches('^').trim_end_matches('$').to_owned();
     pattern(&mut schemas["Label"], &format!("({name})=({name})"));
     schemas["LimitsOrder"]["minProperties"] = json!(1);
+    schemas["ReservationOrder"]["anyOf"] = json!([{ "required": ["duration_ms"] }, { "required": ["months"] }]);
+    schemas["BillingPolicy"]["additionalProperties"] = json!(false);
     // The strict form omits it.
     if let Some(required) = schemas["CloudEvent"]["required"].as_array_mut() {
         required.retain(|member| member != "timems");
@@ -192,7 +224,7 @@ pub(super) fn apply(schemas: &mut Value) {
     for variant in schemas["TokenOrder"]["oneOf"].as_array_mut().into_iter().flatten() {
         variant["additionalProperties"] = json!(false);
     }
-    for (owners, members, keywords) in lease_rules().into_iter().chain(cluster_rules()) {
+    for (owners, members, keywords) in lease_rules().into_iter().chain(cluster_rules()).chain(pricing_rules()) {
         for (owner, member) in targets(owners, members) {
             if let Some(schema) = schemas.pointer_mut(&format!("/{owner}/properties/{member}")) {
                 refine(schema, &keywords);
@@ -234,7 +266,7 @@ mod tests {
     #[test]
     fn every_rule_names_a_member_of_the_document() {
         let document = served();
-        for (owners, members, _) in lease_rules().into_iter().chain(cluster_rules()) {
+        for (owners, members, _) in lease_rules().into_iter().chain(cluster_rules()).chain(pricing_rules()) {
             for (owner, member) in targets(owners, members) {
                 let pointer = format!("/components/schemas/{owner}/properties/{member}");
                 assert!(document.pointer(&pointer).is_some(), "{pointer}");

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{Cursor, Digest, LeaseId};
@@ -108,6 +109,9 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/notes") => Some(json!({ "subject": "tests", "text": "a note" })),
         ("put", "/v1/tariff") => Some(json!({ "tariff": { "version": 2, "currency": "EUR", "prices": [
             { "model": "h100", "plan": "on-demand", "micros_per_device_hour": 1 } ] } })),
+        ("put", "/v1/pricing") => Some(json!({ "tariff": { "version": 2, "currency": "USD", "prices": [] },
+            "policy": {}, "effective_ms": OsClock.wall_ms() + 86_400_000 })),
+        ("post", "/v1/quotes/compare") => Some(json!({ "devices": 1, "duration_ms": 60_000 })),
         ("post", "/v1/tokens") => Some(json!({ "kind": "access", "role": "read-only" })),
         ("put", "/v1/tenants/{tenant}/limits") => Some(json!({ "models": { "h100": 4 }, "micros_per_hour_max": null })),
         ("put", "/v1/tenants/{tenant}/status") => Some(json!({ "status": "suspended" })),

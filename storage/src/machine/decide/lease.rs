@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::billing::money::less;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{self, Condition};
 use holdfast_proto::device::ModelName;
@@ -253,7 +254,8 @@ fn limits(draft: &Draft, create: &CreateLease, milli: u16) -> Result<(), Rejecti
             left: most,
         });
     }
-    let asked_micros = state.least_rate(request, create.terms.plan, state.cluster.tariff, milli);
+    let listed = state.least_rate(request, create.terms.plan, state.cluster.tariff, milli);
+    let asked_micros = less(listed, state.current_policy().discount_of(tenant));
     match left.micros_per_hour.filter(|left| asked_micros > *left) {
         Some(left_micros) => Err(Rejection::SpendQuotaExceeded {
             tenant: tenant.clone(),

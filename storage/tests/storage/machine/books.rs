@@ -191,6 +191,21 @@ fn the_reserved_plan_alone_earns_no_discount_and_a_reservation_keeps_its_currenc
 }
 
 #[test]
+fn an_hourly_limit_counts_the_discounted_price() {
+    let mut desk = desk(9_000, 13);
+    desk.say("set-policy policy={'discounts':{'blue':500000}}");
+    desk.say("set-limits tenant=blue limits=spend:36");
+    desk.say("create-lease devices=1");
+    let lease = desk.start("devices=1", "n1:0");
+    assert_eq!(
+        desk.state()
+            .used(desk.state().leases.get(&lease).unwrap())
+            .micros_per_hour,
+        18_000_000
+    );
+}
+
+#[test]
 fn retention_deletes_old_records_and_keeps_their_totals() {
     let mut desk = desk(100, 13);
     desk.say("set-policy policy={'keep_months':1}");
