@@ -19,7 +19,7 @@ use holdfast_client::wire::account::{
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
 use holdfast_proto::billing::Action;
-use holdfast_proto::billing::account::{AccountChange, Budget, Level, Scope};
+use holdfast_proto::billing::account::{AccountChange, Budget, Scope};
 use holdfast_proto::billing::ledger::Book;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::id::{ProjectId, RequestId, TenantId};
@@ -198,7 +198,7 @@ pub(crate) fn views(
     }
     let accounts = state.funds(now, chosen).into_iter().map(|(tenant, funds)| {
         let account = state.books.account(&tenant);
-        let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, &tenant, gauge)).collect();
+        let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge)).collect();
         let stopping = limits.iter().filter(|limit| limit.stop && limit.project.is_none());
         AccountView {
             status: account.status,
@@ -218,7 +218,7 @@ pub(crate) fn views(
     Ok(accounts.collect())
 }
 
-fn limit(state: &Machine, tenant: &TenantId, gauge: &Gauge) -> SpendLimitView {
+fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
     let (kind, project) = match &gauge.scope {
         Scope::Funds => (SpendLimitKind::Funds, None),
         Scope::Budget => (SpendLimitKind::Budget, None),
@@ -232,10 +232,6 @@ fn limit(state: &Machine, tenant: &TenantId, gauge: &Gauge) -> SpendLimitView {
         micros_per_hour: gauge.micros_per_hour,
         lasts_ms: gauge.runway().map(|runway| runway.0),
         stop: gauge.stops,
-        level: match state.books.level(tenant, &gauge.scope) {
-            // What was held back for a grace period and not used can be spent again.
-            Level::Exhausted if gauge.left_micros > 0 => Level::Critical,
-            level => level,
-        },
+        level: gauge.level(state.current_policy().stop_notice),
     }
 }

@@ -40,6 +40,12 @@ impl FromStr for Money {
 }
 
 fn parse(text: &str) -> Result<Money, String> {
+    if text
+        .trim_start_matches(|letter: char| !letter.is_ascii_digit() && letter != '-')
+        .starts_with('-')
+    {
+        return Err("an amount cannot be negative".to_owned());
+    }
     let start = text.find(|letter: char| letter.is_ascii_digit() || ".,".contains(letter));
     let (before, rest) = text.split_at(start.unwrap_or(0));
     let (number, after) = Decimal::prefix(rest)?;
@@ -112,7 +118,8 @@ mod tests {
         for (cause, texts) in [
             ("comma", &["2,90", "1,000", "1.000,50", "€2,90", "1,00.5"][..]),
             ("expected a number", &["", ".", "1.", "1.2.3", "٣", "NaN", "$"]),
-            ("beside the number", &["-1", "+1", "1e3", "1_000", "5k", "$-1"]),
+            ("beside the number", &["+1", "1e3", "1_000", "5k"]),
+            ("negative", &["-1", "$-1", "-$1"]),
             ("six decimals", &["0.0000001"]),
             ("at most 1000000000", &["1000000001", "18446744073709551616"]),
         ] {

@@ -204,7 +204,7 @@ fn explain(
             .or_else(|| found.is_none().then(|| request::waits(state, &picture, ask))),
         allocations: found.unwrap_or_default(),
         nodes: count(picture.nodes.iter()),
-        removed: removed(&picture, ask),
+        removed: removed(state, &picture, ask),
         largest: most_fitting(&picture, ask),
     }
 }
@@ -250,8 +250,15 @@ fn after_reservations(
         .flatten()
 }
 
+fn no_model(state: &State, ask: &Demand<'_>) -> &'static str {
+    match state.lease_fields(ask.lease).spot_ceiling_micros {
+        Some(_) => "have no matching GPU model within its price ceiling",
+        None => "have no matching GPU model",
+    }
+}
+
 /// Goes over the nodes constraint by constraint, each time with those that are left.
-fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
+fn removed(state: &State, picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
     let request = ask.request;
     let accepted = |node: &NodePicture| node.devices.iter().any(|device| ask.models.contains(&device.model));
     let free = |node: &NodePicture| count(node.free_for(ask.lease, ask.milli, &ask.models));
@@ -269,7 +276,7 @@ fn removed(picture: &Picture, ask: &Demand<'_>) -> Vec<(&'static str, u32)> {
         ("are starting", &|node| node.takes != Takes::Untold),
         ("are in another zone", &|node| in_zone(node, request)),
         ("lack a required label", &|node| has_all(&node.labels, ask.labels)),
-        ("have no matching GPU model", &accepted),
+        (no_model(state, ask), &accepted),
     ];
     let fitting: [Rule<'_>; 4] = [
         ("have no matching GPU free", &|node| free(node) > 0),

@@ -4,11 +4,13 @@ use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
+use holdfast_client::wire::pricing::PricingView;
 use holdfast_client::wire::pricing::{Comparison, ComparisonOrder, Fees, PlanCost};
 use holdfast_device::catalog;
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Span;
+use holdfast_proto::time::Timestamp;
 
 use super::amount::{self, percent, rounded};
 use super::console::Console;
@@ -71,6 +73,12 @@ pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Consol
     let comparison: Comparison = client.ask("/v1/quotes/compare", &order).await?.body;
     if order.models.len() > 1 {
         Optional(order.models.clone()).warn(client, console).await;
+    }
+    let pricing: PricingView = client.get("/v1/pricing").await?.body;
+    if let Some(at) = pricing.scheduled.map(|next| Timestamp(next.effective_ms)) {
+        console.tell(&format!(
+            "note: prices and tax may change at {at}; see `holdfast tariff show`"
+        ));
     }
     console.show(&comparison, |console, comparison| table(console, comparison, &order))
 }

@@ -193,6 +193,8 @@ pub enum Movement {
         lease: LeaseId,
         /// Its charges net of automatic credits, as the proposer read them: the state machine does not read sealed records.
         charged_micros: u64,
+        /// The first and the last month of those charges. The refund also counts against them.
+        months: (Month, Month),
     },
 }
 

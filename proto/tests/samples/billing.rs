@@ -50,7 +50,9 @@ pub(super) fn commands() -> Vec<Command> {
     let actions = [
         json!({ "set-tariff": change() }),
         json!({ "set-account": { "tenant": "blue", "change": budget } }),
-        post(json!({ "refund-lease": { "lease": "lease-4097", "charged_micros": 7 } })),
+        post(
+            json!({ "refund-lease": { "lease": "lease-4097", "charged_micros": 7, "months": ["2027-01", "2027-02"] } }),
+        ),
         json!({ "announce-spot": { "model": "h100", "micros": 1_600_000 } }),
         json!("tick"),
         json!({ "import": import() }),

@@ -12,6 +12,7 @@ mod price;
 pub(super) mod review;
 mod uptime;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use holdfast_proto::billing::account::{Account, Level, Scope};
@@ -254,6 +255,34 @@ impl Books {
     pub(super) fn owed(&self, tenant: &TenantId, currency: &str) -> i128 {
         let key = (Book::Tenant(tenant.clone()), currency.to_owned());
         self.balances.get(&key).copied().unwrap_or(0)
+    }
+
+    /// Returns how much of each month's charges has not been refunded.
+    pub(super) fn refundable(
+        &self,
+        tenant: &TenantId,
+        currency: &str,
+        months: RangeInclusive<Month>,
+    ) -> impl Iterator<Item = (Month, u64)> {
+        let chosen = self
+            .statements()
+            .filter(move |(month, of, used, _)| months.contains(month) && *of == tenant && *used == currency);
+        chosen.map(move |(month, .., totals)| {
+            let charged = totals
+                .lines_micros
+                .max(totals.rounded_micros)
+                .saturating_sub(totals.refunds_micros);
+            let refunded = self
+                .refunded
+                .get(&(tenant.clone(), Refunded::Month(month, currency.to_owned())));
+            (
+                month,
+                charged
+                    .max(0)
+                    .unsigned_abs()
+                    .saturating_sub(refunded.copied().unwrap_or(0)),
+            )
+        })
     }
 
     pub(super) fn tab(&self, lease: LeaseId) -> Tab {

@@ -100,17 +100,17 @@ pub fn due(lease: &Lease) -> Option<(Timestamp, EndReason)> {
         return None;
     }
     let expired = lease.expires.map(|at| (at, EndReason::Expired));
-    let capped = capped_at(lease).map(|at| (at, EndReason::Capped));
+    let capped = capped_at(lease, Span(0)).map(|at| (at, EndReason::Capped));
     match (expired, capped) {
         (Some(expired), Some(capped)) => Some(if capped.0 < expired.0 { capped } else { expired }),
         (expired, capped) => expired.or(capped),
     }
 }
 
-/// Returns when the cost of a lease reaches its cap if it runs on as it does.
-pub(super) fn capped_at(lease: &Lease) -> Option<Timestamp> {
+/// Returns when only the cost of `reserve` is left of a lease's cap, if it runs on as it does.
+pub(super) fn capped_at(lease: &Lease, reserve: Span) -> Option<Timestamp> {
     let placement = lease.placement.as_ref()?;
-    let left = span_left(lease, placement.micros_per_hour)?;
+    let left = Span(span_left(lease, placement.micros_per_hour)?.0.saturating_sub(reserve.0));
     match &lease.meter.open {
         Some(open) if open.suspended.is_none() => Some(open.from.plus(open.unpaid).plus(left)),
         // Nothing is charged now; when nothing is left, not even a first millisecond of the next stretch is.

@@ -34,10 +34,7 @@ pub(crate) async fn post(target: Target, Posted(order): Posted<TransactionOrder>
         (TransactionKind::Payout, None, None) => Movement::Payout,
         (TransactionKind::Adjustment, None, None) => Movement::Adjustment,
         (TransactionKind::Refund, None, Some(month)) => Movement::RefundMonth(month),
-        (TransactionKind::Refund, Some(lease), None) => Movement::RefundLease {
-            lease,
-            charged_micros: charged(state, lease, &target.tenant, &currency).await?,
-        },
+        (TransactionKind::Refund, Some(lease), None) => refund_of(state, lease, &target.tenant, &currency).await?,
         _ => {
             let detail = "a refund needs either `lease` or `month`, and other transactions take neither";
             return Err(Failure::bad_request(detail));
@@ -54,9 +51,14 @@ pub(crate) async fn post(target: Target, Posted(order): Posted<TransactionOrder>
     target.issue(Action::Post(transaction)).await
 }
 
-/// Returns a lease's posted charges net of automatic credits. The state machine subtracts earlier refunds, so that two
+/// Reads a lease's posted charges net of automatic credits. The state machine subtracts earlier refunds, so that two
 /// concurrent ones cannot both pass.
-async fn charged(state: Arc<Machine>, lease: LeaseId, tenant: &TenantId, currency: &str) -> Result<u64, Failure> {
+async fn refund_of(
+    state: Arc<Machine>,
+    lease: LeaseId,
+    tenant: &TenantId,
+    currency: &str,
+) -> Result<Movement, Failure> {
     let reader = state.clone();
     let read = tokio::task::spawn_blocking(move || reader.books.records_of(lease)).await;
     let records = read.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
@@ -75,6 +77,8 @@ async fn charged(state: Arc<Machine>, lease: LeaseId, tenant: &TenantId, currenc
         .ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))?;
     check_equal("tenant", tenant.as_str(), owner.as_str(), lease)?;
     check_equal("currency", currency, billed_in, lease)?;
+    let months = entries.clone().map(|entry| entry.month);
+    let months = months.clone().min().zip(months.max()).unwrap_or_default();
     let (exact, rounded) = entries.fold((0_i64, 0_i64), |(exact, rounded), entry| {
         (
             exact.saturating_add(entry.amount_micros),
@@ -82,7 +86,12 @@ async fn charged(state: Arc<Machine>, lease: LeaseId, tenant: &TenantId, currenc
         )
     });
     // The invoice shows the rounded amount, which must be refundable too.
-    Ok(exact.max(rounded).max(0).unsigned_abs())
+    let charged_micros = exact.max(rounded).max(0).unsigned_abs();
+    Ok(Movement::RefundLease {
+        lease,
+        charged_micros,
+        months,
+    })
 }
 
 fn check_equal(field: &str, given: &str, expected: &str, lease: LeaseId) -> Result<(), Failure> {

@@ -352,7 +352,19 @@ async fn a_bill_outlasts_its_lease_and_its_events() {
     let rental = Rental::start(|policy| policy.minimum = Span::seconds(600)).await;
     let lease = rental.lease("blue", None, 1);
     let charged_micros = rental.charged(lease);
-    rental.post(Movement::RefundLease { lease, charged_micros }, 1_500_000, "refund-1");
+    let months = (
+        holdfast_proto::billing::month::Month(0),
+        rental.0.state().books.month().unwrap(),
+    );
+    rental.post(
+        Movement::RefundLease {
+            lease,
+            charged_micros,
+            months,
+        },
+        1_500_000,
+        "refund-1",
+    );
     let path = format!("/v1/leases/{lease}/bill");
     let before = rental.json(&format!("{path}?explain=true")).await;
     assert!(before["lines"][1]["meter"] == "minimum-time" && before["lines"][1]["charged_at"].is_string());

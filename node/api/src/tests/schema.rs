@@ -55,6 +55,15 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
                     adheres(value, schema, whole).map_err(|error| format!("{name}: {error}"))?;
                 }
             }
+            "propertyNames" => {
+                let mut names = value.as_object().into_iter().flatten();
+                names.try_for_each(|(name, _)| adheres(&json!(name), said, whole))?;
+            }
+            "additionalProperties" => {
+                let fields = value.as_object().into_iter().flatten();
+                let mut others = fields.filter(|(name, _)| schema["properties"].get(name).is_none());
+                others.try_for_each(|(_, value)| adheres(value, said, whole))?;
+            }
             "items" => {
                 let before = schema["prefixItems"].as_array().map_or(0, Vec::len);
                 for item in value.as_array().into_iter().flatten().skip(before) {
@@ -74,7 +83,7 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
                 _ => {}
             },
             "enum" | "oneOf" | "anyOf" | "minimum" | "maximum" | "format" | "description" | "title" | "$schema"
-            | "$id" | "$defs" => {}
+            | "$id" | "$defs" | "default" => {}
             other => return Err(format!("the schema says {other}: {said}")),
         }
     }

@@ -40,7 +40,9 @@ impl Gauge {
         self.stops && !matches!(&self.scope, Scope::Project(own) if Some(own) != project)
     }
 
-    pub(super) fn level(&self, stop_notice: Span) -> Level {
+    /// Returns its level at this moment, whatever the last alert was.
+    #[must_use]
+    pub fn level(&self, stop_notice: Span) -> Level {
         let percent_left = i128::from(self.left_micros) * 100;
         let within = |percent: i128| percent_left <= i128::from(self.limit_micros) * percent;
         let lasts_at_most = |span| self.runway().is_some_and(|runway| runway <= span);

@@ -154,7 +154,7 @@ impl State {
 
     /// Returns when a lease must stop for its cost, a full grace period included, to stay within its cap.
     pub(in crate::machine) fn capped_at(&self, lease: &Lease) -> Option<Timestamp> {
-        meter::capped_at(lease).map(|at| Timestamp(at.0.saturating_sub(self.billed_grace(lease).0)))
+        meter::capped_at(lease, self.billed_grace(lease))
     }
 
     /// Returns when a lease's time or cap is up, and which of them.

@@ -6,6 +6,7 @@ use holdfast_proto::billing::account::{
 use holdfast_proto::billing::ledger::{Entry, Item, Kind, Subject};
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::command::CreateLease;
 use holdfast_proto::condition::{self, Condition};
@@ -44,6 +45,10 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) 
     let before = draft.state().books.account(tenant);
     let mut account = Box::new((*before).clone());
     match change {
+        AccountChange::Status(Status::Suspended) if before.status == Status::Closed => {
+            let (tenant, cause) = (tenant.clone(), Cause::Closed);
+            return Err(Rejection::AccountBlocked { tenant, cause });
+        }
         AccountChange::Status(status) => account.status = *status,
         AccountChange::CreditLimit(limit) => {
             shape::within("credit limit in micro-units", limit.unwrap_or(0), 0..=CAP_MICROS_MAX)?;
@@ -172,7 +177,10 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction) -> Result<(), Rej
     (entry.reference, entry.note) = (reference, asked.note.clone());
     match asked.movement {
         Movement::RefundMonth(month) => (entry.from, entry.until) = (month.start(), month.end().min(draft.at())),
-        Movement::RefundLease { lease, .. } => entry.item.subject = Subject::Lease(lease),
+        Movement::RefundLease { lease, months, .. } => {
+            entry.item.subject = Subject::Lease(lease);
+            (entry.from, entry.until) = (months.0.start(), months.1.end().min(draft.at()));
+        }
         _ => {}
     }
     fees::post(draft, [entry]);
@@ -185,17 +193,12 @@ fn most(draft: &Draft, asked: &Transaction) -> (i128, &'static str) {
     let (state, tenant, currency) = (draft.state(), &asked.tenant, asked.currency.as_str());
     let books = &state.books;
     let owed = books.owed(tenant, currency);
-    let refundable = |charged: i128, against| {
-        let refunded = books.refunded.get(&(tenant.clone(), against)).copied().unwrap_or(0);
-        // A lease and its month must not both be refunded in full.
-        let own = books
-            .statements()
-            .filter(|(_, of, used, _)| *of == tenant && *used == currency);
-        let all: i128 = own
-            .map(|(.., totals)| i128::from(totals.lines_micros.max(totals.rounded_micros)))
-            .sum();
+    let refundable = |months, most: u64| {
+        let left = books
+            .refundable(tenant, currency, months)
+            .map(|(_, left)| i128::from(left));
         (
-            (charged - i128::from(refunded)).min(all),
+            left.sum::<i128>().min(most.into()),
             "which is what was charged and not yet refunded",
         )
     };
@@ -203,18 +206,30 @@ fn most(draft: &Draft, asked: &Transaction) -> (i128, &'static str) {
         Movement::Payment => (BALANCE_MICROS_MAX + owed, "or the balance would be too large"),
         Movement::Adjustment => (BALANCE_MICROS_MAX - owed, "or the debt would be too large"),
         Movement::Payout if currency != state.currency(state.cluster.tariff) => (-owed, "the balance"),
-        Movement::Payout => (state.funds_of(tenant, draft.at()).balance_micros.into(), "the balance"),
-        Movement::RefundLease { lease, charged_micros } => refundable(charged_micros.into(), Refunded::Lease(lease)),
-        Movement::RefundMonth(month) => {
-            let totals = books.statement(month, tenant, currency);
-            let charged =
-                i128::from(totals.lines_micros.max(totals.rounded_micros)) - i128::from(totals.refunds_micros);
-            let begun = Month::of(draft.at()) >= month;
+        Movement::Payout => {
+            let (balance, booked) = (
+                state.funds_of(tenant, draft.at()).balance_micros,
+                booked(draft, tenant, 0),
+            );
+            let what = if booked > 0 {
+                "the balance less the cost of its reservations"
+            } else {
+                "the balance"
+            };
+            (i128::from(balance) - booked, what)
+        }
+        Movement::RefundLease {
+            lease,
+            charged_micros,
+            months,
+        } => {
+            let refunded = books.refunded.get(&(tenant.clone(), Refunded::Lease(lease)));
             refundable(
-                if begun { charged } else { 0 },
-                Refunded::Month(month, currency.to_owned()),
+                months.0..=months.1,
+                charged_micros.saturating_sub(refunded.copied().unwrap_or(0)),
             )
         }
+        Movement::RefundMonth(month) => refundable(month..=month.min(Month::of(draft.at())), u64::MAX),
     }
 }
 
@@ -291,6 +306,32 @@ pub(super) fn admit(
             cause,
         }),
         None => Ok(()),
+    }
+}
+
+/// Returns what a tenant's reservations will still cost with tax, counting at most a month of each, plus `more_micros`.
+fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128 {
+    let costs = draft.state().reservations_of(tenant).map(|reserved| {
+        let made = &reserved.made;
+        let left = made.window.until.since(draft.at().max(made.window.from));
+        amount_micros(left.min(STANDARD_MONTH), made.micros_per_hour).unwrap_or(u64::MAX)
+    });
+    draft
+        .state()
+        .with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
+}
+
+/// Checks that a tenant's funds cover a new reservation together with those that it has.
+pub(super) fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
+    let gauges = draft.state().funds_of(tenant, draft.at()).gauges;
+    match gauges.iter().find(|gauge| gauge.scope == Scope::Funds) {
+        Some(funds) if i128::from(funds.left_micros) < booked(draft, tenant, micros) => {
+            Err(Rejection::AccountBlocked {
+                tenant: tenant.clone(),
+                cause: Cause::Funds,
+            })
+        }
+        _ => Ok(()),
     }
 }
 

@@ -14,6 +14,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::Window;
+use holdfast_proto::time::Span;
 use holdfast_proto::workload::Checkpoint;
 
 use super::super::draft::Draft;
@@ -24,7 +25,7 @@ use super::checkpoint::roll_back;
 use super::fields::assign_master_port;
 use super::gang::Gang;
 use super::settle::release;
-use super::shape;
+use super::{account, shape};
 
 pub(super) fn commit(
     draft: &mut Draft,
@@ -71,6 +72,11 @@ pub(super) fn commit(
     roll_back(draft, id);
     if let Some(first) = allocations.first() {
         assign_master_port(draft, id, first.node);
+    }
+    // Its grace period is held back from now on, and the next placement must see what that leaves.
+    let tenant = &lease.requested.tenant;
+    if draft.state().billed_grace(&lease) > Span(0) && draft.state().books.account(tenant).is_limited() {
+        account::review(draft, Some(tenant));
     }
     Ok(())
 }

@@ -110,6 +110,7 @@ fn reserve(
     // A limited account must cover the first month.
     let first = amount_micros(window.length().min(STANDARD_MONTH), micros_per_hour).unwrap_or(u64::MAX);
     account::admit(draft, tenant, project, Some(first.saturating_sub(1)))?;
+    account::cover_reservations(draft, tenant, first)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),

@@ -55,7 +55,7 @@ pub(super) fn check_currency(draft: &Draft, tariff: &Tariff, scheduled: bool) ->
     let reason = match state.books.accounts.values().any(|account| account.is_limited()) {
         _ if tariff.currency == current => return Ok(()),
         true => "tenants have credit limits or budgets",
-        false if scheduled => "a tariff is scheduled",
+        false if scheduled => "the change has an effective date or another is scheduled",
         false => return Ok(()),
     };
     Err(shape::out_of_range(

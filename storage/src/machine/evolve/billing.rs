@@ -1,10 +1,11 @@
 //! Folds events into the books. It runs before the other folds, so it sees a lease as the event found it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use holdfast_proto::billing::account::{Account, Level, Scope};
 use holdfast_proto::billing::ledger::{
-    DEVICE_TIME, Entry, FinalBill, ImportPosition, InvoiceHead, Kind, LeaseMonth, Record, Subject,
+    DEVICE_TIME, Entry, FinalBill, ImportPosition, InvoiceHead, Item, Kind, LeaseMonth, Record, Subject,
 };
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
@@ -18,7 +19,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::BILLING;
 
 use super::super::billing::import::{past_end, past_entry};
-use super::super::billing::{Accrued, Head, Refunded, Store, Tab, update};
+use super::super::billing::{Accrued, Books, Head, Refunded, Store, Tab, update};
 use super::super::map::Map;
 use super::super::state::{Lease, State, Stretch};
 use super::outage;
@@ -73,7 +74,16 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }
         Event::BillsImported(import) if let Some(head) = &mut books.head => {
             head.imported = import.through;
-            import.records.iter().for_each(|record| books.post(record.clone()));
+            let taxed = Month::of(head.opened_at)..month;
+            for mut record in import.records.iter().cloned() {
+                // A month that closed during the import has its tax and rounding already.
+                if let Record::Entry(entry) = &mut record
+                    && taxed.contains(&entry.month)
+                {
+                    entry.month = month;
+                }
+                books.post(record);
+            }
         }
         _ => {}
     }
@@ -164,6 +174,9 @@ impl State {
     pub(in super::super) fn empty_stores(&mut self, at: Timestamp) {
         for lease in self.books.stores.clone().keys() {
             change_store(self, *lease, at, |store| store.bytes = 0);
+            if self.checkpoints_of(*lease).is_none() {
+                drop_if_billed(self, *lease, at);
+            }
         }
     }
 }
@@ -212,7 +225,9 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
             .iter()
             .any(|node| state.status_of(*node) != NodeStatus::Removed)
     });
-    let bytes = held.map(|shard| shard.bytes).fold(0, u64::saturating_add);
+    // Nodes store a shard once, however many checkpoints share it.
+    let sizes: BTreeMap<_, _> = held.map(|shard| (&shard.root, shard.bytes)).collect();
+    let bytes = sizes.into_values().fold(0, u64::saturating_add);
     change_store(state, *lease, at, |store| store.bytes = bytes);
     if files.is_empty() && files.expires.is_some() {
         drop_if_billed(state, *lease, at);
@@ -278,22 +293,31 @@ fn posted(state: &mut State, entry: &Entry, record: &EventRecord) {
                 drop_if_billed(state, lease, entry.until);
             }
         }
-        (Kind::Refund, subject) => {
-            let against = match subject {
-                Subject::Lease(lease) => Refunded::Lease(lease),
-                _ => Refunded::Month(Month::of(entry.from), entry.item.currency.clone()),
-            };
-            let key = (entry.item.tenant.clone(), against);
-            update(&mut books.refunded, key, |sum| {
-                *sum = sum.saturating_add(entry.amount_micros.unsigned_abs())
-            });
-        }
+        (Kind::Refund, _) => refunded(books, entry),
         _ => {}
     }
     if !entry.reference.is_empty() {
         state.books.references.insert(entry.reference.clone(), record.cursor);
     }
     state.books.post(Record::Entry(entry.clone()));
+}
+
+/// Counts a refund against its lease and against the months of its period, oldest first, so that no charge is refunded twice.
+fn refunded(books: &mut Books, entry: &Entry) {
+    let (Item { tenant, currency, .. }, mut rest) = (&entry.item, entry.amount_micros.unsigned_abs());
+    let mut parts = Vec::new();
+    if let Subject::Lease(lease) = entry.item.subject {
+        parts.push((Refunded::Lease(lease), rest));
+    }
+    for (month, left) in books.refundable(tenant, currency, Month::of(entry.from)..=Month::of(entry.until)) {
+        parts.push((Refunded::Month(month, currency.clone()), left.min(rest)));
+        rest -= left.min(rest);
+    }
+    for (against, micros) in parts.into_iter().filter(|(_, micros)| *micros > 0) {
+        update(&mut books.refunded, (tenant.clone(), against), |sum| {
+            *sum = sum.saturating_add(micros)
+        });
+    }
 }
 
 fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {

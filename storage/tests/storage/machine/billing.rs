@@ -57,6 +57,10 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 _ => Movement::RefundLease {
                     lease: world.lease(words)?,
                     charged_micros: micros(words.get("charged")?)?,
+                    months: (
+                        words.get("first")?.parse().unwrap(),
+                        words.get("last")?.parse().unwrap(),
+                    ),
                 },
             },
             micros: micros(words.get("amount")?)?,

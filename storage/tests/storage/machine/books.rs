@@ -104,6 +104,21 @@ fn an_upgrade_imports_every_charge_once_although_the_leader_changes_after_each_b
     assert_eq!(months, [2_000 + 100 + 100, 1_100 + 10]);
 }
 
+#[test]
+fn charges_that_are_imported_after_their_month_has_closed_go_to_the_next() {
+    let mut desk = desk(ENDED_LEASES_MAX as u64 + 100, 12);
+    short_leases(&mut desk, ENDED_LEASES_MAX + 20);
+    desk.say("raise-machine-level level=13");
+    desk.wait(200);
+    while desk.state().books.is_importing() {
+        desk.say("import");
+    }
+    audit(desk.state()).unwrap();
+    let months = desk.state().books.statements();
+    let months: Vec<_> = months.map(|(.., totals)| totals.lines_micros / 10_000).collect();
+    assert_eq!(months, [ENDED_LEASES_MAX as i64, 20]);
+}
+
 #[tokio::test]
 async fn sealed_records_survive_snapshots_their_replacement_transfer_and_a_restore() {
     let mut desk = desk(1_200, 13);
