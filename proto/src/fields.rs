@@ -105,6 +105,10 @@ fields! {
     months: u32 = version::BILLING;
     /// Node: when it last responded before it was marked unreachable.
     last_heard: Timestamp = version::BILLING;
+    /// Access token: the person who signed in for it, or who created it while signed in.
+    person: String = version::SIGN_IN;
+    /// Access token: the tenant's token that created it.
+    parent: TokenId = version::SIGN_IN;
 }
 
 /// What a set of fields belongs to.
@@ -125,7 +129,7 @@ pub enum Entity {
     Secret(TenantId, String),
     /// A catalog image.
     Image(Name),
-    /// A join token.
+    /// A join token or an access token.
     Token(TokenId),
     /// A webhook.
     Webhook(SubscriptionKey),

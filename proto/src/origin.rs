@@ -26,6 +26,8 @@ pub enum Allowed<'a> {
     Voter,
     /// Only the first entry of a log.
     Genesis,
+    /// Any bearer; the rule that decides it checks the rest.
+    Bearer,
 }
 
 /// Returns who may issue `command`.
@@ -108,6 +110,8 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
         Setting::Image { .. } => Allowed::Operator,
         Setting::Progress { .. } => Allowed::LeaseOwner,
+        Setting::SignIn { .. } => Allowed::Voter,
+        Setting::OwnToken(_) | Setting::RevokeOwn(_) => Allowed::Bearer,
     }
 }
 
@@ -138,6 +142,7 @@ pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_vote
     match (allowed(command), principal) {
         (Allowed::Genesis, Principal::Node(node)) => *node == origin,
         (Allowed::Operator, _) => operator,
+        (Allowed::Bearer, Principal::Bearer { .. }) => true,
         (
             Allowed::TenantOf(of),
             Principal::Bearer {

@@ -1,10 +1,12 @@
-//! Small replicated values that are set as a whole: secrets, catalog images and a lease's progress.
+//! Small replicated values that are set as a whole: secrets, catalog images, a lease's progress and self-service tokens.
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Epoch, LeaseId, Name, TenantId};
+use crate::id::{Epoch, LeaseId, Name, TenantId, TokenId};
 use crate::image::Variant;
 use crate::json_archive::{self, archive_as_json};
+use crate::tenant::AccessToken;
+use crate::time::Span;
 
 /// Largest secret. It must fit in one environment variable, which Linux limits to 128 KiB.
 pub const SECRET_BYTES_MAX: usize = 32 << 10;
@@ -12,6 +14,11 @@ pub const SECRET_BYTES_MAX: usize = 32 << 10;
 pub const SECRETS_MAX: usize = 100;
 /// Longest name of a secret.
 pub const SECRET_NAME_BYTES_MAX: usize = 128;
+/// Longest life of a token that a person gets by signing in or creates while signed in. An expired one is kept as long again, so
+/// that the audit log can name its holder.
+pub const PERSONAL_TOKEN_LIFE_MAX: Span = Span::seconds(90 * 86_400);
+/// Most tokens that one tenant's own tokens have created and the state still holds.
+pub const OWN_TOKENS_MAX: usize = 1_000;
 
 /// An encrypted secret.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -52,6 +59,17 @@ pub enum Setting {
         /// Such as `Pulling pytorch: 1.2 of 3.4 GiB`.
         text: String,
     },
+    /// A voter has verified a person's identity and issues a token for the session.
+    SignIn {
+        /// The token.
+        token: AccessToken,
+        /// The name that the identity provider gave.
+        person: String,
+    },
+    /// A tenant's token creates another with no more rights than it has.
+    OwnToken(AccessToken),
+    /// The bearer revokes a token that it manages; revoking its own ends a session.
+    RevokeOwn(TokenId),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -31,8 +31,10 @@ pub const JOBS: u32 = 11;
 pub const FLEETS: u32 = 12;
 /// The ledger, accounts, commitments, floating spot prices and billed grace periods.
 pub const BILLING: u32 = 13;
+/// Tokens that people get by signing in, and tokens that tenants create and revoke themselves.
+pub const SIGN_IN: u32 = 14;
 /// The newest version that this build supports.
-pub const LATEST: u32 = BILLING;
+pub const LATEST: u32 = SIGN_IN;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

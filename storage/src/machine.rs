@@ -24,6 +24,7 @@ mod right;
 mod share;
 pub mod state;
 pub mod subscribed;
+mod token;
 pub mod view;
 
 use std::sync::Arc;

@@ -148,6 +148,7 @@ impl Client {
     pub fn next(&mut self, client_ms: u64) -> Envelope {
         let command = match self.billing && self.number == 1 && self.draws.chance(250) {
             true => super::billing::command(self.draws.below(1_000), client_ms),
+            false if self.billing && self.draws.chance(20) => super::fleet::own_token(self.draws.below(1_000)),
             false => self.command(),
         };
         self.ask(command, client_ms)

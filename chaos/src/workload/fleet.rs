@@ -1,9 +1,10 @@
-//! Commands of cluster version 12: tokens for many nodes, the metrics role, and webhook secrets that overlap.
+//! Commands of cluster versions 12 and 14: tokens for many nodes, the metrics role, overlapping webhook secrets and own tokens.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Cursor, Digest, TokenId};
 use holdfast_proto::node::NodeRole;
+use holdfast_proto::setting::Setting;
 use holdfast_proto::subscription::{EventFilter, Subscription, SubscriptionKey};
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_proto::time::Span;
@@ -63,4 +64,24 @@ pub(super) fn command(number: u64) -> Command {
         }
     };
     command.with_fields(fields)
+}
+
+/// Returns a command by which a tenant creates or revokes one of a few tokens.
+pub(super) fn own_token(number: u64) -> Command {
+    let token = TokenId(2 * TOKENS_FROM + number % 8);
+    let setting = match number % 3 {
+        0 => Setting::RevokeOwn(token),
+        kind => Setting::OwnToken(AccessToken {
+            token,
+            secret: Digest([1; 32]),
+            role: if kind == 1 { Role::ReadOnly } else { Role::Operator },
+            tenant: Some(setup::name(setup::TENANT)),
+            project: None,
+            note: String::new(),
+            expires: None,
+        }),
+    };
+    Command::Set {
+        setting: Box::new(setting),
+    }
 }

@@ -7,7 +7,7 @@ use crate::id::Name;
 use crate::lease::EndReason;
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
-use crate::version::{FLEETS, INITIAL, JOBS, LABELS};
+use crate::version::{FLEETS, INITIAL, JOBS, LABELS, SIGN_IN};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -125,6 +125,7 @@ impl Command {
             Self::Set { setting } => match &**setting {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
+                Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),
             },
             _ => None,
         };

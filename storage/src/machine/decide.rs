@@ -26,6 +26,7 @@ mod shape;
 mod subscription;
 mod tariff;
 mod tenant;
+mod token;
 mod webhook;
 
 use holdfast_proto::command::{Command, Envelope};

@@ -45,9 +45,9 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) 
     let before = draft.state().books.account(tenant);
     let mut account = Box::new((*before).clone());
     match change {
-        AccountChange::Status(Status::Suspended) if before.status == Status::Closed => {
-            let (tenant, cause) = (tenant.clone(), Cause::Closed);
-            return Err(Rejection::AccountBlocked { tenant, cause });
+        AccountChange::Status(Status::Suspended) => {
+            check_open(draft, tenant)?;
+            account.status = Status::Suspended;
         }
         AccountChange::Status(status) => account.status = *status,
         AccountChange::CreditLimit(limit) => {
@@ -88,6 +88,16 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, change: &AccountChange) 
     }
     review(draft, Some(tenant));
     Ok(())
+}
+
+pub(super) fn check_open(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {
+    match draft.state().books.account(tenant).status {
+        Status::Closed => Err(Rejection::AccountBlocked {
+            tenant: tenant.clone(),
+            cause: Cause::Closed,
+        }),
+        Status::Active | Status::Suspended => Ok(()),
+    }
 }
 
 fn check_idle(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {

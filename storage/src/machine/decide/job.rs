@@ -14,7 +14,7 @@ use holdfast_proto::version;
 use super::super::State;
 use super::super::draft::Draft;
 use super::attempt::{in_epoch, wrong_state};
-use super::{checkpoint, fields, shape};
+use super::{checkpoint, fields, shape, token};
 
 /// Above the ranges that `useradd` and systemd give to users and containers, and below 2^31.
 const FIRST_UID: u32 = 1_900_000_000;
@@ -108,6 +108,9 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             changed.progress = Some(text.clone());
             Entity::Lease(*lease)
         }
+        Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
+        Setting::OwnToken(asked) => return token::create_own(draft, who, asked),
+        Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
     };
     fields::set(draft, entity, changed);
     Ok(())

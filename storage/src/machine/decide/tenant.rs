@@ -1,22 +1,17 @@
-//! Decides tokens, tenants, what they may have, and prices.
+//! Decides tenants, their limits, and prices.
 
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::{Digest, Name, TenantId, TokenId};
-use holdfast_proto::limits::{
-    CAP_MICROS_MAX, FLEET_TOKEN_MS_MAX, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, TENANT_LIMITS_MAX,
-};
-use holdfast_proto::node::NodeRole;
+use holdfast_proto::id::{Name, TenantId};
+use holdfast_proto::limits::{CAP_MICROS_MAX, TENANT_LIMITS_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::Tariff;
-use holdfast_proto::tenant::{AccessToken, JoinToken, Limit, Role};
-use holdfast_proto::time::Span;
-use holdfast_proto::version::FLEETS;
+use holdfast_proto::tenant::Limit;
 
 use super::super::draft::Draft;
-use super::shape;
+use super::{shape, token};
 
 /// Most prices of one tariff.
 const PRICES_MAX: usize = 1024;
@@ -32,9 +27,9 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             secret,
             role,
             life,
-        } => create_join_token(draft, *token, *secret, *role, *life, fields.uses),
-        Command::CreateAccessToken(token) => create_access_token(draft, token),
-        Command::RevokeToken { token } => revoke(draft, *token),
+        } => token::create_join_token(draft, *token, *secret, *role, *life, fields.uses),
+        Command::CreateAccessToken(token) => token::create_access_token(draft, token),
+        Command::RevokeToken { token } => token::revoke(draft, *token),
         Command::SetTenant { tenant, quota } => {
             shape::name(draft.level(), "tenant", tenant)?;
             draft.emit(Event::TenantSet {
@@ -93,79 +88,6 @@ fn place_of(limit: &Limit) -> (u8, Option<&Name>) {
         Limit::Model(limit) => (0, Some(&limit.model)),
         Limit::Spend(_) => (1, None),
         Limit::Priority(_) => (2, None),
-    }
-}
-
-fn is_new(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
-    let state = draft.state();
-    match state.access_tokens.contains_key(&token) || state.join_tokens.contains_key(&token) {
-        true => Err(Rejection::TokenExists { token }),
-        false => Ok(()),
-    }
-}
-
-fn create_join_token(
-    draft: &mut Draft,
-    token: TokenId,
-    secret: Digest,
-    role: NodeRole,
-    life: Span,
-    uses: Option<u32>,
-) -> Result<(), Rejection> {
-    is_new(draft, token)?;
-    if let Some(uses) = uses {
-        shape::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
-        shape::within("life", life, Span(1)..=Span(FLEET_TOKEN_MS_MAX))?;
-    } else if life == Span(0) || life > Span(JOIN_TOKEN_MS_MAX) {
-        return Err(shape::out_of_range("life", life, "more than 0s and at most 24h"));
-    }
-    draft.emit(Event::JoinTokenCreated(JoinToken {
-        token,
-        secret,
-        role,
-        expires: draft.at().plus(life),
-    }));
-    Ok(())
-}
-
-fn create_access_token(draft: &mut Draft, token: &AccessToken) -> Result<(), Rejection> {
-    is_new(draft, token.token)?;
-    shape::text("note", &token.note)?;
-    if let Some(project) = &token.project {
-        shape::name(draft.level(), "project", project)?;
-    }
-    if token.role == Role::Metrics {
-        shape::level(draft.level(), FLEETS, "the metrics role")?;
-    }
-    match &token.tenant {
-        Some(tenant) if token.role == Role::Metrics => {
-            return Err(shape::out_of_range("tenant", tenant, "absent for a metrics token"));
-        }
-        Some(tenant) => draft.tenant(tenant)?,
-        None if token.role == Role::Tenant => {
-            return Err(shape::out_of_range("tenant", "absent", "named for a tenant's token"));
-        }
-        None => {}
-    }
-    if let Some(expires) = token.expires.filter(|expires| *expires <= draft.at()) {
-        let allowed = format!("after {}", draft.at());
-        return Err(shape::out_of_range("expires", expires, &allowed));
-    }
-    draft.emit(Event::AccessTokenCreated(token.clone()));
-    Ok(())
-}
-
-fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection> {
-    let state = draft.state();
-    let access = state.access_tokens.get(&token).map(|access| access.revoked);
-    let join = state.join_tokens.get(&token).map(|join| join.revoked);
-    match access.or(join) {
-        None => Err(Rejection::TokenUnknown { token }),
-        Some(true) => Err(Rejection::TokenRevoked { token }),
-        Some(false) => {
-            draft.emit(Event::TokenRevoked { token });
-            Ok(())
-        }
     }
 }
 

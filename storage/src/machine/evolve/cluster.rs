@@ -31,6 +31,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
                 created: record.at,
                 revoked: false,
             };
+            state.forget_old_tokens(record.at);
             state.access_tokens.insert(token.token, Arc::new(access));
         }
         Event::TokenRevoked { token } => revoke(state, *token),

@@ -1,0 +1,172 @@
+//! Decides join tokens and access tokens, including those of sessions and those that tenants create themselves.
+
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
+use holdfast_proto::id::{Digest, TokenId};
+use holdfast_proto::limits::{FLEET_TOKEN_MS_MAX, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX};
+use holdfast_proto::node::NodeRole;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::{OWN_TOKENS_MAX, PERSONAL_TOKEN_LIFE_MAX};
+use holdfast_proto::tenant::{AccessToken, JoinToken, Principal, Role};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::{FLEETS, SIGN_IN};
+
+use super::super::draft::Draft;
+use super::{account, fields, shape};
+
+/// The longest email address.
+const PERSON_BYTES_MAX: usize = 254;
+
+fn is_new(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
+    let state = draft.state();
+    match state.access_tokens.contains_key(&token) || state.join_tokens.contains_key(&token) {
+        true => Err(Rejection::TokenExists { token }),
+        false => Ok(()),
+    }
+}
+
+pub(super) fn create_join_token(
+    draft: &mut Draft,
+    token: TokenId,
+    secret: Digest,
+    role: NodeRole,
+    life: Span,
+    uses: Option<u32>,
+) -> Result<(), Rejection> {
+    is_new(draft, token)?;
+    if let Some(uses) = uses {
+        shape::within("uses", uses, 1..=JOIN_TOKEN_USES_MAX)?;
+        shape::within("life", life, Span(1)..=Span(FLEET_TOKEN_MS_MAX))?;
+    } else if life == Span(0) || life > Span(JOIN_TOKEN_MS_MAX) {
+        return Err(shape::out_of_range("life", life, "more than 0s and at most 24h"));
+    }
+    draft.emit(Event::JoinTokenCreated(JoinToken {
+        token,
+        secret,
+        role,
+        expires: draft.at().plus(life),
+    }));
+    Ok(())
+}
+
+pub(super) fn create_access_token(draft: &mut Draft, token: &AccessToken) -> Result<(), Rejection> {
+    is_new(draft, token.token)?;
+    shape::text("note", &token.note)?;
+    if let Some(project) = &token.project {
+        shape::name(draft.level(), "project", project)?;
+    }
+    if token.role == Role::Metrics {
+        shape::level(draft.level(), FLEETS, "the metrics role")?;
+    }
+    match &token.tenant {
+        Some(tenant) if token.role == Role::Metrics => {
+            return Err(shape::out_of_range("tenant", tenant, "absent for a metrics token"));
+        }
+        Some(tenant) => draft.tenant(tenant)?,
+        None if token.role == Role::Tenant => {
+            return Err(shape::out_of_range("tenant", "absent", "named for a tenant's token"));
+        }
+        None => {}
+    }
+    if let Some(expires) = token.expires.filter(|expires| *expires <= draft.at()) {
+        let allowed = format!("after {}", draft.at());
+        return Err(shape::out_of_range("expires", expires, &allowed));
+    }
+    draft.emit(Event::AccessTokenCreated(token.clone()));
+    Ok(())
+}
+
+pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection> {
+    let state = draft.state();
+    let access = state.access_tokens.get(&token).map(|access| access.revoked);
+    let join = state.join_tokens.get(&token).map(|join| join.revoked);
+    match access.or(join) {
+        None => Err(Rejection::TokenUnknown { token }),
+        Some(true) => Err(Rejection::TokenRevoked { token }),
+        Some(false) => {
+            // A leaked token must not live on in those that it created. A person's tokens outlive the session.
+            let children = state
+                .children_of(token)
+                .filter(|child| !child.revoked && state.person_of(token).is_none());
+            let revoked: Vec<_> = [token]
+                .into_iter()
+                .chain(children.map(|child| child.token.token))
+                .collect();
+            revoked
+                .into_iter()
+                .for_each(|token| draft.emit(Event::TokenRevoked { token }));
+            Ok(())
+        }
+    }
+}
+
+pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> Result<(), Rejection> {
+    shape::level(draft.level(), SIGN_IN, "signing in")?;
+    shape::within("bytes of the person's name", person.len(), 1..=PERSON_BYTES_MAX)?;
+    shape::text("person", person)?;
+    check_expiry(token, Some(draft.at().plus(PERSONAL_TOKEN_LIFE_MAX)))?;
+    if let Some(tenant) = token.tenant.as_ref().filter(|_| token.role != Role::Operator) {
+        account::check_open(draft, tenant)?;
+    }
+    create_access_token(draft, token)?;
+    let mut fields = Fields::default();
+    fields.person = Some(person.to_owned());
+    fields::set(draft, Entity::Token(token.token), fields);
+    Ok(())
+}
+
+pub(super) fn create_own(draft: &mut Draft, who: &Principal, token: &AccessToken) -> Result<(), Rejection> {
+    shape::level(draft.level(), SIGN_IN, "a tenant's own tokens")?;
+    let (state, creator) = (draft.state(), bearer(draft, who)?);
+    let mut fields = Fields::default();
+    (fields.parent, fields.person) = (Some(creator.token), state.person_of(creator.token).map(str::to_owned));
+    let is_within = creator.role == Role::Tenant
+        && state.parent_of(creator.token).is_none()
+        && matches!(token.role, Role::Tenant | Role::ReadOnly | Role::Subscriber)
+        && token.tenant == creator.tenant
+        && (creator.project.is_none() || token.project == creator.project);
+    if !is_within {
+        let (who, command) = (creator.token.to_string(), "create-access-token".to_owned());
+        return Err(Rejection::OriginNotAllowed { who, command });
+    }
+    let personal = fields.person.as_ref().map(|_| draft.at().plus(PERSONAL_TOKEN_LIFE_MAX));
+    check_expiry(token, personal.or(creator.expires))?;
+    let siblings = state.access_tokens.values().map(|access| &access.token);
+    let siblings = siblings.filter(|other| other.tenant == token.tenant && state.parent_of(other.token).is_some());
+    shape::within(
+        "number of the tenant's own tokens",
+        siblings.count() + 1,
+        1..=OWN_TOKENS_MAX,
+    )?;
+    create_access_token(draft, token)?;
+    fields::set(draft, Entity::Token(token.token), fields);
+    Ok(())
+}
+
+pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> Result<(), Rejection> {
+    shape::level(draft.level(), SIGN_IN, "a tenant's own tokens")?;
+    match draft.state().manages_token(bearer(draft, who)?.token, token) {
+        true => revoke(draft, token),
+        false => Err(Rejection::TokenUnknown { token }),
+    }
+}
+
+fn bearer(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
+    let Principal::Bearer { token, .. } = who else {
+        unreachable!("the table of origins admits only bearers");
+    };
+    let access = draft.state().access_tokens.get(token);
+    access
+        .map(|access| access.token.clone())
+        .ok_or(Rejection::TokenUnknown { token: *token })
+}
+
+fn check_expiry(token: &AccessToken, latest: Option<Timestamp>) -> Result<(), Rejection> {
+    match latest.filter(|latest| token.expires.is_none_or(|expires| expires > *latest)) {
+        Some(latest) => {
+            let given = token.expires.map_or("absent".to_owned(), |at| at.to_string());
+            Err(shape::out_of_range("expires", given, &format!("at most {latest}")))
+        }
+        None => Ok(()),
+    }
+}
