@@ -1,0 +1,3 @@
+export function Secrets(_: { id: string }): null {
+  return null;
+}

@@ -1,0 +1,3 @@
+export function Tokens(_: { id: string }): null {
+  return null;
+}

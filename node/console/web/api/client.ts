@@ -1,0 +1,79 @@
+// The typed client of the public API. The session is a cookie that scripts cannot read.
+import { signal } from "@preact/signals";
+import createClient from "openapi-fetch";
+import type { components, paths } from "./schema";
+
+export type Schemas = components["schemas"];
+
+/** A problem document, or a request that got no response (status 0). */
+export class ApiError extends Error {
+  constructor(
+    readonly status: number,
+    readonly code: string,
+    detail: string,
+  ) {
+    super(detail);
+  }
+}
+
+/** Whether the last read had to be answered from this node's own copy, because no leader confirmed it. */
+export const noQuorum = signal(false);
+/** The last rejection of the session itself. */
+export const rejected = signal<ApiError | null>(null);
+
+const WRITE_ATTEMPTS = 3;
+
+export function pause(ms: number): Promise<void> {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+function requestId(): string {
+  const bytes = [...crypto.getRandomValues(new Uint8Array(8))];
+  return `${Date.now()}-${bytes.map((byte) => byte.toString(16).padStart(2, "0")).join("")}`;
+}
+
+async function attempt(request: Request): Promise<Response> {
+  const response = await fetch(request.clone()).catch((error: unknown) => {
+    throw request.signal.aborted ? error : new ApiError(0, "unreachable", String(error));
+  });
+  if (response.ok) return response;
+  const problem: Partial<Schemas["Problem"]> = await response.json().catch(() => ({}));
+  const error = new ApiError(response.status, problem.code ?? "internal", problem.detail ?? response.statusText);
+  if (response.status === 401) rejected.value = error;
+  throw error;
+}
+
+async function read(request: Request): Promise<Response> {
+  const url = new URL(request.url);
+  url.searchParams.set("consistency", "stale");
+  const stale = new Request(url, { headers: request.headers, signal: request.signal });
+  if (noQuorum.peek()) return attempt(stale);
+  return attempt(request).catch((error: unknown) => {
+    if (!(error instanceof ApiError && error.code === "not-fresh")) throw error;
+    noQuorum.value = true;
+    return attempt(stale);
+  });
+}
+
+/** Like `fetch`, but throws an `ApiError`. A write is repeated under one request id, so it takes effect once. */
+export async function send(request: Request): Promise<Response> {
+  request.headers.set("holdfast-csrf", "1");
+  if (request.method === "GET") return read(request);
+  request.headers.set("holdfast-request-id", requestId());
+  for (let attempts = 1; ; attempts++) {
+    try {
+      return await attempt(request);
+    } catch (error) {
+      const passing = error instanceof ApiError && [0, 503, 504].includes(error.status);
+      if (!passing || attempts === WRITE_ATTEMPTS || noQuorum.peek()) throw error;
+      await pause(500 * attempts);
+    }
+  }
+}
+
+export const api = createClient<paths>({ fetch: send, querySerializer: { array: { style: "form", explode: false } } });
+
+/** Returns the body of a call, as in `await body(api.GET("/v1/nodes"))`. */
+export async function body<T>(call: Promise<{ data?: T }>): Promise<T> {
+  return (await call).data as T;
+}

@@ -1,0 +1,3 @@
+export function Invoice(_: { id: string }): null {
+  return null;
+}

@@ -1,0 +1,3 @@
+export function Invoices(_: { id: string }): null {
+  return null;
+}

@@ -1,0 +1,3 @@
+export function Prices(_: { id: string }): null {
+  return null;
+}

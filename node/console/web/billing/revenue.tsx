@@ -1,0 +1,3 @@
+export function Revenue(_: { id: string }): null {
+  return null;
+}

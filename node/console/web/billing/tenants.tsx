@@ -1,0 +1,3 @@
+export function Tenants(_: { id: string }): null {
+  return null;
+}

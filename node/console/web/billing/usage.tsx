@@ -1,0 +1,3 @@
+export function Usage(_: { id: string }): null {
+  return null;
+}

@@ -1,0 +1,3 @@
+export function Available(_: { id: string }): null {
+  return null;
+}

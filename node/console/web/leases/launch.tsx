@@ -1,0 +1,3 @@
+export function Launch(_: { id: string }): null {
+  return null;
+}

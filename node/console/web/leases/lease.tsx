@@ -1,0 +1,3 @@
+export function Lease(_: { id: string }): null {
+  return null;
+}

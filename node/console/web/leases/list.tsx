@@ -1,0 +1,3 @@
+export function Leases(_: { id: string }): null {
+  return null;
+}

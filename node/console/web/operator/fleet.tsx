@@ -1,0 +1,3 @@
+export function Fleet(_: { id: string }): null {
+  return null;
+}

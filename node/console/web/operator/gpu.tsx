@@ -1,0 +1,3 @@
+export function Gpu(_: { id: string }): null {
+  return null;
+}

@@ -1,0 +1,3 @@
+export function NodePage(_: { id: string }): null {
+  return null;
+}

@@ -1,0 +1,3 @@
+export function Queue(_: { id: string }): null {
+  return null;
+}

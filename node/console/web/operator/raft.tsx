@@ -1,0 +1,3 @@
+export function Raft(_: { id: string }): null {
+  return null;
+}

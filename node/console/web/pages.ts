@@ -1,0 +1,53 @@
+// Every page: its path, its place in the menu, and who may open it.
+import type { ComponentType } from "preact";
+import { Secrets } from "./access/secrets";
+import { Tokens } from "./access/tokens";
+import { Invoice } from "./billing/invoice";
+import { Invoices } from "./billing/invoices";
+import { Prices } from "./billing/prices";
+import { Revenue } from "./billing/revenue";
+import { Tenants } from "./billing/tenants";
+import { Usage } from "./billing/usage";
+import { Available } from "./leases/available";
+import { Launch } from "./leases/launch";
+import { Lease } from "./leases/lease";
+import { Leases } from "./leases/list";
+import { Audit } from "./operator/audit";
+import { Events } from "./operator/events";
+import { Fleet } from "./operator/fleet";
+import { Gpu } from "./operator/gpu";
+import { NodePage } from "./operator/node";
+import { Queue } from "./operator/queue";
+import { Raft } from "./operator/raft";
+import { isOperator, mayRent, seesAll } from "./session";
+import type { Text } from "./text";
+
+export interface Route {
+  /** One that ends in a slash takes the rest of the address as `id`. */
+  path: string;
+  view: ComponentType<{ id: string }>;
+  menu?: [group: Text, title: Text];
+  allowed?: () => boolean;
+}
+
+export const ROUTES: Route[] = [
+  { path: "/gpus", view: Available, menu: ["Rent", "Available GPUs"] },
+  { path: "/launch", view: Launch, menu: ["Rent", "Launch"], allowed: mayRent },
+  { path: "/leases", view: Leases, menu: ["Rent", "Leases"] },
+  { path: "/leases/", view: Lease },
+  { path: "/usage", view: Usage, menu: ["Account", "Usage"] },
+  { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"] },
+  { path: "/invoices/", view: Invoice },
+  { path: "/tokens", view: Tokens, menu: ["Account", "Tokens"], allowed: mayRent },
+  { path: "/secrets", view: Secrets, menu: ["Account", "Secrets"], allowed: mayRent },
+  { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAll },
+  { path: "/nodes/", view: NodePage, allowed: seesAll },
+  { path: "/gpus/", view: Gpu, allowed: seesAll },
+  { path: "/raft", view: Raft, menu: ["Operate", "Raft"], allowed: seesAll },
+  { path: "/queue", view: Queue, menu: ["Operate", "Queue"], allowed: seesAll },
+  { path: "/tenants", view: Tenants, menu: ["Operate", "Tenants"], allowed: seesAll },
+  { path: "/prices", view: Prices, menu: ["Operate", "Prices"], allowed: seesAll },
+  { path: "/revenue", view: Revenue, menu: ["Operate", "Revenue"], allowed: seesAll },
+  { path: "/events", view: Events, menu: ["Operate", "Events"], allowed: seesAll },
+  { path: "/audit", view: Audit, menu: ["Operate", "Audit log"], allowed: isOperator },
+];

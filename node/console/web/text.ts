@@ -1,0 +1,21 @@
+// Translations. The English text is the key, so the type checker rejects one that has no Chinese form.
+import { language } from "./preferences";
+import { billing } from "./zh/billing";
+import { leases } from "./zh/leases";
+import { operator } from "./zh/operator";
+import { shell } from "./zh/shell";
+
+const chinese = { ...billing, ...leases, ...operator, ...shell };
+
+export type Text = keyof typeof chinese;
+
+/** Translates a text and fills in its `{names}`. */
+export function t(text: Text, values: Record<string, string | number> = {}): string {
+  const template: string = language.value === "en" ? text : chinese[text];
+  return template.replace(/\{(\w+)\}/g, (_, name: string) => String(values[name]));
+}
+
+/** Translates a word that the API sent, such as a status; one from a newer server stays as it is. */
+export function word(text: string): string {
+  return Object.hasOwn(chinese, text) ? t(text as Text) : text;
+}

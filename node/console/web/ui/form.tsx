@@ -1,0 +1,75 @@
+// Labelled inputs, and buttons that ask before they act.
+import type { ComponentChildren, JSX } from "preact";
+import { useEffect, useId, useRef, useState } from "preact/hooks";
+import { useAction } from "../api/query";
+import { t } from "../text";
+import { Failure } from "./states";
+
+/** Labels the one input inside it. */
+export function Field(props: { label: string; hint?: string; children: ComponentChildren }): JSX.Element {
+  return (
+    // biome-ignore lint/a11y/noLabelWithoutControl: the control is its child
+    <label class="field">
+      <span>{props.label}</span>
+      {props.children}
+      {props.hint && <small class="muted">{props.hint}</small>}
+    </label>
+  );
+}
+
+interface DialogProps {
+  /** Names the button, and the one that submits. */
+  label: string;
+  title: string;
+  /** The button's class, such as `primary`, `danger` or `small`. */
+  look?: string;
+  /** Gets the values of the named inputs. What it returns replaces the form, as a new token does; otherwise the dialog closes. */
+  submit: (value: (name: string) => string) => Promise<JSX.Element | undefined>;
+  children: ComponentChildren;
+}
+
+function Dialog({ label, title, look, submit, children, close }: DialogProps & { close: () => void }): JSX.Element {
+  const [dialog, id, action] = [useRef<HTMLDialogElement>(null), useId(), useAction()];
+  const [result, setResult] = useState<JSX.Element>();
+  useEffect(() => dialog.current?.showModal(), [dialog]);
+  const send = (event: SubmitEvent & { currentTarget: HTMLFormElement }): void => {
+    event.preventDefault();
+    const values = new FormData(event.currentTarget);
+    action.run(async () => {
+      const shown = await submit((name) => String(values.get(name) ?? ""));
+      if (shown) setResult(shown);
+      else dialog.current?.close();
+    });
+  };
+  return (
+    <dialog ref={dialog} aria-labelledby={id} onClose={close}>
+      <form class="stack" onSubmit={send}>
+        <h2 id={id}>{title}</h2>
+        {result ?? children}
+        {action.error && <Failure error={action.error} />}
+        <div class="row end">
+          <button type="button" onClick={() => dialog.current?.close()}>
+            {t(result ? "Close" : "Cancel")}
+          </button>
+          {!result && (
+            <button type="submit" class={look?.includes("danger") ? "danger" : "primary"} disabled={action.busy}>
+              {label}
+            </button>
+          )}
+        </div>
+      </form>
+    </dialog>
+  );
+}
+
+export function DialogButton(props: DialogProps): JSX.Element {
+  const [open, setOpen] = useState(false);
+  return (
+    <>
+      <button type="button" class={props.look} onClick={() => setOpen(true)}>
+        {props.label}
+      </button>
+      {open && <Dialog {...props} close={() => setOpen(false)} />}
+    </>
+  );
+}
