@@ -15,7 +15,8 @@ esac
 # shellcheck source=chaos/e2e/lib/install.sh
 source chaos/e2e/lib/install.sh
 need_apt shellcheck
-need_venv lint ruff==0.17.8 mypy==2.5.0
+# mypy reads the types of the Python client's dependencies.
+need_venv lint ruff==0.17.8 mypy==2.5.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13.0.2 tomli==2.5.0
 
 # on_files COMMAND PATHSPEC...: runs a command, given as one string, on the matching files that git does not ignore.
 on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | xargs -0 sh -c "$1"' "$@"' sh; }
@@ -24,7 +25,8 @@ on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | 
 step on_files 'shellcheck -x' '*.sh' .ci/run deploy/debian ':!storage/benches/versus_etcd.sh'
 step ruff format --check
 step ruff check
-step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py'
+step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py' ':!node/client/python'
+step mypy --strict --python-version 3.10 node/client/python/src
 step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings
 # Private items are documented too, so links to them hold.

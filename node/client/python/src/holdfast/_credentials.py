@@ -1,0 +1,131 @@
+"""Finds the cluster and the token: in arguments, then the environment, then the CLI's files."""
+
+import codecs
+import ipaddress
+import os
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ._errors import ConfigError
+from ._trust import Authority, fetch_authority
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+DEFAULT_PORT = 7400
+TOKEN = re.compile(r"hfa\.[0-9a-fA-F]{16}\.[0-9a-fA-F]{64}")
+INVITATION = re.compile(rf"hfi\.([0-9a-fA-F]{{64}})\.({TOKEN.pattern})@(.+)")
+ADDRESS = re.compile(r"(?:\[(?P<v6>[^]]+)\]|(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?)(?::(?P<port>\d{1,5}))?", re.ASCII)
+
+
+@dataclass(frozen=True)
+class Credentials:
+    addresses: list[str]
+    authority: Authority
+    token: str = field(repr=False)
+
+
+def parse_address(text: str) -> str:
+    """Returns `host:port`."""
+    address = text.strip().removeprefix("https://").removesuffix("/")
+    if address.count(":") > 1 and not address.startswith("["):
+        address = f"[{address}]"
+    with suppress(ValueError):
+        if (match := ADDRESS.fullmatch(address)) and 0 < int(match["port"] or DEFAULT_PORT) < 65536:
+            if match["v6"]:
+                ipaddress.IPv6Address(match["v6"])
+            elif re.fullmatch(r"(\d+\.){3}\d+", host := address.partition(":")[0]):
+                ipaddress.IPv4Address(host)
+            return address if match["port"] else f"{address}:{DEFAULT_PORT}"
+    raise ConfigError(f"invalid address {text!r}; expected HOST:PORT")
+
+
+def _addresses(given: str | Sequence[str]) -> list[str]:
+    return [parse_address(text) for text in (given.split(",") if isinstance(given, str) else given) if text.strip()]
+
+
+def read_text(path: Path) -> str:
+    """Reads a text file as editors save it: UTF-8 or UTF-16, with any line ends."""
+    data = path.read_bytes()
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    return re.sub(r"\r\n?", "\n", data.decode(encoding, errors="replace"))
+
+
+def _read(path: Path) -> str:
+    try:
+        return read_text(path)
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+
+
+def _context_file(context: str | None) -> Path | None:
+    """Returns the file of the named or current context; `None` if that is the default and it has none."""
+    config = os.environ.get("XDG_CONFIG_HOME")
+    directory = Path(os.environ.get("HOLDFAST_CONFIG") or Path(config or Path.home() / ".config", "holdfast"))
+    name = context or os.environ.get("HOLDFAST_CONTEXT")
+    if not name and (directory / "context").exists():
+        name = _read(directory / "context").strip()
+    if not name or name == "default":
+        path = directory / "credentials.toml"
+        return path if path.exists() else None
+    path = directory / "contexts" / f"{name}.toml"
+    if not re.fullmatch(r"\w[\w.-]{0,62}", name) or not path.exists():
+        raise ConfigError(f"no context {name!r} in {path.parent}")
+    return path
+
+
+def _load(path: Path) -> Credentials:
+    try:
+        table = tomllib.loads(_read(path))
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{path}: {error}") from None
+    addresses, token = table.get("addresses"), table.get("token", "")
+    if not isinstance(addresses, list):
+        raise ConfigError(f"{path}: `addresses` must be a list of HOST:PORT")
+    authority = Authority.from_pem(str(table.get("ca")), f"{path}: `ca`")
+    if authority.fingerprint != str(table.get("ca_fingerprint")).strip().lower():
+        raise ConfigError(f"{path}: `ca_fingerprint` does not match the certificate in `ca`")
+    return Credentials(_addresses([str(address) for address in addresses]), authority, str(token).strip())
+
+
+def _authority(ca: str | os.PathLike[str]) -> Authority:
+    if isinstance(ca, str) and "-----BEGIN" in ca:
+        return Authority.from_pem(ca, "the given CA")
+    return Authority.from_pem(_read(Path(ca)), str(ca))
+
+
+def find(
+    token: str | None, address: str | Sequence[str] | None, ca: str | os.PathLike[str] | None, context: str | None
+) -> Credentials:
+    """Takes each setting from the first source that has it. An invitation, or a named context, has all three."""
+    token = (token or "").strip()
+    if not context and not token.startswith("hfi."):
+        token = token or os.environ.get("HOLDFAST_TOKEN", "").strip()
+        address, ca = address or os.environ.get("HOLDFAST_ADDRESS"), ca or os.environ.get("HOLDFAST_CA")
+    addresses, authority = _addresses(address or []), _authority(ca) if ca else None
+
+    if token.startswith("hfi."):
+        if not (match := INVITATION.fullmatch(token)) or not (addresses := addresses or _addresses(match[3])):
+            raise ConfigError("malformed invitation; copy the whole line again")
+        if authority and authority.fingerprint != match[1].lower():
+            raise ConfigError("the invitation is for another cluster than the given CA; unset HOLDFAST_CA or `ca`")
+        return Credentials(addresses, authority or fetch_authority(addresses, match[1].lower()), match[2])
+
+    if not (token and addresses and authority) and (path := _context_file(context)):
+        stored = _load(path)
+        # A stored token is never sent to another cluster.
+        if authority is None or authority.fingerprint == stored.authority.fingerprint:
+            token, addresses, authority = token or stored.token, addresses or stored.addresses, stored.authority
+    if not (token and addresses and authority):
+        settings = {"HOLDFAST_ADDRESS": addresses, "HOLDFAST_TOKEN": token, "HOLDFAST_CA": authority}
+        missing = ", ".join(name for name, value in settings.items() if not value)
+        raise ConfigError(f"no credentials: pass an invitation, run `holdfast login`, or set {missing}")
+    if not TOKEN.fullmatch(token):
+        raise ConfigError("not an access token (prefix `hfa`) or invitation (prefix `hfi`); copy all of it again")
+    return Credentials(addresses, authority, token)

@@ -1,0 +1,119 @@
+"""Unpacks a workload's tar archive, which is untrusted.
+
+Members are staged under numbers, so their names reach the file system only after the whole archive has been checked.
+"""
+
+import io
+import os
+import shutil
+import tarfile
+import tempfile
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import dropwhile
+from pathlib import Path, PurePath
+from typing import Any
+
+from ._errors import TransferError
+
+
+class _Reader(io.RawIOBase):
+    """A file over a response body."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = filter(None, chunks)
+        self._rest = b""
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        rest = self._rest or next(self._chunks, b"")
+        size = min(len(buffer), len(rest))
+        buffer[:size], self._rest = rest[:size], rest[size:]
+        return size
+
+
+def _parts(path: str) -> list[str]:
+    return [part for part in path.split("/") if part not in ("", ".")]
+
+
+def _are_names(parts: list[str]) -> bool:
+    """Whether each part is a plain name on this system, with no drive or separator."""
+    return all(part != ".." and "\0" not in part and PurePath(part).name == part for part in parts)
+
+
+def _stays_inside(link: str, depth: int) -> bool:
+    # Only leading `..` are safe to count: a later one could follow another symlink.
+    parts = _parts(link)
+    names = list(dropwhile(lambda part: part == "..", parts))
+    return not link.startswith("/") and _are_names(names) and len(parts) - len(names) <= depth
+
+
+def _stage(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path, depth: int) -> bool:
+    """Writes a file or symlink to `staged`. Returns whether it did."""
+    if member.issym():
+        if _stays_inside(member.linkname, depth):
+            with suppress(OSError):
+                staged.symlink_to(member.linkname)
+                return True
+        warnings.warn(
+            f"skipped symlink {member.name!r}: it leads outside the target, or cannot be created", stacklevel=4
+        )
+        return False
+    if not member.isreg() or not (content := archive.extractfile(member)):
+        raise TransferError(f"{member.name!r} is not a file, directory or symlink")
+    staged.touch(mode=member.mode & 0o777 | 0o600)
+    with staged.open("wb") as file:
+        shutil.copyfileobj(content, file)
+    with suppress(OverflowError, OSError):
+        os.utime(staged, (member.mtime, member.mtime))
+    return True
+
+
+def _commit(root: Path, directories: set[Path], files: dict[Path, Path]) -> None:
+    for path in [*directories, *files]:
+        directories.update(parent for parent in path.parents if parent.is_relative_to(root))
+    for path in directories:
+        if path in files or path.resolve() != path or (path.exists() and not path.is_dir()):
+            raise TransferError(f"cannot create the directory {path}: a file or symlink is in its place")
+    for path in files:
+        if path.is_dir() and not path.is_symlink():
+            raise TransferError(f"cannot write {path}: a directory is in its place")
+    for path in sorted(directories):
+        path.mkdir(exist_ok=True)
+    for path, staged in files.items():
+        staged.replace(path)
+
+
+def top_name(path: str) -> str:
+    """Returns the local name of a remote path; empty for the working directory, whose contents are copied."""
+    names = _parts(path)[-1:]
+    if not _are_names(names):
+        raise ValueError(f"invalid path {path!r}; expected one relative to the working directory, without `..`")
+    return "".join(names)
+
+
+def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
+    """Unpacks below the resolved directory `root`, with the archive's top-level entry renamed to `top`."""
+    directories: set[Path] = set()
+    files: dict[Path, Path] = {}
+    with tempfile.TemporaryDirectory(prefix=".holdfast-partial-", dir=root) as staging:
+        try:
+            with tarfile.open(fileobj=_Reader(chunks), mode="r|", bufsize=1 << 16) as archive:
+                for number, member in enumerate(archive):
+                    names = _parts(member.name)
+                    if member.name.startswith("/") or not _are_names(names):
+                        raise TransferError(f"the archive has the unsafe path {member.name!r}")
+                    parts, staged = [*_parts(top), *names[1:]], Path(staging, str(number))
+                    if member.isdir():
+                        directories.add(root.joinpath(*parts))
+                    elif _stage(archive, member, staged, len(parts) - 1):
+                        files[root.joinpath(*parts)] = staged
+        except tarfile.TarError as error:
+            raise TransferError(f"the archive is damaged: {error}") from error
+        # tarfile takes a cut between two members for the end; the connection reports it.
+        for _ in chunks:
+            pass
+        _commit(root, directories, files)
