@@ -21,7 +21,7 @@ def included(root):
 
 def test_gitignore_means_what_it_does_to_git(tmp_path):
     subprocess.run(["git", "init", "-q", tmp_path], check=True)
-    rules = "*.key\n/app/top\nbuild/\n**/logs/**\n!**/logs/keep\n\\#a\nb[0-9]\nc[!x] \napp/**/deep\n# d\n"
+    rules = "*.key\n/app/top\nbuild/\n**/logs/**\n!**/logs/keep\n\\#a\nb[0-9]\nc[!x] \napp/**/deep\n# d\n\\\n{z,}\n"
     names = "a.key .b.key top sub/top build/x sub/build logs/x logs/keep #a b1 bx cx cy deep x/y/deep local sub/ok.key"
     write(tmp_path, {".gitignore": rules, ".git/info/exclude": "local", "app/sub/.gitignore": "!ok.key"})
     write(tmp_path / "app", dict.fromkeys(names.split(), ""))
@@ -95,8 +95,7 @@ def test_a_broken_connection_changes_nothing(target, size):
 def test_only_symlinks_that_stay_inside_are_created(target):
     links = {"up": "..", "same": "../out/a", "far": "../..", "chained": "up/..", "absolute": str(target.parent)}
     members = [(f"renamed/{name}", tarfile.SYMTYPE, link) for name, link in links.items()]
-    with pytest.warns(UserWarning, match="skipped symlink") as warned:
+    with pytest.warns(UserWarning, match="skipped 3 symlink"):
         _download.unpack(iter([archive("renamed/a", *members)]), target, "out")
-    assert len(warned) == 3
     assert {path.name for path in (target / "out").iterdir()} == {"a", "directory", "mine", "same", "up"}
     assert (target / "out/same").read_text() == "new"

@@ -75,7 +75,7 @@ def _context_file(context: str | None) -> Path | None:
         path = directory / "credentials.toml"
         return path if path.exists() else None
     path = directory / "contexts" / f"{name}.toml"
-    if not re.fullmatch(r"\w[\w.-]{0,62}", name) or not path.exists():
+    if not re.fullmatch(r"\w[\w.-]{0,199}", name) or not path.exists():
         raise ConfigError(f"no context {name!r} in {path.parent}")
     return path
 
@@ -85,11 +85,14 @@ def _load(path: Path) -> Credentials:
         table = tomllib.loads(_read(path))
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: {error}") from None
-    addresses, token = table.get("addresses"), table.get("token", "")
+    for key in ("addresses", "ca", "ca_fingerprint"):
+        if not table.get(key):
+            raise ConfigError(f"{path}: `{key}` is missing or empty")
+    addresses, token = table["addresses"], table.get("token", "")
     if not isinstance(addresses, list):
         raise ConfigError(f"{path}: `addresses` must be a list of HOST:PORT")
-    authority = Authority.from_pem(str(table.get("ca")), f"{path}: `ca`")
-    if authority.fingerprint != str(table.get("ca_fingerprint")).strip().lower():
+    authority = Authority.from_pem(str(table["ca"]), f"{path}: `ca`")
+    if authority.fingerprint != str(table["ca_fingerprint"]).strip().lower():
         raise ConfigError(f"{path}: `ca_fingerprint` does not match the certificate in `ca`")
     return Credentials(_addresses([str(address) for address in addresses]), authority, str(token).strip())
 

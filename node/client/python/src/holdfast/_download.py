@@ -58,9 +58,6 @@ def _stage(archive: tarfile.TarFile, member: tarfile.TarInfo, staged: Path, dept
             with suppress(OSError):
                 staged.symlink_to(member.linkname)
                 return True
-        warnings.warn(
-            f"skipped symlink {member.name!r}: it leads outside the target, or cannot be created", stacklevel=4
-        )
         return False
     if not member.isreg() or not (content := archive.extractfile(member)):
         raise TransferError(f"{member.name!r} is not a file, directory or symlink")
@@ -91,7 +88,7 @@ def top_name(path: str) -> str:
     """Returns the local name of a remote path; empty for the working directory, whose contents are copied."""
     names = _parts(path)[-1:]
     if not _are_names(names):
-        raise ValueError(f"invalid path {path!r}; expected one relative to the working directory, without `..`")
+        raise ValueError(f"invalid path {path!r}; it must end in a name that is valid on this system")
     return "".join(names)
 
 
@@ -99,6 +96,7 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
     """Unpacks below the resolved directory `root`, with the archive's top-level entry renamed to `top`."""
     directories: set[Path] = set()
     files: dict[Path, Path] = {}
+    skipped = []
     with tempfile.TemporaryDirectory(prefix=".holdfast-partial-", dir=root) as staging:
         try:
             with tarfile.open(fileobj=_Reader(chunks), mode="r|", bufsize=1 << 16) as archive:
@@ -111,9 +109,14 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
                         directories.add(root.joinpath(*parts))
                     elif _stage(archive, member, staged, len(parts) - 1):
                         files[root.joinpath(*parts)] = staged
+                    else:
+                        skipped.append("/".join(parts))
         except tarfile.TarError as error:
             raise TransferError(f"the archive is damaged: {error}") from error
         # tarfile takes a cut between two members for the end; the connection reports it.
         for _ in chunks:
             pass
         _commit(root, directories, files)
+    if skipped:
+        reason = "that lead outside the target or cannot be created"
+        warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=3)

@@ -17,8 +17,9 @@ IGNORE_FILES = [".git/info/exclude", ".gitignore", ".holdfastignore"]
 @dataclass(frozen=True)
 class Rule:
     precedence: int
-    base: str
-    matcher: "glob.WcMatcher[str]"
+    base: str | None
+    """The directory that the pattern is relative to; `None` if it applies to names at any depth."""
+    regex: re.Pattern[str]
     only_directories: bool
     excludes: bool
 
@@ -29,17 +30,21 @@ def _rules(directory: Path) -> Iterator[Rule]:
         for line in read_text(directory / name).split("\n") if (directory / name).is_file() else []:
             line = line if line.endswith("\\ ") else line.rstrip()
             pattern = line.removeprefix("!").removesuffix("/")
-            if pattern and not line.startswith("#"):
-                anchored = pattern.removeprefix("/") if "/" in pattern else f"**/{pattern}"
+            # To Git, a trailing backslash makes a pattern match nothing.
+            if pattern and not line.startswith("#") and not pattern.replace("\\\\", "").endswith("\\"):
                 # In Git, `a/**` matches what is inside `a`, but not `a` itself.
-                matcher = glob.compile(re.sub(r"/\*\*$", "/**/*", anchored), flags=FLAGS)
-                yield Rule(precedence, base, matcher, line.endswith("/"), not line.startswith("!"))
+                expressions, _ = glob.translate(re.sub(r"/\*\*$", "/**/*", pattern).removeprefix("/"), flags=FLAGS)
+                regex = re.compile("|".join(expressions))
+                yield Rule(
+                    precedence, base if "/" in pattern else None, regex, line.endswith("/"), not line.startswith("!")
+                )
 
 
 def _is_excluded(path: Path, is_directory: bool, rules: list[Rule]) -> bool:
-    text = path.as_posix()
+    text, name = path.as_posix(), path.name
     for rule in reversed(rules):
-        if (is_directory or not rule.only_directories) and rule.matcher.match(text.removeprefix(rule.base)):
+        subject = text.removeprefix(rule.base) if rule.base else name
+        if (is_directory or not rule.only_directories) and rule.regex.fullmatch(subject):
             return rule.excludes
     return False
 

@@ -43,7 +43,7 @@ class Options(TypedDict, total=False):
 
 def strings(value: str | Sequence[str]) -> list[str]:
     """A lone string is one item, not a sequence of letters."""
-    return [value] if isinstance(value, str) else list(value)
+    return [os.fspath(item) for item in ([value] if isinstance(value, str) else value)]
 
 
 def _input(text: str) -> dict[str, str]:
