@@ -1,3 +1,138 @@
-export function Secrets(_: { id: string }): null {
-  return null;
+// A tenant's secrets. Their values can be set but never read.
+import type { JSX } from "preact";
+import { useState } from "preact/hooks";
+import { api, body } from "../api/client";
+import { useQuery } from "../api/query";
+import { chosenTenant, TenantChoice, type Values } from "../billing/inputs";
+import { PagedTable } from "../billing/parts";
+import { seesAll } from "../session";
+import { t } from "../text";
+import { DialogButton, Field } from "../ui/form";
+import { Page } from "../ui/layout";
+import { Loaded } from "../ui/states";
+
+const VALUE_BYTES_MAX = 32 * 1024;
+/** No event that a tenant receives announces a secret. */
+const RELOAD_MS = 10_000;
+
+interface Props {
+  tenant: string;
+  done: () => void;
+}
+
+function NameInput({ taken }: { taken: string[] }): JSX.Element {
+  const [name, setName] = useState("");
+  return (
+    <>
+      <Field label={t("Name")} hint={t("The environment variable, such as HF_TOKEN.")}>
+        <input
+          name="name"
+          required
+          autocomplete="off"
+          spellcheck={false}
+          onInput={(event) => setName(event.currentTarget.value.trim())}
+        />
+      </Field>
+      {taken.includes(name) && (
+        <p class="banner" role="status">
+          {t("{name} exists. Its value will be replaced.", { name })}
+        </p>
+      )}
+    </>
+  );
+}
+
+/** With `name`, it replaces that secret. */
+function SetSecret({
+  tenant,
+  done,
+  name: given,
+  taken = [],
+}: Props & { name?: string; taken?: string[] }): JSX.Element {
+  const submit = async (values: Values): Promise<undefined> => {
+    const [name, value] = [given ?? values("name").trim(), values("value")];
+    if (!/^[A-Za-z_]\w{0,127}$/.test(name))
+      throw new Error(t("A name has up to 128 letters, digits and underscores, and does not start with a digit."));
+    if (new Blob([value]).size > VALUE_BYTES_MAX) throw new Error(t("A value is at most 32 KiB."));
+    await api.PUT("/v1/secrets/{name}", { params: { path: { name }, query: { tenant } }, body: { value } });
+    done();
+  };
+  return (
+    <DialogButton
+      label={t(given ? "Replace" : "Set secret")}
+      title={given ?? t("Secret of {tenant}", { tenant })}
+      look={given ? "small" : "primary"}
+      submit={submit}
+    >
+      {!given && <NameInput taken={taken} />}
+      <Field label={t("Value")} hint={t("Stored exactly as entered, with spaces and line breaks.")}>
+        <textarea
+          name="value"
+          class="secret-value"
+          rows={5}
+          required
+          autocomplete="off"
+          autocapitalize="off"
+          spellcheck={false}
+        />
+      </Field>
+    </DialogButton>
+  );
+}
+
+function RemoveSecret({ tenant, done, name }: Props & { name: string }): JSX.Element {
+  const submit = async (): Promise<undefined> => {
+    await api.DELETE("/v1/secrets/{name}", { params: { path: { name }, query: { tenant } } });
+    done();
+  };
+  return (
+    <DialogButton label={t("Remove")} title={name} look="small danger" submit={submit}>
+      <p>{t("Workloads that need this secret can no longer start. Its value cannot be recovered.")}</p>
+    </DialogButton>
+  );
+}
+
+export function Secrets(): JSX.Element {
+  const tenant = chosenTenant() ?? "default";
+  const query = useQuery(tenant, () => body(api.GET("/v1/secrets", { params: { query: { tenant } } })), {
+    everyMs: RELOAD_MS,
+  });
+  const props = { tenant, done: query.reload };
+  return (
+    <Page
+      title={t("Secrets")}
+      subtitle={t("A workload gets a secret as an environment variable with --secret NAME. Values are never shown.")}
+      actions={<SetSecret {...props} taken={query.data?.secrets} />}
+    >
+      {seesAll() && (
+        <div class="filters">
+          <TenantChoice fallback="default" />
+        </div>
+      )}
+      <Loaded query={query}>
+        {({ secrets }) => (
+          <PagedTable
+            label={t("Secrets")}
+            rows={secrets}
+            rowKey={(name) => name}
+            filters={tenant}
+            empty={t("No secrets yet.")}
+            columns={[
+              { title: t("Name"), cell: (name) => <code>{name}</code> },
+              {
+                title: t("Actions"),
+                numeric: true,
+                cell: (name) => (
+                  <div class="row end">
+                    <SetSecret {...props} name={name} />
+                    <RemoveSecret {...props} name={name} />
+                  </div>
+                ),
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Page>
+  );
 }

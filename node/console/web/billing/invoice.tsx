@@ -1,3 +1,305 @@
-export function Invoice(_: { id: string }): null {
-  return null;
+// One invoice: its lines, totals, payments and downloads.
+import type { JSX } from "preact";
+import { useRef, useState } from "preact/hooks";
+import { api, body, type Schemas } from "../api/client";
+import { type Query, useAction, useQuery } from "../api/query";
+import { money, number, time } from "../format";
+import { link, parameter } from "../location";
+import { t, word } from "../text";
+import { Card, Facts, Page } from "../ui/layout";
+import { Empty, Failure, Loaded } from "../ui/states";
+import { Explanation } from "./explain";
+import { chosenTenant, found, Search } from "./inputs";
+import { Balance, Finality, kindTitle, metered, monthName, PagedTable, percent, Subject } from "./parts";
+import { apiLink } from "./report";
+
+type Document = Schemas["Invoice"];
+type Line = Schemas["InvoiceLine"];
+
+/** The API sends an invoice whole, so a longer draft reloads only on request. */
+const LIVE_LINES_MAX = 1_000;
+const DRAFT_MS = 10_000;
+const FORMATS = [
+  ["csv", "CSV"],
+  ["focus", "FOCUS"],
+  ["hledger", "hledger"],
+  ["json", "JSON"],
+  ["table", "TXT"],
+  ["html", "HTML"],
+];
+
+function isLive(invoice: Document): boolean {
+  return !invoice.is_final && invoice.lines.length <= LIVE_LINES_MAX;
+}
+
+function useInvoice(month: string): [Query<Document>, refresh: () => Promise<void>] {
+  // Entries come with their lines, so that those of a draft add up.
+  const query = { tenant: chosenTenant(), currency: parameter("currency") || undefined, explain: true };
+  const key = JSON.stringify([month, query]);
+  const last = useRef<{ key: string; invoice: Document }>();
+  const fetch = async (): Promise<Document> => {
+    const invoice = await body(api.GET("/v1/invoices/{month}", { params: { path: { month }, query } }));
+    last.current = { key, invoice };
+    return invoice;
+  };
+  const load = async (): Promise<Document> =>
+    last.current?.key === key && !isLive(last.current.invoice) ? last.current.invoice : fetch();
+  const result = useQuery(key, load, { everyMs: DRAFT_MS });
+  return [result, () => fetch().then(result.reload)];
+}
+
+function details({ kind, gpu_milli, models, plan, discount_ppm, reference, note }: Line): string {
+  const gpus = (kind === "gpu" || kind === "reservation") && [
+    `${number(gpu_milli / 1_000)} × ${models.join("+")}`,
+    plan && word(plan),
+    discount_ppm && t("{percent} discount", { percent: percent(discount_ppm) }),
+  ];
+  return [...(gpus || []), reference, note].filter(Boolean).join(" · ");
+}
+
+function lineKey(line: Line): string {
+  return [line.lease, line.reservation, line.kind, line.unit_micros, line.reference].join("/");
+}
+
+function Lines({ invoice }: { invoice: Document }): JSX.Element {
+  const { currency } = invoice;
+  const [explained, setExplained] = useState<Line>();
+  const lines = found(
+    invoice.lines,
+    (line) =>
+      `${line.lease ?? line.reservation ?? ""} ${line.label ?? ""} ${line.project ?? ""} ${line.models} ${kindTitle(line.kind)} ${line.reference} ${line.note}`,
+  );
+  const subject = (line: Line): string => line.lease ?? line.reservation ?? "";
+  const name = (line: Line): string =>
+    [subject(line) || line.reference, kindTitle(line.kind)].filter(Boolean).join(", ");
+  const explain = (line: Line): JSX.Element => (
+    <button type="button" class="small" aria-label={`${t("Explain")} ${name(line)}`} onClick={() => setExplained(line)}>
+      {t("Explain")}
+    </button>
+  );
+  return (
+    <Card
+      title={t("Charges")}
+      actions={<span class="muted">{t("Lines: {count}", { count: number(invoice.lines.length) })}</span>}
+    >
+      {(invoice.lines.length > 10 || parameter("q")) && (
+        <div class="filters">
+          <Search label={t("Find a lease, name, project or model")} />
+        </div>
+      )}
+      <PagedTable
+        label={t("Invoice lines")}
+        rows={lines}
+        rowKey={lineKey}
+        filters={[invoice.number, parameter("q")]}
+        empty={t(invoice.lines.length ? "No line matches." : "No charges in this period.")}
+        columns={[
+          {
+            title: t("Item"),
+            cell: (line) => (
+              <>
+                <Subject id={subject(line)} /> {line.label}
+                <div class="narrow">{kindTitle(line.kind)}</div>
+              </>
+            ),
+          },
+          { title: t("Project"), minor: true, cell: (line) => line.project },
+          {
+            title: t("Description"),
+            minor: true,
+            cell: (line) => (
+              <>
+                {kindTitle(line.kind)}
+                <div class="muted">{details(line)}</div>
+              </>
+            ),
+          },
+          { title: t("Quantity"), numeric: true, minor: true, cell: (line) => metered(line, currency)[0] },
+          { title: t("Unit price"), numeric: true, minor: true, cell: (line) => metered(line, currency)[1] },
+          { title: t("Amount"), numeric: true, cell: (line) => money(line.rounded_micros, currency) },
+          { title: t("Evidence"), numeric: true, cell: explain },
+        ]}
+      />
+      <div class="sums">
+        <Facts
+          list
+          items={[
+            [t("Subtotal"), money(invoice.subtotal_micros, currency)],
+            [`${word(invoice.tax_name || "Tax")} (${percent(invoice.tax_ppm)})`, money(invoice.tax_micros, currency)],
+            [t("Total"), money(invoice.gross_micros, currency)],
+          ]}
+        />
+      </div>
+      {explained && (
+        <Explanation
+          title={name(explained)}
+          details={details(explained)}
+          line={explained}
+          invoice={invoice}
+          close={() => setExplained(undefined)}
+        />
+      )}
+    </Card>
+  );
+}
+
+function Payments({ invoice: { payments, currency, ...invoice } }: { invoice: Document }): JSX.Element {
+  return (
+    <Card title={t("Payments")}>
+      <PagedTable
+        label={t("Payments")}
+        rows={payments}
+        rowKey={(payment) => payment.reference}
+        limit={10}
+        empty={t("No payments in this month.")}
+        columns={[
+          { title: t("Time"), minor: true, cell: (payment) => time(payment.at_ms) },
+          {
+            title: t("Reference"),
+            cell: (payment) => (
+              <>
+                {payment.reference}
+                <div class="muted">{payment.note}</div>
+              </>
+            ),
+          },
+          { title: t("Amount"), numeric: true, cell: (payment) => money(payment.amount_micros, currency) },
+        ]}
+      />
+      <div class="sums">
+        <Facts
+          list
+          items={[
+            [
+              t("Opening balance"),
+              <Balance key="opening" micros={invoice.opening_balance_micros} currency={currency} />,
+            ],
+            [
+              t("Payments"),
+              money(
+                payments.reduce((sum, payment) => sum + payment.amount_micros, 0),
+                currency,
+              ),
+            ],
+            [t("This invoice"), money(0 - invoice.gross_micros, currency)],
+            [
+              t("Closing balance"),
+              <Balance key="closing" micros={invoice.closing_balance_micros} currency={currency} />,
+            ],
+          ]}
+        />
+      </div>
+    </Card>
+  );
+}
+
+function fileLink({ month, tenant, currency }: Document, format: string | undefined): string {
+  return apiLink(`/v1/invoices/${month}`, { tenant, currency, format });
+}
+
+function Details({ invoice }: { invoice: Document }): JSX.Element {
+  const { month, tenant, seller, buyer, other_currencies } = invoice;
+  const others = other_currencies.map((currency) => (
+    <a key={currency} href={link(`/invoices/${month}`, { tenant, currency })}>
+      {currency}
+    </a>
+  ));
+  const files = FORMATS.map(([format, name]) => (
+    <a key={format} class="button small" download href={fileLink(invoice, format)}>
+      {name}
+    </a>
+  ));
+  return (
+    <Card title={t("Details")}>
+      <Facts
+        list
+        items={[
+          [t("Invoice number"), invoice.number],
+          seller
+            ? [
+                t("Seller"),
+                <span key="seller" class="address">
+                  {seller}
+                </span>,
+              ]
+            : false,
+          [
+            t("Billed to"),
+            <span key="buyer" class="address">
+              {buyer || tenant}
+            </span>,
+          ],
+          others.length > 0 && [
+            t("Other currencies"),
+            <span key="others" class="row">
+              {others}
+            </span>,
+          ],
+          [
+            t("Download"),
+            <span key="files" class="row">
+              {files}
+            </span>,
+          ],
+        ]}
+      />
+      {invoice.is_rebuilt && (
+        <p class="muted">{t("This month precedes the ledger. It was rebuilt from events and has no tax.")}</p>
+      )}
+    </Card>
+  );
+}
+
+export function Invoice({ id }: { id: string }): JSX.Element {
+  const [[query, refresh], action] = [useInvoice(id), useAction()];
+  const invoice = query.data;
+  return (
+    <Page
+      title={t("Invoice for {month}", { month: monthName(invoice?.month ?? id) })}
+      subtitle={
+        invoice && (
+          <>
+            <Finality final={invoice.is_final} />
+            <span>{invoice.tenant}</span>
+            {invoice.as_of_ms ? <span>· {t("Counted up to {time}", { time: time(invoice.as_of_ms) })}</span> : null}
+          </>
+        )
+      }
+      actions={
+        <>
+          <a class="button" href={link("/invoices", { tenant: parameter("tenant") })}>
+            {t("All invoices")}
+          </a>
+          {invoice && !invoice.is_final && !isLive(invoice) && (
+            <button type="button" disabled={action.busy} onClick={() => action.run(refresh)}>
+              {t("Refresh")}
+            </button>
+          )}
+          {invoice && (
+            <a class="button primary" href={fileLink(invoice, "html")} target="_blank" rel="noopener">
+              {t("Printable invoice")}
+            </a>
+          )}
+        </>
+      }
+    >
+      {action.error && <Failure error={action.error} />}
+      <Loaded query={query}>
+        {(invoice) =>
+          // A month before the tenant's first charge or payment has no currency.
+          invoice.currency ? (
+            <>
+              <Lines invoice={invoice} />
+              <div class="columns">
+                <Details invoice={invoice} />
+                <Payments invoice={invoice} />
+              </div>
+            </>
+          ) : (
+            <Empty>{t("No charges in this period.")}</Empty>
+          )
+        }
+      </Loaded>
+    </Page>
+  );
 }

@@ -1,3 +1,82 @@
-export function Revenue(_: { id: string }): null {
-  return null;
+// Revenue by month, tenant and GPU model. Each currency has its own figures.
+import type { JSX } from "preact";
+import { money } from "../format";
+import { t } from "../text";
+import { Card, Facts, Page } from "../ui/layout";
+import { Loaded } from "../ui/states";
+import { type Totals, useInvoices } from "./invoices";
+import { byCurrency, lastYear, total } from "./parts";
+import { apiLink, Breakdown, Months, PeriodChoice, period } from "./report";
+
+function Figures({ invoices }: { invoices: Totals[] }): JSX.Element {
+  const { month, through } = period();
+  const first = month === "current" ? (lastYear().at(-1) ?? "") : month;
+  const within = invoices.filter((row) => (through ? row.month >= first : row.month === first));
+  return (
+    <>
+      {byCurrency(within).map(([currency, rows]) => (
+        <Facts
+          key={currency}
+          items={[
+            [
+              t("Revenue in {currency}", { currency }),
+              money(
+                total(rows, (row) => row.subtotal_micros),
+                currency,
+              ),
+            ],
+            [
+              t("Tax"),
+              money(
+                total(rows, (row) => row.tax_micros),
+                currency,
+              ),
+            ],
+            [
+              t("Payments"),
+              money(
+                total(rows, (row) => row.paid_micros),
+                currency,
+              ),
+            ],
+            [t("Tenants billed"), new Set(rows.filter((row) => row.subtotal_micros).map((row) => row.tenant)).size],
+          ]}
+        />
+      ))}
+    </>
+  );
+}
+
+export function Revenue(): JSX.Element {
+  return (
+    <Page
+      title={t("Revenue")}
+      subtitle={t("Charges before tax, net of credits and refunds. Months are in UTC.")}
+      actions={
+        <a
+          class="button"
+          download
+          href={apiLink("/v1/usage", { ...period(), by: "month,tenant,model", format: "csv" })}
+        >
+          {t("Download CSV")}
+        </a>
+      }
+    >
+      <div class="filters">
+        <PeriodChoice />
+      </div>
+      <Loaded query={useInvoices(undefined)}>{(invoices) => <Figures invoices={invoices} />}</Loaded>
+      <Card title={t("Revenue by month")}>
+        <Months />
+      </Card>
+      <div class="columns">
+        <Card title={t("Revenue by tenant")}>
+          <Breakdown by="tenant" title="Revenue" />
+        </Card>
+        <Card title={t("Revenue by GPU model")}>
+          <Breakdown by="model" title="Revenue" />
+        </Card>
+      </div>
+    </Page>
+  );
 }

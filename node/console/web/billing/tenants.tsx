@@ -1,3 +1,192 @@
-export function Tenants(_: { id: string }): null {
-  return null;
+// All tenants, or with `?tenant=` one tenant's account.
+import type { JSX } from "preact";
+import type { Schemas } from "../api/client";
+import { money, number, rate } from "../format";
+import { link, parameter } from "../location";
+import { isOperator } from "../session";
+import { t } from "../text";
+import { Badge, Card, Facts, Page } from "../ui/layout";
+import { Empty, Loaded } from "../ui/states";
+import { AccountFigures, AccountStatus, type Customer, Limits, Quotas, type Tenant, useCustomers } from "./account";
+import { found, Search } from "./inputs";
+import { Balance, PagedTable } from "./parts";
+import {
+  CreateTenant,
+  EditTenant,
+  RecordPayment,
+  RemoveLimit,
+  SetBudget,
+  SetCreditLimit,
+  SetStatus,
+} from "./tenant-actions";
+
+function Trust({ tenant: { trusted } }: { tenant: Tenant }): JSX.Element {
+  return <Badge tone={trusted ? "busy" : "plain"}>{trusted ? "trusted" : "sandboxed"}</Badge>;
+}
+
+function Standing({ account: { status, limits } }: Pick<Customer, "account">): JSX.Element {
+  const blocked =
+    status === "active" && limits.some(({ stop, project, level }) => stop && !project && level === "exhausted");
+  return blocked ? <Badge tone="bad">exhausted</Badge> : <AccountStatus status={status} />;
+}
+
+function List(): JSX.Element {
+  return (
+    <Page title={t("Tenants")} actions={isOperator() && <CreateTenant />}>
+      <div class="filters">
+        <Search label={t("Find a tenant")} />
+      </div>
+      <Loaded query={useCustomers(undefined)}>
+        {(customers) => (
+          <PagedTable
+            label={t("Tenants")}
+            rows={found(customers, ({ account }) => account.tenant)}
+            rowKey={({ account }) => account.tenant}
+            filters={parameter("q")}
+            empty={t("No tenant matches.")}
+            columns={[
+              {
+                title: t("Tenant"),
+                cell: ({ account: { tenant } }) => <a href={link("/tenants", { tenant })}>{tenant}</a>,
+              },
+              { title: t("Status"), cell: ({ account }) => <Standing account={account} /> },
+              { title: t("Trust"), minor: true, cell: ({ tenant }) => <Trust tenant={tenant} /> },
+              { title: t("GPUs held"), numeric: true, minor: true, cell: ({ tenant }) => number(tenant.devices_held) },
+              {
+                title: t("GPU quota"),
+                numeric: true,
+                minor: true,
+                cell: ({ tenant: { devices_max } }) =>
+                  typeof devices_max === "number" ? number(devices_max) : t("No limit"),
+              },
+              {
+                title: t("Hourly rate"),
+                numeric: true,
+                minor: true,
+                cell: ({ account }) => rate(account.micros_per_hour, account.currency),
+              },
+              {
+                title: t("Spent this month"),
+                numeric: true,
+                minor: true,
+                cell: ({ account }) => money(account.spent_micros, account.currency),
+              },
+              {
+                title: t("Balance"),
+                numeric: true,
+                cell: ({ account }) =>
+                  Object.entries({ [account.currency]: account.balance_micros, ...account.other_balances_micros }).map(
+                    ([currency, micros]) => (
+                      <div key={currency}>
+                        <Balance micros={micros} currency={currency} />
+                      </div>
+                    ),
+                  ),
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Account({ customer, done }: { customer: Customer; done: () => void }): JSX.Element {
+  const { account } = customer;
+  const [props, tenant] = [{ account, done }, account.tenant];
+  const actions = (limit: Schemas["SpendLimitView"]): JSX.Element => (
+    <div class="row end">
+      {limit.kind === "budget" && <SetBudget {...props} budget={limit} />}
+      <RemoveLimit {...props} limit={limit} />
+    </div>
+  );
+  const pages = (
+    ["Leases", "Usage", "Invoices", ...(isOperator() ? (["Tokens", "Secrets"] as const) : [])] as const
+  ).map((page) => (
+    <a key={page} href={link(`/${page.toLowerCase()}`, { tenant })}>
+      {t(page)}
+    </a>
+  ));
+  return (
+    <>
+      <AccountFigures account={account} />
+      <Card
+        title={t("Credit limit and budgets")}
+        actions={
+          isOperator() && (
+            <>
+              <SetCreditLimit {...props} />
+              <SetBudget {...props} />
+            </>
+          )
+        }
+      >
+        <Limits account={account} action={isOperator() ? actions : undefined} />
+      </Card>
+      <div class="columns">
+        <Card title={t("Quotas")}>
+          <Quotas customer={customer} />
+        </Card>
+        <Card title={t("Details")}>
+          <Facts
+            list
+            items={[
+              [
+                t("Billed to"),
+                <span key="address" class="address">
+                  {account.address || tenant}
+                </span>,
+              ],
+              [
+                t("See also"),
+                <span key="pages" class="row">
+                  {pages}
+                </span>,
+              ],
+            ]}
+          />
+        </Card>
+      </div>
+    </>
+  );
+}
+
+function One({ name }: { name: string }): JSX.Element {
+  const query = useCustomers(name);
+  const [customer, done] = [query.data?.[0], query.reload];
+  return (
+    <Page
+      title={name}
+      subtitle={
+        <>
+          <a href={link("/tenants")}>{t("All tenants")}</a>
+          {customer && (
+            <>
+              <Standing account={customer.account} />
+              <Trust tenant={customer.tenant} />
+            </>
+          )}
+        </>
+      }
+      actions={
+        customer &&
+        isOperator() && (
+          <>
+            <RecordPayment account={customer.account} done={done} />
+            <EditTenant {...customer} done={done} />
+            <SetStatus account={customer.account} done={done} />
+          </>
+        )
+      }
+    >
+      <Loaded query={query}>
+        {() => (customer ? <Account customer={customer} done={done} /> : <Empty>{t("No tenant matches.")}</Empty>)}
+      </Loaded>
+    </Page>
+  );
+}
+
+export function Tenants(): JSX.Element {
+  const name = parameter("tenant");
+  return name ? <One key={name} name={name} /> : <List />;
 }

@@ -1,0 +1,96 @@
+// Reading, changing and comparing tariffs.
+import { api, body, type Schemas } from "../api/client";
+import { duration, money, number } from "../format";
+import { type Text, t } from "../text";
+import { percent } from "./parts";
+
+export type Plan = Schemas["Plan"];
+type Tariff = Schemas["Tariff"];
+type Pricing = Pick<Schemas["PricingView"], "tariff" | "policy">;
+
+/** In the order that a tariff must list them. */
+export const PLANS: [Plan, Text][] = [
+  ["on-demand", "On demand"],
+  ["reserved", "Reserved"],
+  ["spot", "Spot"],
+];
+
+/** New prices of one model; `null` removes one. */
+export type Changes = Map<Plan, number | null>;
+
+export function price(tariff: Tariff, model: string, plan: Plan): number | undefined {
+  return tariff.prices.find((price) => price.model === model && price.plan === plan)?.micros_per_device_hour;
+}
+
+function changed(tariff: Tariff, version: number, model: string, changes: Changes): Tariff {
+  const prices = tariff.prices.filter((price) => price.model !== model || !changes.has(price.plan));
+  for (const [plan, micros] of changes)
+    if (micros !== null) prices.push({ model, plan, micros_per_device_hour: micros });
+  const rank = (plan: Plan): number => PLANS.findIndex(([known]) => known === plan);
+  prices.sort((one, other) =>
+    one.model === other.model ? rank(one.plan) - rank(other.plan) : one.model < other.model ? -1 : 1,
+  );
+  return { ...tariff, version, prices };
+}
+
+/** Changes the newest tariff, and with `scheduledToo` the scheduled one. The version rejects a concurrent change. */
+export async function setPrices(model: string, changes: Changes, scheduledToo: boolean): Promise<void> {
+  const { tariff } = await body(api.GET("/v1/pricing"));
+  // Unlike `PUT /v1/pricing`, this keeps the policy and a scheduled tariff.
+  await api.PUT("/v1/tariff", { body: { tariff: changed(tariff, tariff.version + 1, model, changes) } });
+  if (!scheduledToo) return;
+  const { scheduled, tariff: current } = await body(api.GET("/v1/pricing"));
+  if (!scheduled) return;
+  await api.PUT("/v1/pricing", {
+    body: { ...scheduled, tariff: changed(scheduled.tariff, current.version + 1, model, changes) },
+  });
+}
+
+/** Every fee and rule, as a label and its value. */
+export function terms({ tariff: { currency }, policy }: Pricing): [string, string][] {
+  const fee = (micros: number | undefined, unit: string): string =>
+    micros ? `${money(micros, currency, true)}/${unit}` : t("No charge");
+  const span = (ms: number | undefined): string => (ms ? duration(ms) : t("None"));
+  const flag = (value: boolean | undefined): string => t(value ? "Yes" : "No");
+  const each = (text: Text, rates: Record<string, number> = {}): [string, string][] =>
+    Object.entries(rates).map(([tenant, ppm]) => [t(text, { tenant }), percent(ppm)]);
+  return [
+    [t("Checkpoint and output storage"), fee(policy.storage_micros_per_gb_month, t("GB-month"))],
+    [t("Cross-zone transfer"), fee(policy.transfer_micros_per_gb, "GB")],
+    [t("Minimum charge"), span(policy.minimum)],
+    [t("Longest grace period"), span(policy.grace_max)],
+    [t("Tax"), `${percent(policy.tax_ppm ?? 0)} (${policy.tax_name})`],
+    ...each("Tax for {tenant}", policy.tenant_tax),
+    ...(policy.commitments ?? []).map(({ months, discount_ppm }): [string, string] => [
+      t("{months}-month commitment", { months }),
+      t("{percent} discount", { percent: percent(discount_ppm) }),
+    ]),
+    ...each("Discount for {tenant}", policy.discounts),
+    [t("Floating spot prices"), flag(policy.spot_floating)],
+    [t("Spot price notice"), span(policy.spot_notice)],
+    [t("Spot reclaim notice"), span(policy.reclaim_notice)],
+    [t("Free if reclaimed in the first hour"), flag(policy.free_first_hour)],
+    [t("SLA credits"), flag(policy.sla_credits)],
+    [t("Notice before funds run out"), span(policy.stop_notice)],
+    [t("Months of records kept"), policy.keep_months ? number(policy.keep_months) : t("No limit")],
+    [t("Seller"), policy.seller || t("None")],
+  ];
+}
+
+/** What differs between two tariffs. */
+export function differences(now: Pricing, then: Pricing): { name: string; now?: string; later?: string }[] {
+  const settings = (pricing: Pricing): Map<string, string> => {
+    const { prices, currency } = pricing.tariff;
+    const title = (plan: Plan): string => t(PLANS.find(([known]) => known === plan)?.[1] ?? "Plan");
+    const listed = prices.map((price): [string, string] => [
+      `${price.model} · ${title(price.plan)}`,
+      money(price.micros_per_device_hour, currency, true),
+    ]);
+    return new Map([...listed, ...terms(pricing)]);
+  };
+  const [before, after] = [settings(now), settings(then)];
+  const names = [...new Set([...before.keys(), ...after.keys()])];
+  return names
+    .map((name) => ({ name, now: before.get(name), later: after.get(name) }))
+    .filter(({ now, later }) => now !== later);
+}

@@ -1,0 +1,246 @@
+// The dialogs in which an operator creates a tenant and changes its account.
+import type { JSX } from "preact";
+import { amountText, parseAmount } from "../amount";
+import { api, body, type Schemas } from "../api/client";
+import { money } from "../format";
+import { link } from "../location";
+import { t } from "../text";
+import { DialogButton, Field } from "../ui/form";
+import { type Account, type Customer, limitName } from "./account";
+import { Check, Edit, edited, type Values } from "./inputs";
+
+type Limit = Schemas["SpendLimitView"];
+
+/** `done` reloads the view. */
+interface Props {
+  account: Account;
+  done: () => void;
+}
+
+function about({ tenant }: Account): { path: { tenant: string } } {
+  return { path: { tenant } };
+}
+
+function quota(value: Values): number | null {
+  const text = value("devices").trim();
+  if (text && !/^\d{1,9}$/.test(text))
+    throw new Error(t("The GPU quota must be a whole number, or empty for no limit."));
+  return text ? Number(text) : null;
+}
+
+function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.Element {
+  return (
+    <>
+      <Edit
+        name="devices"
+        label={t("GPU quota")}
+        hint={t("Leave empty for no limit.")}
+        initial={String(tenant?.devices_max ?? "")}
+      />
+      <Check name="trusted" label={t("Trusted: its workloads run without a sandbox")} initial={tenant?.trusted} />
+    </>
+  );
+}
+
+export function CreateTenant(): JSX.Element {
+  const submit = async (value: Values): Promise<undefined> => {
+    const [tenant, devices_max] = [value("name").trim(), quota(value)];
+    // The same request changes an existing tenant.
+    const { tenants } = await body(api.GET("/v1/tenants", { params: { query: { name: tenant } } }));
+    if (tenants.length) throw new Error(t("Tenant {tenant} already exists.", { tenant }));
+    await api.PUT("/v1/tenants/{tenant}", {
+      params: { path: { tenant } },
+      body: { devices_max, trusted: Boolean(value("trusted")) },
+    });
+    location.hash = link("/tenants", { tenant });
+  };
+  return (
+    <DialogButton label={t("Create tenant")} title={t("New tenant")} look="primary" submit={submit}>
+      <Field label={t("Name")}>
+        <input name="name" required autocomplete="off" />
+      </Field>
+      <TenantInputs />
+    </DialogButton>
+  );
+}
+
+export function EditTenant({ account, tenant, done }: Props & Customer): JSX.Element {
+  const submit = async (value: Values): Promise<undefined> => {
+    const params = about(account);
+    const devices_max = edited(value, "devices") ? quota(value) : undefined;
+    const trusted = edited(value, "trusted") ? Boolean(value("trusted")) : undefined;
+    const micros_per_hour_max = value("hourly").trim() ? parseAmount(value("hourly"), account.currency) : null;
+    if (devices_max !== undefined || trusted !== undefined)
+      await api.PUT("/v1/tenants/{tenant}", { params, body: { devices_max, trusted } });
+    if (edited(value, "hourly"))
+      await api.PUT("/v1/tenants/{tenant}/limits", { params, body: { micros_per_hour_max } });
+    if (edited(value, "address"))
+      await api.PUT("/v1/tenants/{tenant}/address", { params, body: { address: value("address").trim() } });
+    done();
+  };
+  return (
+    <DialogButton label={t("Edit tenant")} title={account.tenant} submit={submit}>
+      <TenantInputs tenant={tenant} />
+      <Edit
+        name="hourly"
+        label={`${t("Hourly limit")} (${account.currency})`}
+        hint={t("Leave empty for no limit.")}
+        initial={amountText(tenant.micros_per_hour_max)}
+      />
+      <Edit name="address" label={t("Name and address on invoices")} initial={account.address} rows={3} />
+    </DialogButton>
+  );
+}
+
+export function RecordPayment({ account, done }: Props): JSX.Element {
+  const others = Object.keys(account.other_balances_micros);
+  const submit = async (value: Values): Promise<JSX.Element> => {
+    const [currency, reference] = [value("currency") || account.currency, value("reference").trim()];
+    const amount_micros = parseAmount(value("amount"), currency);
+    if (!amount_micros) throw new Error(t("A payment must be more than zero."));
+    await api.POST("/v1/tenants/{tenant}/transactions", {
+      params: about(account),
+      body: { kind: "payment", amount_micros, currency, reference, note: value("note").trim() },
+    });
+    done();
+    return (
+      <p role="status">
+        {t("Recorded {amount} with the reference {reference}.", {
+          amount: money(amount_micros, currency, true),
+          reference,
+        })}
+      </p>
+    );
+  };
+  return (
+    <DialogButton
+      label={t("Record payment")}
+      title={t("Payment from {tenant}", { tenant: account.tenant })}
+      look="primary"
+      submit={submit}
+    >
+      <Field label={others.length ? t("Amount") : `${t("Amount")} (${account.currency})`}>
+        <input name="amount" required inputMode="decimal" autocomplete="off" />
+      </Field>
+      {others.length > 0 && (
+        <Field label={t("Currency")}>
+          <select name="currency">
+            {[account.currency, ...others].map((code) => (
+              <option key={code}>{code}</option>
+            ))}
+          </select>
+        </Field>
+      )}
+      <Field label={t("Reference")} hint={t("Such as the bank transfer’s ID. Each can be used only once.")}>
+        <input name="reference" required autocomplete="off" />
+      </Field>
+      <Field label={t("Note")} hint={t("Optional; shown on the invoice.")}>
+        <input name="note" autocomplete="off" />
+      </Field>
+    </DialogButton>
+  );
+}
+
+export function SetCreditLimit({ account, done }: Props): JSX.Element {
+  const { currency, limits, balance_micros } = account;
+  const submit = async (value: Values): Promise<undefined> => {
+    await api.PUT("/v1/tenants/{tenant}/credit-limit", {
+      params: about(account),
+      body: { amount_micros: parseAmount(value("amount"), currency) },
+    });
+    done();
+  };
+  return (
+    <DialogButton label={t("Set credit limit")} title={account.tenant} look="small" submit={submit}>
+      <Edit
+        name="amount"
+        label={`${t("Credit limit")} (${currency})`}
+        hint={t("How far the balance may go below zero; 0 for prepaid.")}
+        initial={amountText(limits.find(({ kind }) => kind === "funds")?.limit_micros)}
+      />
+      {balance_micros < 0 && (
+        <p class="banner">
+          {t("This tenant owes {amount}. A limit below that stops its workloads at once.", {
+            amount: money(-balance_micros, currency),
+          })}
+        </p>
+      )}
+    </DialogButton>
+  );
+}
+
+export function SetBudget({ account, budget, done }: Props & { budget?: Limit }): JSX.Element {
+  const submit = async (value: Values): Promise<undefined> => {
+    const query = { project: (budget ? budget.project : value("project").trim()) || undefined };
+    const order = { amount_micros: parseAmount(value("amount"), account.currency), stop: Boolean(value("stop")) };
+    await api.PUT("/v1/tenants/{tenant}/budget", { params: { ...about(account), query }, body: order });
+    done();
+  };
+  return (
+    <DialogButton
+      label={t(budget ? "Edit" : "Set budget")}
+      title={budget ? limitName(budget) : account.tenant}
+      look="small"
+      submit={submit}
+    >
+      <Edit
+        name="amount"
+        label={`${t("Monthly budget")} (${account.currency})`}
+        hint={t("Limits a calendar month’s charges before tax.")}
+        initial={amountText(budget?.limit_micros)}
+      />
+      {!budget && (
+        <Field label={t("Project")} hint={t("Leave empty for the whole tenant.")}>
+          <input name="project" autocomplete="off" />
+        </Field>
+      )}
+      <Check name="stop" label={t("Stop workloads when it is spent")} initial={budget?.stop} />
+    </DialogButton>
+  );
+}
+
+export function RemoveLimit({ account, limit, done }: Props & { limit: Limit }): JSX.Element {
+  const submit = async (): Promise<undefined> => {
+    const params = about(account);
+    if (limit.kind === "funds") await api.DELETE("/v1/tenants/{tenant}/credit-limit", { params });
+    else
+      await api.DELETE("/v1/tenants/{tenant}/budget", {
+        params: { ...params, query: { project: limit.project ?? undefined } },
+      });
+    done();
+  };
+  return (
+    <DialogButton label={t("Remove")} title={limitName(limit)} look="small danger" submit={submit}>
+      <p>{t("This limit will no longer warn {tenant} or stop its workloads.", { tenant: account.tenant })}</p>
+    </DialogButton>
+  );
+}
+
+export function SetStatus({ account, done }: Props): JSX.Element {
+  const active = account.status === "active";
+  const submit = async (): Promise<undefined> => {
+    await api.PUT("/v1/tenants/{tenant}/status", {
+      params: about(account),
+      body: { status: active ? "suspended" : "active" },
+    });
+    done();
+  };
+  // The key closes an open dialog when another operator changes the status, so that it cannot do the opposite.
+  return (
+    <DialogButton
+      key={account.status}
+      label={t(active ? "Suspend" : "Resume")}
+      title={account.tenant}
+      look={active ? "danger" : ""}
+      submit={submit}
+    >
+      <p>
+        {t(
+          active
+            ? "Its workloads stop, its queued leases wait and new ones are rejected. It can still read and download."
+            : "It can run workloads again. A closed tenant needs new tokens.",
+        )}
+      </p>
+    </DialogButton>
+  );
+}
