@@ -12,7 +12,7 @@ import { Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 
 const VALUE_BYTES_MAX = 32 * 1024;
-/** No event that a tenant receives announces a secret. */
+/** Secrets have no event type of their own. */
 const RELOAD_MS = 10_000;
 
 interface Props {
@@ -87,7 +87,7 @@ function RemoveSecret({ tenant, done, name }: Props & { name: string }): JSX.Ele
   };
   return (
     <DialogButton label={t("Remove")} title={name} look="small danger" submit={submit}>
-      <p>{t("Workloads that need this secret can no longer start. Its value cannot be recovered.")}</p>
+      <p>{t("Workloads that start from now on cannot use this secret. Its value cannot be recovered.")}</p>
     </DialogButton>
   );
 }

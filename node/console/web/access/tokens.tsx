@@ -42,7 +42,7 @@ function Name({ token: { id, note } }: { token: Token }): JSX.Element {
     <>
       {note} {id === session.value?.token && <Badge tone="busy">{t("this session")}</Badge>}
       <div>
-        <code class={note ? "muted" : ""}>{id}</code>
+        <code class={note ? "whole muted" : "whole"}>{id}</code>
       </div>
     </>
   );

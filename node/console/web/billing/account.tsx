@@ -4,7 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, useQuery } from "../api/query";
 import { duration, money, number, rate } from "../format";
-import { t } from "../text";
+import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
 import { Table } from "../ui/table";
 import { Balance, Bar } from "./parts";
@@ -48,14 +48,20 @@ export function AccountStatus({ status }: { status: Account["status"] }): JSX.El
   return <Badge tone={status === "suspended" ? "warn" : "plain"}>{status}</Badge>;
 }
 
-function lasts({ lasts_ms, limits }: Account): string {
+function lasts({ lasts_ms, limits, micros_per_hour }: Account): string {
   if (typeof lasts_ms === "number") return duration(lasts_ms);
-  return t(limits.some((limit) => limit.stop && !limit.project) ? "Not spending" : "No limit");
+  if (!limits.some((limit) => limit.stop && !limit.project)) return t("No limit");
+  return t(micros_per_hour ? "Beyond this month" : "Not spending");
+}
+
+/** Whether funds, or a budget that stops the whole tenant, have run out. */
+export function isBlocked({ limits }: Account): boolean {
+  return limits.some(({ stop, project, level }) => stop && !project && level === "exhausted");
 }
 
 export function AccountFigures({ account }: { account: Account }): JSX.Element {
-  const { currency, status, limits } = account;
-  const blocked = limits.some((limit) => limit.stop && !limit.project && limit.level === "exhausted");
+  const { currency, status } = account;
+  const blocked = isBlocked(account);
   const others = Object.entries(account.other_balances_micros);
   return (
     <>
@@ -103,8 +109,18 @@ export function Limits({
       rowKey={(limit) => `${limit.kind}/${limit.project ?? ""}`}
       empty={t("No credit limit or budget. Workloads are never stopped for lack of funds.")}
       columns={[
-        { title: t("Limit"), cell: limitName },
-        { title: t("Amount"), numeric: true, cell: (limit) => money(limit.limit_micros, currency) },
+        {
+          title: t("Limit"),
+          cell: (limit) => (
+            <>
+              {limitName(limit)}
+              <div class="narrow muted">
+                {money(limit.limit_micros, currency)} · {word(limit.level)}
+              </div>
+            </>
+          ),
+        },
+        { title: t("Amount"), numeric: true, minor: true, cell: (limit) => money(limit.limit_micros, currency) },
         {
           title: t("Remaining"),
           numeric: true,
@@ -112,6 +128,7 @@ export function Limits({
         },
         {
           title: t("Status"),
+          minor: true,
           cell: (limit) => (
             <span class="row">
               <Badge tone={TONES[limit.level]}>{limit.level}</Badge>

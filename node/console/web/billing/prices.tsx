@@ -30,13 +30,13 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
       if (edited(value, plan)) changes.set(plan, value(plan).trim() ? parseAmount(value(plan), tariff.currency) : null);
     }
     if (!model && !changes.size) throw new Error(t("Enter an amount such as 60 or 2.90."));
-    if (changes.size) await setPrices(name, changes, Boolean(value("scheduled")));
-    if (!model) setParameters({ q: name });
+    const listed = changes.size ? await setPrices(name, changes, Boolean(value("scheduled"))) : name;
+    if (!model) setParameters({ q: listed });
     done();
   };
   return (
     <DialogButton
-      label={t(model ? "Edit prices" : "Add model")}
+      label={t(model ? "Edit" : "Add model")}
       title={model ?? t("New GPU model")}
       look={model ? "small" : "primary"}
       submit={submit}
@@ -106,6 +106,11 @@ function Scheduled({ pricing, done }: Props): JSX.Element | null {
 
 function PriceList({ pricing, done }: Props): JSX.Element {
   const { tariff, spot } = pricing;
+  // A tariff lists the whole catalog, so the cluster's own models come first.
+  const offers = useQuery("offers", () => body(api.GET("/v1/offers"))).data?.offers;
+  const installed = new Set(offers?.map(({ model }) => model));
+  const models = [...new Set(tariff.prices.map(({ model }) => model))];
+  models.sort((one, other) => Number(installed.has(other)) - Number(installed.has(one)));
   const show = (micros: number | undefined): string =>
     micros === undefined ? "–" : money(micros, tariff.currency, true);
   const cell = (model: string, plan: Plan): ComponentChildren => {
@@ -134,13 +139,13 @@ function PriceList({ pricing, done }: Props): JSX.Element {
       </div>
       <PagedTable
         label={t("Prices")}
-        rows={found([...new Set(tariff.prices.map(({ model }) => model))], (model) => model)}
+        rows={found(models, (model) => model)}
         rowKey={(model) => model}
         filters={parameter("q")}
         limit={15}
         empty={t("No model matches.")}
         columns={[
-          { title: t("GPU model"), cell: (model) => model },
+          { title: t("GPU model"), cell: (model) => (installed.has(model) ? <strong>{model}</strong> : model) },
           ...PLANS.map(([plan, title]) => ({
             title: t(title),
             numeric: true,

@@ -56,16 +56,13 @@ function Columns({ rows, currency }: { rows: Row[]; currency: string }): JSX.Ele
         const micros = rows.find((row) => row.group.month === month)?.rounded_micros ?? 0;
         const value = index === months.length - 1 ? "" : month;
         const label = `${monthName(month)}: ${money(micros, currency)}`;
-        const short =
-          micros < 1e9
-            ? money(micros, currency)
-            : number(micros / 1e6, { style: "currency", currency, notation: "compact", maximumSignificantDigits: 3 });
+        const size = micros < 1e8 ? {} : ({ notation: "compact", maximumSignificantDigits: 3 } as const);
+        const short = number(micros / 1e6, { style: "currency", currency, currencyDisplay: "narrowSymbol", ...size });
         return (
           <li key={month}>
             <button
               type="button"
               title={label}
-              aria-label={label}
               aria-current={parameter("month") === value}
               onClick={() => setParameters({ month: value })}
             >
@@ -86,7 +83,12 @@ export function Months({ tenant }: { tenant?: string }): JSX.Element {
     <Loaded query={useReport({ ...period("year"), by: "month", tenant })}>
       {({ rows }) =>
         rows.length ? (
-          byCurrency(rows).map(([currency, rows]) => <Columns key={currency} rows={rows} currency={currency} />)
+          byCurrency(rows).map(([currency, rows], _, all) => (
+            <div key={currency}>
+              {all.length > 1 && <h3>{currency}</h3>}
+              <Columns rows={rows} currency={currency} />
+            </div>
+          ))
         ) : (
           <Empty>{t("No charges in this period.")}</Empty>
         )
@@ -122,10 +124,10 @@ export function Breakdown({ by, tenant, title }: { by: Grouping; tenant?: string
               title: t("Share"),
               minor: true,
               cell: (row) => (
-                <>
+                <span class="whole">
                   <Bar share={row.rounded_micros / sum} />{" "}
                   {sum > 0 && number(row.rounded_micros / sum, { style: "percent" })}
-                </>
+                </span>
               ),
             },
             { title: t("GPU hours"), numeric: true, cell: (row) => hours(row.gpu_ms) },
@@ -139,7 +141,7 @@ export function Breakdown({ by, tenant, title }: { by: Grouping; tenant?: string
           ]}
         />
         <p class="row end">
-          {t("Total before tax")} <strong>{money(sum, currency)}</strong>
+          {t("Total before tax, rounded as on invoices")} <strong>{money(sum, currency)}</strong>
         </p>
       </div>
     );

@@ -8,7 +8,6 @@ export type Plan = Schemas["Plan"];
 type Tariff = Schemas["Tariff"];
 type Pricing = Pick<Schemas["PricingView"], "tariff" | "policy">;
 
-/** In the order that a tariff must list them. */
 export const PLANS: [Plan, Text][] = [
   ["on-demand", "On demand"],
   ["reserved", "Reserved"],
@@ -26,24 +25,27 @@ function changed(tariff: Tariff, version: number, model: string, changes: Change
   const prices = tariff.prices.filter((price) => price.model !== model || !changes.has(price.plan));
   for (const [plan, micros] of changes)
     if (micros !== null) prices.push({ model, plan, micros_per_device_hour: micros });
-  const rank = (plan: Plan): number => PLANS.findIndex(([known]) => known === plan);
-  prices.sort((one, other) =>
-    one.model === other.model ? rank(one.plan) - rank(other.plan) : one.model < other.model ? -1 : 1,
-  );
   return { ...tariff, version, prices };
 }
 
-/** Changes the newest tariff, and with `scheduledToo` the scheduled one. The version rejects a concurrent change. */
-export async function setPrices(model: string, changes: Changes, scheduledToo: boolean): Promise<void> {
-  const { tariff } = await body(api.GET("/v1/pricing"));
+/**
+ * Changes the newest tariff, and with `scheduledToo` the scheduled one. The version rejects a concurrent change.
+ * Returns the cluster's name for the model, which may have been typed as an alias.
+ */
+export async function setPrices(typed: string, changes: Changes, scheduledToo: boolean): Promise<string> {
+  const { tariff: before } = await body(api.GET("/v1/pricing"));
   // Unlike `PUT /v1/pricing`, this keeps the policy and a scheduled tariff.
-  await api.PUT("/v1/tariff", { body: { tariff: changed(tariff, tariff.version + 1, model, changes) } });
-  if (!scheduledToo) return;
-  const { scheduled, tariff: current } = await body(api.GET("/v1/pricing"));
-  if (!scheduled) return;
-  await api.PUT("/v1/pricing", {
-    body: { ...scheduled, tariff: changed(scheduled.tariff, current.version + 1, model, changes) },
-  });
+  await api.PUT("/v1/tariff", { body: { tariff: changed(before, before.version + 1, typed, changes) } });
+  const { scheduled, tariff } = await body(api.GET("/v1/pricing"));
+  const isNew = (now: Schemas["Price"]): boolean => now.micros_per_device_hour !== price(before, now.model, now.plan);
+  const isListed = tariff.prices.some(({ model }) => model === typed);
+  const model = isListed ? typed : (tariff.prices.find(isNew)?.model ?? typed);
+  if (scheduled && scheduledToo) {
+    await api.PUT("/v1/pricing", {
+      body: { ...scheduled, tariff: changed(scheduled.tariff, tariff.version + 1, model, changes) },
+    });
+  }
+  return model;
 }
 
 /** Every fee and rule, as a label and its value. */

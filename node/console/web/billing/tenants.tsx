@@ -7,7 +7,16 @@ import { isOperator } from "../session";
 import { t } from "../text";
 import { Badge, Card, Facts, Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
-import { AccountFigures, AccountStatus, type Customer, Limits, Quotas, type Tenant, useCustomers } from "./account";
+import {
+  AccountFigures,
+  AccountStatus,
+  type Customer,
+  isBlocked,
+  Limits,
+  Quotas,
+  type Tenant,
+  useCustomers,
+} from "./account";
 import { found, Search } from "./inputs";
 import { Balance, PagedTable } from "./parts";
 import {
@@ -24,10 +33,9 @@ function Trust({ tenant: { trusted } }: { tenant: Tenant }): JSX.Element {
   return <Badge tone={trusted ? "busy" : "plain"}>{trusted ? "trusted" : "sandboxed"}</Badge>;
 }
 
-function Standing({ account: { status, limits } }: Pick<Customer, "account">): JSX.Element {
-  const blocked =
-    status === "active" && limits.some(({ stop, project, level }) => stop && !project && level === "exhausted");
-  return blocked ? <Badge tone="bad">exhausted</Badge> : <AccountStatus status={status} />;
+function Standing({ account }: Pick<Customer, "account">): JSX.Element {
+  const blocked = account.status === "active" && isBlocked(account);
+  return blocked ? <Badge tone="bad">exhausted</Badge> : <AccountStatus status={account.status} />;
 }
 
 function List(): JSX.Element {

@@ -45,7 +45,8 @@ export const billing = {
   Share: "占比",
   "GPU hours": "GPU 小时",
   "Reserved GPU hours": "预留 GPU 小时",
-  "Total before tax": "税前合计",
+  "Total before tax, rounded as on invoices": "税前合计（按账单方式舍入）",
+  "Beyond this month": "本月内充足",
   enabled: "正常",
   suspended: "已暂停",
   closed: "已关闭",
@@ -216,7 +217,6 @@ export const billing = {
   "Notice before funds run out": "资金用尽提前通知",
   "Months of records kept": "记录保留月数",
   "{model} already has prices. Edit them in the table.": "{model} 已有价格，请在表格中编辑。",
-  "Edit prices": "修改价格",
   "Add model": "添加型号",
   "New GPU model": "新 GPU 型号",
   "Per GPU and hour, for new leases and reservations. An empty field removes that price.":
@@ -293,8 +293,8 @@ export const billing = {
   "Secret of {tenant}": "{tenant} 的密钥",
   Value: "值",
   "Stored exactly as entered, with spaces and line breaks.": "按输入原样保存，包括空格和换行。",
-  "Workloads that need this secret can no longer start. Its value cannot be recovered.":
-    "需要此密钥的工作负载将无法启动，其值无法恢复。",
+  "Workloads that start from now on cannot use this secret. Its value cannot be recovered.":
+    "此后启动的工作负载将无法使用此密钥，其值无法恢复。",
   "A workload gets a secret as an environment variable with --secret NAME. Values are never shown.":
     "通过 --secret NAME 将密钥作为环境变量传给工作负载。密钥的值永不显示。",
   "No secrets yet.": "暂无密钥。",
