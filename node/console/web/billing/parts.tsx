@@ -1,12 +1,12 @@
 // Texts, links and tables that the billing pages share.
-import type { ComponentChildren, JSX } from "preact";
+import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { money, number } from "../format";
 import { link } from "../location";
 import { language } from "../preferences";
 import { type Text, t } from "../text";
 import { Badge } from "../ui/layout";
-import { type Column, Pager, Table, usePaging } from "../ui/table";
+import { Pager, Table, usePaging } from "../ui/table";
 import "./billing.css";
 
 const HOUR_MS = 3_600_000;
@@ -114,16 +114,11 @@ export function Bar({ share, tone = "" }: { share: number; tone?: string }): JSX
   );
 }
 
-interface PagedProps<T> {
-  label: string;
-  rows: readonly T[];
-  rowKey: (row: T) => string | number;
-  columns: (Column<T> | false)[];
-  empty: ComponentChildren;
+type PagedProps<T> = Parameters<typeof Table<T>>[0] & {
   /** The first page returns when this changes. */
   filters?: unknown;
   limit?: number;
-}
+};
 
 /** Pages rows that the API sends all at once. */
 export function PagedTable<T>({ filters, limit, rows, ...table }: PagedProps<T>): JSX.Element {
