@@ -73,7 +73,7 @@ export async function send(request: Request): Promise<Response> {
 
 export const api = createClient<paths>({ fetch: send, querySerializer: { array: { style: "form", explode: false } } });
 
-/** Returns the body of a call, as in `await body(api.GET("/v1/nodes"))`. */
-export async function body<T>(call: Promise<{ data?: T }>): Promise<T> {
-  return (await call).data as T;
+/** Returns the JSON body of a call, as in `await body(api.GET("/v1/nodes"))`. */
+export async function body<T>(call: Promise<{ data?: T }>): Promise<Exclude<T, string>> {
+  return (await call).data as Exclude<T, string>;
 }
