@@ -14,8 +14,9 @@ need_apt() {
     ((${#missing[@]})) || return 0
     echo "installing: ${missing[*]}"
     ((EUID == 0)) || apt=(sudo "${apt[@]}")
-    "${apt[@]}" update
-    "${apt[@]}" install -y --no-install-recommends "${missing[@]}"
+    # The lock timeout does not cover the package lists.
+    flock "$CACHE/apt.lock" "${apt[@]}" update
+    flock "$CACHE/apt.lock" "${apt[@]}" install -y --no-install-recommends "${missing[@]}"
 }
 
 # need_venv NAME REQUIREMENT...: installs into the virtual environment $CACHE/venv-NAME and puts it first on PATH.
