@@ -35,6 +35,7 @@ pub struct ListQuery {
     tenant: Option<Name>,
     project: Option<Name>,
     name: Option<Name>,
+    search: Option<String>,
     node: Option<String>,
     since_ms: Option<u64>,
     until_ms: Option<u64>,
@@ -48,6 +49,8 @@ pub(crate) struct Filter<'a> {
     caller: &'a Caller,
     statuses: Vec<&'static str>,
     node: Option<NodeId>,
+    /// Trimmed and in lower case.
+    search: Option<String>,
 }
 
 impl<'a> Filter<'a> {
@@ -61,6 +64,7 @@ impl<'a> Filter<'a> {
             caller,
             statuses: STATUSES.into_iter().filter(wanted).collect(),
             node: query.node.as_deref().map(|name| node::find(state, name)).transpose()?,
+            search: query.search.as_deref().map(|text| text.trim().to_lowercase()),
         })
     }
 
@@ -77,6 +81,15 @@ impl<'a> Filter<'a> {
             lease.requested_at,
         ) && self.statuses.contains(&status_name(lease.status))
             && self.node.is_none_or(is_on)
+            && self.passes_search(lease.id(), requested.label.as_ref())
+    }
+
+    fn passes_search(&self, id: LeaseId, name: Option<&Name>) -> bool {
+        self.search.as_deref().is_none_or(|text| {
+            let number = text.strip_prefix("lease-").unwrap_or(text);
+            name.is_some_and(|name| name.as_str().to_lowercase().contains(text))
+                || id.index.to_string().starts_with(number)
+        })
     }
 
     fn passes_request(&self, tenant: &Name, project: &Option<Name>, name: &Option<Name>, at: Timestamp) -> bool {
@@ -220,7 +233,9 @@ impl Scan {
     }
 
     fn add(&mut self, lease: &EndedLease, filter: &Filter<'_>, boundary: Cursor) {
-        if filter.passes_request(&lease.tenant, &lease.project, &lease.label, lease.requested_at) {
+        if filter.passes_request(&lease.tenant, &lease.project, &lease.label, lease.requested_at)
+            && filter.passes_search(lease.lease, lease.label.as_ref())
+        {
             let key = match lease.end >= boundary {
                 true => Key::Recent(Reverse(lease.lease)),
                 false => Key::Archived(Reverse(lease.end)),

@@ -159,6 +159,32 @@ async fn filters_select_what_they_name() {
 }
 
 #[tokio::test]
+async fn search_finds_a_part_of_a_name_or_the_start_of_an_id() {
+    let (world, _, _) = furnished().await;
+    let tune = request(&world, "red", "Llama-Tune");
+    let released = request(&world, "blue", "llama-eval");
+    world.operate(Command::ReleaseLease { lease: released });
+    for (query, expected) in [
+        ("search=a-tu".to_owned(), vec![tune]),
+        (
+            "search=%20LLAMA%20&status=pending,ended".to_owned(),
+            vec![released, tune],
+        ),
+        ("search=llama&ended=true".to_owned(), vec![released]),
+        ("search=llama&tenant=blue".to_owned(), vec![]),
+        ("search=mistral".to_owned(), vec![]),
+        (format!("search={tune}"), vec![tune]),
+        (format!("search={}", tune.index), vec![tune]),
+    ] {
+        let page = get(&world, &format!("/v1/leases?{query}")).await;
+        assert_eq!(json!(column(&page, "id")), json!(expected), "{query}");
+    }
+    let red = world.client(Some(&world.token(Role::Tenant, Some("red"), None)));
+    let page: Value = red.get("/v1/leases?search=llama&ended=true").await.unwrap().body;
+    assert_eq!(page["total"], 0);
+}
+
+#[tokio::test]
 async fn a_cursor_keeps_its_place_while_leases_come_and_go() {
     for (path, expected) in [
         ("/v1/leases", vec!["c", "b", "a"]),
