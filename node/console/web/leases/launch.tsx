@@ -1,3 +1,123 @@
-export function Launch(_: { id: string }): null {
-  return null;
+// The launch form, with a live quote and the equivalent command.
+import type { JSX } from "preact";
+import { useRef, useState } from "preact/hooks";
+import { ApiError, api, body, requestId, type Schemas } from "../api/client";
+import { type Query, useAction, useQuery } from "../api/query";
+import { link, parameter } from "../location";
+import { t } from "../text";
+import { Card, Copyable, Page } from "../ui/layout";
+import { Empty, Failure, Loaded } from "../ui/states";
+import { type Offers, useOffers } from "./available";
+import { type Form, MainFields, MoreFields } from "./launch-fields";
+import { BLANK, commandLine, type Draft, type Order, readDraft } from "./order";
+import { Outlook } from "./outlook";
+import { Price } from "./quote";
+import { useSettled } from "./settled";
+
+const REFRESH_MS = 3_000;
+
+interface Quoted {
+  order: Order;
+  quote: Schemas["Quote"];
+  preview: Schemas["Preview"];
+}
+
+function useQuote(typed: Order | undefined): Query<Quoted | undefined> {
+  const order = useSettled(typed);
+  const load = async (): Promise<Quoted | undefined> => {
+    if (!order) return undefined;
+    const [quote, preview] = await Promise.all([
+      body(api.POST("/v1/quotes", { body: order })),
+      body(api.POST("/v1/previews", { body: order })),
+    ]);
+    return { order, quote, preview };
+  };
+  return useQuery(order ?? null, load, { keep: true, everyMs: REFRESH_MS });
+}
+
+/** Returns a function that requests a lease. While an outcome is unknown, the same order repeats the same request. */
+function useSubmit(): (order: Order, reservation: Order["reservation"]) => Promise<void> {
+  const open = useRef<{ key: string; id: string; body: Order }>();
+  return async (order, reservation) => {
+    const key = JSON.stringify(order);
+    if (open.current?.key !== key) open.current = { key, id: requestId(), body: { ...order, reservation } };
+    const request = { body: open.current.body, params: { header: { "Holdfast-Request-Id": open.current.id } } };
+    try {
+      location.hash = link(`/leases/${(await body(api.POST("/v1/leases", request))).lease}`);
+    } catch (error) {
+      if (error instanceof ApiError && [400, 403, 409, 410, 422].includes(error.status)) open.current = undefined;
+      throw error;
+    }
+  };
+}
+
+function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Element {
+  const { order, errors } = readDraft(draft, offers.currency);
+  const [quoted, submit, action] = [useQuote(order), useSubmit(), useAction()];
+  const [[more, setMore], form] = [useState(Boolean(draft.zone)), { draft, errors, offers, change }];
+  const send = (event: SubmitEvent & { currentTarget: HTMLFormElement }): void => {
+    event.preventDefault();
+    const invalid = event.currentTarget.querySelector<HTMLElement>("[aria-invalid=true]");
+    invalid?.closest("details")?.setAttribute("open", "");
+    invalid?.focus();
+    // If another lease takes the quoted reservation's room, this one waits rather than paying what was not quoted.
+    const current = JSON.stringify(quoted.data?.order) === JSON.stringify(order) ? quoted.data : undefined;
+    if (order && !action.busy) action.run(() => submit(order, current?.quote.reservation));
+  };
+  return (
+    <form class="launch" onSubmit={send}>
+      <Card title={t("Workload")}>
+        <MainFields form={form} />
+        <details open={more} onToggle={(event) => setMore(event.currentTarget.open)}>
+          <summary>{t("More options")}</summary>
+          <MoreFields form={form} />
+        </details>
+      </Card>
+      <div class="stack">
+        <Card title={t("Quote")}>
+          {order ? (
+            <Loaded query={quoted}>
+              {(shown) =>
+                shown && (
+                  <>
+                    <Price quote={shown.quote} order={shown.order} />
+                    <Outlook preview={shown.preview} />
+                  </>
+                )
+              }
+            </Loaded>
+          ) : (
+            <Empty>{t("Correct the marked fields to get a quote.")}</Empty>
+          )}
+          {action.error && action.error.message !== quoted.error?.message && <Failure error={action.error} />}
+          <button type="submit" class="primary" disabled={action.busy}>
+            {t("Launch")}
+          </button>
+        </Card>
+        {order && (
+          <Card title={t("Equivalent command")}>
+            <Copyable text={commandLine(order)} />
+          </Card>
+        )}
+      </div>
+    </form>
+  );
+}
+
+export function Launch(): JSX.Element {
+  // A link may choose the hardware, but never what runs on it.
+  const linked = ["model", "gpus", "plan", "zone", "tenant"].filter(parameter).map((name) => [name, parameter(name)]);
+  const [typed, setTyped] = useState<Partial<Draft>>(Object.fromEntries(linked));
+  const offers = useOffers(typed.tenant ?? "");
+  const firstModel = useRef<string>();
+  const form = (offers: Offers): JSX.Element => {
+    firstModel.current ??= (offers.offers.find(({ free }) => free) ?? offers.offers[0])?.model ?? "";
+    const draft = { ...BLANK, model: firstModel.current, ...typed };
+    return <LaunchForm draft={draft} offers={offers} change={(more) => setTyped((last) => ({ ...last, ...more }))} />;
+  };
+  return (
+    <Page title={t("Launch")}>
+      <Loaded query={offers}>{form}</Loaded>
+    </Page>
+  );
 }

@@ -1,3 +1,89 @@
-export function Lease(_: { id: string }): null {
-  return null;
+// The page of one lease.
+import type { JSX } from "preact";
+import { useState } from "preact/hooks";
+import { ApiError, api, body } from "../api/client";
+import { useQuery } from "../api/query";
+import { link } from "../location";
+import { mayRent } from "../session";
+import { t } from "../text";
+import { Page } from "../ui/layout";
+import { Empty, Loaded } from "../ui/states";
+import { Actions } from "./actions";
+import { Charts } from "./charts";
+import { Cost, useBill } from "./cost";
+import { Files } from "./files";
+import { about, useHistory, useNodeNames } from "./history";
+import { Logs } from "./logs";
+import { LeaseStatus, type LeaseView } from "./status";
+import { Details, Figures, Notices } from "./summary";
+import { TerminalCard } from "./terminal";
+import { Timeline } from "./timeline";
+import "./lease.css";
+
+/** The cost and the cluster's clock advance without an event. */
+const REFRESH_MS = 2_000;
+
+function Sections({ lease }: { lease: LeaseView }): JSX.Element {
+  const [history, name] = [useHistory(lease.id), useNodeNames(lease)];
+  const bill = useBill(lease.id, lease.status !== "ended");
+  return (
+    <>
+      <Figures lease={lease} />
+      <Notices lease={lease} />
+      <Loaded query={history}>{(lines) => <Timeline lease={lease} lines={lines} name={name} />}</Loaded>
+      <Logs lease={lease} />
+      {mayRent() && <TerminalCard lease={lease} />}
+      {(lease.epoch > 0 || lease.charged_micros > 0) && <Charts lease={lease} />}
+      <div class="columns">
+        <Files lease={lease} />
+        <Details lease={lease} />
+      </div>
+      <Cost bill={bill} lines={history.data ?? []} name={name} />
+    </>
+  );
+}
+
+/** A bill outlives the events of its lease. */
+function Unknown({ id }: { id: string }): JSX.Element {
+  const bill = useBill(id, false);
+  return (
+    <>
+      <Empty>
+        <p>
+          {t(bill.data ? "Only the bill of this lease remains." : "This lease does not exist, or you cannot see it.")}
+        </p>
+        <a href={link("/leases")}>{t("All leases")}</a>
+      </Empty>
+      {bill.data && <Cost bill={bill} lines={[]} name={String} />}
+    </>
+  );
+}
+
+export function Lease({ id: given }: { id: string }): JSX.Element {
+  const id = given.replace(/^\d+$/, "lease-$&");
+  const [live, setLive] = useState(false);
+  const load = async (): Promise<LeaseView> => {
+    const lease = await body(api.GET("/v1/leases/{lease}", { params: { path: { lease: id } } }));
+    setLive(lease.status !== "ended");
+    return lease;
+  };
+  const query = useQuery(id, load, { on: about(id), everyMs: live ? REFRESH_MS : undefined });
+  const lease = query.data;
+  const unknown = !id || (!lease && query.error instanceof ApiError && [400, 404, 410].includes(query.error.status));
+  const subtitle = lease && !unknown && (
+    <>
+      <span role="status" aria-label={t("Lease status")}>
+        <LeaseStatus lease={lease} />
+      </span>
+      {lease.label && <span>{lease.id}</span>}
+    </>
+  );
+  const actions = lease && !unknown && mayRent() && !["ending", "ended"].includes(lease.status) && (
+    <Actions lease={lease} />
+  );
+  return (
+    <Page title={lease?.label ?? (id || t("Lease"))} subtitle={subtitle} actions={actions}>
+      {unknown ? <Unknown id={id} /> : <Loaded query={query}>{(lease) => <Sections lease={lease} />}</Loaded>}
+    </Page>
+  );
 }

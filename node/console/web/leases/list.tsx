@@ -1,3 +1,115 @@
-export function Leases(_: { id: string }): null {
-  return null;
+// The leases, newest first, with search and filters in the address.
+import type { JSX } from "preact";
+import { api, body } from "../api/client";
+import type { LiveEvent } from "../api/live";
+import { useQuery } from "../api/query";
+import { money, time } from "../format";
+import { link, parameter, setParameters } from "../location";
+import { mayRent, seesAll } from "../session";
+import { type Text, t, word } from "../text";
+import { Field } from "../ui/form";
+import { Page } from "../ui/layout";
+import { Loaded } from "../ui/states";
+import { type Column, Pager, Table, usePaging } from "../ui/table";
+import { places } from "./describe";
+import { useSettled } from "./settled";
+import { gpus, LeaseStatus, type LeaseView } from "./status";
+import { TenantField } from "./tenant-field";
+
+/** Costs grow without an event. */
+const REFRESH_MS = 10_000;
+const PAGE_SIZE = 25;
+
+type Status = LeaseView["status"];
+const WAITING: Status[] = ["pending", "placed", "starting"];
+const LIVE: Status[] = [...WAITING, "active", "frozen", "migrating", "ending"];
+const ALL: Status[] = [...LIVE, "ended"];
+const GROUPS: [value: string, title: Text, Status[]][] = [
+  ["", "All", ALL],
+  ["live", "Not ended", LIVE],
+  ["waiting", "Waiting", WAITING],
+  ["active", "Running", ["active"]],
+  ["recovering", "Recovering", ["frozen", "migrating"]],
+  ["ended", "Ended", ["ended"]],
+];
+
+function changesStatus({ type }: LiveEvent): boolean {
+  return /^holdfast\.(lease-|placement-committed|start-accepted)/.test(type);
+}
+
+function columns(): (Column<LeaseView> | false)[] {
+  const name = ({ id, label }: LeaseView): JSX.Element => (
+    <span class="lease-name">
+      <a href={link(`/leases/${id}`)}>{label ?? id}</a> {label && <span class="muted">{id}</span>}
+    </span>
+  );
+  const cost = (lease: LeaseView): string => money(lease.so_far_micros ?? lease.charged_micros, lease.currency);
+  return [
+    { title: t("Lease"), cell: name },
+    { title: t("Status"), cell: (lease) => <LeaseStatus lease={lease} /> },
+    seesAll() && { title: t("Tenant"), cell: (lease) => lease.tenant, minor: true },
+    { title: t("GPUs"), cell: gpus, minor: true },
+    { title: t("Plan"), cell: (lease) => word(lease.plan), minor: true },
+    { title: t("Nodes"), cell: (lease) => places(lease.members.map(({ label }) => label)) || "–", minor: true },
+    { title: t("Requested"), cell: (lease) => time(lease.requested_ms), minor: true },
+    { title: t("Cost"), cell: cost, numeric: true },
+  ];
+}
+
+export function Leases(): JSX.Element {
+  const [search, status, tenant] = [parameter("search"), parameter("status"), parameter("tenant")];
+  const group = GROUPS.find(([value]) => value === status);
+  const filters = {
+    search: useSettled(search.trim()) || undefined,
+    status: group?.[2] ?? ALL,
+    tenant: tenant || undefined,
+  };
+  const paging = usePaging(filters, PAGE_SIZE);
+  const query = { ...filters, limit: paging.limit, cursor: paging.cursor };
+  const refresh = { on: changesStatus, everyMs: REFRESH_MS, keep: true };
+  const leases = useQuery(query, () => body(api.GET("/v1/leases", { params: { query } })), refresh);
+  const launch = mayRent() && (
+    <a class="button primary" href={link("/launch")}>
+      {t("New lease")}
+    </a>
+  );
+  const empty = t(search || status || tenant || paging.cursor ? "No lease matches." : "No leases yet.");
+  return (
+    <Page title={t("Leases")} actions={launch}>
+      <search class="filters">
+        <Field label={t("Search")}>
+          <input
+            type="search"
+            value={search}
+            placeholder={t("Name or ID")}
+            onInput={(event) => setParameters({ search: event.currentTarget.value })}
+          />
+        </Field>
+        <Field label={t("Status")}>
+          <select value={group?.[0] ?? ""} onChange={(event) => setParameters({ status: event.currentTarget.value })}>
+            {GROUPS.map(([value, title]) => (
+              <option key={value} value={value}>
+                {t(title)}
+              </option>
+            ))}
+          </select>
+        </Field>
+        <TenantField value={tenant} none={t("All")} change={(tenant) => setParameters({ tenant })} />
+      </search>
+      <Loaded query={leases}>
+        {(page) => (
+          <>
+            <Table
+              label={t("Lease list")}
+              rows={page.leases}
+              rowKey={({ id }) => id}
+              columns={columns()}
+              empty={empty}
+            />
+            <Pager paging={paging} shown={page.leases.length} page={page} />
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
 }

@@ -1,0 +1,56 @@
+// What a lease's GPUs have been doing.
+import type { JSX } from "preact";
+import { api, body, type Schemas } from "../api/client";
+import { useQuery } from "../api/query";
+import { t } from "../text";
+import { Chart } from "../ui/chart";
+import { Card } from "../ui/layout";
+import { Empty, Loaded } from "../ui/states";
+import type { LeaseView } from "./status";
+
+const REFRESH_MS = 5_000;
+
+const MEASURES = [
+  { title: "Utilisation", unit: "%", member: "utilisation_permille", per: 10, max: 100 },
+  { title: "GPU memory", unit: "GiB", member: "memory_used_mib", per: 1_024, max: undefined },
+  { title: "Power", unit: "W", member: "power_mw", per: 1_000, max: undefined },
+  { title: "Temperature", unit: "°C", member: "temperature_c", per: 1, max: undefined },
+] as const;
+
+function Measures({ set: { times_ms, series, total } }: { set: Schemas["SeriesSet"] }): JSX.Element {
+  if (!series.some((gpu) => MEASURES.some(({ member }) => gpu[member].some((value) => value !== null))))
+    return <Empty>{t("No readings from these GPUs.")}</Empty>;
+  return (
+    <>
+      <div class="lease-charts">
+        {MEASURES.map(({ title, unit, member, per, max }) => (
+          <Chart
+            key={member}
+            title={t(title)}
+            unit={unit}
+            max={max}
+            times={times_ms}
+            series={series.map((gpu) => ({
+              label: gpu.label,
+              values: gpu[member].map((value) => (value === null ? null : value / per)),
+            }))}
+          />
+        ))}
+      </div>
+      {total > series.length && (
+        <p class="muted">{t("Showing {count} of {total} GPUs.", { count: series.length, total })}</p>
+      )}
+    </>
+  );
+}
+
+export function Charts({ lease: { id, epoch, status } }: { lease: LeaseView }): JSX.Element {
+  const load = (): Promise<Schemas["SeriesSet"]> =>
+    body(api.GET("/v1/leases/{lease}/series", { params: { path: { lease: id } } }));
+  const query = useQuery([id, epoch], load, { keep: true, everyMs: status === "ended" ? undefined : REFRESH_MS });
+  return (
+    <Card title={t("GPU activity")}>
+      <Loaded query={query}>{(set) => <Measures set={set} />}</Loaded>
+    </Card>
+  );
+}

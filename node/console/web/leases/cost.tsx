@@ -1,0 +1,129 @@
+// A lease's bill, with the events behind each charge.
+import type { JSX } from "preact";
+import { api, body, type Schemas } from "../api/client";
+import { type Query, useQuery } from "../api/query";
+import { duration, money, rate, time } from "../format";
+import { type Text, t, word } from "../text";
+import { Card } from "../ui/layout";
+import { Loaded } from "../ui/states";
+import { Table } from "../ui/table";
+import { about, type Line, type NodeName, sentence } from "./history";
+
+const REFRESH_MS = 5_000;
+
+const METERS: Record<string, Text> = {
+  "device-time": "GPU time",
+  "grace-time": "Grace period",
+  "minimum-time": "Minimum charge",
+};
+
+type Bill = Schemas["FullBill"];
+
+interface Charge {
+  what: string;
+  from: number;
+  billedMs?: number;
+  microsPerHour?: number;
+  micros: number;
+  /** Log positions. */
+  events: (string | null | undefined)[];
+}
+
+export function useBill(lease: string, live: boolean): Query<Bill> {
+  const params = { path: { lease }, query: { explain: true } };
+  const refresh = { on: about(lease), everyMs: live ? REFRESH_MS : undefined };
+  return useQuery(lease, () => body(api.GET("/v1/leases/{lease}/bill", { params })), refresh);
+}
+
+function charges({ lines, open, as_of_ms = 0, other_entries = [] }: Bill): Charge[] {
+  const closed = lines.map((line) => ({
+    what: word(METERS[line.meter] ?? line.meter),
+    from: line.from_ms,
+    billedMs: line.until_ms - line.from_ms - line.unpaid_ms,
+    microsPerHour: line.micros_per_hour,
+    micros: line.amount_micros,
+    events: [line.opened_at, line.charged_at],
+  }));
+  const running = (open ? [open] : []).map((open) => ({
+    what: t("GPU time so far"),
+    from: open.from_ms,
+    billedMs: as_of_ms - open.from_ms - open.unpaid_ms,
+    microsPerHour: open.micros_per_hour,
+    micros: open.so_far_micros,
+    events: [open.opened_at],
+  }));
+  const other = other_entries.map((entry) => ({
+    what: [word(entry.kind), entry.note].filter(Boolean).join(": "),
+    from: entry.from_ms,
+    micros: entry.amount_micros,
+    events: [entry.opened_at, entry.posted_at],
+  }));
+  return [...closed, ...running, ...other];
+}
+
+interface CostProps {
+  bill: Query<Bill>;
+  lines: Line[];
+  name: NodeName;
+}
+
+function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }): JSX.Element {
+  const [{ currency }, rows] = [bill, charges(bill)];
+  const known = new Map(lines.map((line) => [line.cursor, line]));
+  const explain = (cursor: string): JSX.Element => {
+    const line = known.get(cursor);
+    return (
+      <li key={cursor}>
+        <code>{cursor}</code> {line ? `${time(line.at_ms)} · ${sentence(line, name, currency)}` : t("Log position")}
+      </li>
+    );
+  };
+  const what = ({ what, events }: Charge): JSX.Element => (
+    <div class="charge">
+      {what}
+      <ul class="muted">{[...new Set(events)].map((cursor) => cursor && explain(cursor))}</ul>
+    </div>
+  );
+  const total = bill.total_micros + (bill.open?.so_far_micros ?? 0) + (bill.other_micros ?? 0);
+  return (
+    <>
+      <Table
+        label={t("Charges")}
+        rows={rows}
+        rowKey={(row) => rows.indexOf(row)}
+        empty={t("Nothing has been charged.")}
+        columns={[
+          { title: t("Charge and its events"), cell: what },
+          { title: t("Since"), cell: ({ from }) => time(from), minor: true },
+          {
+            title: t("Billed time"),
+            cell: ({ billedMs: ms }) => (ms === undefined ? "–" : duration(ms)),
+            numeric: true,
+            minor: true,
+          },
+          {
+            title: t("Rate"),
+            cell: ({ microsPerHour: micros }) => (micros === undefined ? "–" : rate(micros, currency)),
+            numeric: true,
+            minor: true,
+          },
+          { title: t("Amount"), cell: ({ micros }) => money(micros, currency, true), numeric: true },
+        ]}
+      />
+      {rows.length > 0 && (
+        <p class="row end">
+          {t(bill.is_final ? "Total before tax" : "Total so far, before tax")}
+          <strong>{money(total, currency, true)}</strong>
+        </p>
+      )}
+    </>
+  );
+}
+
+export function Cost({ bill, lines, name }: CostProps): JSX.Element {
+  return (
+    <Card title={t("Cost")}>
+      <Loaded query={bill}>{(bill) => <Charges bill={bill} lines={lines} name={name} />}</Loaded>
+    </Card>
+  );
+}

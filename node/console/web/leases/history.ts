@@ -1,0 +1,44 @@
+// A lease's events, and the names of the nodes in them.
+import { useRef } from "preact/hooks";
+import { api, body, type Schemas } from "../api/client";
+import type { LiveEvent } from "../api/live";
+import { type Query, useQuery } from "../api/query";
+import { t } from "../text";
+import { describe } from "./describe";
+import type { LeaseView } from "./status";
+
+export type Line = Schemas["HistoryLine"];
+
+/** Returns a node's name, or with `zone` its name and zone. */
+export type NodeName = (id: string, zone?: boolean) => string;
+
+export function about(lease: string): (event: LiveEvent) => boolean {
+  return ({ subject }) => subject === lease;
+}
+
+/** Each reload fetches only the events that are new. */
+export function useHistory(lease: string): Query<Line[]> {
+  const known = useRef<{ lines: Line[]; after?: string }>({ lines: [] });
+  const load = async (): Promise<Line[]> => {
+    for (;;) {
+      const { lines, after } = known.current;
+      const page = await body(api.GET("/v1/leases/{lease}/events", { params: { path: { lease }, query: { after } } }));
+      if (page.next === after) return lines;
+      known.current = { lines: lines.concat(page.lines), after: page.next };
+    }
+  };
+  return useQuery(lease, load, { on: about(lease) });
+}
+
+export function useNodeNames(lease: LeaseView): NodeName {
+  const { data } = useQuery(lease.epoch, () => body(api.GET("/v1/nodes")), { keep: true });
+  return (id, zone) => {
+    const known = lease.members.find(({ node }) => node === id) ?? data?.nodes.find((node) => node.id === id);
+    if (!known) return id;
+    return zone ? t("{node} (zone {zone})", { node: known.label, zone: known.zone }) : known.label;
+  };
+}
+
+export function sentence(line: Line, node: NodeName, currency: string): string {
+  return describe(line.event, { node, currency }) ?? line.text;
+}

@@ -1,0 +1,123 @@
+// The fields of the launch form.
+import type { JSX } from "preact";
+import { useId } from "preact/hooks";
+import { api, body } from "../api/client";
+import { useQuery } from "../api/query";
+import { type Text, t, word } from "../text";
+import { Field } from "../ui/form";
+import type { Offers } from "./available";
+import { type Draft, type Errors, PLANS } from "./order";
+import { TenantField } from "./tenant-field";
+
+export interface Form {
+  draft: Draft;
+  errors: Errors;
+  offers: Offers;
+  change: (changes: Partial<Draft>) => void;
+}
+
+interface InputProps {
+  form: Form;
+  name: keyof Draft;
+  label: Text;
+  hint?: string;
+  example?: string;
+  /** Makes it a text area. */
+  rows?: number;
+  suggestions?: string[];
+}
+
+function Input({ form, name, label, hint, example, rows, suggestions }: InputProps): JSX.Element {
+  const [id, error] = [useId(), form.errors[name]];
+  const shared = {
+    id,
+    value: form.draft[name],
+    placeholder: example,
+    spellcheck: false,
+    autocapitalize: "off",
+    autocomplete: "off",
+    "aria-invalid": Boolean(error),
+    "aria-describedby": `${id}-hint`,
+    onInput: (event: { currentTarget: { value: string } }) => form.change({ [name]: event.currentTarget.value }),
+  } as const;
+  return (
+    <div class={rows ? "field wide" : "field"}>
+      <label for={id}>{t(label)}</label>
+      {rows ? <textarea {...shared} rows={rows} /> : <input {...shared} list={suggestions && `${id}-list`} />}
+      {suggestions && (
+        <datalist id={`${id}-list`}>
+          {suggestions.map((value) => (
+            <option key={value} value={value} />
+          ))}
+        </datalist>
+      )}
+      <small id={`${id}-hint`} class={error ? "invalid" : "muted"} aria-live="polite">
+        {error ? t("{field}: {problem}", { field: t(label), problem: error }) : hint}
+      </small>
+    </div>
+  );
+}
+
+function Select({ form, name, label, options }: InputProps & { options: string[][] }): JSX.Element {
+  const value = form.draft[name];
+  // A link may name a choice that is not on offer; the quote then says so.
+  const all = options.some(([known]) => known === value) ? options : [...options, [value, value]];
+  return (
+    <Field label={t(label)}>
+      <select value={value} onChange={(event) => form.change({ [name]: event.currentTarget.value })}>
+        {all.map(([value, text]) => (
+          <option key={value} value={value}>
+            {text}
+          </option>
+        ))}
+      </select>
+    </Field>
+  );
+}
+
+export function MainFields({ form }: { form: Form }): JSX.Element {
+  const { offers, currency } = form.offers;
+  const models = offers.map(({ model, free }) => [
+    model,
+    t("{model} ({free} free)", { model: model.toUpperCase(), free }),
+  ]);
+  const session = t("Runs in a shell. Leave it empty for a session that you use through the terminal.");
+  return (
+    <div class="launch-fields">
+      <Select form={form} name="model" label="GPU model" options={[...models, ["", t("Any")]]} />
+      <Input form={form} name="gpus" label="Number of GPUs" />
+      <Input form={form} name="duration" label="Duration" hint={t("Such as 2h, 90min or 1d 12h.")} />
+      <Select form={form} name="plan" label="Plan" options={PLANS.map((plan) => [plan, word(plan)])} />
+      <Input form={form} name="name" label="Name" hint={t("Optional.")} />
+      <Input form={form} name="cap" label="Cost cap" hint={t("Optional, in {currency}.", { currency })} />
+      <TenantField value={form.draft.tenant} none={t("Default")} change={(tenant) => form.change({ tenant })} />
+      <Input form={form} name="command" label="Command" rows={3} example="python train.py" hint={session} />
+    </div>
+  );
+}
+
+export function MoreFields({ form }: { form: Form }): JSX.Element {
+  const tenant = form.draft.tenant || undefined;
+  const images = useQuery(null, () => body(api.GET("/v1/images"))).data?.images.map(({ name }) => name);
+  const secrets = useQuery(tenant, () => body(api.GET("/v1/secrets", { params: { query: { tenant } } }))).data?.secrets;
+  const zones = [...new Set(form.offers.offers.flatMap(({ zones }) => zones.map(({ zone }) => zone)))].sort();
+  const hints = {
+    image: t("A catalog name or a registry reference."),
+    nodes: t("Splits the GPUs evenly."),
+    checkpoints: t("Replicated to another zone, and restored after a failover."),
+    secrets: t("Names of stored secrets, separated by commas."),
+    environment: t("Write NAME=VALUE on each line."),
+    outputs: t("Paths to keep after the lease ends, one on each line."),
+  };
+  return (
+    <div class="launch-fields">
+      <Input form={form} name="image" label="Image" hint={hints.image} suggestions={images} />
+      <Input form={form} name="nodes" label="Nodes" hint={hints.nodes} />
+      <Select form={form} name="zone" label="Zone" options={[["", t("Any")], ...zones.map((zone) => [zone, zone])]} />
+      <Input form={form} name="checkpoints" label="Checkpoint directory" hint={hints.checkpoints} />
+      <Input form={form} name="secrets" label="Secrets" hint={hints.secrets} suggestions={secrets} />
+      <Input form={form} name="environment" label="Environment" rows={2} hint={hints.environment} />
+      <Input form={form} name="outputs" label="Outputs" rows={2} hint={hints.outputs} />
+    </div>
+  );
+}

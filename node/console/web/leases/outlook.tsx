@@ -1,0 +1,28 @@
+// Whether a lease would start now, and if not, why and when.
+import type { JSX } from "preact";
+import type { Schemas } from "../api/client";
+import { time } from "../format";
+import { t } from "../text";
+import { places } from "./describe";
+
+export function Outlook({ preview }: { preview: Schemas["Preview"] }): JSX.Element {
+  const { fits, reason, before, earliest_ms, removed } = preview;
+  const nodes = places(preview.members.map(({ node, zone }) => t("{node} (zone {zone})", { node, zone })));
+  if (fits) return <p class="callout good">{t("Would start now on {nodes}.", { nodes })}</p>;
+  return (
+    <div class="callout warn">
+      <p>
+        <strong>{t("Cannot start now")}</strong>
+      </p>
+      {reason && <p>{reason}</p>}
+      <ul>
+        <li>{t("Leases ahead in the queue: {count}", { count: before })}</li>
+        <li>{t("Most GPUs that could start now: {count}", { count: preview.largest })}</li>
+        {earliest_ms && <li>{t("Estimated start: {time}", { time: time(earliest_ms) })}</li>}
+        {removed.map(({ nodes, what }) => (
+          <li key={what}>{t("Nodes ruled out: {nodes} of {total} ({what})", { nodes, total: preview.nodes, what })}</li>
+        ))}
+      </ul>
+    </div>
+  );
+}

@@ -1,0 +1,107 @@
+// Folds a lease's events into what the timeline draws.
+import { unpack } from "./describe";
+import type { Line } from "./history";
+
+export type Activity = "waiting" | "starting" | "running" | "paused" | "stopping";
+
+export interface Phase {
+  activity: Activity;
+  from: number;
+  /** Absent while it lasts. */
+  until?: number;
+}
+
+/** One placement, or with epoch 0 the wait for the first. */
+export interface Lane {
+  epoch: number;
+  nodes: string[];
+  /** The step of the checkpoint that it resumed from. */
+  restored?: number;
+  phases: Phase[];
+  checkpoints: { at: number; step: number }[];
+}
+
+/** A time in which a lease that had run did not. */
+export interface Outage {
+  cause: Line;
+  /** A node failed, as opposed to a planned move or the workload's own failure. */
+  fault: boolean;
+  left: Lane;
+  until?: number;
+  /** Absent if the lease has not run since. */
+  resumed?: Lane;
+}
+
+const BEGINS: Record<string, Activity | undefined> = {
+  "lease-requested": "waiting",
+  "placement-committed": "starting",
+  "lease-activated": "running",
+  "lease-thawed": "running",
+  "lease-frozen": "paused",
+  "attempt-ended": "paused",
+  "lease-migrating": "paused",
+  "lease-ending": "stopping",
+};
+
+export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
+  let lane: Lane = { epoch: 0, nodes: [], phases: [], checkpoints: [] };
+  const [lanes, outages] = [[lane], [] as Outage[]];
+  const unreachable = new Set<string>();
+  /** The workload still exists, so that it can thaw. */
+  let started = false;
+  let [phase, outage]: [Phase?, Outage?] = [];
+  for (const line of lines) {
+    const [[type, data], at] = [unpack(line.event), line.at_ms];
+    if (type === "checkpoint-committed") lane.checkpoints.push({ at, step: data.checkpoint.step });
+    if (type === "lease-frozen") unreachable.add(data.node);
+    if (type === "lease-thawed") unreachable.delete(data.node);
+    if (["lease-activated", "lease-migrating", "attempt-ended"].includes(type)) started = type === "lease-activated";
+    const activity = BEGINS[type];
+    // A gang runs again only when all its nodes are back, and nothing revives a lease that is stopping.
+    const resumes = type !== "lease-thawed" || (!unreachable.size && started);
+    if (type !== "lease-ended" && (!activity || !resumes || phase?.activity === "stopping")) continue;
+    if (activity === "paused" && phase?.activity === "running") {
+      outage = { cause: line, fault: false, left: lane };
+      outages.push(outage);
+    }
+    if (outage && (type === "lease-frozen" || (type === "lease-migrating" && / is lost$/.test(data.reason))))
+      outage.fault = true;
+    if (outage && activity !== "paused" && activity !== "starting") {
+      Object.assign(outage, { until: at, resumed: activity === "running" ? lane : undefined });
+      outage = undefined;
+    }
+    if (type === "placement-committed") {
+      const nodes = data.allocations.map(({ node }) => node);
+      lane = { epoch: data.epoch, nodes, restored: data.restore?.step, phases: [], checkpoints: [] };
+      lanes.push(lane);
+      unreachable.clear();
+    } else if (activity === phase?.activity) continue;
+    if (phase) phase.until = at;
+    phase = activity && { activity, from: at };
+    if (phase) lane.phases.push(phase);
+  }
+  // The last attempt of every lease ends just before the lease does.
+  const interrupts = ({ cause, until, resumed }: Outage): boolean =>
+    Boolean(resumed) || until === undefined || !cause.event.type.endsWith("attempt-ended");
+  return { lanes, outages: outages.filter(interrupts) };
+}
+
+/** The least share of the axis for one interval: a failover of seconds must show in a lease of days. */
+const SHARE_MIN = 0.06;
+
+/** Returns a function from a time to its percentage of the axis, which is linear between two `breaks`. */
+export function scale(breaks: number[]): (at: number) => number {
+  const times = [...new Set(breaks)].sort((a, b) => a - b);
+  const length = (times.at(-1) ?? 0) - (times[0] ?? 0);
+  const intervals = times.slice(1).map((until, index) => {
+    const from = times[index] ?? until;
+    return { from, until, width: Math.max((until - from) / length, SHARE_MIN) };
+  });
+  const position = (at: number): number =>
+    intervals.reduce(
+      (sum, { from, until, width }) => sum + width * Math.min(1, Math.max(0, (at - from) / (until - from))),
+      0,
+    );
+  const whole = position(Number.POSITIVE_INFINITY) || 1;
+  return (at) => (100 * position(at)) / whole;
+}

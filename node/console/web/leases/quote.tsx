@@ -1,0 +1,66 @@
+// The live price of an order, with every fee.
+import type { JSX } from "preact";
+import type { Schemas } from "../api/client";
+import { duration, money, number, rate } from "../format";
+import { t } from "../text";
+import { Facts } from "../ui/layout";
+import type { Order } from "./order";
+
+type Quote = Schemas["Quote"];
+
+function percent(ppm: number): string {
+  return number(ppm / 1e6, { style: "percent", maximumFractionDigits: 4 });
+}
+
+function notes({ fees, currency, overage, reservation }: Quote): string[] {
+  const price = (micros = 0): { price: string } => ({ price: money(micros, currency, true) });
+  const [storage, transfer] = [fees?.storage_micros_per_gb_month, fees?.transfer_micros_per_gb];
+  return [
+    overage && t("No reservation has room for this lease, so it is billed on demand."),
+    reservation && t("{reservation} pays for the GPUs, and the lease cannot outlast it.", { reservation }),
+    fees?.discount_ppm && t("Rates include a discount of {percent}.", { percent: percent(fees.discount_ppm) }),
+    !reservation && fees?.minimum_ms && t("At least {time} is billed.", { time: duration(fees.minimum_ms) }),
+    storage && t("Stored checkpoints and outputs cost {price} per GB-month extra.", price(storage)),
+    transfer && t("Copying checkpoints to another zone costs {price} per GB extra.", price(transfer)),
+    t("Billed by the second. Waiting and failover are free."),
+  ].filter((note) => typeof note === "string");
+}
+
+export function Price({ quote, order }: { quote: Quote; order: Order }): JSX.Element {
+  const { currency, fees, tax_micros: tax = 0 } = quote;
+  const amount = (label: string, micros?: number | null): [string, string] | null =>
+    micros ? [label, money(micros, currency)] : null;
+  return (
+    <div class="quote">
+      {quote.offers.map((offer) => (
+        <Facts
+          key={offer.model}
+          list
+          items={[
+            [`${order.devices} × ${offer.model.toUpperCase()}`, rate(offer.micros_per_hour, currency)],
+            [t("GPU time for {time}", { time: duration(order.duration_ms) }), money(offer.total_micros, currency)],
+            (offer.most_micros_per_hour ?? 0) > offer.micros_per_hour && [
+              t("The spot price can rise to"),
+              rate(offer.most_micros_per_hour ?? 0, currency),
+            ],
+            amount(t("Grace period, if used"), offer.grace_micros),
+            amount(t("Minimum charge"), offer.minimum_micros),
+            offer.capped_after_ms != null && [t("The cap ends it after"), duration(offer.capped_after_ms)],
+          ]}
+        />
+      ))}
+      <Facts
+        list
+        items={[
+          amount(`${fees?.tax_name || t("Tax")} ${percent(fees?.tax_ppm ?? 0)}`, tax),
+          [t("At most"), <strong key="most">{money(quote.most_micros + tax, currency)}</strong>],
+        ]}
+      />
+      <ul class="muted">
+        {notes(quote).map((note) => (
+          <li key={note}>{note}</li>
+        ))}
+      </ul>
+    </div>
+  );
+}

@@ -1,0 +1,130 @@
+// A lease's notices, key figures and terms.
+import type { JSX } from "preact";
+import { api, body } from "../api/client";
+import { useQuery } from "../api/query";
+import { duration, money, rate, time } from "../format";
+import { link } from "../location";
+import { seesAll } from "../session";
+import { t, word } from "../text";
+import { Card, Copyable, Facts } from "../ui/layout";
+import { Table } from "../ui/table";
+import { about } from "./history";
+import { shellWords } from "./order";
+import { Outlook } from "./outlook";
+import { gpus, type LeaseView } from "./status";
+
+const REFRESH_MS = 5_000;
+
+const CAUSES = {
+  funds: "the account has run out of funds",
+  budget: "the budget is used up",
+  suspended: "the account is suspended",
+  closed: "the account is closed",
+  "price-ceiling": "the spot price is above its limit",
+  reclaimed: "its GPUs are needed for another lease",
+} as const;
+
+function Waiting({ lease: { id, waits_because } }: { lease: LeaseView }): JSX.Element {
+  const params = { path: { lease: id } };
+  const refresh = { on: about(id), everyMs: REFRESH_MS };
+  const { data } = useQuery(id, () => body(api.GET("/v1/leases/{lease}/preview", { params })), refresh);
+  return (
+    <Card title={t("Why it waits")}>
+      {waits_because && waits_because !== data?.reason && <p>{waits_because}</p>}
+      {data && <Outlook preview={data} />}
+    </Card>
+  );
+}
+
+export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
+  const { notice, failover, status, progress } = lease;
+  const waits = status === "pending" || (status === "migrating" && lease.waits_because);
+  return (
+    <>
+      {notice && status !== "ended" && (
+        <p class="callout warn" role="alert">
+          {t("This lease will be stopped at {time}, with a grace period of {grace}: {cause}.", {
+            time: time(notice.stop_ms),
+            grace: duration(notice.grace_ms),
+            cause: word(CAUSES[notice.cause] ?? notice.cause),
+          })}
+        </p>
+      )}
+      {failover?.warning && <p class="callout warn">{t("Warning: {reason}", { reason: failover.warning })}</p>}
+      {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
+      {waits && <Waiting lease={lease} />}
+    </>
+  );
+}
+
+export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
+  const { currency, expires_ms, as_of_ms = 0, micros_per_hour } = lease;
+  const ended = lease.status === "ended";
+  return (
+    <Facts
+      items={[
+        [t("GPUs"), gpus(lease)],
+        [t("Plan"), word(lease.plan)],
+        !ended && micros_per_hour != null && [t("Rate"), rate(micros_per_hour, currency)],
+        [t(ended ? "GPU cost" : "Cost so far"), money(lease.so_far_micros ?? lease.charged_micros, currency)],
+        !ended && expires_ms
+          ? [t("Time left"), duration(expires_ms - as_of_ms)]
+          : [t("Duration"), duration(lease.duration_ms)],
+        lease.exit_code != null && [t("Exit code"), lease.exit_code],
+      ]}
+    />
+  );
+}
+
+export function Details({ lease }: { lease: LeaseView }): JSX.Element {
+  const { job, failover, command } = lease;
+  const row = <T,>(
+    label: string,
+    value: T | null | undefined,
+    show: (value: T) => string = String,
+  ): [string, string] | null => (value ? [label, show(value)] : null);
+  const script = command.length === 3 && command[0] === "sh" && command[1] === "-c" && command[2];
+  return (
+    <Card title={t("Details")}>
+      <Copyable text={script || shellWords(command)} />
+      <Facts
+        list
+        items={[
+          row(t("Tenant"), lease.tenant),
+          row(t("Project"), lease.project),
+          row(t("Kind"), lease.kind, word),
+          row(t("Requested"), lease.requested_ms, time),
+          row(t("Must start by"), lease.start_by_ms, time),
+          lease.status === "ended"
+            ? row(t("Ended at"), lease.since_ms, time)
+            : row(t("Expires"), lease.expires_ms, time),
+          row(t("Cost cap"), lease.cap_micros, (micros) => money(micros, lease.currency)),
+          row(t("Reservation"), lease.reservation),
+          row(t("Image"), job?.image?.name),
+          row(t("Secrets"), job?.secrets?.join(", ")),
+          row(t("Retries used"), failover?.retries, (allowed) => `${failover?.retries_used} / ${allowed}`),
+        ]}
+      />
+      {lease.members.length > 0 && (
+        <div class="lease-members">
+          <Table
+            label={t("Nodes")}
+            rows={lease.members}
+            rowKey={({ rank }) => rank}
+            empty=""
+            columns={[
+              { title: t("Rank"), cell: ({ rank }) => rank },
+              {
+                title: t("Node"),
+                cell: ({ node, label }) => (seesAll() ? <a href={link(`/nodes/${node}`)}>{label}</a> : label),
+              },
+              { title: t("Zone"), cell: ({ zone }) => zone },
+              { title: t("GPUs"), cell: ({ devices }) => devices.length, minor: true },
+              { title: t("Status"), cell: ({ state }) => word(state) },
+            ]}
+          />
+        </div>
+      )}
+    </Card>
+  );
+}
