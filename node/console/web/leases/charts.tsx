@@ -1,6 +1,6 @@
 // What a lease's GPUs have been doing.
 import type { JSX } from "preact";
-import { api, body, type Schemas } from "../api/client";
+import { ApiError, api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { t } from "../text";
 import { Chart } from "../ui/chart";
@@ -50,7 +50,11 @@ export function Charts({ lease: { id, epoch, status } }: { lease: LeaseView }): 
   const query = useQuery([id, epoch], load, { keep: true, everyMs: status === "ended" ? undefined : REFRESH_MS });
   return (
     <Card title={t("GPU activity")}>
-      <Loaded query={query}>{(set) => <Measures set={set} />}</Loaded>
+      {query.error instanceof ApiError && [404, 410].includes(query.error.status) ? (
+        <Empty>{t("No readings from these GPUs.")}</Empty>
+      ) : (
+        <Loaded query={query}>{(set) => <Measures set={set} />}</Loaded>
+      )}
     </Card>
   );
 }

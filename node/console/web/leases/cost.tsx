@@ -79,7 +79,7 @@ function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }
     );
   };
   const what = ({ what, events }: Charge): JSX.Element => (
-    <div class="charge">
+    <div class="lease-charge">
       {what}
       <ul class="muted">{[...new Set(events)].map((cursor) => cursor && explain(cursor))}</ul>
     </div>

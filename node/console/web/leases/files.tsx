@@ -44,7 +44,10 @@ export function Files({ lease }: { lease: LeaseView }): JSX.Element {
   const outputs = [...(job?.outputs ?? []), { path: "", url: null }];
   const lost = failover?.would_lose_ms;
   return (
-    <Card title={t("Checkpoints and outputs")}>
+    <Card
+      title={t("Checkpoints and outputs")}
+      actions={<RankField lease={lease} label={t("Output rank")} value={rank} change={setRank} />}
+    >
       {action.error && <Failure error={action.error} />}
       <Loaded query={query}>
         {({ checkpoints, expires_ms }) => (
@@ -79,7 +82,7 @@ export function Files({ lease }: { lease: LeaseView }): JSX.Element {
         )}
       </Loaded>
       {lost != null && <p class="muted">{t("A failover now would lose {time} of work.", { time: duration(lost) })}</p>}
-      <RankField lease={lease} label={t("Output rank")} value={rank} change={setRank} />
+
       {(lease.epoch > 0 || lease.charged_micros > 0) && (
         <Table
           label={t("Outputs")}

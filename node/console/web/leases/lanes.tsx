@@ -31,7 +31,8 @@ function Track({ lane, now, x }: { lane: Lane; now: number; x: (at: number) => n
           hidden={from === until}
         >
           <span>
-            {activity === "running" ? `${word(activity)} · ${duration(until - from)}` : duration(until - from)}
+            <span class="activity">{word(activity)} · </span>
+            {duration(until - from)}
           </span>
         </span>
       ))}

@@ -1,8 +1,9 @@
 // The leases, newest first, with search and filters in the address.
 import type { JSX } from "preact";
-import { api, body } from "../api/client";
+import { useRef } from "preact/hooks";
+import { api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
-import { useQuery } from "../api/query";
+import { type Query, useQuery } from "../api/query";
 import { money, time } from "../format";
 import { link, parameter, setParameters } from "../location";
 import { mayRent, seesAll } from "../session";
@@ -19,6 +20,7 @@ import { TenantField } from "./tenant-field";
 /** Costs grow without an event. */
 const REFRESH_MS = 10_000;
 const PAGE_SIZE = 25;
+const CHANGES_STATUS = /^holdfast\.(lease-|placement-committed|start-accepted)/;
 
 type Status = LeaseView["status"];
 const WAITING: Status[] = ["pending", "placed", "starting"];
@@ -32,10 +34,6 @@ const GROUPS: [value: string, title: Text, Status[]][] = [
   ["recovering", "Recovering", ["frozen", "migrating"]],
   ["ended", "Ended", ["ended"]],
 ];
-
-function changesStatus({ type }: LiveEvent): boolean {
-  return /^holdfast\.(lease-|placement-committed|start-accepted)/.test(type);
-}
 
 function columns(): (Column<LeaseView> | false)[] {
   const name = ({ id, label }: LeaseView): JSX.Element => (
@@ -64,10 +62,23 @@ export function Leases(): JSX.Element {
     status: group?.[2] ?? ALL,
     tenant: tenant || undefined,
   };
+  const newest = useRef<string>();
   const paging = usePaging(filters, PAGE_SIZE);
   const query = { ...filters, limit: paging.limit, cursor: paging.cursor };
-  const refresh = { on: changesStatus, everyMs: REFRESH_MS, keep: true };
-  const leases = useQuery(query, () => body(api.GET("/v1/leases", { params: { query } })), refresh);
+  // A list with ended leases is costly to count, so it ignores events that cannot change this page.
+  const on = ({ type, subject }: LiveEvent): boolean => {
+    if (!CHANGES_STATUS.test(type)) return false;
+    if (type.endsWith("lease-requested")) newest.current = subject;
+    // The row of the newest lease may still be loading.
+    if (subject === newest.current || leases.data?.leases.some(({ id }) => id === subject)) return true;
+    return !paging.cursor && (status === "ended" ? type.endsWith("lease-ended") : filters.status !== ALL);
+  };
+  const refresh = { on, everyMs: REFRESH_MS, keep: true };
+  const leases: Query<Schemas["LeaseList"]> = useQuery(
+    query,
+    () => body(api.GET("/v1/leases", { params: { query } })),
+    refresh,
+  );
   const launch = mayRent() && (
     <a class="button primary" href={link("/launch")}>
       {t("New lease")}
