@@ -1,3 +1,6 @@
-export function Audit(_: { id: string }): null {
-  return null;
+import type { JSX } from "preact";
+import { Log } from "./log";
+
+export function Audit(): JSX.Element {
+  return <Log audit />;
 }

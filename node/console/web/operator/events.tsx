@@ -1,3 +1,6 @@
-export function Events(_: { id: string }): null {
-  return null;
+import type { JSX } from "preact";
+import { Log } from "./log";
+
+export function Events(): JSX.Element {
+  return <Log />;
 }

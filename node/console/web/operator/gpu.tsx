@@ -1,3 +1,171 @@
-export function Gpu(_: { id: string }): null {
-  return null;
+// One GPU: its health, holder and history.
+import type { JSX } from "preact";
+import { api, body } from "../api/client";
+import { useQuery } from "../api/query";
+import { bytes, duration, number, time } from "../format";
+import { link, parameter, setParameters } from "../location";
+import { isOperator } from "../session";
+import { t } from "../text";
+import { Chart } from "../ui/chart";
+import { DialogButton } from "../ui/form";
+import { Card, Facts, Page } from "../ui/layout";
+import { Empty, Loaded } from "../ui/states";
+import { type GpuView, gpuName, holders, useGpus, useReadings } from "./inventory";
+import { MEASURES, MEMORY, type Measure, shown, UTILISATION } from "./measures";
+import { Health, LeaseLinks, ReasonField, Switch } from "./parts";
+
+const RANGES = new Map([
+  ["15m", 900_000],
+  ["1h", 3_600_000],
+  ["6h", 21_600_000],
+  ["24h", 86_400_000],
+]);
+const HISTORY_POLL_MS = 5_000;
+
+function History({ gpu }: { gpu: GpuView }): JSX.Element {
+  const range = RANGES.has(parameter("range")) ? parameter("range") : "24h";
+  const load = () => {
+    const query = { since_ms: Date.now() - (RANGES.get(range) ?? 0) };
+    return body(api.GET("/v1/gpus/{gpu}/series", { params: { path: { gpu: gpu.id }, query } }));
+  };
+  const history = useQuery(range, load, { everyMs: HISTORY_POLL_MS, keep: true });
+  const choices = [...RANGES].map(([name, ms]): [string, string] => [name, duration(ms)]);
+  const top = (measure: Measure): number | undefined =>
+    measure === UTILISATION ? 100 : measure === MEMORY ? gpu.memory_mib / MEMORY.scale : undefined;
+  return (
+    <Card
+      title={t("History")}
+      actions={
+        <Switch label={t("Time range")} choices={choices} value={range} choose={(range) => setParameters({ range })} />
+      }
+    >
+      <Loaded query={history}>
+        {({ times_ms, series }) => (
+          <div class="columns">
+            {MEASURES.map((measure) => (
+              <Chart
+                key={measure.field}
+                title={t(measure.title)}
+                unit={measure.unit}
+                times={times_ms}
+                max={top(measure)}
+                series={series.map((one) => ({
+                  label: t(measure.title),
+                  values: one[measure.field].map((raw) => (raw === null ? null : raw / measure.scale)),
+                }))}
+              />
+            ))}
+          </div>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Service({ gpu }: { gpu: GpuView }): JSX.Element {
+  const name = { gpu: `${gpu.label} · ${gpuName(gpu)}` };
+  const grade =
+    (grade: GpuView["grade"]) =>
+    async (value: (name: string) => string): Promise<undefined> => {
+      const body = { grade, reason: value("reason") };
+      await api.POST("/v1/gpus/{gpu}/grade", { params: { path: { gpu: gpu.id } }, body });
+    };
+  return (
+    <>
+      {gpu.grade !== "healthy" && (
+        <DialogButton
+          label={t("Return to service")}
+          title={t("Return {gpu} to service", name)}
+          look="primary"
+          submit={grade("healthy")}
+        >
+          <p>{t("The GPU takes new leases again. Repair or reset it first if it had a fault.")}</p>
+          <ReasonField />
+        </DialogButton>
+      )}
+      {gpu.grade !== "quarantined" && (
+        <DialogButton
+          label={t("Take out of service")}
+          title={t("Take {gpu} out of service", name)}
+          look="danger"
+          submit={grade("quarantined")}
+        >
+          <p>{t("The GPU is quarantined. Its workloads stop and resume elsewhere from their last checkpoint.")}</p>
+          <ReasonField />
+        </DialogButton>
+      )}
+    </>
+  );
+}
+
+function GpuFacts({ gpu }: { gpu: GpuView }): JSX.Element {
+  const { details } = gpu;
+  const shared = gpu.parts?.reduce((milli, part) => milli + part.milli, 0);
+  return (
+    <div class="columns">
+      <Card title={t("Status")}>
+        <Facts
+          list
+          items={[
+            [t("Health"), <Health key="health" grade={gpu.grade} />],
+            [t("Reason"), gpu.reason || "–"],
+            gpu.xid != null && ["Xid", gpu.xid],
+            [t("Status since"), time(gpu.since_ms)],
+            [t("Lease"), gpu.leased ? <LeaseLinks ids={holders(gpu)} /> : t("Not leased")],
+            !!shared && [t("Share leased"), `${number(shared / 10)} %`],
+          ]}
+        />
+      </Card>
+      <Card title={t("Hardware")}>
+        <Facts
+          list
+          items={[
+            [t("Model"), details?.product_name ?? gpu.model],
+            ["UUID", <code key="uuid">{gpu.uuid ?? gpu.id}</code>],
+            [t("GPU memory"), bytes(gpu.memory_mib * 2 ** 20)],
+            gpu.numa != null && [t("NUMA node"), gpu.numa],
+            gpu.island != null && [t("NVLink group"), gpu.island],
+            !!details?.pci_bus_id && [t("PCI address"), details.pci_bus_id],
+            !!details?.power_limit_mw && [t("Power limit"), `${number(details.power_limit_mw / 1_000)} W`],
+            !!details?.slowdown_c && [t("Throttles at"), `${details.slowdown_c} °C`],
+          ]}
+        />
+      </Card>
+    </div>
+  );
+}
+
+function Details({ first }: { first: GpuView }): JSX.Element {
+  const gpu = useGpus(first.node).data?.find(({ id }) => id === first.id) ?? first;
+  const reading = useReadings(gpu.node).data?.get(gpu.id);
+  return (
+    <Page
+      title={gpuName(gpu)}
+      subtitle={
+        <>
+          <Health grade={gpu.grade} />
+          <span>
+            {gpu.model} · <a href={link(`/nodes/${gpu.node}`)}>{gpu.label}</a> · {t("Zone {zone}", { zone: gpu.zone })}
+          </span>
+        </>
+      }
+      actions={isOperator() && <Service gpu={gpu} />}
+    >
+      <Facts items={MEASURES.map((measure) => [t(measure.title), shown(measure, reading)])} />
+      <GpuFacts gpu={gpu} />
+      <History gpu={gpu} />
+    </Page>
+  );
+}
+
+export function Gpu({ id }: { id: string }): JSX.Element {
+  // The whole list is needed once, to find the GPU's node; after that only the node's GPUs are followed.
+  const all = useQuery(null, () => body(api.GET("/v1/gpus")));
+  const gpu = all.data?.gpus.find((gpu) => gpu.id === id || gpu.uuid === id);
+  if (gpu) return <Details first={gpu} />;
+  return (
+    <Page title={t("GPU")}>
+      <Loaded query={all}>{() => <Empty>{t("There is no such GPU.")}</Empty>}</Loaded>
+    </Page>
+  );
 }
