@@ -120,11 +120,9 @@ export function Fleet(): JSX.Element {
             <>
               <Totals {...inventory} cluster={cluster.data} />
               <HeatMap {...inventory} />
-              <div class="columns">
-                <div class="stack">
-                  <Models {...inventory} />
-                  <Unhealthy {...inventory} />
-                </div>
+              <Unhealthy {...inventory} />
+              <div class="columns level">
+                <Models {...inventory} />
                 <RecentEvents nodes={nodes} />
               </div>
             </>

@@ -102,7 +102,7 @@ function GpuFacts({ gpu }: { gpu: GpuView }): JSX.Element {
   const { details } = gpu;
   const shared = gpu.parts?.reduce((milli, part) => milli + part.milli, 0);
   return (
-    <div class="columns">
+    <div class="columns level">
       <Card title={t("Status")}>
         <Facts
           list

@@ -57,7 +57,7 @@ function Cell({ gpu, reading, scale, roomy }: CellProps): JSX.Element {
     value === undefined ? "unread" : `level-${scale?.bounds.filter((at) => Math.round(value) >= at).length}`;
   const text = scale ? shown(scale.measure, reading) : word(gpu.grade);
   const brief = !scale ? SIGNS[tone] : value === undefined ? "–" : Math.round(value);
-  const name = [`${gpu.label} ${gpuName(gpu)}`, scale && text, holding(gpu), word(gpu.grade)].filter(Boolean);
+  const name = [`${gpu.label} ${gpuName(gpu)}`, `${text} ${holding(gpu)}`, scale && word(gpu.grade)].filter(Boolean);
   return (
     <td>
       <a
@@ -67,7 +67,7 @@ function Cell({ gpu, reading, scale, roomy }: CellProps): JSX.Element {
         data-gpu={gpu.id}
         aria-label={name.join(", ")}
       >
-        {roomy ? text : brief}
+        {roomy ? `${text} ` : brief}
         {roomy && <small>{holding(gpu)}</small>}
       </a>
     </td>
@@ -206,7 +206,7 @@ export function HeatMap(inventory: Inventory): JSX.Element {
   const scale = measure && scaleOf(measure, inventory.gpus);
   const [table, hint, cell] = [useRef<HTMLTableElement>(null), useId(), useSignal<HTMLElement | null>(null)];
   useRoving(table);
-  const point = ({ target }: Event): void => {
+  const point = ({ target }: { target: EventTarget | null }): void => {
     cell.value = target instanceof Element ? target.closest<HTMLElement>("[data-gpu]") : null;
   };
   const leave = (): void => {
@@ -227,7 +227,7 @@ export function HeatMap(inventory: Inventory): JSX.Element {
           aria-label={t("Heat map")}
           aria-describedby={hint}
           onPointerMove={point}
-          onPointerLeave={leave}
+          onPointerLeave={() => point({ target: document.activeElement })}
           onFocusIn={point}
           onFocusOut={leave}
         >

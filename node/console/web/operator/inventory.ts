@@ -2,6 +2,7 @@
 import { ApiError, api, body, type Schemas } from "../api/client";
 import type { LiveEvent } from "../api/live";
 import { type Query, topics, useQuery } from "../api/query";
+import { isOperator } from "../session";
 
 export type NodeView = Schemas["NodeView"];
 export type GpuView = Schemas["GpuView"];
@@ -47,9 +48,9 @@ export function useReadings(node?: string): Query<Map<string, Reading>> {
   return useQuery(node ?? null, load, { everyMs: POLL_MS });
 }
 
-/** The drains by node ID. Only a cordoned node can have one. */
+/** The drains by node ID. Only a cordoned node can have one, and only operators may read it. */
 export function useDrains(nodes: NodeView[], on = topics("node")): Query<Map<string, Drain>> {
-  const ids = nodes.filter(isCordoned).map(({ id }) => id);
+  const ids = isOperator() ? nodes.filter(isCordoned).map(({ id }) => id) : [];
   const one = (node: string): Promise<Drain[]> =>
     body(api.GET("/v1/nodes/{node}/drain", { params: { path: { node } } })).then(
       (drain) => [drain],

@@ -15,6 +15,10 @@ export function when({ event }: Entry): number {
   return Date.parse(event.time);
 }
 
+export function What({ entry }: { entry: Entry }): JSX.Element {
+  return "sign_in" in entry && entry.sign_in ? <span>{t("Signed in")}</span> : <code>{eventName(entry.event)}</code>;
+}
+
 export function Subject({ entry, nodes }: { entry: Entry; nodes?: NodeView[] }): JSX.Element {
   const subject = entry.event.subject ?? "–";
   const node = nodes?.find(({ id }) => id === subject);
@@ -28,10 +32,10 @@ export function Actor({ entry: { actor } }: { entry: Entry }): JSX.Element {
   if (!actor) return <span class="muted">{t("The cluster")}</span>;
   const about = [actor.role && word(actor.role), actor.tenant, actor.person ? actor.token : actor.note];
   return (
-    <>
+    <div class="actor">
       <div>{actor.person ?? actor.token}</div>
       <small class="muted">{about.filter(Boolean).join(" · ")}</small>
-    </>
+    </div>
   );
 }
 

@@ -1,7 +1,7 @@
 // The event log and the audit log, newest first.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { api, body } from "../api/client";
+import { api, body, type Schemas } from "../api/client";
 import { topics, useQuery } from "../api/query";
 import { time } from "../format";
 import { link, parameter, setParameters } from "../location";
@@ -12,11 +12,11 @@ import { Loaded } from "../ui/states";
 import { Pager, Table, usePaging } from "../ui/table";
 import { Choice, TenantChoice, Typed } from "./filters";
 import { eventName, type NodeView, useNodes } from "./inventory";
-import { Actor, type Entry, EntryDialog, Outcome, Subject, when } from "./log-entry";
+import { Actor, type Entry, EntryDialog, Outcome, Subject, What, when } from "./log-entry";
 
 const TOPICS = ["lease", "placement", "node", "telemetry", "billing", "security", "cluster"];
 const FILTERS = ["actor", "topic", "type", "lease", "tenant", "node"];
-const RECENT = { limit: 6, topic: "lease,node" };
+const RECENT = { limit: 5, topic: "lease,node" };
 
 function Filters({ audit, nodes }: { audit?: boolean; nodes?: NodeView[] }): JSX.Element {
   const types = useQuery(null, async () => Object.keys((await body(api.GET("/v1/schemas"))).schemas));
@@ -36,7 +36,15 @@ function Filters({ audit, nodes }: { audit?: boolean; nodes?: NodeView[] }): JSX
   );
 }
 
-function Entries({ entries, audit, nodes }: { entries: Entry[]; audit?: boolean; nodes?: NodeView[] }): JSX.Element {
+function Entries({
+  page,
+  audit,
+  nodes,
+}: {
+  page: Schemas["LogPage"];
+  audit?: boolean;
+  nodes?: NodeView[];
+}): JSX.Element {
   // Held here, so that the dialog outlives its row when newer entries push that off the page.
   const [open, setOpen] = useState<Entry>();
   const data = (entry: Entry): JSX.Element => (
@@ -53,16 +61,23 @@ function Entries({ entries, audit, nodes }: { entries: Entry[]; audit?: boolean;
     <>
       <Table
         label={t(audit ? "Audit log" : "Events")}
-        rows={entries}
+        rows={page.entries}
         rowKey={({ event }) => event.id}
-        empty={t("No entries match.")}
+        empty={t(
+          page.next
+            ? "Nothing matches in this part of the log. Choose Next to search further back."
+            : "No entries match.",
+        )}
         columns={[
           { title: t("Time"), cell: (entry) => time(when(entry)) },
           !!audit && { title: t("Who"), cell: (entry) => <Actor entry={entry} /> },
-          { title: t(audit ? "What" : "Type"), cell: ({ event }) => <code>{eventName(event)}</code> },
+          {
+            title: t(audit ? "What" : "Type"),
+            cell: (entry) => (audit ? <What entry={entry} /> : <code>{eventName(entry.event)}</code>),
+          },
           { title: t("Subject"), minor: true, cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
           audit
-            ? { title: t("Outcome"), cell: (entry) => <Outcome entry={entry} /> }
+            ? { title: t("Outcome"), minor: true, cell: (entry) => <Outcome entry={entry} /> }
             : { title: t("Topic"), minor: true, cell: ({ event }) => event.topic },
           { title: t("Data"), numeric: true, cell: data },
         ]}
@@ -107,7 +122,7 @@ export function Log({ audit }: { audit?: boolean }): JSX.Element {
       <Loaded query={log}>
         {(page) => (
           <>
-            <Entries entries={page.entries} audit={audit} nodes={nodes} />
+            <Entries page={page} audit={audit} nodes={nodes} />
             <Pager paging={paging} shown={page.entries.length} page={page} />
           </>
         )}

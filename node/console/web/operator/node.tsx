@@ -21,14 +21,14 @@ import {
   useNodes,
   useReadings,
 } from "./inventory";
-import { MEASURES, shown, UTILISATION } from "./measures";
+import { MEASURES, shown } from "./measures";
 import { Health, LeaseLinks, NodeState } from "./parts";
 
 function NodeFacts({ node }: { node: NodeView }): JSX.Element {
   const { host, clock_offset_ms: offset } = node;
   const driver = host?.driver_version && `${host.driver_version} (CUDA ${host.cuda_version ?? "–"})`;
   return (
-    <div class="columns">
+    <div class="columns level">
       <Card title={t("Membership")}>
         <Facts
           list
@@ -69,7 +69,7 @@ function Gpus({ node }: { node: NodeView }): JSX.Element {
     (measure): Column<GpuView> => ({
       title: t(measure.title),
       numeric: true,
-      minor: measure !== UTILISATION,
+      minor: true,
       cell: (gpu) => shown(measure, isDown(node) ? undefined : readings.data?.get(gpu.id)),
     }),
   );
@@ -127,6 +127,7 @@ function Leases({ node }: { node: string }): JSX.Element {
                 },
                 {
                   title: t("GPUs here"),
+                  minor: true,
                   numeric: true,
                   cell: ({ members }) => members.flatMap((one) => (one.node === node ? one.devices : [])).length,
                 },

@@ -55,7 +55,7 @@ function FairShare({ tenants }: { tenants: Schemas["QueueTenant"][] }): JSX.Elem
         empty={t("No tenant has used GPUs recently.")}
         columns={[
           { title: t("Tenant"), cell: (row) => row.tenant },
-          { title: t("Queued leases"), numeric: true, cell: (row) => number(row.waiting) },
+          { title: t("Queued leases"), numeric: true, minor: true, cell: (row) => number(row.waiting) },
           { title: t("GPUs leased"), numeric: true, minor: true, cell: (row) => number(row.devices) },
           { title: t("Recent GPU hours"), numeric: true, cell: (row) => hours(row.had_device_ms) },
         ]}

@@ -35,7 +35,7 @@ function Quorum(group: Group): JSX.Element {
   const { cluster, replicas } = group;
   const isUp = (node: string): boolean => replicas.some((replica) => replica.node === node && replica.reachable);
   const [up, needed] = [cluster.voters.filter(isUp).length, Math.floor(cluster.voters.length / 2) + 1];
-  const leader = cluster.leader ? nameOf(group, cluster.leader) : "–";
+  const leader = replicas.find(({ role }) => role === "leader")?.label;
   const down = cluster.voters.filter((node) => !isUp(node)).map((node) => nameOf(group, node));
   return (
     <>
@@ -51,7 +51,8 @@ function Quorum(group: Group): JSX.Element {
       )}
       <Facts
         items={[
-          [t(up >= needed && isUp(cluster.leader ?? "") ? "Leader" : "Last leader"), leader],
+          [t("Leader"), leader ?? t("no leader")],
+          !leader && !!cluster.leader && [t("Last leader"), nameOf(group, cluster.leader)],
           [t("Raft term"), number(cluster.term)],
           [t("Voters reachable"), `${up} / ${cluster.voters.length}`],
           [t("Quorum"), needed],
@@ -63,14 +64,13 @@ function Quorum(group: Group): JSX.Element {
   );
 }
 
-function Replicas({ cluster, replicas }: Group): JSX.Element {
+function Replicas({ replicas }: Group): JSX.Element {
   const newest = Math.max(...replicas.map(({ applied }) => applied ?? 0));
-  const votes = ({ node }: Schemas["ReplicaView"]): number => Number(cluster.voters.includes(node));
   return (
     <Card title={t("Replicas")}>
       <Table
         label={t("Replicas")}
-        rows={replicas.toSorted((a, b) => votes(b) - votes(a))}
+        rows={replicas}
         rowKey={(row) => row.node}
         empty={null}
         columns={[
@@ -161,7 +161,7 @@ export function Raft(): JSX.Element {
           <>
             <Quorum {...group} />
             <Replicas {...group} />
-            <div class="columns">
+            <div class="columns level">
               {group.cluster.disk && <Disk disk={group.cluster.disk} node={node} />}
               {isOperator() && <Backups backup={group.cluster.backup} node={node} />}
             </div>
