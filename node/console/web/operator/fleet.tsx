@@ -63,7 +63,7 @@ function Models({ nodes, gpus }: Inventory): JSX.Element {
           {
             title: t("Share leased"),
             minor: true,
-            cell: (row) => <progress class="share" value={row.leased} max={row.total} aria-label={row.model} />,
+            cell: (row) => <progress class="leased-share" value={row.leased} max={row.total} aria-label={row.model} />,
           },
           { title: t("Leased"), numeric: true, cell: (row) => number(row.leased) },
           { title: t("Free"), numeric: true, cell: (row) => number(row.free) },

@@ -48,21 +48,24 @@ interface CellProps {
   reading?: Reading;
   scale?: Scale;
   roomy: boolean;
+  down: boolean;
 }
 
-function Cell({ gpu, reading, scale, roomy }: CellProps): JSX.Element {
+function Cell({ gpu, reading, scale, roomy, down }: CellProps): JSX.Element {
   const tone = GRADES[gpu.grade];
   const value = scale && measured(scale.measure, reading);
   const level =
     value === undefined ? "unread" : `level-${scale?.bounds.filter((at) => Math.round(value) >= at).length}`;
-  const text = scale ? shown(scale.measure, reading) : word(gpu.grade);
-  const brief = !scale ? SIGNS[tone] : value === undefined ? "–" : Math.round(value);
+  // A silent node cannot report a fault, so its last "healthy" says nothing.
+  const graded = !scale && !(down && tone === "good");
+  const text = graded ? word(gpu.grade) : scale ? shown(scale.measure, reading) : "–";
+  const brief = graded ? SIGNS[tone] : value === undefined ? "–" : Math.round(value);
   const name = [`${gpu.label} ${gpuName(gpu)}`, `${text} ${holding(gpu)}`, scale && word(gpu.grade)].filter(Boolean);
   return (
     <td>
       <a
         href={link(`/gpus/${gpu.id}`)}
-        class={`heat ${scale ? level : "graded"} ${tone} ${gpu.leased ? "leased" : "unleased"}`}
+        class={`heat ${graded ? "graded" : level} ${tone} ${gpu.leased ? "leased" : "unleased"}`}
         tabIndex={-1}
         data-gpu={gpu.id}
         aria-label={name.join(", ")}
@@ -99,7 +102,8 @@ function Legend({ scale }: { scale?: Scale }): JSX.Element {
       <ul aria-label={t("Marks")}>
         {key("level-0 leased", t("Leased"))}
         {key("level-0 unleased", t("Not leased"))}
-        {scale && [key("level-0 bad", t("Unhealthy")), key("unread", t("No reading"))]}
+        {scale && key("level-0 bad", t("Unhealthy"))}
+        {key("unread", t("No reading"))}
       </ul>
     </div>
   );
@@ -171,7 +175,7 @@ function Zones({ nodes, gpus, readings, drains, scale }: Inventory & { scale?: S
           <NodeState node={node} drain={drains?.get(node.id)} quiet />
         </th>
         {own.map((gpu) => (
-          <Cell key={gpu.id} gpu={gpu} reading={readings.get(gpu.id)} scale={scale} roomy={roomy} />
+          <Cell key={gpu.id} gpu={gpu} reading={readings.get(gpu.id)} scale={scale} roomy={roomy} down={isDown(node)} />
         ))}
       </tr>
     );

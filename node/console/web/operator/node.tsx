@@ -123,7 +123,8 @@ function Leases({ node }: { node: string }): JSX.Element {
                 { title: t("Tenant"), cell: (lease) => lease.tenant },
                 {
                   title: t("Status"),
-                  cell: ({ status }) => <Badge tone={status === "active" ? "good" : "busy"}>{status}</Badge>,
+                  cell: ({ status }) =>
+                    status === "active" ? <Badge tone="good">running</Badge> : <Badge tone="busy">{status}</Badge>,
                 },
                 {
                   title: t("GPUs here"),

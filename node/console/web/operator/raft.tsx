@@ -56,7 +56,7 @@ function Quorum(group: Group): JSX.Element {
           [t("Raft term"), number(cluster.term)],
           [t("Voters reachable"), `${up} / ${cluster.voters.length}`],
           [t("Quorum"), needed],
-          [t("Voters that can fail"), up < needed ? "–" : up - needed],
+          up >= needed && [t("Voters that can fail"), up - needed],
           [t("Cluster version"), cluster.machine_level],
         ]}
       />
