@@ -1,6 +1,6 @@
 // One GPU: its health, holder and history.
 import type { JSX } from "preact";
-import { api, body } from "../api/client";
+import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { bytes, duration, number, time } from "../format";
 import { link, parameter, setParameters } from "../location";
@@ -22,12 +22,20 @@ const RANGES = new Map([
 ]);
 const HISTORY_POLL_MS = 5_000;
 
+type Series = Schemas["SeriesSet"];
+
+/** A young GPU's data would be a dot at the edge of a day, so a mostly empty range is loaded again from its first value. */
+async function loadHistory(gpu: string, sinceMs: number): Promise<Series> {
+  const from = (since_ms: number): Promise<Series> =>
+    body(api.GET("/v1/gpus/{gpu}/series", { params: { path: { gpu }, query: { since_ms } } }));
+  const whole = await from(sinceMs);
+  const first = whole.times_ms.findIndex((_, at) => MEASURES.some(({ field }) => whole.series[0]?.[field][at] != null));
+  return first > whole.times_ms.length / 2 ? from((whole.times_ms[first] ?? sinceMs) - whole.step_ms) : whole;
+}
+
 function History({ gpu }: { gpu: GpuView }): JSX.Element {
   const range = RANGES.has(parameter("range")) ? parameter("range") : "24h";
-  const load = () => {
-    const query = { since_ms: Date.now() - (RANGES.get(range) ?? 0) };
-    return body(api.GET("/v1/gpus/{gpu}/series", { params: { path: { gpu: gpu.id }, query } }));
-  };
+  const load = (): Promise<Series> => loadHistory(gpu.id, Date.now() - (RANGES.get(range) ?? 0));
   const history = useQuery(range, load, { everyMs: HISTORY_POLL_MS, keep: true });
   const choices = [...RANGES].map(([name, ms]): [string, string] => [name, duration(ms)]);
   const top = (measure: Measure): number | undefined =>

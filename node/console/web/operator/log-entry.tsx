@@ -15,8 +15,15 @@ export function when({ event }: Entry): number {
   return Date.parse(event.time);
 }
 
+/** The event's type, with a note where that alone would mislead. */
 export function What({ entry }: { entry: Entry }): JSX.Element {
-  return "sign_in" in entry && entry.sign_in ? <span>{t("Signed in")}</span> : <code>{eventName(entry.event)}</code>;
+  const { cordoned } = entry.event.data as { cordoned?: boolean };
+  const note = "sign_in" in entry && entry.sign_in ? t("Signed in") : cordoned === false && t("Uncordoned");
+  return (
+    <>
+      <code>{eventName(entry.event)}</code> {note && <span class="muted unbroken">({note})</span>}
+    </>
+  );
 }
 
 export function Subject({ entry, nodes }: { entry: Entry; nodes?: NodeView[] }): JSX.Element {

@@ -11,7 +11,7 @@ import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Pager, Table, usePaging } from "../ui/table";
 import { Choice, TenantChoice, Typed } from "./filters";
-import { eventName, type NodeView, useNodes } from "./inventory";
+import { type NodeView, useNodes } from "./inventory";
 import { Actor, type Entry, EntryDialog, Outcome, Subject, What, when } from "./log-entry";
 
 const TOPICS = ["lease", "placement", "node", "telemetry", "billing", "security", "cluster"];
@@ -73,7 +73,7 @@ function Entries({
           !!audit && { title: t("Who"), cell: (entry) => <Actor entry={entry} /> },
           {
             title: t(audit ? "What" : "Type"),
-            cell: (entry) => (audit ? <What entry={entry} /> : <code>{eventName(entry.event)}</code>),
+            cell: (entry) => <What entry={entry} />,
           },
           { title: t("Subject"), minor: true, cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
           audit
@@ -149,7 +149,7 @@ export function RecentEvents({ nodes }: { nodes: NodeView[] }): JSX.Element {
             empty={t("No entries match.")}
             columns={[
               { title: t("Time"), cell: clock },
-              { title: t("Type"), cell: ({ event }) => <code>{eventName(event)}</code> },
+              { title: t("Type"), cell: (entry) => <What entry={entry} /> },
               { title: t("Subject"), cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
             ]}
           />

@@ -213,6 +213,7 @@ export const operator = {
   "Signed in": "登录",
   "Nothing matches in this part of the log. Choose Next to search further back.":
     "这部分日志中没有符合条件的记录。点击“下一页”可继续向前查找。",
+  Uncordoned: "已解除封锁",
   Who: "操作者",
   What: "操作",
   Subject: "对象",
