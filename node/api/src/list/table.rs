@@ -61,6 +61,7 @@ fn lease_filters() -> Vec<Filter> {
         filter("tenant", Kind::Name, &[], "Filter by tenant"),
         filter("project", Kind::Name, &[], "Filter by project"),
         filter("name", Kind::Name, &[], "Filter by name (`label`)"),
+        filter("search", Kind::Text, &[], "Only leases whose name contains this text, in any case, or whose ID or number starts with it"),
         filter("node", Kind::Text, &[], "Filter by node name or ID"),
         filter("since_ms", Kind::Number, &[], "Only leases requested at or after this time"),
         filter("until_ms", Kind::Number, &[], "Only leases requested before this time"),

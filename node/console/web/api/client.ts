@@ -27,7 +27,7 @@ export function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-function requestId(): string {
+export function requestId(): string {
   const bytes = [...crypto.getRandomValues(new Uint8Array(8))];
   return `${Date.now()}-${bytes.map((byte) => byte.toString(16).padStart(2, "0")).join("")}`;
 }
@@ -59,7 +59,7 @@ async function read(request: Request): Promise<Response> {
 export async function send(request: Request): Promise<Response> {
   request.headers.set("holdfast-csrf", "1");
   if (request.method === "GET") return read(request);
-  request.headers.set("holdfast-request-id", requestId());
+  if (!request.headers.has("holdfast-request-id")) request.headers.set("holdfast-request-id", requestId());
   for (let attempts = 1; ; attempts++) {
     try {
       return await attempt(request);
