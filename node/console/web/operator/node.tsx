@@ -6,7 +6,8 @@ import { bytes, duration, number, time } from "../format";
 import { link } from "../location";
 import { isOperator } from "../session";
 import { t, word } from "../text";
-import { Badge, Card, Facts, Page } from "../ui/layout";
+import { LeaseStatus } from "../leases/status";
+import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Failure, Loaded } from "../ui/states";
 import { type Column, Pager, Table, usePaging } from "../ui/table";
 import { DrainProgress, NodeActions } from "./drain";
@@ -123,8 +124,8 @@ function Leases({ node }: { node: string }): JSX.Element {
                 { title: t("Tenant"), cell: (lease) => lease.tenant },
                 {
                   title: t("Status"),
-                  cell: ({ status }) =>
-                    status === "active" ? <Badge tone="good">running</Badge> : <Badge tone="busy">{status}</Badge>,
+                  cell: (lease) =>
+                    <LeaseStatus lease={lease} />,
                 },
                 {
                   title: t("GPUs here"),
