@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the Debian package, and prints its path. It installs on this Debian or Ubuntu release and later ones.
-# usage: deploy/package.sh [HOLDFAST HOLDFAST_CHAOS]   (packages these binaries instead of building; a build needs cmake and libclang-dev)
+# usage: deploy/package.sh [HOLDFAST HOLDFAST_CHAOS]   (packages these binaries instead of building; a build needs cmake, libclang-dev and npm)
 set -euo pipefail
 [[ $# == 0 || $# == 2 ]] || { sed -n '2,3s/^# //p' "$0" >&2; exit 64; }
 binaries=()
@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 if ((${#binaries[@]} == 0)); then
-    cargo build --release --locked --bin holdfast --bin holdfast-chaos --features holdfast-node/rdma >&2
+    HOLDFAST_REQUIRE_CONSOLE=1 cargo build --release --locked --bin holdfast --bin holdfast-chaos --features holdfast-node/rdma >&2
     binaries=("$target"/release/holdfast{,-chaos})
 fi
 export PATH=$PATH:$target/tools/bin

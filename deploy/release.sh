@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds holdfast as it is shipped: twice, the second time for what the first build was seen doing under load (profile-guided).
 # Against `cargo build --release`, 1,000 clients write a tenth more a second, for an eighth less CPU each. It takes twice as long.
-# usage: deploy/release.sh   (needs cmake, libclang and `rustup component add llvm-tools`; the last line is the program's path)
+# usage: deploy/release.sh   (needs cmake, libclang, npm and `rustup component add llvm-tools`; the last line is the program's path)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ $# -eq 0 ] || { echo "usage: deploy/release.sh" >&2; exit 64; }
@@ -11,7 +11,7 @@ merge=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
 [ -x "$merge" ] || { echo "release.sh: llvm-profdata is missing: rustup component add llvm-tools" >&2; exit 1; }
 
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")/shipped
-export CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
+export HOLDFAST_REQUIRE_CONSOLE=1 CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_CODEGEN_UNITS=1
 program=$CARGO_TARGET_DIR/$host/release/holdfast
 seen=$CARGO_TARGET_DIR/seen
 

@@ -130,7 +130,8 @@ async fn compressed(compressors: &Arc<Compressors>, bytes: Bytes) -> Vec<u8> {
 }
 
 /// Whether the client names gzip, or anything, and does not rule it out.
-fn takes_gzip(headers: &HeaderMap) -> bool {
+#[doc(hidden)]
+pub fn takes_gzip(headers: &HeaderMap) -> bool {
     let said = headers.get_all(ACCEPT_ENCODING).iter();
     let words = said
         .filter_map(|value| value.to_str().ok())

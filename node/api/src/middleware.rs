@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::header::{CACHE_CONTROL, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -17,6 +17,8 @@ use crate::problem::Failure;
 
 /// Most nodes that an answer names.
 const NODES_NAMED_MAX: usize = 7;
+/// No script, no form and an origin of its own; saving and printing still work.
+const SANDBOX: &str = "sandbox allow-downloads allow-modals; frame-ancestors 'none'";
 
 /// Serves within the limits, counts, and says who served.
 pub async fn bound(State(api): State<Api>, request: Request, next: Next) -> Response {
@@ -69,6 +71,18 @@ pub async fn harden(request: Request, next: Next) -> Response {
     headers
         .entry(CACHE_CONTROL)
         .or_insert(HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Keeps a response from acting as a page of the console's origin: logs and files are written by tenants.
+#[doc(hidden)]
+pub async fn sandbox(request: Request, next: Next) -> Response {
+    let mut response = next.run(request).await;
+    let headers = response.headers_mut();
+    // Browsers enforce every policy, so an endpoint's own, such as the invoice's, cannot lift the sandbox.
+    let nothing = HeaderValue::from_static("default-src 'none'");
+    headers.entry(CONTENT_SECURITY_POLICY).or_insert(nothing);
+    headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static(SANDBOX));
     response
 }
 
