@@ -4,6 +4,7 @@
 //! training program, lose the node that runs it to `kill -9`, and let it finish elsewhere from its last checkpoint.
 //! The rule: nothing here reaches into a node. What is shown was read through the API, and every claim is checked.
 
+mod keep;
 mod story;
 mod trace;
 
@@ -12,6 +13,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_base::interrupt::Interrupts;
 use serde_json::Value;
 
 pub(crate) use self::story::ready;
@@ -30,6 +32,46 @@ pub struct DemoFlags {
     /// Time compression factor [default: fit the arrivals into about 30 seconds].
     #[arg(long, requires = "trace", value_parser = clap::value_parser!(u64).range(1..))]
     pub speed_up: Option<u64>,
+}
+
+/// Run a local three-node demo with a job, failover and bill.
+#[doc(hidden)]
+#[derive(Debug, Clone, clap::Args)]
+pub struct DemoCommand {
+    #[command(flatten)]
+    flags: DemoFlags,
+    /// Keep a cluster with tenants and jobs running until Ctrl-C, and print a link to its web console.
+    #[arg(long, conflicts_with_all = ["trace", "count", "speed_up"])]
+    keep: bool,
+}
+
+impl DemoCommand {
+    /// Runs the command and returns its exit code.
+    pub async fn run(self, json: bool) -> u8 {
+        if !self.keep {
+            return run(self.flags, json).await;
+        }
+        let (stage, mut interrupts) = (Stage { json }, Interrupts::listen());
+        let work = async {
+            let program = std::env::current_exe().map_err(|source| LocalError::Os {
+                what: "locate the current executable".to_owned(),
+                source,
+            })?;
+            keep::run(&program, &stage).await
+        };
+        let result = tokio::select! {
+            biased;
+            _ = interrupts.next() => Ok(()),
+            result = work => result,
+        };
+        match result {
+            Ok(()) => {
+                stage.say("\nStopped the cluster and deleted its files.");
+                0
+            }
+            Err(error) => fail(&error, json),
+        }
+    }
 }
 
 /// Why the demo did not show what it promises.
@@ -86,14 +128,16 @@ pub async fn run(flags: DemoFlags, json: bool) -> u8 {
             }
             0
         }
-        Some(Err(error)) => {
-            if json {
-                tell(serde_json::json!({ "ok": false, "error": error.to_string() }));
-            }
-            eprintln!("holdfast demo: {error}");
-            1
-        }
+        Some(Err(error)) => fail(&error, json),
     }
+}
+
+fn fail(error: &DemoError, json: bool) -> u8 {
+    if json {
+        tell(serde_json::json!({ "ok": false, "error": error.to_string() }));
+    }
+    eprintln!("holdfast demo: {error}");
+    1
 }
 
 /// Runs `work` until it ends, or until SIGINT or SIGTERM: then it is dropped, which ends what it started.
