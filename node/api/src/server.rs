@@ -1,6 +1,8 @@
 //! Serves the interface over TLS.
 //!
-//! The one rule: there is no way to serve it in clear, and none to serve it without tokens.
+//! The one rule: there is no way to serve it in clear, and none to serve the API without tokens.
+
+mod http2;
 
 use std::future::Future;
 use std::io;
@@ -9,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::{Extension, Router};
 use axum_server::accept::Accept;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use hyper::server::conn::http1;
@@ -17,9 +20,10 @@ use hyper_util::service::TowerToHyperService;
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tower_layer::Layer;
 
 use crate::Api;
-use crate::unauthenticated::Porter;
+use crate::unauthenticated::Stranger;
 
 /// Time that open requests have to end when the node stops; streams are cut then.
 const STOP_GRACE: Duration = Duration::from_secs(2);
@@ -40,18 +44,32 @@ pub async fn serve(
     tls: ServerConfig,
     stop: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
+    serve_with(api, Router::new(), listener, tls, stop).await
+}
+
+/// Like [`serve`], with further routes that need no token.
+///
+/// # Errors
+/// When the listener cannot be used.
+#[doc(hidden)]
+pub async fn serve_with(
+    api: &Api,
+    pages: Router,
+    listener: TcpListener,
+    tls: ServerConfig,
+    stop: impl Future<Output = ()> + Send,
+) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    let listener = tokio::net::TcpListener::from_std(listener)?;
-    let acceptor = RustlsAcceptor::new(RustlsConfig::from_config(Arc::new(tls)))
-        .handshake_timeout(api.limits().header_timeout)
-        .acceptor(Porter(api.strangers.clone()));
+    let (listener, limits) = (tokio::net::TcpListener::from_std(listener)?, *api.limits());
+    let acceptor =
+        RustlsAcceptor::new(RustlsConfig::from_config(Arc::new(tls))).handshake_timeout(limits.header_timeout);
     // axum-server's own loop allows WebSocket only together with version detection, which has no timeout.
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
-        .header_read_timeout(api.limits().header_timeout)
+        .header_read_timeout(limits.header_timeout)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
-    let (router, mut stop) = (api.router().with_state(()), pin!(stop));
+    let (router, mut stop) = (api.router().merge(pages).with_state(()), pin!(stop));
     let (mut connections, (stopping, stopped)) = (JoinSet::new(), watch::channel(()));
     loop {
         let accepted = tokio::select! {
@@ -60,15 +78,22 @@ pub async fn serve(
             Some(_) = connections.join_next() => continue,
             accepted = listener.accept() => accepted,
         };
-        let Ok((stream, _)) = accepted else {
+        let Ok((stream, from)) = accepted else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let Some(stranger) = Stranger::admit(&api.strangers, from.ip()) else {
             continue;
         };
         // Without it, a terminal's echo can wait for an acknowledgement.
         let _ = stream.set_nodelay(true);
         let (handshake, http, mut stopped) = (acceptor.accept(stream, router.clone()), http.clone(), stopped.clone());
         connections.spawn(async move {
-            let Ok((stream, service)) = handshake.await else { return };
+            let Ok((stream, router)) = handshake.await else { return };
+            if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+                return http2::serve(stream, router, stranger, limits, stopped).await;
+            }
+            let service = Extension(stranger).layer(router);
             let connection = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
             let mut connection = pin!(connection.with_upgrades());
             tokio::select! {

@@ -8,6 +8,8 @@
 //! shows. So neither a clock that stepped nor a cluster that was off for years keeps nodes apart, and each can have its certificate
 //! renewed, because that needs a connection. Clients do judge the date: they know of no removals. Sessions are never resumed, because a resumed one would skip these checks.
 
+pub mod custom;
+
 use std::sync::Arc;
 
 use holdfast_base::identity::Identity;
@@ -118,7 +120,7 @@ pub fn https_server(identity: &Identity) -> Result<ServerConfig, TlsError> {
         .map_err(TlsError::Setup)?
         .with_no_client_auth()
         .with_cert_resolver(identity.shown());
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 use holdfast_proto::id::{ClusterId, NodeId};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType, SubjectPublicKeyInfo,
+    SanType, SerialNumber, SubjectPublicKeyInfo,
 };
 use rustls::pki_types::CertificateDer;
 
 use super::certificate::{cluster_name, node_id_of, node_name, spki_of};
 use super::secret::Secret;
 use super::sha256;
+use crate::env::{Entropy, OsEntropy};
 
 /// Certificates begin this long before they are issued, so that a peer whose clock is behind accepts them.
 const BACKDATE: Duration = Duration::from_secs(3_600);
@@ -108,6 +109,7 @@ impl Authority {
             .push(DnType::CommonName, format!("Holdfast cluster {cluster}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.serial_number = Some(random_serial());
         valid(&mut params, wall_ms, AUTHORITY_VALIDITY);
         let certificate = params.self_signed(&key).map_err(AuthorityError::Sign)?.der().clone();
         Ok(Self {
@@ -172,6 +174,7 @@ impl Authority {
                 params.subject_alt_names.push(name);
             }
         }
+        params.serial_number = Some(random_serial());
         valid(&mut params, wall_ms, NODE_VALIDITY);
         Ok(params
             .signed_by(&public, &self.issuer)
@@ -195,6 +198,15 @@ fn alternative_name(host: &str) -> Result<SanType, AuthorityError> {
         .try_into()
         .map_err(|_| AuthorityError::HostName { host: host.to_owned() })?;
     Ok(SanType::DnsName(name))
+}
+
+/// By default rcgen derives the serial from the key, so a renewal would repeat it, which Firefox rejects.
+fn random_serial() -> SerialNumber {
+    let mut bytes = [0; 16];
+    OsEntropy.fill(&mut bytes);
+    // Positive and without a leading zero, as DER requires.
+    bytes[0] = (bytes[0] & 0x3f) | 0x40;
+    SerialNumber::from_slice(&bytes)
 }
 
 fn valid(params: &mut CertificateParams, wall_ms: u64, validity: Duration) {
@@ -242,6 +254,21 @@ mod tests {
         assert_ne!(derived(&first, b"1"), derived(&first, b"2"));
         let key = NodeKey::generate().unwrap();
         again.issue(&key.spki(), cluster, &[], NOW_MS).unwrap();
+    }
+
+    #[test]
+    fn a_renewed_certificate_has_another_serial() {
+        let (cluster, key) = (ClusterId([5; 16]), NodeKey::generate().unwrap());
+        let authority = Authority::found(cluster, NOW_MS).unwrap();
+        let serial = || {
+            let issued = authority.issue(&key.spki(), cluster, &[], NOW_MS).unwrap();
+            x509_parser::parse_x509_certificate(&issued)
+                .unwrap()
+                .1
+                .raw_serial()
+                .to_vec()
+        };
+        assert_ne!(serial(), serial());
     }
 
     #[test]
