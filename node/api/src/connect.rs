@@ -12,20 +12,19 @@ use holdfast_client::wire::job::{Control, Frame, NOT_STARTED};
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::rejection::status_name;
-use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use crate::Api;
 use crate::admission::Slot;
-use crate::auth::{Caller, holds_for};
+use crate::auth::Caller;
 use crate::forward::{node_of, relay};
 use crate::problem::Failure;
 use crate::read::Reading;
+use crate::{Api, revocation};
 
-/// Time between two pings, and two checks of the token.
+/// Time between two pings.
 const PING_EVERY: Duration = Duration::from_secs(2);
 /// Largest message from a client.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -76,7 +75,7 @@ pub(crate) async fn connect(
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
     let slot = api.admit_stream(&caller.party())?;
     if node != api.parts().node {
-        return proxy(&api, node, request, slot).await;
+        return proxy(api, caller, node, request, slot).await;
     }
     let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
     let upgrade = upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
@@ -90,9 +89,9 @@ pub(crate) async fn connect(
 }
 
 /// Splices the client's connection to the workload's node, which checks the token itself.
-async fn proxy(api: &Api, node: NodeId, mut request: Request, slot: Slot) -> Result<Response, Failure> {
+async fn proxy(api: Api, caller: Caller, node: NodeId, mut request: Request, slot: Slot) -> Result<Response, Failure> {
     let (client, (head, _)) = (hyper::upgrade::on(&mut request), request.into_parts());
-    let peer = relay(api, node, &head.uri, &head.headers).await?;
+    let peer = relay(&api, node, &head.uri, &head.headers).await?;
     let mut response = peer.status().into_response();
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
         response
@@ -101,8 +100,17 @@ async fn proxy(api: &Api, node: NodeId, mut request: Request, slot: Slot) -> Res
     }
     tokio::spawn(async move {
         if let (Ok(client), Ok(mut peer)) = tokio::join!(client, peer.upgrade()) {
-            // Each end sees a broken connection for itself.
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut peer).await;
+            // The workload's node gets time to tell the client why, but may be cut off and not know of the revocation.
+            let revoked = async {
+                revocation::ended(&api, &caller).await;
+                tokio::time::sleep(2 * revocation::CHECK_EVERY).await;
+            };
+            let mut client = TokioIo::new(client);
+            tokio::select! {
+                // Each end sees a broken connection for itself.
+                _ = tokio::io::copy_bidirectional(&mut client, &mut peer) => {}
+                () = revoked => {}
+            }
         }
         drop(slot);
     });
@@ -128,7 +136,7 @@ async fn serve(api: &Api, caller: &Caller, lease: LeaseId, socket: WebSocket) {
         let served = async { api.jobs()?.clone().connect(lease, received, output.clone()).await };
         let last = tokio::select! {
             served = served => served.map_or_else(|error| Control::Error(error.to_string()), Control::Exit),
-            () = revoked(api, caller) => Control::Error("the token was revoked or has expired".to_owned()),
+            () = revocation::ended(api, caller) => Control::Error("the token was revoked or has expired".to_owned()),
         };
         let _ = output.send(Frame::Control(last)).await;
         // The client closes first. Closing with its data unread would reset the connection and lose the last message.
@@ -150,12 +158,5 @@ async fn serve(api: &Api, caller: &Caller, lease: LeaseId, socket: WebSocket) {
         () = read => {}
         () = write => {}
         () = async { work.await; std::future::pending().await } => {}
-    }
-}
-
-async fn revoked(api: &Api, caller: &Caller) {
-    let parts = api.parts();
-    while holds_for(&parts.committed.state(), caller, Timestamp(parts.clock.wall_ms())).is_some() {
-        tokio::time::sleep(PING_EVERY).await;
     }
 }

@@ -26,7 +26,7 @@ use crate::auth::{Caller, Needs, identify};
 use crate::command::{Done, issue_many};
 use crate::middleware::{busy, voters};
 use crate::problem::Failure;
-use crate::{Api, event};
+use crate::{Api, event, revocation};
 
 /// A client that has opened a channel must have said who it is by then.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
@@ -79,7 +79,15 @@ impl LaneService {
                     Err(failure) => return turn_away(&mut channel, &failure).await,
                 };
                 if channel.sink.send(self.welcome()).await.is_ok() {
-                    self.converse(greeting.bearer, channel).await;
+                    // Until then its commands are rejected with the reason; a closed channel leaves their outcome unknown.
+                    let revoked = async {
+                        revocation::ended(&self.api, &caller).await;
+                        tokio::time::sleep(self.api.limits().slow_after).await;
+                    };
+                    tokio::select! {
+                        () = self.clone().converse(greeting.bearer, channel) => {}
+                        () = revoked => {}
+                    }
                 }
             }
         }
