@@ -40,9 +40,10 @@ const SETUP: [&str; 8] = [
 /// Prints a line every two seconds for `$1` steps, then exits with `$2`.
 const SCRIPT: &str =
     r#"for i in $(seq "$1"); do echo "step $i/$1 loss 0.$((100 + 8000 / (i + 9)))"; sleep 2; done; exit "$2""#;
+const SCRIPT_FILE: &str = "job.sh";
 
 /// A job: the arguments of `holdfast lease`, its steps and its exit code.
-type Job = (&'static str, u32, u8);
+type Job<'a> = (&'a str, u32, u8);
 
 /// The last one waits in the queue behind the first.
 const FIRST_JOBS: [Job; 6] = [
@@ -60,12 +61,12 @@ const FIRST_JOBS: [Job; 6] = [
 
 /// They arrive in turn, and end before their next turn.
 const ARRIVALS: [Job; 6] = [
-    ("4xrtx4090 --tenant vision --name render --spot --for 30m", 50, 0),
-    ("2xa100 --tenant research --name lora-sweep --for 30m", 45, 0),
-    ("2xl4 --tenant speech --name transcribe --for 30m", 35, 0),
-    ("2xrtx4090 --tenant speech --name tts-finetune --for 30m", 50, 0),
-    ("1xa100:50% --tenant research --name notebook --for 30m", 40, 0),
-    ("2xa100 --tenant vision --name evaluate --for 30m", 30, 0),
+    ("4xrtx4090 --tenant vision --name render --spot", 50, 0),
+    ("2xa100 --tenant research --name lora-sweep", 45, 0),
+    ("2xl4 --tenant speech --name transcribe", 35, 0),
+    ("2xrtx4090 --tenant speech --name tts-finetune", 50, 0),
+    ("1xa100:50% --tenant research --name notebook", 40, 0),
+    ("2xa100 --tenant vision --name evaluate", 30, 0),
 ];
 
 /// Runs until it is dropped, or until the console's proxy exits.
@@ -74,6 +75,10 @@ pub(super) async fn run(program: &Path, stage: &Stage) -> Result<(), DemoError> 
     let specs = NODES.map(|[label, zone, gpus]| LocalSpec::new(label, zone, gpus));
     let mut cluster = LocalCluster::start(program, &specs).await?;
     ready(&cluster).await?;
+    std::fs::write(cluster.path().join(SCRIPT_FILE), SCRIPT).map_err(|source| LocalError::Os {
+        what: "write the jobs' script".to_owned(),
+        source,
+    })?;
     for command in SETUP {
         cluster.json(&Vec::from_iter(command.split(' '))).await?;
     }
@@ -89,13 +94,12 @@ pub(super) async fn run(program: &Path, stage: &Stage) -> Result<(), DemoError> 
     }
 }
 
-async fn submit(cluster: &LocalCluster, (flags, steps, exit): Job) -> Result<Value, LocalError> {
+async fn submit(cluster: &LocalCluster, (flags, steps, exit): Job<'_>) -> Result<Value, LocalError> {
     let (steps, exit) = (steps.to_string(), exit.to_string());
-    // Without a deadline, arrivals would pile up while a user holds their GPUs.
-    let deadline = if flags.ends_with("30m") { "10m" } else { "48h" };
-    let mut arguments = vec!["lease", "--yes", "--detach", "--start-by", deadline];
+    let script = cluster.path().join(SCRIPT_FILE).to_string_lossy().into_owned();
+    let mut arguments = vec!["lease", "--yes", "--detach"];
     arguments.extend(flags.split(' '));
-    arguments.extend(["--", "sh", "-c", SCRIPT, "job", &steps, &exit]);
+    arguments.extend(["--", "sh", &script, &steps, &exit]);
     cluster.json(&arguments).await
 }
 
@@ -123,8 +127,10 @@ async fn keep_busy(cluster: &mut LocalCluster, trainer: &str, stage: &Stage) -> 
     if let Err(error) = fail_over(cluster, trainer, stage).await {
         stage.say(&format!("Skipped the failover: {error}"));
     }
-    for (index, job) in ARRIVALS.into_iter().cycle().enumerate() {
-        if let Err(error) = submit(cluster, job).await {
+    for (index, (flags, steps, exit)) in ARRIVALS.into_iter().cycle().enumerate() {
+        // Without a deadline, arrivals would pile up while a user holds their GPUs.
+        let flags = format!("{flags} --for 30m --start-by 10m");
+        if let Err(error) = submit(cluster, (&flags, steps, exit)).await {
             stage.say(&format!("Skipped a job: {error}"));
         }
         if index >= 2 {
