@@ -11,6 +11,7 @@ pub mod device;
 mod disk;
 mod executor;
 mod genesis;
+mod https;
 mod ids;
 mod isolation;
 mod jobs;
@@ -33,9 +34,9 @@ pub use holdfast_control::{node_lease as lease, scheduler, view};
 use holdfast_storage::backup::Backup;
 #[doc(hidden)]
 pub use holdfast_storage::source::ReadState;
+use holdfast_tools::bench;
 use holdfast_tools::bench::BenchFlags;
-use holdfast_tools::demo::DemoFlags;
-use holdfast_tools::{bench, demo};
+use holdfast_tools::demo::DemoCommand;
 
 use crate::cli::daemon::{Daemon, DaemonError, Origin, Ready, Recovery, Serving};
 use crate::cli::error::CliError;
@@ -91,8 +92,8 @@ impl Daemon for RealDaemon {
     }
 
     fn demo(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {
-        let flags: Sub<DemoFlags> = flags("holdfast demo", arguments)?;
-        Ok(with_runtime(demo::run(flags.flags, json || flags.json)))
+        let flags: Sub<DemoCommand> = flags("holdfast demo", arguments)?;
+        Ok(with_runtime(flags.flags.run(json || flags.json)))
     }
 
     fn bench(&self, arguments: &[OsString], json: bool) -> Result<u8, CliError> {

@@ -55,6 +55,7 @@ mod tco;
 pub mod tenant;
 pub mod token;
 mod upload;
+mod web;
 pub mod webhook;
 pub mod which;
 pub mod why;
@@ -165,6 +166,10 @@ pub enum Command {
     ///
     /// Needs no cluster.
     Tco(Box<tco::TcoArgs>),
+    /// Open the web console in a browser, signed in.
+    ///
+    /// Serves it on 127.0.0.1 with your credentials until Ctrl-C, and prints a link that works once.
+    Console(web::WebArgs),
     /// List nodes.
     Nodes,
     /// List GPUs and other devices.
@@ -453,6 +458,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Price(command) => price::price(command, client, console).await?,
         Command::Tariff(command) => tariff::tariff(command, client, console).await?,
         Command::Quote(args) => quote::quote(args, client, console).await?,
+        Command::Console(args) => web::serve(args, client, console).await?,
         Command::Nodes => node::nodes(client, console).await?,
         Command::Gpus => node::gpus(client, console).await?,
         Command::Cordon(args) => node::cordon(args, client, console).await?,

@@ -42,6 +42,8 @@ pub struct Config {
     pub rdma: RdmaConfig,
     /// The HTTP interface.
     pub api: ApiConfig,
+    /// The operator's own certificate for it.
+    pub https: HttpsConfig,
     /// What each tenant may use of it.
     pub tenant_limits: holdfast_api::TenantLimits,
     /// The event log.
@@ -129,6 +131,16 @@ pub struct ApiConfig {
     pub request_timeout_ms: u64,
 }
 
+/// The operator's own HTTPS certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct HttpsConfig {
+    /// PEM file with the certificate, followed by its intermediates.
+    pub certificate: Option<PathBuf>,
+    /// PEM file with its private key.
+    pub key: Option<PathBuf>,
+}
+
 /// The event log.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -202,6 +214,7 @@ impl Default for Config {
             workloads: holdfast_job::Config::default(),
             rdma: RdmaConfig::default(),
             api: ApiConfig::default(),
+            https: HttpsConfig::default(),
             tenant_limits: holdfast_api::TenantLimits::default(),
             events: EventConfig::default(),
             backup: holdfast_job::backup::Config::default(),

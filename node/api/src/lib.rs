@@ -47,6 +47,7 @@ pub mod read;
 #[doc(hidden)]
 pub mod report;
 pub mod reservation;
+mod revocation;
 pub mod route;
 pub mod schema;
 mod secret;

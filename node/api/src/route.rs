@@ -198,6 +198,7 @@ pub fn router(api: &Api) -> Router {
         };
         let guarded = serve
             .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
+            .route_layer(from_fn_with_state(api.clone(), crate::revocation::guard))
             .layer(from_fn_with_state((api.clone(), route.needs), require));
         router = router.route(&route.path, guarded);
     }
@@ -215,6 +216,7 @@ pub fn router(api: &Api) -> Router {
         .layer(from_fn_with_state(api.compressors.clone(), gzip::squeeze))
         .layer(from_fn_with_state(api.clone(), middleware::bound))
         .layer(from_fn(middleware::harden))
+        .layer(from_fn(middleware::sandbox))
         .with_state(api.clone())
 }
 

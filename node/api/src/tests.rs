@@ -8,6 +8,7 @@ mod document;
 mod lists;
 mod past;
 mod requests;
+mod revocation;
 mod rights;
 mod schema;
 mod stream;

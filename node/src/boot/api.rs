@@ -27,7 +27,7 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::output::{output_end, output_since, read_output};
 use holdfast_executor::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
 use holdfast_net::router::Router;
-use holdfast_net::tls::{https_client, https_server};
+use holdfast_net::tls::https_client;
 use holdfast_proto::command::by_node;
 use holdfast_proto::id::{Digest, Epoch, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
@@ -72,7 +72,9 @@ pub(super) fn start(
     dispatcher::start(&built);
     holdfast_api::metrics::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
-    let tls = https_server(&beginning.identity).map_err(|error| failed(&error))?;
+    let sockets = &beginning.sockets;
+    let tls = super::https::start(&beginning.identity, sockets.certificate.as_ref(), &sockets.address.host)?;
+    let pages = holdfast_console::pages::router();
     let (stop, mut stopping) = watch::channel(false);
     let stopper = shared.stopper.clone();
     tokio::spawn(async move {
@@ -80,7 +82,7 @@ pub(super) fn start(
             // A dropped sender stops it too.
             let _ = stopping.wait_for(|stop| *stop).await;
         };
-        if let Err(error) = holdfast_api::server::serve(&built, listener, tls, stopped).await {
+        if let Err(error) = holdfast_api::server::serve_with(&built, pages, listener, tls, stopped).await {
             stopper.stop(format!("HTTPS server stopped: {error}"));
         }
     });

@@ -4,8 +4,10 @@
 //! rule: an address that reaches nobody is never told to anybody.
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+use std::sync::Arc;
 
 use holdfast_net::quic::Listen;
+use holdfast_net::tls::custom::CustomCertificate;
 use holdfast_proto::node::NodeAddress;
 
 use crate::cli::daemon::DaemonError;
@@ -15,6 +17,7 @@ use crate::config::{BULK_PORT, Config, LEASE_PORT, MAIN_PORT};
 /// Where the node listens, and where it says that it does.
 pub(super) struct Sockets {
     pub(super) https: TcpListener,
+    pub(super) certificate: Option<Arc<CustomCertificate>>,
     pub(super) listen: Listen,
     pub(super) address: NodeAddress,
 }
@@ -22,6 +25,7 @@ pub(super) struct Sockets {
 /// Takes the ports before anything is written, so that a taken one leaves no trace. The UDP ports are given back for the
 /// endpoints to take, all at once at the end: until then they also keep each other apart.
 pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<Sockets, DaemonError> {
+    let certificate = super::https::load(&config.https)?;
     let node = &config.node;
     let ip = node.bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     let host = advertised(node.host.as_deref(), ip, toward)?;
@@ -58,7 +62,12 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
         lease_port: listen.lease_port,
         bulk_port: listen.bulk_port,
     };
-    Ok(Sockets { https, listen, address })
+    Ok(Sockets {
+        https,
+        certificate,
+        listen,
+        address,
+    })
 }
 
 /// A UDP socket on the wanted port, or on a free one for 0.

@@ -8,7 +8,10 @@ use super::Cli;
 use super::error::CliError;
 
 const GROUPS: [(&str, &str); 10] = [
-    ("Run jobs", "run lease leases show logs why renew resize release"),
+    (
+        "Run jobs",
+        "run lease leases show logs why renew resize release console",
+    ),
     ("Work with a job", "exec cp port-forward secret image"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (

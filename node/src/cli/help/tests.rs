@@ -4,7 +4,7 @@
 
 use clap::Args;
 use holdfast_tools::bench::BenchFlags;
-use holdfast_tools::demo::DemoFlags;
+use holdfast_tools::demo::DemoCommand;
 
 use super::*;
 
@@ -49,7 +49,7 @@ fn the_reference_matches_the_help() {
         page += &format!("\n## {heading}\n");
         for name in names.split(' ') {
             let command = match name {
-                "demo" => DemoFlags::augment_args(Command::new(name)),
+                "demo" => DemoCommand::augment_args(Command::new(name)),
                 "bench" => BenchFlags::augment_args(Command::new(name)),
                 _ => root.find_subcommand(name).unwrap().clone(),
             };
