@@ -3,6 +3,8 @@
 //! Owns the layer in front of every endpoint that needs a token, and the scope that reads are cut down to. The one rule: a text is only
 //! told more than "not valid" when the secret that it shows is right, and no text repeats any part of a secret.
 
+pub(crate) mod cookie;
+
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request, State};
@@ -139,6 +141,7 @@ pub async fn require(
         _ => Party::Anonymous,
     };
     if needs != Needs::Nothing {
+        cookie::promote(&api, &mut request)?;
         let bearer = shown(request.headers())?;
         let caller = identify(&api, &bearer).await?;
         caller.check(needs)?;
@@ -149,7 +152,8 @@ pub async fn require(
         request.extensions_mut().insert(caller);
     }
     let _slot = api.admit_requests(&party, 1)?;
-    if needs != Needs::Nothing && worker::must_relay(&api, &request) {
+    // Starting a session only sets a cookie, which must work without a leader.
+    if needs != Needs::Nothing && request.uri().path() != "/v1/session" && worker::must_relay(&api, &request) {
         return worker::relay(&api, request).await;
     }
     Ok(next.run(request).await)

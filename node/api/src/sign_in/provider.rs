@@ -1,0 +1,272 @@
+//! The authorization code flow and the device flow, up to a verified person.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use holdfast_base::env::{Clock, Entropy};
+use holdfast_base::identity::secret::{Secret, same};
+use holdfast_base::text;
+use holdfast_client::segment;
+use holdfast_client::wire::session::DeviceSignIn;
+use openidconnect::core::{CoreClientAuthMethod, CoreIdToken, CoreIdTokenVerifier};
+use openidconnect::url::{Url, form_urlencoded};
+use openidconnect::{ClientId, Nonce, PkceCodeChallenge, PkceCodeVerifier};
+use reqwest::header::CONTENT_TYPE;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::claims::{self, Grant};
+use super::config::{Config, Settings};
+use super::discovery::{AGE_MS_MAX, AGE_MS_MIN, Cache, Discovery};
+use super::error::SignInError;
+
+/// How far a node's clock may be ahead of the provider's.
+const CLOCK_SKEW_MS: u64 = 60_000;
+/// The default of RFC 8628.
+const POLL_INTERVAL_S: u64 = 5;
+
+/// The random value of one sign-in. The client keeps it, and state, nonce and PKCE verifier derive from it, so nodes store nothing.
+pub(super) struct Seed(pub Secret<String>);
+
+impl Seed {
+    pub(super) fn draw(entropy: &dyn Entropy) -> Self {
+        let mut bytes = [0; 32];
+        entropy.fill(&mut bytes);
+        Self(Secret::new(BASE64.encode(bytes)))
+    }
+
+    fn derive(&self, purpose: &str) -> String {
+        BASE64.encode(blake3::derive_key(purpose, self.0.expose().as_bytes()))
+    }
+
+    fn state(&self) -> String {
+        self.derive("holdfast oidc state")
+    }
+
+    pub(super) fn has_state(&self, state: &str) -> bool {
+        same(self.state().as_bytes(), state.as_bytes())
+    }
+
+    fn nonce(&self) -> String {
+        self.derive("holdfast oidc nonce")
+    }
+
+    fn verifier(&self) -> String {
+        self.derive("holdfast oidc verifier")
+    }
+
+    fn challenge(&self) -> String {
+        let challenge = PkceCodeChallenge::from_code_verifier_sha256(&PkceCodeVerifier::new(self.verifier()));
+        challenge.as_str().to_owned()
+    }
+}
+
+/// A client ID and the file with its secret.
+#[derive(Clone, Copy)]
+struct Client<'a>(&'a str, Option<&'a Path>);
+
+#[derive(Deserialize)]
+struct DeviceAuthorization {
+    device_code: String,
+    user_code: String,
+    verification_uri: Option<String>,
+    /// Google's spelling. Some providers send both.
+    verification_url: Option<String>,
+    verification_uri_complete: Option<String>,
+    expires_in: u64,
+    interval: Option<u64>,
+}
+
+/// The configured identity provider.
+pub(crate) struct Provider {
+    pub(super) settings: Settings,
+    clock: Arc<dyn Clock>,
+    cache: Cache,
+}
+
+impl Provider {
+    pub(crate) fn new(config: &Config, clock: Arc<dyn Clock>) -> Option<Self> {
+        Some(Self {
+            settings: config.0.clone()?,
+            clock,
+            cache: Cache::default(),
+        })
+    }
+
+    /// Returns the provider's sign-in page.
+    pub(super) async fn authorization_url(&self, seed: &Seed, redirect_uri: &str) -> Result<Url, SignInError> {
+        let discovery = self.discover(AGE_MS_MAX).await?;
+        let mut url = discovery.metadata.authorization_endpoint().url().clone();
+        url.query_pairs_mut()
+            .append_pair("response_type", "code")
+            .append_pair("client_id", &self.settings.client_id)
+            .append_pair("redirect_uri", redirect_uri)
+            .append_pair("scope", &self.settings.scope())
+            .append_pair("state", &seed.state())
+            .append_pair("nonce", &seed.nonce())
+            .append_pair("code_challenge", &seed.challenge())
+            .append_pair("code_challenge_method", "S256");
+        Ok(url)
+    }
+
+    pub(super) async fn exchange_code(
+        &self,
+        seed: &Seed,
+        code: &str,
+        redirect_uri: &str,
+    ) -> Result<Grant, SignInError> {
+        let verifier = seed.verifier();
+        let form = [
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", redirect_uri),
+            ("code_verifier", &verifier),
+        ];
+        self.exchange(self.browser_client(), &form, Some(&seed.nonce())).await
+    }
+
+    pub(super) async fn start_device(&self, seed: &Seed) -> Result<DeviceSignIn, SignInError> {
+        let discovery = self.discover(AGE_MS_MAX).await?;
+        let endpoint = &discovery.metadata.additional_metadata().device_authorization_endpoint;
+        let absent = || SignInError::Misconfigured("the identity provider does not offer the device flow".to_owned());
+        let url = endpoint.as_ref().ok_or_else(absent)?.url();
+        let (scope, challenge) = (self.settings.scope(), seed.challenge());
+        // Keycloak demands PKCE here too if the client enforces it. Others ignore it.
+        let form = [
+            ("scope", scope.as_str()),
+            ("code_challenge", &challenge),
+            ("code_challenge_method", "S256"),
+        ];
+        let started = DeviceAuthorization::deserialize(post(&discovery, url, self.device_client(), &form).await?);
+        let started = started.map_err(|error| SignInError::Response(error.to_string()))?;
+        let url = started
+            .verification_uri_complete
+            .or(started.verification_uri)
+            .or(started.verification_url);
+        Ok(DeviceSignIn {
+            device_code: format!("{}.{}", seed.0.expose(), started.device_code),
+            user_code: started.user_code,
+            url: url.ok_or_else(|| SignInError::Response("it has no `verification_uri`".to_owned()))?,
+            interval_ms: started.interval.unwrap_or(POLL_INTERVAL_S).max(1).saturating_mul(1_000),
+            expires_in_ms: started.expires_in.saturating_mul(1_000),
+        })
+    }
+
+    /// Polls once. The client repeats it, so no node holds a request open while the person signs in.
+    pub(super) async fn poll_device(&self, device_code: &str) -> Result<Grant, SignInError> {
+        let (seed, code) = device_code.split_once('.').ok_or(SignInError::State)?;
+        let verifier = Seed(Secret::new(seed.to_owned())).verifier();
+        let form = [
+            ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
+            ("device_code", code),
+            ("code_verifier", &verifier),
+        ];
+        self.exchange(self.device_client(), &form, None).await
+    }
+
+    fn browser_client(&self) -> Client<'_> {
+        Client(&self.settings.client_id, self.settings.client_secret_file.as_deref())
+    }
+
+    fn device_client(&self) -> Client<'_> {
+        match &self.settings.device_client_id {
+            Some(id) => Client(id, self.settings.device_client_secret_file.as_deref()),
+            None => self.browser_client(),
+        }
+    }
+
+    async fn discover(&self, age_ms: u64) -> Result<Arc<Discovery>, SignInError> {
+        self.cache.get(&self.settings, &*self.clock, age_ms).await
+    }
+
+    async fn exchange(
+        &self,
+        client: Client<'_>,
+        form: &[(&str, &str)],
+        nonce: Option<&str>,
+    ) -> Result<Grant, SignInError> {
+        let missing = |what: &str| SignInError::Response(format!("it has no `{what}`"));
+        let discovery = self.discover(AGE_MS_MAX).await?;
+        let endpoint = discovery.metadata.token_endpoint();
+        let endpoint = endpoint.ok_or_else(|| missing("token_endpoint"))?;
+        let tokens = post(&discovery, endpoint.url(), client, form).await?;
+        let id_token = tokens["id_token"].as_str().ok_or_else(|| missing("id_token"))?;
+        let claims = match self.verify(&discovery, client, id_token, nonce) {
+            // The provider may have rotated its keys.
+            Err(SignInError::Signature) => {
+                let fresh = self.discover(AGE_MS_MIN).await?;
+                self.verify(&fresh, client, id_token, nonce)?
+            }
+            result => result?,
+        };
+        let grant = claims::grant(&self.settings, &[&claims]);
+        let (Err(SignInError::ClaimMissing(_) | SignInError::EmailUnverified), Some(endpoint), Some(access_token)) = (
+            &grant,
+            discovery.metadata.userinfo_endpoint(),
+            tokens["access_token"].as_str(),
+        ) else {
+            return grant;
+        };
+        // In the code flow, a provider may leave these claims to the UserInfo endpoint, as Okta does.
+        let request = discovery.http.0.get(endpoint.url().clone()).bearer_auth(access_token);
+        let user_info = discovery.http.json(request).await?;
+        if user_info["sub"] != claims["sub"] {
+            return Err(SignInError::Response("UserInfo describes another person".to_owned()));
+        }
+        claims::grant(&self.settings, &[&claims, &user_info])
+    }
+
+    /// Checks issuer, audience, signature, expiry and nonce, and returns all claims.
+    fn verify(
+        &self,
+        discovery: &Discovery,
+        client: Client<'_>,
+        text: &str,
+        nonce: Option<&str>,
+    ) -> Result<Value, SignInError> {
+        let invalid = |error: serde_json::Error| SignInError::Invalid(error.to_string());
+        let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms().saturating_sub(CLOCK_SKEW_MS));
+        let (id, metadata) = (ClientId::new(client.0.to_owned()), &discovery.metadata);
+        // A public client's verifier rejects `none` and HMAC whatever is allowed here.
+        let verifier = CoreIdTokenVerifier::new_public_client(id, metadata.issuer().clone(), metadata.jwks().clone())
+            .allow_any_alg()
+            .set_time_fn(move || now.into());
+        let token: CoreIdToken = text.parse().map_err(invalid)?;
+        match nonce {
+            Some(nonce) => token.claims(&verifier, &Nonce::new(nonce.to_owned()))?,
+            None => token.claims(&verifier, |_: Option<&Nonce>| Ok(()))?,
+        };
+        let payload = text.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
+        serde_json::from_slice(&payload.unwrap_or_default()).map_err(invalid)
+    }
+}
+
+/// Posts a form with the client's credentials. The secret is read each time, so replacing it needs no restart.
+async fn post(
+    discovery: &Discovery,
+    url: &Url,
+    client: Client<'_>,
+    form: &[(&str, &str)],
+) -> Result<Value, SignInError> {
+    let Client(id, secret_file) = client;
+    let secret = secret_file.map(std::fs::read).transpose();
+    let secret =
+        secret.map_err(|error| SignInError::Misconfigured(format!("cannot read the client secret: {error}")))?;
+    let secret = secret.map(|bytes| text::decode(&bytes).trim().to_owned());
+    let methods = discovery.metadata.token_endpoint_auth_methods_supported();
+    let takes_post = methods.is_some_and(|methods| methods.contains(&CoreClientAuthMethod::ClientSecretPost));
+    let (mut request, mut form) = (discovery.http.0.post(url.clone()), form.to_vec());
+    match secret.as_deref() {
+        Some(secret) if takes_post => form.extend([("client_id", id), ("client_secret", secret)]),
+        Some(secret) => request = request.basic_auth(segment(id), Some(segment(secret))),
+        None => form.push(("client_id", id)),
+    }
+    let body = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(form)
+        .finish();
+    let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+    discovery.http.json(request.body(body)).await
+}
