@@ -3,6 +3,8 @@
 //! `holdfast init` and `holdfast join` write `<config folder>/holdfast/credentials.toml` (mode 0600), so that the next commands need no
 //! flags. The one rule: the token is readable by its owner alone, and is in no text that this file makes besides the file itself.
 
+pub mod context;
+
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -27,8 +29,8 @@ use toml::Spanned;
 pub enum CredentialsError {
     /// Nothing says where a cluster is.
     #[error(
-        "no cluster configured: run `holdfast init` or `holdfast join`, or set HOLDFAST_ADDRESS (host:port), \
-         HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (path or contents of `identity/ca.crt` from any \
+        "no cluster configured: run `holdfast init` or `holdfast join`, sign in with `holdfast login`, or set \
+         HOLDFAST_ADDRESS (host:port), HOLDFAST_TOKEN (from `holdfast token create`) and HOLDFAST_CA (path or contents of `identity/ca.crt` from any \
          node's data directory)"
     )]
     Absent,
@@ -131,17 +133,13 @@ impl Overrides {
 }
 
 impl Credentials {
-    /// Where the file is.
+    /// Returns the file of the selected [`context`].
     ///
     /// # Errors
-    /// When no variable says where a user's configuration is.
+    /// When no variable says where a user's configuration is, or a named context does not exist.
     pub fn path(env: &dyn Fn(&str) -> Option<String>) -> Result<PathBuf, CredentialsError> {
-        let set = |name: &str| env(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let folder = set("HOLDFAST_CONFIG").or_else(|| set("XDG_CONFIG_HOME").map(|folder| folder.join("holdfast")));
-        let folder = folder.or_else(|| set("HOME").map(|home| home.join(".config").join("holdfast")));
-        folder
-            .map(|folder| folder.join("credentials.toml"))
-            .ok_or(CredentialsError::NoFolder)
+        let contexts = context::Contexts::locate(env)?;
+        contexts.existing(&contexts.selected(env)?)
     }
 
     /// Reads the file, where there is one, and puts what overrides it on top.
