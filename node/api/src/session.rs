@@ -23,14 +23,14 @@ use crate::{Api, worker};
 /// Returns who the token or session cookie belongs to.
 #[utoipa::path(get, path = "/v1/session", tag = "sign-in",
     responses((status = 200, description = "The session", body = Session)))]
-pub async fn show(State(api): State<Api>, caller: Caller) -> Json<Session> {
+pub(crate) async fn show(State(api): State<Api>, caller: Caller) -> Json<Session> {
     Json(describe(&api, &caller))
 }
 
 /// Stores the request's token in a session cookie.
 #[utoipa::path(post, path = "/v1/session", tag = "sign-in",
     responses((status = 200, description = "The session; `Set-Cookie` holds its cookie", body = Session)))]
-pub async fn create(State(api): State<Api>, caller: Caller, headers: HeaderMap) -> Result<Response, Failure> {
+pub(crate) async fn create(State(api): State<Api>, caller: Caller, headers: HeaderMap) -> Result<Response, Failure> {
     let session = describe(&api, &caller);
     let cookie = cookie::session(&api, &auth::shown(&headers)?, session.expires_ms);
     Ok(([(SET_COOKIE, cookie)], Json(session)).into_response())
@@ -39,7 +39,11 @@ pub async fn create(State(api): State<Api>, caller: Caller, headers: HeaderMap) 
 /// Clears the session cookie, and revokes its token if that came from single sign-on. The token need not be valid.
 #[utoipa::path(delete, path = "/v1/session", tag = "sign-in",
     responses((status = 200, description = "Signed out", body = SignedOut)))]
-pub async fn remove(State(api): State<Api>, Named(id): Named, mut request: Request) -> Result<Response, Failure> {
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    Named(id): Named,
+    mut request: Request,
+) -> Result<Response, Failure> {
     cookie::promote(&api, &mut request)?;
     // The browser forgets the token even if the cluster cannot revoke it now.
     let cleared = [(SET_COOKIE, Cookie::Session.clear(&api))];

@@ -1,6 +1,5 @@
 //! `holdfast login` and `holdfast logout`: store and remove a context's token.
 
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 

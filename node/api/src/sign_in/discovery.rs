@@ -80,3 +80,80 @@ async fn fetch(settings: &Settings) -> Fetched {
         })?;
     Ok(Arc::new(Discovery { http, metadata }))
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use axum::response::Redirect;
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+
+    use super::*;
+
+    struct At(u64);
+
+    impl Clock for At {
+        fn boot_ms(&self) -> u64 {
+            self.0
+        }
+        fn wall_ms(&self) -> u64 {
+            self.0
+        }
+    }
+
+    /// Serves discovery with this path for the keys, and counts its requests.
+    async fn serve(keys: &str) -> (Settings, Arc<AtomicU64>) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let issuer = format!("http://{}", listener.local_addr().unwrap());
+        let document = json!({ "issuer": issuer, "authorization_endpoint": issuer, "jwks_uri": format!("{issuer}{keys}"),
+            "response_types_supported": ["code"], "subject_types_supported": ["public"],
+            "id_token_signing_alg_values_supported": ["RS256"] });
+        let fetches = Arc::new(AtomicU64::new(0));
+        let counter = fetches.clone();
+        let describe = move || async move {
+            counter.fetch_add(1, Ordering::SeqCst);
+            Json(document)
+        };
+        let router = Router::new()
+            .route("/.well-known/openid-configuration", get(describe))
+            .route("/keys", get(|| async { Json(json!({ "keys": [] })) }))
+            .route("/moved", get(|| async { Redirect::to("/keys") }))
+            .route("/huge", get(|| async { " ".repeat(2 << 20) }));
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        let settings = Settings {
+            issuer,
+            ..Settings::default()
+        };
+        (settings, fetches)
+    }
+
+    #[tokio::test]
+    async fn keys_are_cached_and_refreshed_at_a_bounded_rate() {
+        let ((settings, fetches), cache) = (serve("/keys").await, Cache::default());
+        for (now_ms, age_ms, expected) in [
+            (0, AGE_MS_MAX, 1),
+            (AGE_MS_MIN - 1, AGE_MS_MIN, 1),
+            (AGE_MS_MIN, AGE_MS_MIN, 2),
+            (AGE_MS_MAX, AGE_MS_MAX, 2),
+            (AGE_MS_MAX + AGE_MS_MIN, AGE_MS_MAX, 3),
+        ] {
+            assert!(cache.get(&settings, &At(now_ms), age_ms).await.is_ok());
+            assert_eq!(fetches.load(Ordering::SeqCst), expected, "at {now_ms}");
+        }
+    }
+
+    #[tokio::test]
+    async fn redirects_and_huge_responses_fail_and_are_retried_after_a_pause() {
+        for (keys, cause) in [("/moved", "303"), ("/huge", "exceeds")] {
+            let ((settings, fetches), cache) = (serve(keys).await, Cache::default());
+            for (now_ms, expected) in [(0, 1), (1, 1), (AGE_MS_MIN, 2)] {
+                let error = cache.get(&settings, &At(now_ms), AGE_MS_MAX).await.err().unwrap();
+                assert!(error.to_string().contains(cause), "{error}");
+                assert_eq!(fetches.load(Ordering::SeqCst), expected);
+            }
+        }
+    }
+}
