@@ -11,6 +11,7 @@ mod far;
 pub mod filter;
 pub(crate) mod redact;
 pub mod ring;
+pub(crate) mod scan;
 pub mod stream;
 
 use std::sync::Arc;

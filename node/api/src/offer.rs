@@ -1,0 +1,95 @@
+//! `/v1/offers`: capacity and prices by GPU model.
+
+use std::collections::BTreeMap;
+
+use axum::extract::Query;
+use axum::response::Response;
+use holdfast_client::wire::offer::{Offer, OfferList, ZoneOffer};
+use holdfast_proto::device::{Device, DeviceKind};
+use holdfast_proto::id::TenantId;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::limits::DEVICE_MILLI;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::reservation::Window;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_storage::machine::calendar::START_MS;
+use holdfast_storage::machine::state::State as Machine;
+use serde::Deserialize;
+
+use crate::auth::Caller;
+use crate::order::tenant_of;
+use crate::problem::Failure;
+use crate::read::Reading;
+
+#[derive(Deserialize)]
+pub(crate) struct OfferQuery {
+    tenant: Option<TenantId>,
+}
+
+/// Lists each GPU model with its free capacity and prices.
+#[utoipa::path(get, path = "/v1/offers", tag = "leases",
+    params(("tenant" = Option<String>, Query, description = "Tenant whose discount applies (default: the token's)"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Offers", body = OfferList)))]
+pub(crate) async fn list(
+    caller: Caller,
+    reading: Reading,
+    Query(query): Query<OfferQuery>,
+) -> Result<Response, Failure> {
+    let (state, is_named) = (&reading.state, query.tenant.is_some());
+    let tenant = tenant_of(&caller, query.tenant)?;
+    if is_named && !state.tenants.contains_key(&tenant) {
+        return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+    }
+    Ok(reading.answer(&OfferList {
+        currency: state.currency(state.cluster.tariff).to_owned(),
+        offers: offers(state, &tenant, reading.now),
+    }))
+}
+
+fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<Offer> {
+    // No lease is placed on a GPU whose reservation begins within the time allowed for a start.
+    let soon = Window {
+        from: now,
+        until: now.plus(Span(START_MS)),
+    };
+    let mut nodes: Vec<_> = state.present_nodes().collect();
+    nodes.sort_by_key(|node| &node.spec.zone);
+    let mut offers = BTreeMap::new();
+    for node in nodes {
+        let (id, zone) = (node.spec.node, &node.spec.zone);
+        for slot in state.devices_of(id).filter(|slot| slot.device.kind == DeviceKind::Gpu) {
+            let gpu = &slot.device;
+            let is_reserved = state.reserved_on(id, soon).any(|one| one.has_any(id, &[gpu.id]));
+            let free = u32::from(node.takes_work() && state.is_free(slot) && !is_reserved);
+            let offer = offers.entry(&gpu.model).or_insert_with(|| priced(state, tenant, gpu));
+            offer.memory_mib = offer.memory_mib.min(gpu.memory_mib);
+            offer.total += 1;
+            offer.free += free;
+            match offer.zones.last_mut().filter(|last| last.zone == *zone) {
+                Some(last) => (last.total, last.free) = (last.total + 1, last.free + free),
+                None => offer.zones.push(ZoneOffer {
+                    zone: zone.clone(),
+                    total: 1,
+                    free,
+                }),
+            }
+        }
+    }
+    offers.into_values().collect()
+}
+
+fn priced(state: &Machine, tenant: &TenantId, gpu: &Device) -> Offer {
+    let tariff = state.cluster.tariff;
+    let price = |plan| Some(state.net_rate(tariff, tenant, state.price(tariff, &gpu.model, plan)?, DEVICE_MILLI));
+    Offer {
+        model: gpu.model.clone(),
+        memory_mib: gpu.memory_mib,
+        total: 0,
+        free: 0,
+        zones: Vec::new(),
+        on_demand_micros: price(Plan::OnDemand),
+        spot_micros: price(Plan::Spot),
+        reserved_micros: price(Plan::Reserved).or_else(|| price(Plan::OnDemand)),
+    }
+}

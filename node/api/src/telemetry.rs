@@ -1,0 +1,142 @@
+//! `/v1/telemetry`: the latest reading of each GPU. [`series`] serves their history.
+//!
+//! A tenant is shown only what was measured entirely while it held the GPU. These routes take no `at`, which would let it pair
+//! a past holding with a present reading.
+
+mod grid;
+mod holding;
+pub(crate) mod rollups;
+pub(crate) mod series;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::extract::{Query, State};
+use axum::response::Response;
+use holdfast_client::wire::telemetry::{GpuReading, GpuReadings};
+use holdfast_device::telemetry::{ROLLUP_PERIOD_MS, SAMPLE_PERIOD_MS};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
+use holdfast_storage::machine::state::{Slot, State as Machine};
+use serde::Deserialize;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::peer::{self, Figures};
+use crate::problem::Failure;
+use crate::read::read;
+
+/// A GPU whose newest sample is older has stopped responding.
+const SAMPLE_AGE_MS_MAX: u64 = 10 * SAMPLE_PERIOD_MS;
+/// An older rollup does not stand in for a sample.
+const ROLLUP_AGE_MS_MAX: u64 = 2 * ROLLUP_PERIOD_MS;
+/// Time that one request may spend on reading rollups that are not cached.
+const READ_WITHIN: Duration = Duration::from_millis(250);
+
+#[derive(Deserialize)]
+pub(crate) struct TelemetryQuery {
+    node: Option<String>,
+    consistency: Option<String>,
+}
+
+/// A GPU that the caller may watch.
+struct Watched {
+    gpu: DeviceId,
+    node: NodeId,
+    /// The lease that entitles the caller, unless it sees every tenant.
+    lease: Option<LeaseId>,
+    since_ms: u64,
+}
+
+/// Returns the latest reading of each GPU; for a tenant, of those that it holds.
+///
+/// For a node that does not respond, its last rollup stands in for two minutes.
+#[utoipa::path(get, path = "/v1/telemetry", tag = "nodes",
+    params(("node" = Option<String>, Query, description = "Filter by node name or ID"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Readings", body = GpuReadings)))]
+pub(crate) async fn latest(
+    State(api): State<Api>,
+    caller: Caller,
+    Query(query): Query<TelemetryQuery>,
+) -> Result<Response, Failure> {
+    let reading = read(&api, query.consistency.as_deref()).await?;
+    let state = &reading.state;
+    let slots: Vec<_> = match &query.node {
+        Some(name) => (state.node_named(name).into_iter())
+            .flat_map(|node| state.devices_of(node.spec.node))
+            .collect(),
+        None => state.devices.values().collect(),
+    };
+    let watched: Vec<Watched> = slots.iter().filter_map(|slot| watch(state, slot, &caller)).collect();
+    let nodes: BTreeSet<NodeId> = watched.iter().map(|one| one.node).collect();
+    let replies = peer::latest(&api, &Vec::from_iter(nodes)).await;
+
+    let (mut readings, mut unreported) = (Vec::new(), Vec::new());
+    for one in watched {
+        let reply = replies.get(&one.node);
+        match reply.and_then(|reply| Some((reply.at_ms, reply.report.as_deref()?))) {
+            Some((at_ms, report)) => readings.extend(sampled(&one, at_ms, report)),
+            None => unreported.push(one),
+        }
+    }
+    if !unreported.is_empty() {
+        readings.extend(rolled_up(&api, &unreported).await?);
+    }
+    Ok(reading.answer(&GpuReadings { readings }))
+}
+
+fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<Watched> {
+    let (gpu, node) = (slot.device.id, slot.node);
+    let (lease, since_ms) = match caller.sees_all() {
+        true => (None, 0),
+        false => state.holders(gpu).iter().find_map(|holder| {
+            let lease = state.leases.get(&holder.lease)?;
+            let placement = lease.placements().find(|placement| placement.epoch == holder.epoch)?;
+            let is_own = caller.sees(&lease.requested.tenant);
+            is_own.then_some((Some(holder.lease), placement.granted.0))
+        })?,
+    };
+    Some(Watched {
+        gpu,
+        node,
+        lease,
+        since_ms,
+    })
+}
+
+fn sampled(watched: &Watched, reported_ms: u64, report: &peer::Report) -> Option<GpuReading> {
+    let report = report.gpus.iter().find(|report| report.gpu == watched.gpu)?;
+    let (age_ms, figures) = *report.samples.last()?;
+    let at_ms = reported_ms.saturating_sub(age_ms);
+    let is_held = watched.lease.is_none_or(|lease| report.leases.contains(&lease));
+    (is_held && age_ms <= SAMPLE_AGE_MS_MAX && at_ms >= watched.since_ms + SAMPLE_PERIOD_MS)
+        .then(|| view(watched.gpu, at_ms, figures))
+}
+
+async fn rolled_up(api: &Api, watched: &[Watched]) -> Result<Vec<GpuReading>, Failure> {
+    let now_ms = peer::cluster_ms(api);
+    let oldest_ms = now_ms.saturating_sub(ROLLUP_AGE_MS_MAX);
+    let gpus: Vec<DeviceId> = watched.iter().map(|one| one.gpu).collect();
+    let log = &*api.parts().committed;
+    let found = api.rollups.find(log, &gpus, oldest_ms..now_ms, READ_WITHIN).await?;
+    let last = |one: &Watched| {
+        let (span, figures) = found.by_gpu.get(&one.gpu)?.iter().max_by_key(|(span, _)| span.end)?;
+        (span.end >= oldest_ms && span.start >= one.since_ms).then(|| view(one.gpu, span.end, *figures))
+    };
+    Ok(watched.iter().filter_map(last).collect())
+}
+
+fn view(gpu: DeviceId, at_ms: u64, figures: Figures) -> GpuReading {
+    let [utilisation_permille, temperature_c, power_mw, memory_used_mib] = figures;
+    GpuReading {
+        gpu,
+        at_ms,
+        utilisation_permille,
+        temperature_c,
+        power_mw,
+        memory_used_mib,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,235 @@
+//! The history of a GPU, or of a lease's GPUs: rollups from the event log, continued by the samples that the nodes still have.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use futures_util::future::join_all;
+use holdfast_client::wire::telemetry::{GpuSeries, SeriesSet};
+use holdfast_device::telemetry::{ROLLUP_PERIOD_MS, SAMPLE_PERIOD_MS};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_storage::machine::state::State as Machine;
+use serde::Deserialize;
+
+use super::grid::{Grid, PERIOD_MS_MAX, SAMPLED_MS};
+use super::holding::{self, Holding};
+use super::rollups::Measured;
+use crate::auth::{Caller, Needs};
+use crate::problem::Failure;
+use crate::read::read;
+use crate::{Api, peer};
+
+/// Most series of one response: what a chart can tell apart.
+const SERIES_MAX: usize = 8;
+/// Time that one request may spend on reading rollups that are not cached.
+const READ_WITHIN: Duration = Duration::from_secs(5);
+
+#[derive(Deserialize)]
+pub(crate) struct SeriesQuery {
+    since_ms: Option<u64>,
+    consistency: Option<String>,
+}
+
+/// One GPU to chart.
+struct Subject {
+    gpu: DeviceId,
+    node: NodeId,
+    /// A measurement is shown only if it lies wholly within one of these. An open one ends at `u64::MAX`.
+    periods: Vec<Range<u64>>,
+}
+
+/// Returns a GPU's utilisation, temperature, power and memory over time. Requires a token that sees every tenant.
+#[utoipa::path(get, path = "/v1/gpus/{gpu}/series", tag = "nodes",
+    params(("gpu" = String, Path, description = "GPU UUID"),
+        ("since_ms" = Option<u64>, Query, description = "Start of the series; by default and at most 24 hours ago"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "One series", body = SeriesSet)))]
+pub(crate) async fn of_gpu(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Query(query): Query<SeriesQuery>,
+) -> Result<Response, Failure> {
+    // The history spans every tenant that held the GPU.
+    caller.check(Needs::Everything)?;
+    let (gpu, reading): (DeviceId, _) = (id.parse()?, read(&api, query.consistency.as_deref()).await?);
+    let slot = reading.state.devices.get(&gpu).ok_or_else(|| {
+        let detail = format!("device {gpu} not found; list devices with `holdfast gpus`");
+        Failure::new(StatusCode::NOT_FOUND, "device-unknown", detail)
+    })?;
+    let subject = Subject {
+        gpu,
+        node: slot.node,
+        periods: std::iter::once(0..u64::MAX).collect(),
+    };
+    let period = bounded(query.since_ms.unwrap_or(0)..peer::cluster_ms(&api));
+    Ok(reading.answer(&chart(&api, &reading.state, &[subject], period, None).await?))
+}
+
+/// Returns the utilisation, temperature, power and memory of a lease's GPUs while it held them.
+#[utoipa::path(get, path = "/v1/leases/{lease}/series", tag = "leases",
+    params(("lease" = String, Path, description = "Lease ID"),
+        ("since_ms" = Option<u64>, Query, description = "Start of the series; by default the first placement, and at most 24 hours before the end"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "One series for each of up to 8 GPUs", body = SeriesSet)))]
+pub(crate) async fn of_lease(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(id): Path<String>,
+    Query(query): Query<SeriesQuery>,
+) -> Result<Response, Failure> {
+    let (lease, reading): (LeaseId, _) = (id.parse()?, read(&api, query.consistency.as_deref()).await?);
+    let (state, log) = (&reading.state, &*api.parts().committed);
+    if let Err(unknown) = caller.lease(state, &id) {
+        let ended = log.ended_lease(lease).await?;
+        ended.filter(|ended| caller.sees(&ended.tenant)).ok_or(unknown)?;
+    }
+    let (mut holdings, now_ms) = (holding::all(log, state, lease).await?, peer::cluster_ms(&api));
+    let start = holdings.iter().map(|held| held.from_ms).min().unwrap_or(now_ms);
+    let end = holdings.iter().map(|held| held.until_ms.unwrap_or(now_ms)).max();
+    let period = bounded(start.max(query.since_ms.unwrap_or(0))..end.unwrap_or(start));
+    holdings.retain(|held| held.until_ms.is_none_or(|until| until > period.start));
+    let mut subjects = subjects(holdings);
+    let total = u32::try_from(subjects.len()).unwrap_or(u32::MAX);
+    subjects.truncate(SERIES_MAX);
+    let mut set = chart(&api, state, &subjects, period, Some(lease)).await?;
+    set.series.sort_by(|left, right| left.label.cmp(&right.label));
+    Ok(reading.answer(&SeriesSet { total, ..set }))
+}
+
+fn bounded(period: Range<u64>) -> Range<u64> {
+    period.start.max(period.end.saturating_sub(PERIOD_MS_MAX))..period.end
+}
+
+/// One for each GPU. The placements take turns, so that the first few show both sides of a failover.
+fn subjects(mut holdings: Vec<Holding>) -> Vec<Subject> {
+    holdings.sort_by_key(|held| (held.position, Reverse(held.epoch)));
+    let (mut subjects, mut places) = (Vec::new(), BTreeMap::new());
+    for Holding {
+        gpu,
+        node,
+        from_ms,
+        until_ms,
+        ..
+    } in holdings
+    {
+        let place = *places.entry(gpu).or_insert_with(|| {
+            let periods = Vec::new();
+            subjects.push(Subject { gpu, node, periods });
+            subjects.len() - 1
+        });
+        subjects[place].periods.push(from_ms..until_ms.unwrap_or(u64::MAX));
+    }
+    subjects
+}
+
+async fn chart(
+    api: &Api,
+    state: &Machine,
+    subjects: &[Subject],
+    period: Range<u64>,
+    lease: Option<LeaseId>,
+) -> Result<SeriesSet, Failure> {
+    let gpus: Vec<DeviceId> = subjects.iter().map(|subject| subject.gpu).collect();
+    let rollups = api
+        .rollups
+        .find(&*api.parts().committed, &gpus, period.clone(), READ_WITHIN);
+    let (rollups, mut samples) = tokio::join!(rollups, samples(api, state, subjects, &period, lease));
+    let (mut rollups, grid) = (rollups?, Grid::covering(&period));
+    let series = subjects.iter().map(|subject| {
+        let is_shown = |(span, _): &Measured| {
+            let mut periods = subject.periods.iter();
+            periods.any(|period| period.start <= span.start && span.end <= period.end)
+        };
+        let mut measured = samples.remove(&subject.gpu).unwrap_or_default();
+        measured.retain(is_shown);
+        let sampled_from = measured.first().map_or(u64::MAX, |(span, _)| span.start);
+        let earlier = rollups
+            .by_gpu
+            .remove(&subject.gpu)
+            .into_iter()
+            .flatten()
+            .filter(is_shown);
+        measured.extend(earlier.map(|(span, figures)| (span.start..span.end.min(sampled_from), figures)));
+        GpuSeries {
+            gpu: subject.gpu,
+            label: label(state, subject),
+            utilisation_permille: grid.means(&measured, 0),
+            temperature_c: grid.means(&measured, 1),
+            power_mw: grid.means(&measured, 2),
+            memory_used_mib: grid.means(&measured, 3),
+        }
+    });
+    Ok(SeriesSet {
+        series: series.collect(),
+        step_ms: grid.step_ms,
+        times_ms: grid.times_ms(),
+        total: u32::try_from(subjects.len()).unwrap_or(u32::MAX),
+        partial: rollups.is_partial,
+    })
+}
+
+/// Asks the nodes for samples: for all of a short period, and for the end of a long one, which no rollup covers yet.
+async fn samples(
+    api: &Api,
+    state: &Machine,
+    subjects: &[Subject],
+    period: &Range<u64>,
+    lease: Option<LeaseId>,
+) -> BTreeMap<DeviceId, Vec<Measured>> {
+    let now_ms = peer::cluster_ms(api);
+    let from_ms = match period.end.saturating_sub(period.start) {
+        ..=SAMPLED_MS => period.start,
+        _ => period.end - 2 * ROLLUP_PERIOD_MS,
+    };
+    let mut by_node: BTreeMap<NodeId, Vec<DeviceId>> = BTreeMap::new();
+    for Subject { gpu, node, .. } in subjects {
+        let is_ready = state
+            .nodes
+            .get(node)
+            .is_some_and(|node| node.status == NodeStatus::Ready);
+        if is_ready && period.end + SAMPLED_MS > now_ms {
+            by_node.entry(*node).or_default().push(*gpu);
+        }
+    }
+    let ask = |(node, gpus)| async move {
+        (
+            node,
+            peer::samples(api, node, gpus, now_ms.saturating_sub(from_ms)).await,
+        )
+    };
+    let replies: BTreeMap<_, _> = join_all(by_node.into_iter().map(ask)).await.into_iter().collect();
+    let of_subject = |subject: &Subject| {
+        let reply = replies.get(&subject.node)?.as_ref()?;
+        let report = reply
+            .report
+            .as_ref()?
+            .gpus
+            .iter()
+            .find(|report| report.gpu == subject.gpu)?;
+        let is_open = subject.periods.iter().any(|period| period.end == u64::MAX);
+        // This replica may not know yet that the GPU has passed to another lease.
+        if is_open && lease.is_some_and(|lease| !report.leases.contains(&lease)) {
+            return None;
+        }
+        let measured = report.samples.iter().map(|(age_ms, figures)| {
+            let end = reply.at_ms.saturating_sub(*age_ms);
+            (end.saturating_sub(SAMPLE_PERIOD_MS)..end, *figures)
+        });
+        Some((subject.gpu, measured.collect()))
+    };
+    subjects.iter().filter_map(of_subject).collect()
+}
+
+fn label(state: &Machine, subject: &Subject) -> String {
+    let on_node = state.nodes.get(&subject.node).and_then(|node| {
+        let position = node.devices.iter().position(|gpu| *gpu == subject.gpu)?;
+        Some(format!("{} #{position}", node.spec.label))
+    });
+    on_node.unwrap_or_else(|| subject.gpu.to_string())
+}
