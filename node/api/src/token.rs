@@ -2,6 +2,8 @@
 //!
 //! The one rule: a secret exists in the answer that makes its token and nowhere else; the log holds its digest.
 
+mod own;
+
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -16,6 +18,7 @@ use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TokenId;
 use holdfast_proto::limits::{JOIN_TOKEN_MS_DEFAULT, JOIN_TOKEN_MS_MAX};
 use holdfast_proto::node::NodeRole;
+use holdfast_proto::setting::Setting;
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::state::{Access, Join, State as Machine};
@@ -28,6 +31,8 @@ use crate::problem::Failure;
 use crate::read::Reading;
 
 /// Creates a token. Its secret appears only in this response.
+///
+/// A tenant's token may create access tokens with no more rights than its own.
 #[utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = TokenOrder,
     responses((status = 201, description = "The token, with its secret", body = TokenMade)))]
 pub async fn create(
@@ -38,6 +43,7 @@ pub async fn create(
 ) -> Result<Response, Failure> {
     let parts = api.parts();
     match order {
+        TokenOrder::Join { .. } if caller.role != Role::Operator => Err(Failure::not_allowed(own::ROLES)),
         TokenOrder::Join { role, life_ms } => {
             let token = JoinToken::draw(role, parts.authority, parts.entropy.as_ref());
             let life = Span(life_ms.unwrap_or(uses.map_or(JOIN_TOKEN_MS_DEFAULT, |_| JOIN_TOKEN_MS_MAX)));
@@ -79,7 +85,11 @@ pub async fn create(
                 note,
                 expires,
             };
-            let done = issue(&api, &caller, request, Command::CreateAccessToken(access)).await?;
+            let command = match caller.role {
+                Role::Operator => Command::CreateAccessToken(access),
+                _ => own::create(&api, &caller, access, life_ms.map(Span))?,
+            };
+            let done = issue(&api, &caller, request, command).await?;
             let expires_ms = made(&done, token.id)?;
             let answer = TokenMade {
                 id: token.id,
@@ -119,20 +129,44 @@ pub fn join_line(state: &Machine, node: holdfast_proto::id::NodeId, token: &Join
     format!("holdfast join {address} --token {}", token.reveal())
 }
 
-/// Lists tokens, without their secrets.
+/// Lists tokens, without their secrets. A tenant sees those that its token or its person created.
 #[utoipa::path(get, path = "/v1/tokens", tag = "tokens",
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Tokens", body = TokenList)))]
+pub(crate) async fn list_managed(
+    State(api): State<Api>,
+    caller: Caller,
+    reading: Reading,
+) -> Result<Response, Failure> {
+    if caller.role == Role::Operator {
+        return list(State(api), reading).await;
+    }
+    let (state, now) = (&reading.state, api.parts().clock.wall_ms());
+    let all = state.access_tokens.values();
+    let managed = all.filter(|other| state.manages_token(caller.token, other.token.token));
+    let tokens = managed.map(|token| access(state, token, now)).collect();
+    Ok(reading.answer(&newest_first(tokens)))
+}
+
+/// Lists every token, for an operator.
 pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, Failure> {
     let now = api.parts().clock.wall_ms();
     let state = &reading.state;
-    let mut tokens: Vec<TokenView> = state.access_tokens.values().map(|token| access(token, now)).collect();
+    let mut tokens: Vec<TokenView> = state
+        .access_tokens
+        .values()
+        .map(|token| access(state, token, now))
+        .collect();
     tokens.extend(state.join_tokens.values().map(|token| join(state, token, now)));
-    tokens.sort_by_key(|token| (std::cmp::Reverse(token.created_ms), token.id));
-    Ok(reading.answer(&TokenList { tokens }))
+    Ok(reading.answer(&newest_first(tokens)))
 }
 
-/// Revokes a token.
+fn newest_first(mut tokens: Vec<TokenView>) -> TokenList {
+    tokens.sort_by_key(|token| (std::cmp::Reverse(token.created_ms), token.id));
+    TokenList { tokens }
+}
+
+/// Revokes a token. A tenant may revoke those that it can list.
 #[utoipa::path(delete, path = "/v1/tokens/{token}", tag = "tokens",
     params(("token" = String, Path, description = "Token ID (its public part)")),
     responses((status = 200, description = "Token revoked", body = Applied)))]
@@ -142,7 +176,13 @@ pub async fn revoke(
     Named(request): Named,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
-    let command = Command::RevokeToken { token: id.parse()? };
+    let token = id.parse()?;
+    let command = match caller.role {
+        Role::Operator => Command::RevokeToken { token },
+        _ => Command::Set {
+            setting: Box::new(Setting::RevokeOwn(token)),
+        },
+    };
     Ok(issue(&api, &caller, request, command).await?.applied())
 }
 
@@ -157,7 +197,7 @@ pub fn access_role_word(role: Role) -> &'static str {
     }
 }
 
-fn access(access: &Access, now: u64) -> TokenView {
+fn access(state: &Machine, access: &Access, now: u64) -> TokenView {
     let token = &access.token;
     TokenView {
         id: token.token,
@@ -171,6 +211,8 @@ fn access(access: &Access, now: u64) -> TokenView {
         state: standing(access.revoked, false, token.expires.map(|at| at.0), now),
         used_by: None,
         uses_left: None,
+        person: state.person_of(token.token).map(str::to_owned),
+        parent: state.parent_of(token.token),
     }
 }
 
@@ -190,6 +232,8 @@ fn join(state: &Machine, join: &Join, now: u64) -> TokenView {
         state: standing(join.revoked, used, Some(join.token.expires.0), now),
         used_by: join.used_by,
         uses_left,
+        person: None,
+        parent: None,
     }
 }
 

@@ -23,9 +23,10 @@ use super::render;
 pub enum TokenCommand {
     /// Create a join token (default), or an access token with --role operator, tenant, subscriber, read-only or metrics.
     ///
-    /// Prints only the token, or for a join token the join command, on standard output.
+    /// Prints only the token, or for a join token the join command, on standard output. A tenant can create tenant, read-only
+    /// and subscriber tokens for itself.
     Create(CreateArgs),
-    /// List tokens.
+    /// List tokens; for a tenant, those that its token or its person created.
     List,
     /// Revoke a token.
     Revoke {
@@ -40,7 +41,7 @@ pub struct CreateArgs {
     /// Role: replica, worker or witness for a join token; operator, tenant, subscriber, read-only or metrics for an access token.
     #[arg(long, value_enum, default_value = "replica")]
     pub role: RoleWord,
-    /// Tenant to scope the token to.
+    /// Tenant to scope the token to [default: a tenant's own].
     #[arg(long)]
     pub tenant: Option<Name>,
     /// Project for leases created with the token.
@@ -49,7 +50,7 @@ pub struct CreateArgs {
     /// Description (access tokens only).
     #[arg(long, short = 'm', default_value = "")]
     pub note: String,
-    /// Lifetime, such as 30m [default: 15m for join tokens, 24h with --uses, unlimited for access tokens].
+    /// Lifetime, such as 30m [default: 15m for join tokens, 24h with --uses, the longest allowed for access tokens].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub life: Option<Span>,
     /// Number of machines that a join token admits; allows a lifetime of up to 90d [default: 1].
@@ -90,9 +91,6 @@ impl CreateArgs {
             _ => None,
         };
         if let Some(role) = access(self.role) {
-            if role == Role::Tenant && self.tenant.is_none() {
-                return Err(CliError::Usage("a tenant token requires --tenant".to_owned()));
-            }
             if self.uses.is_some() {
                 return Err(CliError::Usage("--uses applies only to join tokens".to_owned()));
             }
@@ -126,7 +124,14 @@ impl CreateArgs {
 async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let (uses, order) = (args.uses, args.order()?);
     let request = TokenRequest { order, uses };
-    let made: TokenMade = client.command(Method::POST, "/v1/tokens", &request).await?.body;
+    let made: TokenMade = match client.command(Method::POST, "/v1/tokens", &request).await {
+        // Only the node knows whether the caller is a tenant, whose tokens need no --tenant.
+        Err(ClientError::Refused { problem }) if matches!(&problem.rejection, Some(Rejection::OutOfRange { field, given, .. }) if field == "tenant" && given == "absent") =>
+        {
+            return Err(CliError::Usage("a tenant token requires --tenant".to_owned()));
+        }
+        made => made?.body,
+    };
     console.show(&made, |_, made| made.join_line.as_ref().unwrap_or(&made.token).clone())?;
     let until = made.expires_ms.map_or("until revoked".to_owned(), |at| {
         format!("until {}", render::when(at, &console.zone))
@@ -149,8 +154,13 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
         TokenCommand::List => {
             let list: TokenList = client.get("/v1/tokens").await?.body;
             console.show(&list, |console, list| {
+                let has_owners = (list.tokens.iter()).any(|token| token.person.is_some() || token.parent.is_some());
+                let mut head = vec!["token", "kind", "role", "tenant", "state", "expires", "note"];
+                if has_owners {
+                    head.extend(["person", "parent"]);
+                }
                 let rows = list.tokens.iter().map(|token| {
-                    vec![
+                    let mut row = vec![
                         token.id.to_string(),
                         token.kind.clone(),
                         token.role.clone(),
@@ -164,13 +174,14 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                             .map(|at| render::when(at, &console.zone))
                             .unwrap_or_default(),
                         token.note.clone(),
-                    ]
+                    ];
+                    if has_owners {
+                        row.push(token.person.clone().unwrap_or_default());
+                        row.push(token.parent.map(|parent| parent.to_string()).unwrap_or_default());
+                    }
+                    row
                 });
-                render::table(
-                    console.width,
-                    &["token", "kind", "role", "tenant", "state", "expires", "note"],
-                    rows,
-                )
+                render::table(console.width, &head, rows)
             })
         }
         TokenCommand::Revoke { token } => {

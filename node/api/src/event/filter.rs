@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
+use holdfast_proto::id::{Cursor, LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::subscription::EventFilter;
 use holdfast_proto::topic::Topic;
 use holdfast_proto::version;
@@ -20,6 +20,10 @@ const OWN_LEASES_MAX: usize = 65_536;
 
 /// Tags of acknowledgements and of deliveries that are tried again: what comes of telling events makes no reader's day longer.
 const BOOKKEEPING: [u16; 2] = [56, 59];
+
+/// Tags of the events that a cluster writes all day: rollups and state hashes.
+const ROLLUP: u16 = 36;
+const STATE_HASH: u16 = 37;
 
 /// A tag that no event has.
 const NO_TAG: u16 = u16::MAX;
@@ -96,7 +100,7 @@ impl Filter {
     }
 
     /// The same for a reader that decodes events up to a cluster version.
-    pub(super) fn for_reader(mut self, version: Option<u32>) -> Self {
+    pub(crate) fn for_reader(mut self, version: Option<u32>) -> Self {
         self.reader_version = self.reader_version.max(version.unwrap_or(0));
         self.with_tags()
     }
@@ -194,16 +198,46 @@ impl Filter {
         }
     }
 
-    fn remember(&mut self, event: &Event) {
-        let looked_for = if self.caller.sees_all() {
-            &self.tenant
-        } else {
-            &self.caller.tenant
+    /// Whether this is the tag of telemetry or bookkeeping that was not asked for.
+    pub(crate) fn omits_as_routine(&self, tag: u16) -> bool {
+        let is_routine = match tag {
+            ROLLUP => !self.topics.contains(&Topic::Telemetry),
+            _ => tag == STATE_HASH || BOOKKEEPING.contains(&tag),
         };
-        if let Event::LeaseRequested(requested) = event
-            && looked_for.as_ref() == Some(&requested.tenant)
-        {
-            self.passed.insert(requested.lease);
+        is_routine && !self.types.contains(&tag)
+    }
+
+    /// No event up to this position passes.
+    pub(crate) fn earliest(&self) -> Cursor {
+        self.lease.map_or_else(Cursor::default, |lease| Cursor {
+            index: lease.index.saturating_sub(1),
+            sub: u32::MAX,
+        })
+    }
+
+    /// The only tenant whose events pass, if there is one.
+    pub(crate) fn looked_for(&self) -> Option<&TenantId> {
+        match self.caller.sees_all() {
+            true => self.tenant.as_ref(),
+            false => self.caller.tenant.as_ref(),
+        }
+    }
+
+    /// Whether a lease's tenant decides if its events pass.
+    pub(crate) fn depends_on_tenant_of(&self, lease: LeaseId) -> bool {
+        self.looked_for().is_some() && self.lease.is_none_or(|wanted| wanted == lease)
+    }
+
+    fn remember(&mut self, event: &Event) {
+        if let Event::LeaseRequested(requested) = event {
+            self.learn(requested.lease, &requested.tenant);
+        }
+    }
+
+    /// Notes the tenant of a lease, which the state may have forgotten.
+    pub(crate) fn learn(&mut self, lease: LeaseId, tenant: &TenantId) {
+        if self.looked_for() == Some(tenant) {
+            self.passed.insert(lease);
             if self.passed.len() > OWN_LEASES_MAX {
                 self.passed.pop_first();
             }

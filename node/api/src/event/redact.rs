@@ -4,6 +4,7 @@
 //! they are bound to the tenant, and so does every webhook.
 
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::Digest;
 use holdfast_proto::tenant::Role;
 
 use crate::auth::Caller;
@@ -31,4 +32,26 @@ pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<
         event: Event::LeaseRequested(requested),
         ..record.clone()
     })
+}
+
+/// Like [`redacted`], and also blanks digests, salts and ciphertexts, which only a copy of the state needs.
+pub(crate) fn without_secrets(record: &EventRecord, reader: Option<&Caller>) -> EventRecord {
+    let mut record = redacted(record, reader).unwrap_or_else(|| record.clone());
+    let blank = Digest::default();
+    match &mut record.event {
+        Event::JoinTokenCreated(token) => token.secret = blank,
+        Event::AccessTokenCreated(token) => token.secret = blank,
+        Event::WebhookCreated(hook) | Event::WebhookRotated(hook) => (hook.salt, hook.secret) = (blank, blank),
+        Event::FieldsSet(set) => {
+            for retired in set.fields.retired_secrets.iter_mut().flatten() {
+                (retired.salt, retired.secret) = (blank, blank);
+            }
+            // Empty data means that the secret was removed.
+            if let Some(sealed) = set.fields.secret.as_mut().filter(|sealed| !sealed.data.is_empty()) {
+                (sealed.key, sealed.data) = (String::new(), REDACTED.to_owned());
+            }
+        }
+        _ => {}
+    }
+    record
 }

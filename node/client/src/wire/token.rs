@@ -28,7 +28,7 @@ pub enum TokenOrder {
         /// `operator`, `tenant`, `subscriber`, `read-only` or `metrics`.
         #[schema(value_type = String)]
         role: Role,
-        /// The tenant that it is bound to.
+        /// The tenant that it is bound to. A tenant's token passes on its own.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Option<String>)]
         tenant: Option<Name>,
@@ -39,7 +39,7 @@ pub enum TokenOrder {
         /// What it is for, for people.
         #[serde(default)]
         note: String,
-        /// Life; it works until it is revoked when absent.
+        /// Lifetime. By default unlimited, or the longest allowed if a tenant creates the token.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         life_ms: Option<u64>,
     },
@@ -119,6 +119,13 @@ pub struct TokenView {
     /// How many more nodes a join token created with `uses` admits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses_left: Option<u32>,
+    /// The person who signed in for it, or created it while signed in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub person: Option<String>,
+    /// The tenant's token that created it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub parent: Option<TokenId>,
 }
 
 /// A list of tokens.

@@ -1,0 +1,65 @@
+//! Completes the tokens that tenants create. The state machine enforces the same rules; these checks say which one was broken.
+
+use holdfast_proto::command::Command;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::{PERSONAL_TOKEN_LIFE_MAX, Setting};
+use holdfast_proto::tenant::{AccessToken, Role};
+use holdfast_proto::time::{Span, Timestamp};
+
+use crate::auth::Caller;
+use crate::order::tenant_of;
+use crate::problem::Failure;
+use crate::{Api, peer};
+
+pub(super) const ROLES: &str =
+    "permission denied: a tenant can create only access tokens with the role tenant, read-only or subscriber";
+
+/// Taken off the longest life, because the leader checks it by its own clock.
+const CLOCK_MARGIN_MS: u64 = 60_000;
+
+/// Fills in the caller's tenant, project and longest life where the request left them out.
+pub(super) fn create(
+    api: &Api,
+    caller: &Caller,
+    mut token: AccessToken,
+    life: Option<Span>,
+) -> Result<Command, Failure> {
+    let state = api.parts().committed.state();
+    if !matches!(token.role, Role::Tenant | Role::ReadOnly | Role::Subscriber) {
+        return Err(Failure::not_allowed(ROLES));
+    }
+    if let Some(parent) = state.parent_of(caller.token) {
+        return Err(Failure::not_allowed(format!(
+            "permission denied: this token was created by {parent} and cannot create others; sign in, or use a token from an operator"
+        )));
+    }
+    token.tenant = Some(tenant_of(caller, token.tenant)?);
+    token.project = token.project.or_else(|| caller.project.clone());
+    if let Some(own) = caller.project.as_ref().filter(|_| token.project != caller.project) {
+        return Err(Failure::not_allowed(format!(
+            "permission denied: this token belongs to project {own} and cannot create tokens for another"
+        )));
+    }
+    if state.person_of(caller.token).is_some() {
+        if life.is_some_and(|life| life > PERSONAL_TOKEN_LIFE_MAX) {
+            return Err(too_long(life, format!("at most {PERSONAL_TOKEN_LIFE_MAX}")));
+        }
+        let now = Timestamp(peer::cluster_ms(api).saturating_sub(CLOCK_MARGIN_MS));
+        let latest = now.plus(PERSONAL_TOKEN_LIFE_MAX);
+        token.expires = Some(token.expires.map_or(latest, |expires| expires.min(latest)));
+    } else if let Some(latest) = state.access_tokens.get(&caller.token).and_then(|own| own.token.expires)
+        && *token.expires.get_or_insert(latest) > latest
+    {
+        return Err(too_long(
+            life,
+            format!("over by {latest}, when the creating token expires"),
+        ));
+    }
+    let setting = Box::new(Setting::OwnToken(token));
+    Ok(Command::Set { setting })
+}
+
+fn too_long(life: Option<Span>, allowed: String) -> Failure {
+    let (field, given) = ("life".to_owned(), life.map(|life| life.to_string()).unwrap_or_default());
+    Failure::refused(Rejection::OutOfRange { field, given, allowed }, None)
+}
