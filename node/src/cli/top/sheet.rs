@@ -1,0 +1,180 @@
+//! The three tables of `top`, as text with sort keys.
+
+use std::collections::BTreeMap;
+
+use holdfast_client::history::plan_word;
+use holdfast_client::wire::node::GpuView;
+use holdfast_proto::device::Grade;
+use holdfast_proto::id::{DeviceId, LeaseId};
+use holdfast_proto::node::NodeStatus;
+
+use super::snapshot::{Snapshot, gib, mean, percent};
+use crate::cli::{amount, render};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tab {
+    Gpus,
+    Leases,
+    Queue,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Cell {
+    /// Sorts before `text` does; largest first, and cells without a number last.
+    pub(super) key: std::cmp::Reverse<Option<i64>>,
+    /// Free of control characters.
+    pub(super) text: String,
+    pub(super) is_fault: bool,
+}
+
+fn text(value: impl ToString) -> Cell {
+    Cell {
+        key: std::cmp::Reverse(None),
+        text: render::cell(&value.to_string()),
+        is_fault: false,
+    }
+}
+
+fn number(value: Option<impl TryInto<i64>>, format: impl FnOnce(i64) -> String) -> Cell {
+    let value = value.and_then(|value| value.try_into().ok());
+    Cell {
+        key: std::cmp::Reverse(value),
+        ..text(value.map(format).unwrap_or_default())
+    }
+}
+
+fn count(value: impl TryInto<i64>) -> Cell {
+    number(Some(value), |value| value.to_string())
+}
+
+/// Sorts before the cells that are not faults.
+fn status(word: String, is_fault: bool) -> Cell {
+    Cell {
+        is_fault,
+        ..number(Some(is_fault), |_| word)
+    }
+}
+
+fn lease(id: LeaseId) -> Cell {
+    number(Some(id.index), |_| id.to_string())
+}
+
+impl Tab {
+    pub(super) const ALL: [Self; 3] = [Self::Gpus, Self::Leases, Self::Queue];
+
+    pub(super) fn title(self) -> &'static str {
+        ["GPUs", "Leases", "Queue"][self as usize]
+    }
+
+    pub(super) fn columns(self) -> &'static [&'static str] {
+        match self {
+            Self::Gpus => &[
+                "zone", "node", "#", "model", "util", "temp", "power", "GiB", "health", "lease",
+            ],
+            Self::Leases => &[
+                "lease", "name", "tenant", "status", "GPUs", "util", "age", "cost", "nodes",
+            ],
+            Self::Queue => &["place", "lease", "tenant", "GPUs", "model", "plan", "waited", "reason"],
+        }
+    }
+
+    /// GPUs by zone and node, leases newest first, and the queue in its order.
+    pub(super) fn rows(self, snapshot: &Snapshot) -> Vec<Vec<Cell>> {
+        match self {
+            Self::Gpus => gpus(snapshot),
+            Self::Leases => leases(snapshot),
+            Self::Queue => queue(snapshot),
+        }
+    }
+}
+
+fn gpus(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
+    let readings: BTreeMap<_, _> = snapshot.readings.iter().map(|one| (one.gpu, one)).collect();
+    let nodes: BTreeMap<_, _> = snapshot.nodes.iter().map(|node| (node.id, node)).collect();
+    let mut gpus: Vec<&GpuView> = snapshot.gpus.iter().collect();
+    gpus.sort_by_key(|gpu| (&gpu.zone, &gpu.label, gpu.id));
+    let by_node = gpus.chunk_by(|one, next| one.node == next.node);
+    let row = |(position, gpu): (usize, &&GpuView)| {
+        let reading = readings.get(&gpu.id);
+        let health = match nodes.get(&gpu.node) {
+            Some(node) if node.status != NodeStatus::Ready => status(render::word(&node.status), true),
+            Some(node) if node.cordoned.is_some() && gpu.grade == Grade::Healthy => status("cordoned".to_owned(), true),
+            _ => status(render::word(&gpu.grade), gpu.grade != Grade::Healthy),
+        };
+        let memory = |mib| format!("{}/{}", gib(mib), gib(gpu.memory_mib.into()));
+        vec![
+            text(&gpu.zone),
+            text(&gpu.label),
+            count(position),
+            text(&gpu.model),
+            number(reading.and_then(|one| one.utilisation_permille), percent),
+            number(reading.and_then(|one| one.temperature_c), |celsius| {
+                format!("{celsius}°C")
+            }),
+            number(reading.and_then(|one| one.power_mw), |mw| format!("{} W", mw / 1_000)),
+            number(reading.and_then(|one| one.memory_used_mib), memory),
+            health,
+            holder(gpu),
+        ]
+    };
+    by_node.flat_map(|gpus| gpus.iter().enumerate()).map(row).collect()
+}
+
+fn holder(gpu: &GpuView) -> Cell {
+    match gpu.lease.or_else(|| gpu.parts.iter().find_map(|part| part.lease)) {
+        Some(id) if gpu.parts.len() > 1 => number(Some(id.index), |_| format!("{id} +{}", gpu.parts.len() - 1)),
+        Some(id) => lease(id),
+        None if gpu.leased => number(Some(0), |_| "(leased)".to_owned()),
+        None => text(""),
+    }
+}
+
+fn since(snapshot: &Snapshot, at_ms: u64) -> Cell {
+    let ms = snapshot.cluster.time_ms.saturating_sub(at_ms);
+    number(Some(ms), |_| render::length(ms))
+}
+
+fn leases(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
+    let readings = snapshot.readings.iter();
+    let busy: BTreeMap<DeviceId, i64> = readings
+        .filter_map(|one| Some((one.gpu, one.utilisation_permille?)))
+        .collect();
+    let rows = snapshot.leases.iter().map(|one| {
+        let gpus = one.members.iter().flat_map(|member| &member.devices);
+        let nodes: Vec<&str> = one.members.iter().map(|member| member.label.as_str()).collect();
+        let cost = format!("{} {}", amount::rounded(one.so_far_micros, &one.currency), one.currency);
+        vec![
+            lease(one.id),
+            text(one.label.as_ref().map_or("", |name| name.as_str())),
+            text(&one.tenant),
+            status(one.status.clone(), matches!(&*one.status, "frozen" | "migrating")),
+            count(one.devices),
+            number(mean(gpus.filter_map(|gpu| busy.get(gpu).copied())), percent),
+            since(snapshot, one.requested_ms),
+            number(Some(one.so_far_micros), |_| cost),
+            text(nodes.join(",")),
+        ]
+    });
+    rows.collect()
+}
+
+fn queue(snapshot: &Snapshot) -> Vec<Vec<Cell>> {
+    let rows = snapshot.queue.iter().map(|one| {
+        let models: Vec<&str> = one.models.iter().map(|model| model.as_str()).collect();
+        vec![
+            number(Some(-i64::from(one.place)), |_| one.place.to_string()),
+            lease(one.lease),
+            text(&one.tenant),
+            count(one.devices),
+            text(if models.is_empty() {
+                "any".to_owned()
+            } else {
+                models.join(",")
+            }),
+            text(plan_word(one.plan)),
+            since(snapshot, one.requested_ms),
+            text(one.waits_because.as_deref().unwrap_or_default()),
+        ]
+    });
+    rows.collect()
+}
