@@ -25,6 +25,10 @@ EXAMPLES = int(os.environ.get("EXAMPLES", "5"))
 EXCLUDED = [
     # These contact an address, or store one.
     "POST /v1/join",
+    "GET /v1/sign-in/oidc",
+    "GET /v1/sign-in/oidc/callback",
+    "POST /v1/sign-in/device",
+    "POST /v1/sign-in/device/token",
     "POST /v1/webhooks",
     "POST /v1/webhooks/{webhook}/test",
     "POST /v1/webhooks/{webhook}/retry",

@@ -12,6 +12,7 @@ pub mod bill;
 mod checkpoint;
 pub mod cluster;
 pub mod console;
+mod context;
 mod copy;
 pub mod daemon;
 pub mod doctor;
@@ -30,6 +31,7 @@ pub mod join;
 pub mod lease;
 mod leases;
 pub mod log;
+mod login;
 pub mod node;
 mod page;
 pub mod plan;
@@ -99,6 +101,7 @@ Environment:
   HOLDFAST_ADDRESS  node addresses (comma-separated host:port)
   HOLDFAST_TOKEN    access token
   HOLDFAST_CA       cluster CA certificate, as a path or PEM
+  HOLDFAST_CONTEXT  context to use instead of the current one
   HOLDFAST_CONFIG   directory of credentials.toml (default: ~/.config/holdfast)";
 
 /// Heading of the options that every command has.
@@ -107,6 +110,7 @@ const GLOBAL: &str = "Global options";
 /// Pool GPU machines into a cluster, run workloads on leased GPUs, and bill for usage.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", version, after_help = EXIT_CODES, max_term_width = 120, disable_help_subcommand = true)]
+#[command(arg = context::flag().help_heading(GLOBAL))]
 pub struct Cli {
     /// Print results and errors as JSON.
     #[arg(long, global = true, help_heading = GLOBAL)]
@@ -140,6 +144,15 @@ pub enum Command {
     ///
     /// Also checks the clock. Needs no cluster.
     Doctor(doctor::DoctorArgs),
+    /// Sign in to a cluster with an invitation or single sign-on.
+    ///
+    /// Saves the credentials in the current context, or in the one that --context names, which then becomes current.
+    Login(login::LoginArgs),
+    /// Remove the context's token, and revoke it if it came from single sign-on.
+    Logout(login::LogoutArgs),
+    /// List, switch and remove the saved credentials of clusters.
+    #[command(subcommand)]
+    Context(context::ContextCommand),
     /// Manage join tokens and access tokens.
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -353,8 +366,21 @@ pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<
         let wrong = "--stale and --at apply only to commands that read cluster state";
         return console.fail(&CliError::Usage(wrong.to_owned()));
     }
-    let checked = amount::check_currencies(&command, &matches, console);
-    match checked.and_then(|()| perform(cli.command, daemon, console)) {
+    let named = matches.get_one::<String>("context").map(String::as_str);
+    let result = match cli.command {
+        Command::Login(args) => login::login(&args, named, console).map(|()| code::DONE),
+        Command::Init(_) | Command::Join(_) | Command::Serve(_) | Command::Demo(_) if named.is_some() => Err(
+            CliError::Usage("--context does not apply to commands that run a node".to_owned()),
+        ),
+        Command::Bench(_) | Command::Chaos(_) if named.is_some() => Err(CliError::Usage(
+            "set HOLDFAST_CONTEXT instead of --context for this command".to_owned(),
+        )),
+        other => context::within(named, console, |console| {
+            amount::check_currencies(&command, &matches, console)?;
+            perform(other, daemon, console)
+        }),
+    };
+    match result {
         Ok(code) => code,
         Err(CliError::Help(text)) => console.print(&text).map_or(code::IO, |()| code::DONE),
         Err(error) => console.fail(&error),
@@ -411,6 +437,8 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Cluster(ClusterCommand::Recover(args)) => done(backup::recover(args, daemon, console)),
         Command::Cluster(ClusterCommand::BackupVerify { file }) => done(backup::verify(&file, console)),
         Command::Checkpoint(CheckpointCommand::Commit(args)) => done(checkpoint::commit(&args, console)),
+        Command::Logout(args) => done(login::logout(&args, console)),
+        Command::Context(command) => done(context::context(command, console)),
         Command::Doctor(args) => doctor::doctor(args, console),
         Command::Replay(args) => done(replay::replay(args, console)),
         Command::Tco(args) => done(tco::tco(&args, console)),

@@ -28,6 +28,7 @@ pub mod gpu;
 pub mod gzip;
 pub mod health;
 mod image;
+mod invitation;
 pub mod join;
 pub mod lane;
 pub mod lease;
@@ -52,6 +53,9 @@ pub mod route;
 pub mod schema;
 mod secret;
 pub mod server;
+mod session;
+#[doc(hidden)]
+pub mod sign_in;
 pub mod source;
 pub mod state;
 pub mod subscription;
@@ -203,6 +207,7 @@ pub struct Api {
     checkpoints: Option<Arc<dyn Checkpoints>>,
     jobs: Option<Arc<dyn Jobs>>,
     backups: Arc<backup::Backups>,
+    oidc: Option<Arc<sign_in::Provider>>,
     /// Set on the clone that serves a request for one output stream.
     log_stream: Option<(Stream, Arc<dyn Logs>)>,
 }
@@ -227,6 +232,7 @@ impl Api {
             checkpoints: None,
             jobs: None,
             backups: Arc::default(),
+            oidc: None,
             log_stream: None,
             parts: Arc::new(parts),
         }
@@ -265,6 +271,14 @@ impl Api {
     #[must_use]
     pub fn with_backups(self, backups: Arc<backup::Backups>) -> Self {
         Self { backups, ..self }
+    }
+
+    /// Offers single sign-on, if it is configured.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_oidc(self, config: &sign_in::Config) -> Self {
+        let oidc = sign_in::Provider::new(config, self.parts.clock.clone()).map(Arc::new);
+        Self { oidc, ..self }
     }
 
     fn jobs(&self) -> Result<&Arc<dyn Jobs>, JobError> {

@@ -30,7 +30,7 @@ use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
-use crate::{account, connect, files, image, list, pricing, secret, upload};
+use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, upload};
 
 /// One endpoint.
 pub struct Route {
@@ -61,7 +61,22 @@ pub fn table() -> Vec<Route> {
         .chain(report_routes())
         .chain(account_routes())
         .chain(pricing_routes())
+        .chain(sign_in_routes())
         .collect()
+}
+
+#[rustfmt::skip]
+fn sign_in_routes() -> Vec<Route> {
+    vec![
+        route::<session::__path_show, _, _>(Needs::AnyToken, session::show),
+        route::<session::__path_create, _, _>(Needs::AnyToken, session::create),
+        route::<session::__path_remove, _, _>(Needs::Nothing, session::remove),
+        route::<sign_in::__path_methods, _, _>(Needs::Nothing, sign_in::methods),
+        route::<sign_in::__path_start, _, _>(Needs::Nothing, sign_in::start),
+        route::<sign_in::__path_callback, _, _>(Needs::Nothing, sign_in::callback),
+        route::<sign_in::__path_start_device, _, _>(Needs::Nothing, sign_in::start_device),
+        route::<sign_in::__path_poll_device, _, _>(Needs::Nothing, sign_in::poll_device),
+    ]
 }
 
 /// Invoices, usage and availability.

@@ -11,6 +11,7 @@ mod requests;
 mod revocation;
 mod rights;
 mod schema;
+mod session;
 mod stream;
 mod subscription;
 mod webhook;

@@ -63,6 +63,7 @@ pub async fn create(
                 token: token.reveal(),
                 expires_ms,
                 join_line,
+                invitation: None,
             };
             Ok(done.answer(StatusCode::CREATED, &answer))
         }
@@ -96,6 +97,7 @@ pub async fn create(
                 token: token.reveal().expose().clone(),
                 expires_ms,
                 join_line: None,
+                invitation: Some(crate::invitation::line(&api, Some(&token))),
             };
             Ok(done.answer(StatusCode::CREATED, &answer))
         }

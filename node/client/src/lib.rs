@@ -11,6 +11,7 @@ pub mod credentials;
 mod error;
 pub mod event;
 pub mod history;
+pub mod invitation;
 pub mod lane;
 pub mod stream;
 pub mod wire;

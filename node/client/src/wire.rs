@@ -23,6 +23,7 @@ pub mod problem;
 pub mod queue;
 pub mod report;
 pub mod reservation;
+pub mod session;
 pub mod state;
 pub mod subscription;
 pub mod token;

@@ -66,6 +66,7 @@ pub(super) fn start(
     let built = build(config, beginning, shared, storage, devices)?
         .with_checkpoints(Arc::new(checkpoints))
         .with_jobs(jobs)
+        .with_oidc(&config.oidc)
         .with_tenant_limits(config.tenant_limits)
         .with_backups(storage.backups.clone());
     router.open_door(Arc::new(LaneService::new(&built)));

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use holdfast_base::env::{Clock, Entropy, OsClock, OsEntropy};
+use holdfast_client::credentials::context::{Contexts, DEFAULT};
 use holdfast_client::credentials::{Credentials, Overrides};
 use holdfast_client::event::lane::EventLane;
 use holdfast_client::{Client, View};
@@ -211,7 +212,7 @@ impl Console<'_> {
     /// # Errors
     /// When they do not name a cluster.
     pub fn credentials(&self) -> Result<Credentials, CliError> {
-        Ok(Credentials::find(&self.credentials_path()?, &self.overrides())?)
+        Ok(Credentials::find(&Credentials::path(self.env)?, &self.overrides())?)
     }
 
     /// Writes the nodes that answers have named into the credentials, so that the next command outlives the loss of the first node.
@@ -219,7 +220,7 @@ impl Console<'_> {
     pub fn keep_addresses(&self, client: &Client) {
         let overrides = self.overrides();
         let overridden = overrides.address.is_some() || overrides.authority.is_some();
-        let Ok(path) = self.credentials_path() else { return };
+        let Ok(path) = Credentials::path(self.env) else { return };
         let Ok(Some(mut credentials)) = Credentials::read(&path) else {
             return;
         };
@@ -230,12 +231,12 @@ impl Console<'_> {
         }
     }
 
-    /// Where the credentials are.
+    /// Where a node saves its credentials: the context `default`, whichever is selected.
     ///
     /// # Errors
     /// When no variable says where a user's configuration is.
     pub fn credentials_path(&self) -> Result<PathBuf, CliError> {
-        Ok(Credentials::path(self.env)?)
+        Ok(Contexts::locate(self.env)?.path(DEFAULT))
     }
 
     fn overrides(&self) -> Overrides {

@@ -7,11 +7,9 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 use super::error::CliError;
 
-const GROUPS: [(&str, &str); 10] = [
-    (
-        "Run jobs",
-        "run lease leases show logs why renew resize release console",
-    ),
+const GROUPS: [(&str, &str); 11] = [
+    ("Sign in", "login logout context console"),
+    ("Run jobs", "run lease leases show logs why renew resize release"),
     ("Work with a job", "exec cp port-forward secret image"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (

@@ -176,6 +176,9 @@ pub(super) fn save_credentials(serving: &Serving, console: &mut Console<'_>) -> 
         cluster: serving.cluster,
     };
     credentials.write(&path)?;
+    if !Credentials::path(console.env).is_ok_and(|selected| selected == path) {
+        console.tell("another context is selected; run `holdfast context use default` to use this cluster");
+    }
     Ok(credentials)
 }
 

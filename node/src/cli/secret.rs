@@ -72,7 +72,7 @@ impl Owner {
 }
 
 /// Reads one line without echo from a terminal, or everything from a pipe, less its last line end.
-fn read_value(name: &str, console: &mut Console<'_>) -> Result<String, CliError> {
+pub(super) fn read_value(name: &str, console: &mut Console<'_>) -> Result<String, CliError> {
     let (mut bytes, limit) = (Vec::new(), 2 * SECRET_BYTES_MAX as u64 + 8);
     let read = match termios::tcgetattr(io::stdin()).ok().filter(|_| console.is_terminal) {
         Some(before) => {

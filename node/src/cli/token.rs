@@ -141,6 +141,10 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
         (_, None | Some(1)) => format!("# admits one machine, valid {until}; {JOIN_HINT}"),
         (_, Some(uses)) => format!("# admits {uses} machines, valid {until}; {JOIN_HINT}"),
     });
+    if let Some(invitation) = &made.invitation {
+        console.tell("# to sign in with it, run `holdfast login` and paste this invitation:");
+        console.tell(&format!("# {invitation}"));
+    }
     Ok(())
 }
 

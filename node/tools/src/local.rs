@@ -305,6 +305,7 @@ impl LocalCluster {
         command
             .args(arguments)
             .env("HOLDFAST_CONFIG", self.config())
+            .env_remove("HOLDFAST_CONTEXT")
             .stdin(Stdio::null());
         if let Some(addresses) = self.addresses() {
             command.env("HOLDFAST_ADDRESS", addresses);

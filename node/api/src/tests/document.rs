@@ -276,6 +276,9 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     // It runs no workloads and has no key for secrets; the containers suite covers these.
                     | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
                     | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
+                    // It has no identity provider.
+                    | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
+                    | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")
             );
             assert_eq!(
                 status.is_success(),

@@ -81,6 +81,9 @@ pub struct TokenMade {
     /// What to type on the machine that joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join_line: Option<String>,
+    /// For an access token: the line to pass to `holdfast login`. It contains the token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<String>,
 }
 
 impl fmt::Debug for TokenMade {
