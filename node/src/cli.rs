@@ -7,6 +7,7 @@
 mod account;
 pub mod amount;
 pub mod attach;
+mod audit;
 pub mod backup;
 pub mod bill;
 mod checkpoint;
@@ -56,6 +57,7 @@ mod tariff;
 mod tco;
 pub mod tenant;
 pub mod token;
+mod top;
 mod upload;
 mod web;
 pub mod webhook;
@@ -187,6 +189,10 @@ pub enum Command {
     Nodes,
     /// List GPUs and other devices.
     Gpus,
+    /// Watch GPUs, leases and the queue live.
+    ///
+    /// Needs no leader. With --json, or if the output is not a terminal, prints one snapshot.
+    Top,
     /// Mark a node as unschedulable.
     Cordon(node::CordonArgs),
     /// Mark a node as schedulable and cancel any drain.
@@ -257,6 +263,10 @@ pub enum Command {
     Why(why::WhyArgs),
     /// List or follow cluster events.
     Events(event::EventsArgs),
+    /// List requests and sign-ins with their actor, newest first.
+    ///
+    /// Requires an operator token.
+    Audit(audit::AuditArgs),
     /// Stream events through a durable subscription.
     ///
     /// The cluster stores the acknowledged position, so a subscriber resumes where it left off.
@@ -417,6 +427,7 @@ fn reads(command: &Command) -> bool {
         | Command::Logs(_)
         | Command::Why(_)
         | Command::Events(_)
+        | Command::Audit(_)
         | Command::Subscriptions
         | Command::Invoice(_)
         | Command::Invoices(_)
@@ -474,6 +485,8 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Lease(args) => return lease::lease(args, client, console).await,
         Command::Run(args) => return run::run(*args, client, console).await,
         Command::Exec(args) => return exec::exec(args, client, console).await,
+        Command::Top => return top::top(client, console).await,
+        Command::Audit(args) => audit::audit(args, client, console).await?,
         Command::Copy(args) => copy::copy(args, client, console).await?,
         Command::PortForward(args) => port::forward(args, client, console).await?,
         Command::Secret(command) => secret::secret(command, client, console).await?,

@@ -266,7 +266,7 @@ fn rank(event: &Event) -> u8 {
     match event {
         Event::SilenceEnded { .. } | Event::MonthClosed { .. } => 3,
         Event::FieldsSet(_) | Event::LeaseCharged(_) | Event::ReservationCharged(_) | Event::SpendAlerted(_) => 2,
-        Event::LedgerPosted(_) => 1,
+        Event::LedgerPosted(_) | Event::NodeCordoned { .. } => 1,
         _ => 0,
     }
 }

@@ -8,6 +8,7 @@
 mod account;
 mod admission;
 pub mod archive;
+mod audit;
 pub mod auth;
 pub mod backend;
 pub mod backup;
@@ -37,14 +38,18 @@ pub mod log;
 pub mod metrics;
 pub mod middleware;
 pub mod node;
+mod offer;
 pub mod order;
 mod parameter;
+#[doc(hidden)]
+pub mod peer;
 pub mod preview;
 mod pricing;
 pub mod problem;
 pub mod queue;
 pub mod quote;
 pub mod read;
+mod replica;
 #[doc(hidden)]
 pub mod report;
 pub mod reservation;
@@ -59,6 +64,7 @@ pub mod sign_in;
 pub mod source;
 pub mod state;
 pub mod subscription;
+mod telemetry;
 pub mod tenant;
 pub mod token;
 mod unauthenticated;
@@ -199,6 +205,8 @@ pub struct Api {
     ring: Arc<Ring>,
     beat: Arc<Beat>,
     past: Arc<Past>,
+    peers: Arc<peer::Peers>,
+    rollups: Arc<telemetry::rollups::Rollups>,
     requests: Arc<Requests>,
     histograms: Arc<metrics::histograms::Histograms>,
     compressors: Arc<Compressors>,
@@ -223,6 +231,8 @@ impl Api {
             ring: Arc::default(),
             beat: Arc::default(),
             past: Arc::default(),
+            peers: Arc::default(),
+            rollups: Arc::default(),
             requests: Arc::default(),
             histograms: Arc::default(),
             accounts: Arc::default(),

@@ -65,7 +65,7 @@ impl Kind {
                 let place = "[0-9]{1,9}:[0-9]{1,9}:[0-9]{1,19}";
                 Self::Checked(format!("^{place}(,{place})*$"))
             }
-            ("/v1/events" | "/v1/subscriptions", "node") => Self::Node,
+            ("/v1/events" | "/v1/events/recent" | "/v1/audit" | "/v1/subscriptions", "node") => Self::Node,
             ("/v1/invoices/{month}", "format") => Self::OneOf(&["json", "table", "csv", "html", "focus", "hledger"]),
             ("/v1/invoices" | "/v1/usage" | "/v1/sla", "format") => Self::OneOf(&["json", "table", "csv"]),
             ("/v1/invoices/{month}", "currency") => Self::Checked("^[A-Z]{3}$".to_owned()),

@@ -31,6 +31,7 @@ use crate::{
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, upload};
+use crate::{audit, offer, replica, telemetry};
 
 /// One endpoint.
 pub struct Route {
@@ -62,6 +63,7 @@ pub fn table() -> Vec<Route> {
         .chain(account_routes())
         .chain(pricing_routes())
         .chain(sign_in_routes())
+        .chain(monitoring_routes())
         .collect()
 }
 
@@ -76,6 +78,20 @@ fn sign_in_routes() -> Vec<Route> {
         route::<sign_in::__path_callback, _, _>(Needs::Nothing, sign_in::callback),
         route::<sign_in::__path_start_device, _, _>(Needs::Nothing, sign_in::start_device),
         route::<sign_in::__path_poll_device, _, _>(Needs::Nothing, sign_in::poll_device),
+    ]
+}
+
+/// Offers, telemetry, Raft status and the log read backwards.
+#[rustfmt::skip]
+fn monitoring_routes() -> Vec<Route> {
+    vec![
+        route::<offer::__path_list, _, _>(Needs::Reads, offer::list),
+        route::<telemetry::__path_latest, _, _>(Needs::Reads, telemetry::latest),
+        route::<telemetry::series::__path_of_gpu, _, _>(Needs::Reads, telemetry::series::of_gpu),
+        route::<telemetry::series::__path_of_lease, _, _>(Needs::Reads, telemetry::series::of_lease),
+        route::<replica::__path_list, _, _>(Needs::Reads, replica::list),
+        route::<audit::__path_recent, _, _>(Needs::AnyToken, audit::recent),
+        route::<audit::__path_audit, _, _>(Needs::Operator, audit::audit),
     ]
 }
 
@@ -188,9 +204,9 @@ fn cluster_routes() -> Vec<Route> {
         route::<cluster::__path_tariff, _, _>(Needs::AnyToken, cluster::tariff),
         route::<cluster::__path_set_tariff, _, _>(Needs::Operator, cluster::set_tariff),
         route::<cluster::__path_set_preemption, _, _>(Needs::Operator, cluster::set_preemption),
-        route::<token::__path_create, _, _>(Needs::Operator, token::create),
-        route::<token::__path_list, _, _>(Needs::Operator, token::list),
-        route::<token::__path_revoke, _, _>(Needs::Operator, token::revoke),
+        route::<token::__path_create, _, _>(Needs::Leases, token::create),
+        route::<token::__path_list_managed, _, _>(Needs::Leases, token::list_managed),
+        route::<token::__path_revoke, _, _>(Needs::Leases, token::revoke),
         route::<tenant::__path_set, _, _>(Needs::Operator, tenant::set),
         route::<tenant::__path_limit, _, _>(Needs::Operator, tenant::limit),
         route::<tenant::__path_list, _, _>(Needs::Reads, tenant::list),

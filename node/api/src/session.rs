@@ -78,6 +78,7 @@ fn describe(api: &Api, caller: &Caller) -> Session {
         project: caller.project.clone(),
         person: person.map(str::to_owned),
         expires_ms: access.and_then(|access| access.token.expires).map(|at| at.0),
+        parent: state.parent_of(caller.token),
         sso: person.is_some() && state.parent_of(caller.token).is_none(),
     }
 }

@@ -11,6 +11,7 @@ mod requests;
 mod revocation;
 mod rights;
 mod schema;
+mod self_service;
 mod session;
 mod stream;
 mod subscription;

@@ -5,6 +5,7 @@
 //! added, never changed or removed, and a field that is not known is refused in requests and ignored in answers.
 
 pub mod account;
+pub mod audit;
 pub mod bill;
 pub mod checkpoint;
 pub mod cluster;
@@ -16,16 +17,19 @@ pub mod lease;
 #[doc(hidden)]
 pub mod log;
 pub mod node;
+pub mod offer;
 pub mod page;
 pub mod preview;
 pub mod pricing;
 pub mod problem;
 pub mod queue;
+pub mod replica;
 pub mod report;
 pub mod reservation;
 pub mod session;
 pub mod state;
 pub mod subscription;
+pub mod telemetry;
 pub mod token;
 pub mod webhook;
 

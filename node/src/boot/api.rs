@@ -26,7 +26,6 @@ use holdfast_control::context::Shared;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::output::{output_end, output_since, read_output};
 use holdfast_executor::supervisor::setup::{STDERR_DIR, STDOUT_DIR};
-use holdfast_net::router::Router;
 use holdfast_net::tls::https_client;
 use holdfast_proto::command::by_node;
 use holdfast_proto::id::{Digest, Epoch, LeaseId, NodeId};
@@ -43,6 +42,7 @@ use super::bootstrap::Beginning;
 use super::checkpoints::Served;
 use super::device::Devices;
 use super::disk::DiskHere;
+use super::link::Link;
 use super::storage::Storage;
 use crate::cli::daemon::DaemonError;
 use crate::config::Config;
@@ -59,7 +59,7 @@ pub(super) fn start(
     shared: &Shared,
     storage: &Storage,
     devices: &Devices,
-    router: &Router,
+    link: &Link,
     (checkpoints, jobs): (Served, Arc<holdfast_job::Jobs>),
 ) -> Result<watch::Sender<bool>, DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
@@ -69,7 +69,9 @@ pub(super) fn start(
         .with_oidc(&config.oidc)
         .with_tenant_limits(config.tenant_limits)
         .with_backups(storage.backups.clone());
-    router.open_door(Arc::new(LaneService::new(&built)));
+    link.responder
+        .connect(&built, shared.transport.clone(), devices.telemetry());
+    link.router.open_door(Arc::new(LaneService::new(&built)));
     dispatcher::start(&built);
     holdfast_api::metrics::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_api::peer;
 use holdfast_base::env::Clock;
 use holdfast_base::identity::secret::Secret;
 use holdfast_base::join::Peer;
@@ -47,6 +48,8 @@ pub(super) struct Link {
     admission: Arc<Admission>,
     /// Answers requests that need the key for secrets.
     pub(super) voter: Arc<voter::Server>,
+    /// Responds to requests for GPU samples and Raft progress.
+    pub(super) responder: Arc<peer::Responder>,
 }
 
 /// Wait before an address that a person named is tried again.
@@ -83,6 +86,7 @@ impl Link {
             book,
             admission,
             voter: Arc::default(),
+            responder: Arc::default(),
         })
     }
 
@@ -139,6 +143,7 @@ impl Link {
         let questions = KindRouter::default()
             .with(wire::kind::QUESTION, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))
+            .with(peer::KIND, self.responder.clone())
             .with(voter::KIND, self.voter.clone())
             .with(certificate::kind::ASKED, signer.clone())
             .with(discovery::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));

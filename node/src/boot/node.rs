@@ -210,7 +210,7 @@ impl Running {
             shared,
             storage,
             &devices,
-            &link.router,
+            link,
             (Served(engine), jobs),
         )?;
         Ok(Self {

@@ -119,7 +119,7 @@ impl FilterArgs {
         })
     }
 
-    fn query(&self, labels: &Labels) -> Result<String, CliError> {
+    pub(super) fn query(&self, labels: &Labels) -> Result<String, CliError> {
         let mut query = String::new();
         let mut add = |name: &str, value: Option<String>| {
             if let Some(value) = value {

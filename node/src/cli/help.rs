@@ -19,10 +19,10 @@ const GROUPS: [(&str, &str); 11] = [
     ("Tenants and prices", "tenant token price tariff tco"),
     ("Billing", "bill usage invoice invoices sla balance credit budget"),
     ("Set up a node", "doctor init join serve completions help"),
-    ("Operate the cluster", "cluster nodes node cordon uncordon"),
+    ("Operate the cluster", "top cluster nodes node cordon uncordon"),
     (
         "Events",
-        "events subscribe subscriptions acknowledge unsubscribe webhook note",
+        "events audit subscribe subscriptions acknowledge unsubscribe webhook note",
     ),
     ("Try and measure", "demo bench replay chaos"),
 ];

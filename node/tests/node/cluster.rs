@@ -13,6 +13,7 @@ mod output;
 mod placing;
 mod returning;
 mod streams;
+mod telemetry;
 mod typing;
 
 use std::collections::BTreeSet;

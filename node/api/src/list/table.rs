@@ -109,6 +109,7 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
             filter("state", Kind::any_of(&["valid", "used", "expired", "revoked"]), &["/state"], "Filter by state"),
             tenant(),
             filter("project", Kind::Name, &["/project"], "Filter by project"),
+            filter("person", Kind::Text, &["/person"], "Filter by the person who signed in"),
         ]),
         list("/v1/subscriptions", "subscriptions", &[Ascending("/owner"), Ascending("/name")], vec![
             name(&["/name"]),

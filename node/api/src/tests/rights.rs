@@ -126,6 +126,7 @@ async fn a_role_reaches_the_endpoints_of_its_role_and_no_others() {
         for (role, bearer) in &tokens {
             let allowed = match route.needs {
                 Needs::Nothing | Needs::AnyToken => true,
+                Needs::Reads if route.path == "/v1/gpus/{gpu}/series" => *role == Role::ReadOnly,
                 Needs::Reads => *role != Role::Subscriber,
                 Needs::Leases => *role == Role::Tenant,
                 Needs::Subscribes => *role != Role::ReadOnly,

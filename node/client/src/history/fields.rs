@@ -13,6 +13,8 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
         }
         Entity::Secret(tenant, name) => format!("secret {name} of {tenant} was set"),
         Entity::Image(name) => format!("catalog image {name} was changed"),
+        Entity::Token(token) if let Some(parent) = fields.parent => format!("token {token} was created by {parent}"),
+        Entity::Token(token) if let Some(person) = &fields.person => format!("{person} signed in with token {token}"),
         Entity::Token(token) => match fields.used {
             Some(used) => format!("join token {token} has been used {used} times"),
             None => format!("join token {token} admits {} nodes", fields.uses.unwrap_or(1)),

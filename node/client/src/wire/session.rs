@@ -26,6 +26,10 @@ pub struct Session {
     #[serde(default)]
     #[schema(required = false)]
     pub sso: bool,
+    /// The tenant's token that created this one, which then cannot create any itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub parent: Option<TokenId>,
 }
 
 /// The result of signing out.
