@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::extract::Query;
 use axum::response::Response;
-use holdfast_client::wire::offer::{Offer, OfferList, ZoneOffer};
+use holdfast_client::wire::offer::{GpuOffer, OfferList, ZoneOffer};
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::Plan;
@@ -47,7 +47,7 @@ pub(crate) async fn list(
     }))
 }
 
-fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<Offer> {
+fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<GpuOffer> {
     // No lease is placed on a GPU whose reservation begins within the time allowed for a start.
     let soon = Window {
         from: now,
@@ -79,10 +79,10 @@ fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<Offer> {
     offers.into_values().collect()
 }
 
-fn priced(state: &Machine, tenant: &TenantId, gpu: &Device) -> Offer {
+fn priced(state: &Machine, tenant: &TenantId, gpu: &Device) -> GpuOffer {
     let tariff = state.cluster.tariff;
     let price = |plan| Some(state.net_rate(tariff, tenant, state.price(tariff, &gpu.model, plan)?, DEVICE_MILLI));
-    Offer {
+    GpuOffer {
         model: gpu.model.clone(),
         memory_mib: gpu.memory_mib,
         total: 0,

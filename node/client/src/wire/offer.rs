@@ -17,7 +17,7 @@ pub struct ZoneOffer {
 
 /// One GPU model. Prices are for one GPU and one hour, after the tenant's discount; null if the plan is not offered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Offer {
+pub struct GpuOffer {
     /// The model.
     pub model: Name,
     /// Memory of its smallest GPU, in MiB.
@@ -42,5 +42,5 @@ pub struct OfferList {
     /// ISO 4217 code of the prices.
     pub currency: String,
     /// Ordered by model.
-    pub offers: Vec<Offer>,
+    pub offers: Vec<GpuOffer>,
 }
