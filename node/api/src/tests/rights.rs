@@ -283,7 +283,19 @@ async fn no_text_of_the_interface_shows_a_secret() {
             .send()
             .await
             .unwrap();
-        texts.push_str(&format!("{:?}", response.headers()));
+        let mut headers = response.headers().clone();
+        // The session cookie holds the caller's own token, out of scripts' reach.
+        if route.path == "/v1/session" && route.method == HttpMethod::Post {
+            assert!(
+                headers
+                    .remove("set-cookie")
+                    .unwrap()
+                    .to_str()
+                    .unwrap()
+                    .contains("; HttpOnly")
+            );
+        }
+        texts.push_str(&format!("{headers:?}"));
         texts.push_str(&response.text().await.unwrap());
     }
     // A body that is not one, with the secret in every wrong place.
