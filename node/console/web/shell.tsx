@@ -34,7 +34,8 @@ export function Preferences(): JSX.Element {
 
 function Menu({ routes, path }: { routes: Route[]; path: string }): JSX.Element {
   const groups = [...new Set(routes.flatMap((route) => (route.menu ? [route.menu[0]] : [])))];
-  const isCurrent = (route: Route): boolean => path === route.path || (route.path !== "/gpus" && path.startsWith(`${route.path}/`));
+  const isCurrent = (route: Route): boolean =>
+    path === route.path || (route.path !== "/gpus" && path.startsWith(`${route.path}/`));
   return (
     <nav aria-label={t("Main navigation")}>
       {groups.map((group) => (

@@ -70,7 +70,7 @@ export function Tokens(): JSX.Element {
           ? "Credentials of people, programs and joining nodes."
           : "The tokens that you created for the CLI and your programs.",
       )}
-      actions={<CreateToken done={tokens.reload} />}
+      actions={!session.value?.parent && <CreateToken done={tokens.reload} />}
     >
       <div class="filters">
         <Choice label={t("Status")} name="state" options={[...states, ["all", t("All")]]} />

@@ -3,10 +3,10 @@ import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { topics, useQuery } from "../api/query";
 import { bytes, duration, number, time } from "../format";
+import { LeaseStatus } from "../leases/status";
 import { link } from "../location";
 import { isOperator } from "../session";
 import { t, word } from "../text";
-import { LeaseStatus } from "../leases/status";
 import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Failure, Loaded } from "../ui/states";
 import { type Column, Pager, Table, usePaging } from "../ui/table";
@@ -124,8 +124,7 @@ function Leases({ node }: { node: string }): JSX.Element {
                 { title: t("Tenant"), cell: (lease) => lease.tenant },
                 {
                   title: t("Status"),
-                  cell: (lease) =>
-                    <LeaseStatus lease={lease} />,
+                  cell: (lease) => <LeaseStatus lease={lease} />,
                 },
                 {
                   title: t("GPUs here"),
