@@ -30,6 +30,7 @@ mod token;
 mod webhook;
 
 use holdfast_proto::command::{Command, Envelope};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::rejection::Rejection;
 
 use super::draft::Draft;
@@ -39,13 +40,13 @@ pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejec
     access::check(draft, envelope)?;
     fields::check(draft, &envelope.command)?;
     let (command, fields) = envelope.command.split();
-    route(draft, envelope, command)?;
+    route(draft, envelope, command, fields)?;
     fields::store(draft, command, fields);
     Ok(())
 }
 
-fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<(), Rejection> {
-    let (who, project, (_, fields)) = (&envelope.principal, envelope.project.as_ref(), envelope.command.split());
+fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fields) -> Result<(), Rejection> {
+    let (who, project) = (&envelope.principal, envelope.project.as_ref());
     match command {
         Command::Extended(_) => unreachable!("nested extended commands do not decode"),
         Command::InitCluster(_)
@@ -106,12 +107,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command) -> Result<()
         | Command::EndLease { .. }
         | Command::CommitCheckpoint { .. }
         | Command::PassOverCheckpoint { .. } => lease::decide(draft, who, command),
-        Command::CommitPlacement {
-            lease,
-            epoch,
-            allocations,
-        } => placement::commit(draft, *lease, *epoch, allocations),
-        Command::DeferPlacement { lease, reason } => placement::defer(draft, *lease, reason),
+        Command::CommitPlacement { .. } | Command::DeferPlacement { .. } => placement::decide(draft, command),
         Command::ReportPrepared { .. } | Command::ReportStarted { .. } | Command::ReportExited { .. } => {
             attempt::decide(draft, command)
         }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::checkpoint::ShardedCheckpoint;
+use holdfast_proto::command::Command;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Epoch, FencingToken, LeaseId, NodeId, ReservationId};
@@ -27,12 +28,19 @@ use super::gang::Gang;
 use super::settle::release;
 use super::{account, shape};
 
-pub(super) fn commit(
-    draft: &mut Draft,
-    id: LeaseId,
-    epoch: Epoch,
-    allocations: &[Allocation],
-) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
+    match command {
+        Command::CommitPlacement {
+            lease,
+            epoch,
+            allocations,
+        } => commit(draft, *lease, *epoch, allocations),
+        Command::DeferPlacement { lease, reason } => defer(draft, *lease, reason),
+        _ => unreachable!("decide.rs routes placement commands only"),
+    }
+}
+
+fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocation]) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     if epoch != lease.epoch.next() {
         let present = lease.epoch;
@@ -308,7 +316,7 @@ fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rej
     }
 }
 
-pub(super) fn defer(draft: &mut Draft, id: LeaseId, reason: &str) -> Result<(), Rejection> {
+fn defer(draft: &mut Draft, id: LeaseId, reason: &str) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     shape::text("reason", reason)?;
     if !matches!(lease.status, LeaseStatus::Pending | LeaseStatus::Migrating) {
