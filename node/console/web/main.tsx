@@ -1,6 +1,6 @@
 // Shows the sign-in page or the console, and follows the cluster while someone is signed in.
 import { type JSX, render } from "preact";
-import { useEffect } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 import { ApiError, api, body, rejected } from "./api/client";
 import { follow, watchQuorum } from "./api/live";
 import { useQuery } from "./api/query";
@@ -11,12 +11,20 @@ import { Failure, Loading } from "./ui/states";
 import "./style.css";
 
 function Console(): JSX.Element {
+  const [hidden, setHidden] = useState(document.hidden);
   useEffect(() => {
+    const note = (): void => setHidden(document.hidden);
+    document.addEventListener("visibilitychange", note);
+    return () => document.removeEventListener("visibilitychange", note);
+  }, []);
+  useEffect(() => {
+    // Over HTTP/1.1 all tabs share six connections, so a hidden one gives up its stream.
+    if (hidden) return;
     const stop = new AbortController();
     follow(stop.signal);
     watchQuorum(stop.signal);
     return () => stop.abort();
-  }, []);
+  }, [hidden]);
   return <Shell />;
 }
 

@@ -81,7 +81,6 @@ export async function follow(signal: AbortSignal): Promise<void> {
 export async function watchQuorum(signal: AbortSignal): Promise<void> {
   while (!signal.aborted) {
     await pause(PROBE_MS);
-    if (document.hidden) continue;
     const response = await fetch("/v1/tariff", { signal }).catch(() => null);
     const problem = response?.ok === false ? await response.json().catch(() => null) : null;
     const lost = problem?.code === "not-fresh";

@@ -29,7 +29,9 @@ function Model({ offer, currency }: { offer: Offers["offers"][number]; currency:
     link("/launch", { model, tenant: parameter("tenant"), ...choice });
   const choice = (text: string, to: Record<string, string>): JSX.Element | string =>
     mayRent() ? <a href={launch(to)}>{text}</a> : text;
-  const prices = { "on-demand": offer.on_demand_micros, spot: offer.spot_micros, reserved: offer.reserved_micros };
+  // Without a price of its own, a reservation costs the same as on demand.
+  const reserved = offer.reserved_micros === offer.on_demand_micros ? null : offer.reserved_micros;
+  const prices = { "on-demand": offer.on_demand_micros, spot: offer.spot_micros, reserved };
   const free = ({ free, total }: { free: number; total: number }): string =>
     t("{free} of {total} free", { free: number(free), total: number(total) });
   return (
