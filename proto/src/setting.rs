@@ -17,8 +17,6 @@ pub const SECRET_NAME_BYTES_MAX: usize = 128;
 /// Longest life of a token that a person gets by signing in or creates while signed in. An expired one is kept as long again, so
 /// that the audit log can name its holder.
 pub const PERSONAL_TOKEN_LIFE_MAX: Span = Span::seconds(90 * 86_400);
-/// Most tokens that one tenant's own tokens have created and the state still holds.
-pub const OWN_TOKENS_MAX: usize = 1_000;
 
 /// An encrypted secret.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -41,17 +41,26 @@ impl State {
             || (person.is_some() && person == self.person_of(other) && (bearer == other || is_within))
     }
 
-    /// Forgets the tokens of sessions and tenants that ended long ago; without this, every sign-in would grow the state.
+    /// Whether a token is a session's or a tenant's own, and ended long enough ago to be forgotten.
+    fn is_old(&self, access: &Access, now: Timestamp) -> bool {
+        let (id, long_ago) = (access.token.token, |at| now.since(at) > PERSONAL_TOKEN_LIFE_MAX);
+        let expired = access.token.expires.is_some_and(long_ago);
+        // The time of a revocation is not stored. A person's token expires soon anyway.
+        let revoked = access.revoked && long_ago(access.created);
+        match self.person_of(id) {
+            Some(_) => expired,
+            None => (expired || revoked) && self.parent_of(id).is_some(),
+        }
+    }
+
+    pub(super) fn kept_tokens(&self, now: Timestamp) -> impl Iterator<Item = &Access> {
+        let all = self.access_tokens.values().map(AsRef::as_ref);
+        all.filter(move |access: &&Access| !self.is_old(access, now))
+    }
+
+    /// Without this, every sign-in would grow the state.
     pub(super) fn forget_old_tokens(&mut self, now: Timestamp) {
-        let is_old = |access: &Access| {
-            let (id, ended) = (
-                access.token.token,
-                access.token.expires.or(access.revoked.then_some(access.created)),
-            );
-            ended.is_some_and(|at| now.since(at) > PERSONAL_TOKEN_LIFE_MAX)
-                && (self.person_of(id).is_some() || self.parent_of(id).is_some())
-        };
-        let old = self.access_tokens.iter().filter(|(_, access)| is_old(access));
+        let old = self.access_tokens.iter().filter(|(_, access)| self.is_old(access, now));
         for id in old.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.access_tokens.remove(&id);
             self.fields.remove(&Entity::Token(id));

@@ -6,7 +6,7 @@ use holdfast_proto::id::{Digest, TokenId};
 use holdfast_proto::limits::{FLEET_TOKEN_MS_MAX, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::setting::{OWN_TOKENS_MAX, PERSONAL_TOKEN_LIFE_MAX};
+use holdfast_proto::setting::PERSONAL_TOKEN_LIFE_MAX;
 use holdfast_proto::tenant::{AccessToken, JoinToken, Principal, Role};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{FLEETS, SIGN_IN};
@@ -16,6 +16,12 @@ use super::{account, fields, shape};
 
 /// The longest email address.
 const PERSON_BYTES_MAX: usize = 254;
+/// Most valid tokens that one tenant's own tokens have created.
+const OWN_TOKENS_MAX: usize = 1_000;
+/// The same including ended ones that are still remembered: a job that creates one every ten minutes stays below it.
+const OWN_TOKENS_KEPT_MAX: usize = 20_000;
+/// Most remembered sessions of one person, so that a script cannot grow the state by signing in.
+const SESSIONS_KEPT_MAX: usize = 2_000;
 
 fn is_new(draft: &Draft, token: TokenId) -> Result<(), Rejection> {
     let state = draft.state();
@@ -105,6 +111,14 @@ pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> R
     shape::within("bytes of the person's name", person.len(), 1..=PERSON_BYTES_MAX)?;
     shape::text("person", person)?;
     check_expiry(token, Some(draft.at().plus(PERSONAL_TOKEN_LIFE_MAX)))?;
+    let kept = draft.state().kept_tokens(draft.at()).map(|other| other.token.token);
+    let sessions =
+        kept.filter(|id| draft.state().person_of(*id) == Some(person) && draft.state().parent_of(*id).is_none());
+    shape::within(
+        "number of the person's recent sign-ins",
+        sessions.count() + 1,
+        1..=SESSIONS_KEPT_MAX,
+    )?;
     if let Some(tenant) = token.tenant.as_ref().filter(|_| token.role != Role::Operator) {
         account::check_open(draft, tenant)?;
     }
@@ -131,12 +145,21 @@ pub(super) fn create_own(draft: &mut Draft, who: &Principal, token: &AccessToken
     }
     let personal = fields.person.as_ref().map(|_| draft.at().plus(PERSONAL_TOKEN_LIFE_MAX));
     check_expiry(token, personal.or(creator.expires))?;
-    let siblings = state.access_tokens.values().map(|access| &access.token);
-    let siblings = siblings.filter(|other| other.tenant == token.tenant && state.parent_of(other.token).is_some());
+    let kept = state.kept_tokens(draft.at());
+    let own = kept.filter(|other| other.token.tenant == token.tenant && state.parent_of(other.token.token).is_some());
+    let own: Vec<_> = own.collect();
+    let valid = own
+        .iter()
+        .filter(|other| !other.revoked && other.token.expires.is_none_or(|at| at > draft.at()));
     shape::within(
-        "number of the tenant's own tokens",
-        siblings.count() + 1,
+        "number of the tenant's valid tokens",
+        valid.count() + 1,
         1..=OWN_TOKENS_MAX,
+    )?;
+    shape::within(
+        "number of the tenant's recent tokens",
+        own.len() + 1,
+        1..=OWN_TOKENS_KEPT_MAX,
     )?;
     create_access_token(draft, token)?;
     fields::set(draft, Entity::Token(token.token), fields);
