@@ -172,9 +172,11 @@ def test_the_cli_signs_in_with_the_device_flow(cluster, tmp_path):
 
 
 def test_an_invitation_needs_no_other_settings(cluster, tmp_path):
-    made = cluster.cli("token", "create", "--role", "tenant", "--tenant", "blue")
-    invitation = re.search(r"hfi\.\S+", made.stderr)[0]
-    assert f".{made.stdout.strip()}@" in invitation
+    create = ["token", "create", "--role", "tenant", "--tenant", "blue"]
+    assert "hfa." not in cluster.cli(*create).stderr
+    made = cluster.json(*create)
+    invitation = made["invitation"]
+    assert f".{made['token']}@" in invitation
     env = {"HOLDFAST_CONFIG": str(tmp_path)}
     wrong = cluster.cli("login", "hfi." + "0" * 64 + invitation[68:], env=env)
     assert "does not match the invitation's fingerprint" in wrong.stderr

@@ -77,15 +77,15 @@ impl Slot {
 }
 
 /// A token bucket, counted in thousandths of a request so that every millisecond adds a whole number.
-#[derive(Debug)]
-struct Bucket {
+#[derive(Debug, Default)]
+pub(crate) struct Bucket {
     spent: u64,
     at_ms: u64,
 }
 
 impl Bucket {
     /// Takes up to `wanted` requests; returns how many.
-    fn take(&mut self, now_ms: u64, per_second: u64, wanted: usize) -> usize {
+    pub(crate) fn take(&mut self, now_ms: u64, per_second: u64, wanted: usize) -> usize {
         let refill = now_ms.saturating_sub(self.at_ms).saturating_mul(per_second);
         (self.spent, self.at_ms) = (self.spent.saturating_sub(refill), now_ms.max(self.at_ms));
         let left = per_second * BURST_SECONDS - self.spent.div_ceil(1_000);

@@ -174,7 +174,8 @@ pub fn shown(headers: &HeaderMap) -> Result<Bearer, Failure> {
 }
 
 fn missing() -> Failure {
-    let detail = "access token required: set HOLDFAST_TOKEN, or send `Authorization: Bearer TOKEN`";
+    let detail =
+        "access token required: run `holdfast login`, set HOLDFAST_TOKEN, or send `Authorization: Bearer TOKEN`";
     Failure::new(StatusCode::UNAUTHORIZED, code::TOKEN_MISSING, detail)
 }
 

@@ -15,6 +15,7 @@ use holdfast_proto::event::Event;
 use holdfast_proto::id::RequestId;
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::origin;
+use holdfast_proto::setting::Setting;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::RequestName;
 use holdfast_storage::machine::{Machine, State};
@@ -86,6 +87,11 @@ pub async fn issue_many(
             ends.push(Err(Failure::bad_request(
                 "a lease with `job` must be requested over HTTP",
             )));
+            continue;
+        }
+        // A tenant that chose its token's id could pass for a node, or for a forgotten token, in the audit log.
+        if matches!(command.split().0, Command::Set { setting } if matches!(**setting, Setting::OwnToken(_))) {
+            ends.push(Err(Failure::bad_request("a tenant's token must be created over HTTP")));
             continue;
         }
         ends.push(match envelope(api, caller, Some(request), command) {

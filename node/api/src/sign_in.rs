@@ -93,6 +93,7 @@ pub async fn poll_device(State(api): State<Api>, request: Request) -> Result<Res
     let (token, slow_down) = match provider(&api)?.poll_device(&poll.device_code).await {
         Err(SignInError::Rejected { code, .. }) if code == "authorization_pending" => (None, false),
         Err(SignInError::Rejected { code, .. }) if code == "slow_down" => (None, true),
+        Err(SignInError::Busy) => (None, true),
         grant => (Some(issue(&api, grant).await?.0.reveal().expose().clone()), false),
     };
     Ok(Json(DeviceStatus { token, slow_down }).into_response())
@@ -157,7 +158,10 @@ fn provider(api: &Api) -> Result<&Provider, Failure> {
 async fn issue(api: &Api, grant: Result<Grant, SignInError>) -> Result<(Bearer, Timestamp), Failure> {
     // Strangers can provoke a rejection by the provider at will, so that one stays out of the log.
     let Grant { person, rule } = grant.inspect_err(|error| {
-        if !matches!(error, SignInError::Rejected { .. } | SignInError::State) {
+        if !matches!(
+            error,
+            SignInError::Rejected { .. } | SignInError::State | SignInError::Busy
+        ) {
             tracing::warn!(cause = ?error.to_string(), "sign-in failed");
         }
     })?;

@@ -141,7 +141,8 @@ async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) ->
         (_, None | Some(1)) => format!("# admits one machine, valid {until}; {JOIN_HINT}"),
         (_, Some(uses)) => format!("# admits {uses} machines, valid {until}; {JOIN_HINT}"),
     });
-    if let Some(invitation) = &made.invitation {
+    // It holds the secret, which must not reach the log of a script that captures only standard output.
+    if let Some(invitation) = made.invitation.as_ref().filter(|_| console.is_terminal) {
         console.tell("# to sign in with it, run `holdfast login` and paste this invitation:");
         console.tell(&format!("# {invitation}"));
     }

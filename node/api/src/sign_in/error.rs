@@ -40,6 +40,8 @@ pub(super) enum SignInError {
     ClaimMissing(String),
     #[error("{0} is in no group that has access to this cluster; ask an operator")]
     NoGroup(String),
+    #[error("too many sign-ins at once; try again in a moment")]
+    Busy,
 }
 
 impl From<ClaimsVerificationError> for SignInError {
@@ -70,6 +72,7 @@ impl From<SignInError> for Failure {
             SignInError::Invalid(_) => (StatusCode::FORBIDDEN, "id-token-invalid"),
             SignInError::EmailUnverified => (StatusCode::FORBIDDEN, "email-unverified"),
             SignInError::ClaimMissing(_) => (StatusCode::FORBIDDEN, "claim-missing"),
+            SignInError::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             SignInError::NoGroup(_) => (StatusCode::FORBIDDEN, "no-mapped-group"),
         };
         Self::new(status, code, error.to_string().trim_end())

@@ -1,7 +1,7 @@
 //! The authorization code flow and the device flow, up to a verified person.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::Engine;
@@ -22,6 +22,10 @@ use super::claims::{self, Grant};
 use super::config::{Config, Settings};
 use super::discovery::{AGE_MS_MAX, AGE_MS_MIN, Cache, Discovery};
 use super::error::SignInError;
+use crate::admission::Bucket;
+
+/// Strangers can start sign-ins, and a flood under the cluster's client ID would get it throttled by the provider.
+const CALLS_PER_SECOND: u64 = 10;
 
 /// How far a node's clock may be ahead of the provider's.
 const CLOCK_SKEW_MS: u64 = 60_000;
@@ -85,6 +89,7 @@ pub(crate) struct Provider {
     pub(super) settings: Settings,
     clock: Arc<dyn Clock>,
     cache: Cache,
+    calls: Mutex<Bucket>,
 }
 
 impl Provider {
@@ -93,6 +98,7 @@ impl Provider {
             settings: config.0.clone()?,
             clock,
             cache: Cache::default(),
+            calls: Mutex::default(),
         })
     }
 
@@ -140,6 +146,7 @@ impl Provider {
             ("code_challenge", &challenge),
             ("code_challenge_method", "S256"),
         ];
+        self.admit()?;
         let started = DeviceAuthorization::deserialize(post(&discovery, url, self.device_client(), &form).await?);
         let started = started.map_err(|error| SignInError::Response(error.to_string()))?;
         let url = started
@@ -167,6 +174,12 @@ impl Provider {
         self.exchange(self.device_client(), &form, None).await
     }
 
+    fn admit(&self) -> Result<(), SignInError> {
+        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let admitted = calls.take(self.clock.boot_ms(), CALLS_PER_SECOND, 1) == 1;
+        admitted.then_some(()).ok_or(SignInError::Busy)
+    }
+
     fn browser_client(&self) -> Client<'_> {
         Client(&self.settings.client_id, self.settings.client_secret_file.as_deref())
     }
@@ -192,6 +205,7 @@ impl Provider {
         let discovery = self.discover(AGE_MS_MAX).await?;
         let endpoint = discovery.metadata.token_endpoint();
         let endpoint = endpoint.ok_or_else(|| missing("token_endpoint"))?;
+        self.admit()?;
         let tokens = post(&discovery, endpoint.url(), client, form).await?;
         let id_token = tokens["id_token"].as_str().ok_or_else(|| missing("id_token"))?;
         let claims = match self.verify(&discovery, client, id_token, nonce) {

@@ -313,3 +313,26 @@ async fn the_audit_log_has_each_request_and_sign_in_once_and_no_digest() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_tenant_cannot_choose_the_id_of_its_token() {
+    let (world, red, _) = world().await;
+    let state = world.state();
+    let caller = crate::auth::judge(&state, &red, Timestamp(world.wall_ms())).unwrap();
+    let chosen = AccessToken {
+        token: holdfast_proto::id::TokenId(world.api().parts().node.0),
+        ..state.access_tokens.get(&red.id).unwrap().token.clone()
+    };
+    let setting = Setting::OwnToken(chosen).into();
+    let request = format!("{}-0000000000000001", world.wall_ms()).parse().unwrap();
+    let ends = crate::command::issue_many(
+        &world.api(),
+        &caller,
+        vec![(request, Command::Set { setting })],
+        0,
+        false,
+    )
+    .await;
+    assert_eq!(ends[0].as_ref().unwrap_err().problem().status, 400);
+    assert_eq!(world.state().access_tokens.len(), state.access_tokens.len());
+}
