@@ -297,6 +297,32 @@ impl Ledger {
         }
     }
 
+    fn open_account(&mut self, requested: &holdfast_proto::event::LeaseRequested) {
+        let policy = self.policy(requested.tariff);
+        let account = Account {
+            plan: requested.terms.plan,
+            tariff: requested.tariff,
+            cap: requested.terms.cap_micros.map(u128::from),
+            milli: 1_000,
+            expires_ms: u64::MAX,
+            epoch: Epoch(0),
+            rate: 0,
+            members: 0,
+            activated: false,
+            stretch: None,
+            paid: 0,
+            paid_ms: 0,
+            paid_until_ms: 0,
+            grace_ms: requested.terms.grace.0,
+            discount_ppm: policy.map_or(0, |policy| policy.discount_of(&requested.tenant).into()),
+            minimum_ms: policy.map_or(0, |policy| policy.minimum.0),
+            devices: Vec::new(),
+            metered: false,
+            heard: true,
+        };
+        self.accounts.insert(requested.lease, account);
+    }
+
     /// What opens and closes accounts, and what things cost.
     fn keep_books(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
@@ -328,31 +354,7 @@ impl Ledger {
                 let models = inventory.devices.iter().map(|device| (device.id, device.model.clone()));
                 self.models.extend(models);
             }
-            Event::LeaseRequested(requested) => {
-                let policy = self.policy(requested.tariff);
-                let account = Account {
-                    plan: requested.terms.plan,
-                    tariff: requested.tariff,
-                    cap: requested.terms.cap_micros.map(u128::from),
-                    milli: 1_000,
-                    expires_ms: u64::MAX,
-                    epoch: Epoch(0),
-                    rate: 0,
-                    members: 0,
-                    activated: false,
-                    stretch: None,
-                    paid: 0,
-                    paid_ms: 0,
-                    paid_until_ms: 0,
-                    grace_ms: requested.terms.grace.0,
-                    discount_ppm: policy.map_or(0, |policy| policy.discount_of(&requested.tenant).into()),
-                    minimum_ms: policy.map_or(0, |policy| policy.minimum.0),
-                    devices: Vec::new(),
-                    metered: false,
-                    heard: true,
-                };
-                self.accounts.insert(requested.lease, account);
-            }
+            Event::LeaseRequested(requested) => self.open_account(requested),
             Event::PlacementCommitted {
                 lease,
                 epoch,
