@@ -227,6 +227,7 @@ def test_invitations_variables_and_contexts(cluster, monkeypatch, tmp_path, dead
     with pytest.raises(holdfast.ConfigError, match="set HOLDFAST_ADDRESS, HOLDFAST_CA"):
         works(token)
     assert works(f"hfi.{fingerprint}.{token}@{dead},{node.address}\n")
+    assert works(f"'# hfi.{fingerprint}\r\n  .{token}@{node.address}'")
     with pytest.raises(holdfast.CertificateError):
         works(f"hfi.{'0' * 64}.{token}@{node.address}")
 

@@ -19,8 +19,6 @@ function reason(): string {
       return t("Your session has expired. Sign in again.");
     case "token-revoked":
       return t("Your session was revoked. Sign in again.");
-    case "link-required":
-      return t("Run holdfast console for a new link.");
     default:
       return rejected.value?.message ?? "";
   }
@@ -35,13 +33,25 @@ export function SignIn(): JSX.Element {
     event.preventDefault();
     action.run(async () => {
       // An invitation holds the token among other things.
-      const bearer = token.match(/hfa\.[0-9a-f]+\.[0-9a-f]+/)?.[0] ?? encodeURI(token.trim());
+      const bearer = token.replace(/\s/g, "").match(/hfa\.[0-9a-f]+\.[0-9a-f]+/)?.[0] ?? encodeURI(token.trim());
       await api.POST("/v1/session", { headers: { authorization: `Bearer ${bearer}` } });
       if (parameter("error")) location.hash = "";
       location.reload();
     });
   };
   const provider = methods.data?.oidc;
+  // The proxy of `holdfast console` accepts only its own links.
+  if (rejected.value?.code === "link-required") {
+    return (
+      <main class="gate">
+        <div class="card stack">
+          <h1 class="brand">{t("Sign in to Holdfast")}</h1>
+          <p>{t("Run holdfast console for a new link.")}</p>
+        </div>
+        <Preferences />
+      </main>
+    );
+  }
   return (
     <main class="gate">
       <form class="card stack" onSubmit={submit}>

@@ -88,7 +88,6 @@ export function Tokens(): JSX.Element {
                 { title: t("Token"), cell: (token) => <Name token={token} /> },
                 {
                   title: t("Role"),
-                  minor: true,
                   cell: ({ kind, role }) => (kind === "join" ? t("joins a {role}", { role: word(role) }) : word(role)),
                 },
                 {

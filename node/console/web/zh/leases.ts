@@ -249,6 +249,7 @@ export const leases = {
   Reservation: "预留",
   "Retries used": "已用重试次数",
   Rank: "Rank",
+  finished: "已完成",
   Node: "节点",
   "The shell exited with code {code}.": "Shell 已退出，退出码 {code}。",
   "The lease has moved, and this shell is gone.": "租约已迁移，此 shell 已失效。",

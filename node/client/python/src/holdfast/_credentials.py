@@ -107,7 +107,8 @@ def find(
     token: str | None, address: str | Sequence[str] | None, ca: str | os.PathLike[str] | None, context: str | None
 ) -> Credentials:
     """Takes each setting from the first source that has it. An invitation, or a named context, has all three."""
-    token = (token or "").strip()
+    # A pasted invitation may be wrapped, quoted, or begin with the `#` that the CLI prints.
+    token = re.sub(r"""[\s'"`#]""", "", token or "")
     if not context and not token.startswith("hfi."):
         token = token or os.environ.get("HOLDFAST_TOKEN", "").strip()
         address, ca = address or os.environ.get("HOLDFAST_ADDRESS"), ca or os.environ.get("HOLDFAST_CA")
