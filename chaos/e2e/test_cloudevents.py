@@ -74,8 +74,13 @@ def token(cluster):
     return cluster.token("operator")
 
 
+def events_path(cluster, query):
+    version = cluster.json("cluster", "status")["machine_level"]
+    return f"/v1/events?from=start&version={version}&{query}"
+
+
 def page(cluster, token, query):
-    status, body = cluster.http("GET", f"/v1/events?from=start&version=11&limit=1000&{query}", token=token)
+    status, body = cluster.http("GET", events_path(cluster, f"limit=1000&{query}"), token=token)
     assert status == 200, body
     return json.loads(body)["events"]
 
@@ -86,7 +91,7 @@ def stream(cluster, token, query, accept, count):
     headers = {"authorization": f"Bearer {token}", "accept": accept}
     events = []
     with closing(HTTPSConnection(node.address, context=trust, timeout=TIMEOUT)) as connection:
-        connection.request("GET", f"/v1/events?from=start&version=11&{query}", headers=headers)
+        connection.request("GET", events_path(cluster, query), headers=headers)
         for line in connection.getresponse():
             text = line.decode().removeprefix("data: ")
             if text.startswith("{") and "next" not in (event := json.loads(text)):

@@ -7,6 +7,7 @@ import json
 import os
 import re
 from collections import Counter
+from http.cookiejar import DefaultCookiePolicy
 
 import hypothesis
 import pytest
@@ -67,6 +68,8 @@ def node():
 def session(node):
     with requests.Session() as session:
         session.trust_env = False
+        # The cookie of `POST /v1/session` would authenticate the requests that are meant to have no token.
+        session.cookies.set_policy(DefaultCookiePolicy(allowed_domains=[]))
         session.verify = str(node.data / "identity" / "ca.crt")
         # The node closes a connection after rejecting a request whose body it has not read.
         retry = Retry(total=3, allowed_methods=None, raise_on_status=False)
