@@ -48,22 +48,7 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
                     return Err(format!("{value} has no {missing}"));
                 }
             }
-            "properties" => {
-                let fields = said.as_object().unwrap().iter();
-                let present = fields.filter_map(|(name, schema)| Some((name, value.get(name)?, schema)));
-                for (name, value, schema) in present {
-                    adheres(value, schema, whole).map_err(|error| format!("{name}: {error}"))?;
-                }
-            }
-            "propertyNames" => {
-                let mut names = value.as_object().into_iter().flatten();
-                names.try_for_each(|(name, _)| adheres(&json!(name), said, whole))?;
-            }
-            "additionalProperties" => {
-                let fields = value.as_object().into_iter().flatten();
-                let mut others = fields.filter(|(name, _)| schema["properties"].get(name).is_none());
-                others.try_for_each(|(_, value)| adheres(value, said, whole))?;
-            }
+            "properties" | "propertyNames" | "additionalProperties" => members_adhere(value, word, schema, whole)?,
             "items" => {
                 let before = schema["prefixItems"].as_array().map_or(0, Vec::len);
                 for item in value.as_array().into_iter().flatten().skip(before) {
@@ -86,6 +71,19 @@ fn adheres(value: &Value, schema: &Value, whole: &Value) -> Result<(), String> {
             | "$id" | "$defs" | "default" => {}
             other => return Err(format!("the schema says {other}: {said}")),
         }
+    }
+    Ok(())
+}
+
+fn members_adhere(value: &Value, word: &str, schema: &Value, whole: &Value) -> Result<(), String> {
+    for (name, member) in value.as_object().into_iter().flatten() {
+        let judged = match (word, schema["properties"].get(name)) {
+            ("propertyNames", _) => adheres(&json!(name), &schema[word], whole),
+            ("properties", Some(own)) => adheres(member, own, whole),
+            ("additionalProperties", None) => adheres(member, &schema[word], whole),
+            _ => Ok(()),
+        };
+        judged.map_err(|error| format!("{name}: {error}"))?;
     }
     Ok(())
 }
