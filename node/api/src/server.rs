@@ -14,6 +14,7 @@ use std::time::Duration;
 use axum::{Extension, Router};
 use axum_server::accept::Accept;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
+use holdfast_net::linger::Lingering;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -87,7 +88,8 @@ pub async fn serve_with(
         };
         // Without it, a terminal's echo can wait for an acknowledgement.
         let _ = stream.set_nodelay(true);
-        let (handshake, http, mut stopped) = (acceptor.accept(stream, router.clone()), http.clone(), stopped.clone());
+        let handshake = acceptor.accept(Lingering::Open(stream), router.clone());
+        let (http, mut stopped) = (http.clone(), stopped.clone());
         connections.spawn(async move {
             let Ok((stream, router)) = handshake.await else { return };
             if stream.get_ref().1.alpn_protocol() == Some(b"h2") {

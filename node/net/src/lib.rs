@@ -7,6 +7,8 @@
 
 pub mod address_book;
 pub mod connection_limit;
+#[doc(hidden)]
+pub mod linger;
 pub mod quic;
 pub mod rate_limit;
 pub mod router;
