@@ -671,6 +671,11 @@ pub enum Event {
     },
     /// Tag 102. Charges from before the ledger was opened were added to it.
     BillsImported(Box<Import>),
+    /// Tag 103. A client's request changed nothing. It is recorded so that a late copy cannot undo a later change.
+    RequestUnchanged {
+        /// The name of its command.
+        command: String,
+    },
 }
 
 /// A lease as it was requested.
@@ -809,6 +814,7 @@ event_table! {
     LeaseRepriced 100 "lease-repriced" Billing;
     TransferMetered 101 "transfer-metered" Billing;
     BillsImported 102 "bills-imported" Billing;
+    RequestUnchanged 103 "request-unchanged" Security;
 }
 
 impl Event {

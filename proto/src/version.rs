@@ -31,7 +31,7 @@ pub const JOBS: u32 = 11;
 pub const FLEETS: u32 = 12;
 /// The ledger, accounts, commitments, floating spot prices and billed grace periods.
 pub const BILLING: u32 = 13;
-/// Tokens that people get by signing in, and tokens that tenants create and revoke themselves.
+/// Tokens that people get by signing in, tokens that tenants manage themselves, and a record of requests that changed nothing.
 pub const SIGN_IN: u32 = 14;
 /// The newest version that this build supports.
 pub const LATEST: u32 = SIGN_IN;
@@ -47,7 +47,8 @@ pub fn of_event_tag(tag: u16) -> u32 {
         90 => FIELDS,
         91 => SHARDS,
         92..=102 => BILLING,
-        103.. => u32::MAX,
+        103 => SIGN_IN,
+        104.. => u32::MAX,
     }
 }
 

@@ -346,6 +346,7 @@ fn is_told_alone(event: &Event) -> bool {
         Event::Annotated { .. }
             | Event::RollupReported { .. }
             | Event::RequestRefused { .. }
+            | Event::RequestUnchanged { .. }
             | Event::StateHashRecorded { .. }
             | Event::EventsAcknowledged { .. }
     )

@@ -37,6 +37,7 @@ use holdfast_proto::id::{LeaseId, RequestId};
 use holdfast_proto::limits::{REQUEST_AHEAD_MS_MAX, REQUEST_MEMORY_MS};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version;
 #[doc(hidden)]
 pub use job::{HostNeeds, Unfit};
 pub use right::Right;
@@ -45,7 +46,7 @@ use state::{Answer, RequestName};
 
 /// The highest [`state::ClusterState::level`] that this build knows the rules of. A replica whose state is above it
 /// must stop: it would decide otherwise than the others.
-pub const LEVEL_MAX: u32 = holdfast_proto::version::LATEST;
+pub const LEVEL_MAX: u32 = version::LATEST;
 
 /// The machine of one replica.
 #[derive(Debug, Clone, Default)]
@@ -70,7 +71,7 @@ impl Applied {
     /// Reports whether an event tells what the entry's command was decided into.
     #[must_use]
     pub fn is_answer(event: &Event) -> bool {
-        !matches!(event, Event::SilenceEnded { .. })
+        !matches!(event, Event::SilenceEnded { .. } | Event::RequestUnchanged { .. })
     }
 }
 
@@ -159,6 +160,11 @@ impl Machine {
                 rejection: rejection.clone(),
             });
             return refused(index, rejection, draft.finish());
+        }
+        // Only an event makes the state remember a request.
+        if request.is_some() && draft.is_empty() && draft.level() >= version::SIGN_IN {
+            let command = envelope.command.split().0.name().to_owned();
+            draft.emit(Event::RequestUnchanged { command });
         }
         Applied {
             index,

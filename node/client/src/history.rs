@@ -365,6 +365,7 @@ fn cluster_sentence(event: &Event, named: Named<'_>) -> String {
         Event::WebhookTested { key } => format!("test event for webhook {}", key.subscription),
         Event::DeliveriesRetried { key } => format!("webhook {} is retrying its dead letters", key.subscription),
         Event::RequestRefused { rejection } => format!("request rejected: {rejection}"),
+        Event::RequestUnchanged { command } => format!("request {command} changed nothing"),
         other => other.name().replace('-', " "),
     }
 }

@@ -40,6 +40,8 @@ pub fn all() -> Vec<Event> {
         epoch: Epoch(2),
         avoid: vec![NODE],
     });
+    let command = "set".to_owned();
+    all.push(Event::RequestUnchanged { command });
     all.sort_by_key(Event::tag);
     all
 }

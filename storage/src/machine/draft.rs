@@ -72,6 +72,11 @@ impl<'a> Draft<'a> {
         self.emit(event);
     }
 
+    /// Whether the decision has no events so far.
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.len() == self.begun
+    }
+
     /// Ends the decision; gives its events.
     pub(super) fn finish(self) -> Vec<Arc<EventRecord>> {
         self.records

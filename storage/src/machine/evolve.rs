@@ -122,6 +122,7 @@ impl State {
             Event::RollupReported { .. }
             | Event::Annotated { .. }
             | Event::CheckpointPassedOver { .. }
+            | Event::RequestUnchanged { .. }
             | Event::RequestRefused { .. } => {}
         }
     }

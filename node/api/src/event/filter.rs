@@ -158,7 +158,9 @@ impl Filter {
             | Event::MonthClosed { .. } => true,
             // Checkpoints outlive the lease's record.
             Event::FieldsSet(set) if let Some(checkpoints) = &set.fields.checkpoints => checkpoints.tenant == *own,
-            Event::RequestRefused { .. } => record.request.is_some_and(|key| key.principal == self.caller.token.0),
+            Event::RequestRefused { .. } | Event::RequestUnchanged { .. } => {
+                record.request.is_some_and(|key| key.principal == self.caller.token.0)
+            }
             event => event.lease().is_some_and(|lease| self.belongs(state, lease, own)),
         }
     }
