@@ -71,8 +71,8 @@ fn seeds_hold_and_repeat_last_fifth() {
 /// Runs that sweeps have found something with, which is mended; each file is named after its seed. Found were: a follower's
 /// log with a gap (2000529), reads of old state on a leader that was deposed (2000302, 2000654), modelled supervisors that
 /// overslept the deadline of thawed work (3001401), records that a failed sync had dropped and the next start built on
-/// (9000002), a hole in a log of which the power went while it let old segments go (20003536), and requests that were rightly
-/// refused, which was taken for a fault (38000026, 40000120).
+/// (9000002), a hole in a log of which the power went while it let old segments go (20003536), requests that were rightly
+/// refused, which was taken for a fault (38000026, 40000120), and an exit that waited for a dropped member's checkpoint (62000059).
 #[test]
 fn what_was_found_once_holds() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/found");

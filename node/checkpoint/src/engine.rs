@@ -44,6 +44,7 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
+        self.member.is_dropped.store(true, std::sync::atomic::Ordering::Relaxed);
         self.coordinator.iter().for_each(AbortHandle::abort);
     }
 }

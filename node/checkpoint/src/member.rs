@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::future::BoxFuture;
@@ -38,6 +39,8 @@ pub(crate) struct Member {
     started_ms: u64,
     /// How the workload ended, and when this daemon learnt of it.
     end: OnceLock<(End, u64)>,
+    /// The engine has let go of it. A stop makes an ended attempt current again, but with a new member.
+    pub(crate) is_dropped: AtomicBool,
     scanner: Mutex<Option<Scanner>>,
     captured: Mutex<Option<(Round, Arc<Files>)>>,
     /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
@@ -59,6 +62,7 @@ impl Member {
             tenant: lease.requested.tenant.clone(),
             run,
             end: OnceLock::new(),
+            is_dropped: AtomicBool::new(false),
             scanner: Mutex::default(),
             captured: Mutex::default(),
             wake: Notify::new(),
@@ -73,7 +77,7 @@ impl Member {
     }
 
     pub(crate) fn is_current(&self, state: &State) -> bool {
-        is_current(state, self.lease, self.fence)
+        !self.is_dropped.load(Ordering::Relaxed) && is_current(state, self.lease, self.fence)
     }
 
     /// The log's view of the gang; empty once the attempt is over.
