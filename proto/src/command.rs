@@ -25,6 +25,7 @@ use crate::node::{BootProof, Inventory, NodeAddress, NodeRole, NodeSpec};
 use crate::placement::{Allocation, Exit};
 use crate::preemption::Preemption;
 use crate::reservation::{MoveReservation, ReserveDevices, ReserveDevicesWith};
+use crate::service::{ServiceAction, ServiceName};
 use crate::setting::Setting;
 use crate::subscription::{Subscription, SubscriptionKey};
 use crate::tariff::Tariff;
@@ -487,6 +488,13 @@ pub enum Command {
     Billing {
         /// The change.
         action: Box<Action>,
+    },
+    /// Tag 75. Changes a service, or reports on it.
+    Service {
+        /// The service.
+        service: Box<ServiceName>,
+        /// The change.
+        action: Box<ServiceAction>,
     },
 }
 

@@ -23,6 +23,10 @@ use crate::placement::{Allocation, Exit};
 use crate::preemption::Preemption;
 use crate::rejection::Rejection;
 use crate::reservation::{Reservation, ReservationCharge};
+use crate::service::{
+    InstanceChanged, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered, ServiceName, ServiceScaled,
+    ServiceStatusChanged,
+};
 use crate::subscription::{Subscription, SubscriptionKey};
 use crate::tariff::{ChargeLine, Tariff};
 use crate::telemetry::{HealthEdge, Rollup};
@@ -676,6 +680,20 @@ pub enum Event {
         /// The name of its command.
         command: String,
     },
+    /// Tag 104. A service was created or changed.
+    ServiceConfigured(Box<ServiceConfigured>),
+    /// Tag 105. A service's rollout or failures changed.
+    ServiceStatusChanged(Box<ServiceStatusChanged>),
+    /// Tag 106. A service should have another number of instances.
+    ServiceScaled(Box<ServiceScaled>),
+    /// Tag 107. An instance of a service changed.
+    InstanceChanged(Box<InstanceChanged>),
+    /// Tag 108. An API key was created or revoked.
+    ServiceKeyChanged(Box<ServiceKeyChanged>),
+    /// Tag 109. A gateway's rollup of requests.
+    ServiceMetered(Box<ServiceMetered>),
+    /// Tag 110. A service is gone.
+    ServiceDeleted(Box<ServiceDeleted>),
 }
 
 /// A lease as it was requested.
@@ -815,6 +833,13 @@ event_table! {
     TransferMetered 101 "transfer-metered" Billing;
     BillsImported 102 "bills-imported" Billing;
     RequestUnchanged 103 "request-unchanged" Security;
+    ServiceConfigured 104 "service-configured" Lease;
+    ServiceStatusChanged 105 "service-status-changed" Lease;
+    ServiceScaled 106 "service-scaled" Lease;
+    InstanceChanged 107 "instance-changed" Lease;
+    ServiceKeyChanged 108 "service-key-changed" Security;
+    ServiceMetered 109 "service-metered" Telemetry;
+    ServiceDeleted 110 "service-deleted" Lease;
 }
 
 impl Event {
@@ -854,6 +879,21 @@ impl Event {
         }
     }
 
+    /// Returns the service that the event is about, if it is about one.
+    #[must_use]
+    pub fn service(&self) -> Option<&ServiceName> {
+        match self {
+            Self::ServiceConfigured(event) => Some(&event.service),
+            Self::ServiceStatusChanged(event) => Some(&event.service),
+            Self::ServiceScaled(event) => Some(&event.service),
+            Self::InstanceChanged(event) => Some(&event.service),
+            Self::ServiceKeyChanged(event) => Some(&event.service),
+            Self::ServiceMetered(event) => Some(&event.service),
+            Self::ServiceDeleted(event) => Some(&event.service),
+            _ => None,
+        }
+    }
+
     /// Returns the tenant whose account the event is about, if it is about one.
     #[must_use]
     pub fn account(&self) -> Option<&TenantId> {
@@ -871,6 +911,7 @@ impl Event {
         match self {
             Self::LeaseRequested(requested) => Some(requested.lease),
             Self::FieldsSet(set) => set.lease(),
+            Self::InstanceChanged(changed) => Some(changed.lease),
             Self::LeaseCharged(line) => Some(line.lease),
             Self::LedgerPosted(entry) => entry.item.lease(),
             Self::PlacementCommitted { lease, .. }

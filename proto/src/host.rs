@@ -33,6 +33,9 @@ pub struct HostReport {
     /// What it can run in containers; from cluster version [`crate::version::JOBS`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<Containers>,
+    /// The URL of its gateway; from cluster version [`crate::version::SERVICES`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
 }
 
 /// A node's support for sandboxes and images.

@@ -38,6 +38,7 @@ pub mod placement;
 pub mod preemption;
 pub mod rejection;
 pub mod reservation;
+pub mod service;
 pub mod setting;
 pub mod silence;
 pub mod subscription;

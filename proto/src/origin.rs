@@ -5,6 +5,7 @@
 use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
 use crate::id::{NodeId, TenantId};
+use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Principal, Role};
 
@@ -50,6 +51,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         | Command::SetTime { .. }
         | Command::Annotate { .. } => Allowed::Operator,
         Command::Set { setting } => of_setting(setting),
+        Command::Service { service, action } => of_service(&service.tenant, action),
         Command::Billing { action } if action.is_of_leader() => Allowed::Voter,
         Command::Billing { .. } => Allowed::Operator,
         Command::CreateLease(create) => Allowed::TenantOf(&create.tenant),
@@ -102,6 +104,15 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
         // Only the leader can know that every replica has the rules; a person's word for it could stop all others.
         | Command::RaiseMachineLevel { .. }
         | Command::ReportClockSuspect { .. } => Allowed::Voter,
+    }
+}
+
+fn of_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
+    match action {
+        ServiceAction::Scale { .. } | ServiceAction::Reconcile => Allowed::Voter,
+        ServiceAction::Report { node, .. } => Allowed::Node(*node),
+        ServiceAction::Meter(rollup) => Allowed::Node(rollup.node),
+        _ => Allowed::TenantOf(tenant),
     }
 }
 

@@ -505,6 +505,18 @@ pub enum Rejection {
         /// Why.
         cause: Cause,
     },
+    /// The tenant has no service of this name.
+    #[error("there is no service {service}; see `holdfast service list`")]
+    ServiceUnknown {
+        /// Its tenant and name.
+        service: String,
+    },
+    /// The tenant has a service of this name already.
+    #[error("service {service} already exists; change it with `holdfast service update`")]
+    ServiceExists {
+        /// Its tenant and name.
+        service: String,
+    },
 }
 
 fn device_range(min: u32, max: u32) -> String {

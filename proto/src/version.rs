@@ -33,8 +33,10 @@ pub const FLEETS: u32 = 12;
 pub const BILLING: u32 = 13;
 /// Tokens that people get by signing in, tokens that tenants manage themselves, and a record of requests that changed nothing.
 pub const SIGN_IN: u32 = 14;
+/// Services, their instances and API keys, and gateways.
+pub const SERVICES: u32 = 15;
 /// The newest version that this build supports.
-pub const LATEST: u32 = SIGN_IN;
+pub const LATEST: u32 = SERVICES;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
@@ -48,7 +50,8 @@ pub fn of_event_tag(tag: u16) -> u32 {
         91 => SHARDS,
         92..=102 => BILLING,
         103 => SIGN_IN,
-        104.. => u32::MAX,
+        104..=110 => SERVICES,
+        111.. => u32::MAX,
     }
 }
 
@@ -58,7 +61,8 @@ pub(crate) fn of_rejection(code: &str) -> u32 {
         Some(50..53) => FIELDS,
         Some(53..58) => SHARDS,
         Some(58..60) => BILLING,
-        Some(60..) | None => u32::MAX,
+        Some(60..62) => SERVICES,
+        Some(62..) | None => u32::MAX,
     }
 }
 

@@ -11,6 +11,8 @@ mod billing;
 mod commands;
 #[path = "samples/events.rs"]
 mod events;
+#[path = "samples/service.rs"]
+mod service;
 #[path = "samples/values.rs"]
 mod values;
 

@@ -345,6 +345,7 @@ fn is_told_alone(event: &Event) -> bool {
         event,
         Event::Annotated { .. }
             | Event::RollupReported { .. }
+            | Event::ServiceMetered(_)
             | Event::RequestRefused { .. }
             | Event::RequestUnchanged { .. }
             | Event::StateHashRecorded { .. }

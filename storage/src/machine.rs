@@ -21,6 +21,7 @@ pub mod queue;
 pub mod quota;
 mod restore;
 mod right;
+pub mod service;
 mod share;
 pub mod state;
 pub mod subscribed;

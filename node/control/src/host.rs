@@ -27,6 +27,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut report = host.borrow_and_update().clone();
             report.fabric.take_if(|_| !supports(version::SHARDS));
             report.containers.take_if(|_| !supports(version::JOBS));
+            report.gateway.take_if(|_| !supports(version::SERVICES));
             if !supports(version::FLEETS) {
                 report.containers.take_if(|containers| {
                     let mut tenants = containers.volumes.iter().flat_map(|volume| &volume.tenants);
@@ -41,7 +42,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::FLEETS);
+            let settled = supports(version::SERVICES);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {

@@ -32,6 +32,7 @@ pub mod request;
 pub mod reserve;
 mod retention;
 mod room;
+mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,6 +67,7 @@ use self::preempt::{Whom, outranked, take, victims};
 use self::reason::{Reason, why};
 use self::reserve::{Reserved, earliest_for};
 use self::retention::Retention;
+use self::services::Services;
 
 /// Waiting leases that one step plans, from the head of the queue: bounds the work of a step when thousands wait.
 /// `backlog` looks at the rest.
@@ -134,6 +136,7 @@ pub struct Scheduler {
     elastic: Elastic,
     retention: Retention,
     billing: Billing,
+    services: Services,
     /// When spot leases were told last to give way.
     preempted_ms: Option<u64>,
     /// The level of the rules that was proposed last, and when.
@@ -162,6 +165,7 @@ impl Scheduler {
         commands.extend(self.bookings.step(now_ms, stamp, state));
         commands.extend(self.elastic.step(now_ms, stamp, state));
         commands.extend(self.retention.step(now_ms, stamp, state));
+        commands.extend(self.services.step(now_ms, stamp, state));
         if self.planned != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
             self.planned = Some(state.applied.index);

@@ -7,7 +7,7 @@ use crate::id::Name;
 use crate::lease::EndReason;
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
-use crate::version::{FLEETS, INITIAL, JOBS, LABELS, SIGN_IN};
+use crate::version::{FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -100,6 +100,7 @@ command_table! {
     MigrateLease 72 "migrate-lease" SHARDS;
     Set 73 "set" JOBS;
     Billing 74 "billing" BILLING;
+    Service 75 "service" SERVICES;
 }
 
 impl Command {
@@ -112,7 +113,13 @@ impl Command {
                 let containers = extended.fields.host.iter().flat_map(|host| &host.containers);
                 let volumes = containers.flat_map(|containers| &containers.volumes);
                 let names = volumes.flat_map(|volume| &volume.tenants).filter_map(of_json_name);
-                fields.chain(names).chain([extended.base.level()]).max()
+                let gateway = extended
+                    .fields
+                    .host
+                    .iter()
+                    .flat_map(|host| &host.gateway)
+                    .map(|_| SERVICES);
+                fields.chain(names).chain(gateway).chain([extended.base.level()]).max()
             }
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
             Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),

@@ -78,4 +78,6 @@ rejection_table! {
     LeaseNotRunning "lease-not-running";
     ReferenceUsed "reference-used";
     AccountBlocked "account-blocked";
+    ServiceUnknown "service-unknown";
+    ServiceExists "service-exists";
 }

@@ -32,6 +32,7 @@ pub fn all() -> Vec<Command> {
     all.extend(labels());
     all.push(Command::CreateLease(Box::new(create())).with_fields(super::values::fields()));
     all.extend(super::billing::commands());
+    all.extend(super::service::commands(create()));
     all.sort_by_key(Command::tag);
     all
 }

@@ -42,6 +42,7 @@ pub fn all() -> Vec<Event> {
     });
     let command = "set".to_owned();
     all.push(Event::RequestUnchanged { command });
+    all.extend(super::service::events());
     all.sort_by_key(Event::tag);
     all
 }

@@ -21,6 +21,7 @@ mod node;
 mod placement;
 mod preempt;
 mod reservation;
+mod service;
 mod settle;
 mod shape;
 mod subscription;
@@ -88,6 +89,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
         | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields.months),
+        Command::Service { service, action } => service::decide(draft, project, service, action),
         Command::Billing { action } => billing::decide(draft, action),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),

@@ -45,6 +45,7 @@ mod kind {
     pub(super) const LABELS: u16 = DISK + 0x124;
     pub(super) const RESERVED_WITH: u16 = DISK + 0x125;
     pub(super) const FIELDS: u16 = DISK + 0x126;
+    pub(super) const SERVICES: u16 = DISK + 0x127;
     /// The head of the books; their maps follow, up to [`super::SEGMENT_KIND`].
     pub(super) const BOOKS: u16 = DISK + 0x130;
     pub(super) const END: u16 = DISK + 0x10f;
@@ -199,6 +200,13 @@ impl State {
         put(out, kind::WEBHOOKS, &self.webhooks, |hook| (**hook).clone())?;
         put(out, kind::TARIFFS, &self.tariffs, |tariff| (**tariff).clone())?;
         put(out, kind::REQUESTS, &self.requests, Clone::clone)?;
+        // One to a frame, because each holds several templates.
+        for (name, service) in self.services.iter() {
+            out(&frame::encode(
+                kind::SERVICES,
+                &vec![(name.clone(), (**service).clone())],
+            ))?;
+        }
         put(out, kind::FIELDS, &self.fields, |fields| (**fields).clone())
     }
 
@@ -258,6 +266,7 @@ impl State {
             kind::WEBHOOKS => take(&mut self.webhooks, payload, Arc::new)?,
             kind::TARIFFS => take(&mut self.tariffs, payload, Arc::new)?,
             kind::REQUESTS => take(&mut self.requests, payload, |answer| answer)?,
+            kind::SERVICES => take(&mut self.services, payload, Arc::new)?,
             kind::FIELDS => take(&mut self.fields, payload, Arc::new)?,
             kind::BOOKS => self.books.head = Some(frame::decode_payload(payload)?),
             SEGMENT_KIND => self.books.take_segment(payload)?,

@@ -12,6 +12,7 @@ mod node;
 mod outage;
 mod placement;
 mod reservation;
+mod service;
 mod subscription;
 mod webhook;
 
@@ -104,6 +105,13 @@ impl State {
             | Event::ReservationConditioned { .. }
             | Event::ReservationMoved { .. }
             | Event::ReservationEnded { .. } => reservation::fold(self, record),
+            Event::ServiceConfigured(_)
+            | Event::ServiceStatusChanged(_)
+            | Event::ServiceScaled(_)
+            | Event::InstanceChanged(_)
+            | Event::ServiceKeyChanged(_)
+            | Event::ServiceMetered(_)
+            | Event::ServiceDeleted(_) => service::fold(self, record),
             Event::FieldsSet(set) => self.set_fields(set),
             // Only the books change.
             Event::ReservationCharged(_)

@@ -30,7 +30,9 @@ impl State {
         match entity {
             Entity::Lease(lease) => self.leases.contains_key(lease),
             Entity::Node(node) => self.nodes.contains_key(node),
-            Entity::Checkpoints(lease) => self.leases.contains_key(lease) || self.fields.contains_key(entity),
+            Entity::Checkpoints(lease) => {
+                self.leases.contains_key(lease) || self.fields.contains_key(entity) || self.is_revision(*lease)
+            }
             Entity::Tenant(tenant) | Entity::Secret(tenant, _) => self.tenants.contains_key(tenant),
             Entity::Image(_) => true,
             Entity::Token(token) => self.join_tokens.contains_key(token) || self.access_tokens.contains_key(token),

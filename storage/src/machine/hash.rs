@@ -92,6 +92,12 @@ impl State {
                 desk.digest(&(entity.clone(), (**fields).clone()))
             }));
         }
+        if !self.services.is_empty() {
+            hasher.update(b"services");
+            hasher.update(&sum(&self.services, |name, service| {
+                desk.digest(&owned(name, &**service))
+            }));
+        }
         self.hash_books(&desk, &mut hasher);
         Digest(*hasher.finalize().as_bytes())
     }

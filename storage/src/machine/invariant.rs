@@ -48,6 +48,27 @@ impl Found {
     }
 }
 
+/// Every instance is its tenant's and runs a known revision, and the desired size is within the settings.
+fn services(state: &State, found: &mut Found) {
+    for (name, service) in state.services.iter() {
+        let (settings, status) = (&service.settings, &service.status);
+        let in_range = (settings.instances_min..=settings.instances_max).contains(&service.desired);
+        found.unless(in_range, 2, || format!("{name} wants {} instances", service.desired));
+        let used = service.instances.values().map(|instance| instance.revision);
+        for number in used.chain(status.stable).chain([status.revision]) {
+            found.unless(service.revision(number).is_some(), 2, || {
+                format!("{name} has lost revision {number}")
+            });
+        }
+        for member in state.instances(service) {
+            let is_own = member.lease.is_none_or(|lease| lease.requested.tenant == name.tenant);
+            found.unless(is_own, 2, || {
+                format!("{} of {name} belongs to another tenant", member.id)
+            });
+        }
+    }
+}
+
 /// Checks everything.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
@@ -67,6 +88,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     subscriptions(state, &mut found);
     webhooks(state, &mut found);
     indexes(state, &mut found);
+    services(state, &mut found);
     found.0
 }
 

@@ -21,6 +21,7 @@ use holdfast_proto::node::{BootProof, Inventory, NodeSpec, NodeStatus};
 use holdfast_proto::placement::{Allocation, Exit};
 use holdfast_proto::preemption::Preemption;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::{Service, ServiceName};
 use holdfast_proto::subscription::SubscriptionKey;
 use holdfast_proto::tariff::{ChargeLine, Tariff};
 use holdfast_proto::tenant::{AccessToken, JoinToken, Limit, Principal, Quota};
@@ -102,6 +103,8 @@ pub struct State {
     pub requests: Map<RequestName, Answer>,
     /// Optional fields of all entities.
     pub fields: Map<Entity, Arc<Fields>>,
+    /// Services, by tenant and name.
+    pub services: Map<ServiceName, Arc<Service>>,
     /// The ledger and what is metered for it.
     pub books: Books,
     /// What is found by other ways than its id. It follows from the maps above, so it is neither written nor hashed.

@@ -9,6 +9,7 @@ mod random;
 mod randomized;
 mod script;
 mod scripts;
+mod service;
 mod witness;
 mod words;
 mod world;

@@ -109,6 +109,24 @@ pub(super) fn keep_uploads(draft: &mut Draft, job: &Job) {
     }
 }
 
+/// Records the uploads of this entry's revision of a service, which outlive its instances.
+pub(super) fn keep_revision(draft: &mut Draft, tenant: &TenantId, job: &Job) {
+    let mut set = CheckpointSet::new(tenant.clone());
+    set.uploads.extend(job.uploads().cloned());
+    if !set.is_empty() {
+        store(draft, LeaseId::from_index(draft.index()), set);
+    }
+}
+
+/// Deletes the uploads of a revision.
+pub(super) fn drop_revision(draft: &mut Draft, index: u64) {
+    let id = LeaseId::from_index(index);
+    if let Ok(mut set) = set_of(draft, id) {
+        (set.uploads, set.expires) = (Vec::new(), Some(draft.at()));
+        store(draft, id, set);
+    }
+}
+
 fn replace_output(draft: &mut Draft, lease: LeaseId, shard: &Shard) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, version::JOBS, "outputs")?;
     shape::within("rank", shard.rank as usize + 1, 1..=draft.lease(lease)?.nodes().count())?;

@@ -115,6 +115,7 @@ fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(
 }
 
 fn check_host(host: &HostReport) -> Result<(), Rejection> {
+    shape::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
     if let Some(fabric) = &host.fabric {
         shape::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
         let ports = fabric.ports.iter().flat_map(|port| [&port.device, &port.link_layer]);

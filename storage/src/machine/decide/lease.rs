@@ -276,7 +276,13 @@ fn fits(draft: &Draft, create: &CreateLease, conditions: &[Condition]) -> Result
 }
 
 fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<(), Rejection> {
-    let lease = draft.own_lease(id, who)?;
+    draft.own_lease(id, who)?;
+    extend(draft, id, more)
+}
+
+/// Renews a lease, whoever asks.
+pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), Rejection> {
+    let lease = draft.lease(id)?;
     goes_on(&lease)?;
     if lease.expires.is_some_and(|expires| expires <= draft.at()) {
         // Its supervisors have stopped the work at that time already.

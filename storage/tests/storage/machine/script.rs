@@ -4,7 +4,8 @@
 //! cluster; `shown` shows its events), `run lease=L1` (prepares and starts all members), `twin key=value` (the last
 //! refused command again, with one value changed; it must be accepted), `fresh` (an empty machine), `again` (the last
 //! line's envelope once more), `free` and `show lease=L1` (what the views say), `subscribe-many`
-//! (subscriptions until an owner has so many), `wait until=SECONDS` (a leader keeps time and ticks), `funds tenant=blue`.
+//! (subscriptions until an owner has so many), `wait until=SECONDS` (a leader keeps time and ticks), `funds tenant=blue`,
+//! `reconcile` (takes every step that is due for a service), `boot lease=L1 on=n1:0` (places and runs a lease silently).
 
 #![allow(unreachable_pub)]
 
@@ -83,6 +84,8 @@ impl Player<'_> {
             "run" => return self.run(&words),
             "free" => return self.free(),
             "wait" => return self.wait(&words),
+            "reconcile" => return self.reconcile(&words),
+            "boot" => return self.boot(&words),
             "funds" => return self.funds(&words),
             "subscribe-many" => return self.subscribe_many(&words),
             "show" => return self.show(&words),
@@ -227,6 +230,35 @@ impl Player<'_> {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn reconcile(&mut self, words: &Words) -> Result<(), String> {
+        let service = super::service::service_name(words)?;
+        for _ in 0..20 {
+            if self
+                .world
+                .machine
+                .state()
+                .service_step(&service, Timestamp(self.world.now_ms))
+                .is_none()
+            {
+                return Ok(());
+            }
+            self.accept(&format!("service name={} action='reconcile'", service.name))?;
+        }
+        Err("reconciliation does not come to rest".to_owned())
+    }
+
+    fn boot(&mut self, words: &Words) -> Result<(), String> {
+        let length = self.out.len();
+        self.accept(&format!(
+            "commit-placement lease={} on={}",
+            words.get("lease")?,
+            words.get("on")?
+        ))?;
+        self.run(words)?;
+        self.out.truncate(length);
         Ok(())
     }
 
@@ -380,7 +412,7 @@ fn verify(world: &World) -> Result<(), String> {
 
 /// Writes an event as its name and its fields, the bulky ones shortened.
 pub fn render(event: &Event) -> String {
-    if let Some(text) = super::billing::render(event) {
+    if let Some(text) = super::billing::render(event).or_else(|| super::service::render(event)) {
         return text;
     }
     let mut value = serde_json::to_value(event).unwrap();

@@ -260,6 +260,14 @@ impl World {
             "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "tick" | "import" => {
                 super::billing::command(self, words)
             }
+            "create-service" | "update-service" | "service" | "check" => {
+                let request = Words {
+                    verb: "create-lease".to_owned(),
+                    ..words.clone()
+                };
+                let lease = self.lease_command(&request).ok();
+                super::service::command(self, words, lease)
+            }
             "set" => Ok(Command::Set {
                 setting: serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?,
             }),

@@ -1,0 +1,251 @@
+//! Services: a template for leases, how many instances of it run, and who may call them.
+//!
+//! Everything here is stored as JSON: append members only, and skip them while unset.
+
+mod action;
+mod event;
+mod settings;
+mod traffic;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::action::{Finding, ServiceAction};
+pub use self::event::{
+    InstanceChanged, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered, ServiceScaled,
+    ServiceStatusChanged,
+};
+pub use self::settings::{HealthCheck, Schedule, ServiceSettings};
+pub use self::traffic::{
+    KeyUsage, LATENCY_BOUNDS_MS, Minute, RequestCounts, Rollup, Traffic, latency_bucket, latency_quantile,
+};
+use crate::command::{Command, CreateLease, CreateLeaseWith};
+use crate::condition::Condition;
+use crate::fields::Fields;
+use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, TenantId, TokenId, ZoneId};
+use crate::json_archive::{self, archive_as_json};
+use crate::time::{Span, Timestamp};
+
+/// Most services of one tenant; every node keeps them in memory.
+pub const SERVICES_MAX: usize = 100;
+/// Most instances of one service.
+pub const INSTANCES_MAX: u32 = 1_000;
+/// Most API keys of one service.
+pub const KEYS_MAX: usize = 100;
+/// Most schedules of one service.
+pub const SCHEDULES_MAX: usize = 16;
+/// Revisions that are kept for rollbacks, besides those in use.
+pub const REVISIONS_KEPT: usize = 5;
+/// Most requests that one instance serves at once, and most that wait at one gateway.
+pub const CONCURRENCY_MAX: u32 = 10_000;
+/// Longest of a service's timeouts and holds.
+pub const TIMEOUT_MAX: Span = Span::seconds(86_400);
+/// Shortest lease of an instance; it is renewed at half its duration.
+pub const TERM_MIN: Span = Span::seconds(10);
+/// The variable with the port on which an instance must listen.
+pub const PORT_VARIABLE: &str = "PORT";
+
+/// Identifies a service.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ServiceName {
+    /// The owner.
+    pub tenant: TenantId,
+    /// Unique within the tenant.
+    pub name: Name,
+}
+
+impl fmt::Display for ServiceName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}/{}", self.tenant, self.name)
+    }
+}
+
+/// What each instance is.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceTemplate {
+    /// Its lease.
+    #[cfg_attr(feature = "schema", schema(value_type = Object))]
+    pub lease: CreateLease,
+    /// The lease's conditions.
+    pub conditions: Vec<Condition>,
+    /// The lease's optional fields.
+    pub fields: Fields,
+    /// When it counts as healthy.
+    pub health: HealthCheck,
+}
+
+impl InstanceTemplate {
+    /// Returns the command that requests the lease.
+    #[must_use]
+    pub fn command(self) -> Command {
+        let (lease, conditions) = (self.lease, self.conditions);
+        let base = match conditions.is_empty() {
+            true => Command::CreateLease(Box::new(lease)),
+            false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
+        };
+        base.with_fields(self.fields)
+    }
+
+    /// Returns the tenant's own value for [`PORT_VARIABLE`], if it has set one.
+    #[must_use]
+    pub fn fixed_port(&self) -> Option<&str> {
+        let environment = &self.lease.workload.environment;
+        environment
+            .iter()
+            .rfind(|(name, _)| name == PORT_VARIABLE)
+            .map(|(_, value)| value.as_str())
+    }
+}
+
+/// One version of a service's template.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    /// From 1.
+    pub number: u32,
+    /// The log index of its creation. Its uploads are kept under the lease ID of that index, which no lease has.
+    pub index: u64,
+    /// When it was created.
+    pub created: Timestamp,
+    /// What its instances are.
+    pub template: InstanceTemplate,
+}
+
+/// Which revision a service runs, and what holds it back.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceStatus {
+    /// The revision that was asked for last.
+    pub revision: u32,
+    /// The last revision that was rolled out completely.
+    pub stable: Option<u32>,
+    /// The revision that was asked for has failed too often; the stable one serves, if there is one.
+    pub halted: bool,
+    /// Its cost cap or end time was reached.
+    pub stopped: bool,
+    /// It is removed once its instances have drained.
+    pub deleting: bool,
+    /// Instances that failed, and launches that were rejected, since the last recovery.
+    pub failures: u32,
+    /// The last launch was rejected, as for lack of quota or funds.
+    pub blocked: bool,
+    /// No instance is launched before this.
+    pub retry_at: Timestamp,
+    /// The last failure.
+    pub problem: Option<String>,
+}
+
+/// What its node has found out about one start of an instance.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceHealth {
+    /// The start.
+    pub fence: Fence,
+    /// It has passed a check.
+    pub has_passed: bool,
+    /// Why it fails its checks now.
+    pub problem: Option<String>,
+    /// When it began to pass, or to fail.
+    pub since: Timestamp,
+}
+
+/// A lease's part in a service.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    /// Its revision.
+    pub revision: u32,
+    /// Where it listens.
+    pub port: u16,
+    /// The zone that its lease prefers.
+    pub zone: Option<ZoneId>,
+    /// The last report of its node.
+    pub health: Option<InstanceHealth>,
+    /// Its lease cannot be renewed, so it is replaced.
+    pub retired: bool,
+    /// Since when it gets no new requests.
+    pub draining: Option<Timestamp>,
+    /// Why it was stopped as unhealthy.
+    pub failure: Option<String>,
+}
+
+/// A key that may call one service and do nothing else.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApiKey {
+    /// The digest of its secret.
+    pub secret: Digest,
+    /// What it is for.
+    pub note: String,
+    /// When it was created.
+    pub created: Timestamp,
+}
+
+/// A service, as the state holds it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// The project of its leases.
+    pub project: Option<ProjectId>,
+    /// When it was created.
+    pub created: Timestamp,
+    /// Scaling and limits.
+    pub settings: ServiceSettings,
+    /// Oldest first. Shared, because the service is copied at every change.
+    #[serde(with = "shared")]
+    pub revisions: Arc<Vec<Revision>>,
+    /// Its rollout and failures.
+    pub status: ServiceStatus,
+    /// How many instances should run.
+    pub desired: u32,
+    /// The last changes of `desired`, oldest first, with their reasons.
+    pub decisions: Vec<(Timestamp, u32, String)>,
+    /// Leases that have not ended, or whose end has not been handled.
+    pub instances: BTreeMap<LeaseId, Instance>,
+    /// Its API keys.
+    pub keys: BTreeMap<TokenId, ApiKey>,
+    /// What its former instances have cost.
+    pub spent_micros: u64,
+    /// Its metered requests.
+    pub traffic: Traffic,
+}
+
+impl Service {
+    /// Returns a revision that is still kept.
+    #[must_use]
+    pub fn revision(&self, number: u32) -> Option<&Revision> {
+        self.revisions.iter().find(|revision| revision.number == number)
+    }
+
+    /// Returns the revision of new instances; `None` if none may run.
+    #[must_use]
+    pub fn serving(&self) -> Option<&Revision> {
+        let status = &self.status;
+        let number = if status.halted { status.stable? } else { status.revision };
+        self.revision(number).filter(|_| !status.stopped && !status.deleting)
+    }
+}
+
+mod shared {
+    use super::{Arc, Deserialize, Revision, Serialize};
+
+    pub(super) fn serialize<S: serde::Serializer>(
+        value: &Arc<Vec<Revision>>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        value.as_slice().serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Arc<Vec<Revision>>, D::Error> {
+        Vec::deserialize(deserializer).map(Arc::new)
+    }
+}
+
+archive_as_json!(ServiceName, json_archive::exact);
+archive_as_json!(Service, json_archive::exact);

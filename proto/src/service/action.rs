@@ -1,0 +1,90 @@
+//! Commands about a service.
+
+use serde::{Deserialize, Serialize};
+
+use super::{InstanceTemplate, Rollup, ServiceName, ServiceSettings};
+use crate::command::Command;
+use crate::id::{Digest, Fence, LeaseId, NodeId, TokenId};
+use crate::json_archive::{self, archive_as_json};
+
+/// A change to a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ServiceAction {
+    /// Creates it.
+    Create {
+        /// Scaling and limits.
+        settings: ServiceSettings,
+        /// Its first revision.
+        template: Box<InstanceTemplate>,
+    },
+    /// Changes it, and lets a halted or stopped service try again.
+    Update {
+        /// New settings.
+        settings: Option<ServiceSettings>,
+        /// A revision to roll out.
+        template: Option<Box<InstanceTemplate>>,
+    },
+    /// Rolls out an earlier revision; by default the last one that worked.
+    Rollback(Option<u32>),
+    /// Drains its instances, and then removes it.
+    Delete,
+    /// Adds an API key.
+    CreateKey {
+        /// Its public part.
+        key: TokenId,
+        /// The digest of its secret.
+        secret: Digest,
+        /// What it is for.
+        note: String,
+    },
+    /// Removes an API key.
+    RevokeKey(TokenId),
+    /// The leader's autoscaler asks for a number of instances.
+    Scale {
+        /// The number, which the settings bound.
+        to: u32,
+        /// The measurement behind it.
+        reason: String,
+    },
+    /// The leader has the next step taken that is due, if there is one.
+    Reconcile,
+    /// A node reports on an instance that it runs.
+    Report {
+        /// The node of rank 0.
+        node: NodeId,
+        /// The instance.
+        lease: LeaseId,
+        /// Its start.
+        fence: Fence,
+        /// What the node found.
+        finding: Finding,
+    },
+    /// A gateway reports the requests since its last rollup.
+    Meter(Rollup),
+}
+
+/// What a node reports about an instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Finding {
+    /// It passes its health check.
+    Healthy,
+    /// It does not, and why.
+    Unhealthy(String),
+    /// It has no open requests and takes no more.
+    Drained,
+}
+
+impl ServiceAction {
+    /// Returns the command that applies it to a service.
+    #[must_use]
+    pub fn on(self, service: ServiceName) -> Command {
+        Command::Service {
+            service: Box::new(service),
+            action: Box::new(self),
+        }
+    }
+}
+
+archive_as_json!(ServiceAction, json_archive::exact);
