@@ -7,4 +7,5 @@
 pub(crate) mod billing;
 pub mod client;
 mod fleet;
+pub(crate) mod service;
 pub mod setup;

@@ -11,6 +11,7 @@ pub mod clock;
 pub mod cluster;
 mod devices;
 pub mod gates;
+mod gateway;
 mod heal;
 pub mod inject;
 pub mod judge;

@@ -70,6 +70,8 @@ pub struct Client {
     sandboxes: bool,
     /// It changes tariffs and accounts, and asks for long grace periods and price ceilings.
     billing: bool,
+    /// It creates, changes and deletes services.
+    services: bool,
     draws: Stream,
     serial: u64,
     leases: BTreeMap<LeaseId, ()>,
@@ -103,6 +105,7 @@ impl Client {
             scale,
             sandboxes: false,
             billing: false,
+            services: false,
             draws,
             serial: 0,
             leases: BTreeMap::new(),
@@ -115,6 +118,10 @@ impl Client {
 
     pub(crate) fn with_billing(self, billing: bool) -> Self {
         Self { billing, ..self }
+    }
+
+    pub(crate) fn with_services(self, services: bool) -> Self {
+        Self { services, ..self }
     }
 
     fn principal(&self) -> Principal {
@@ -149,6 +156,14 @@ impl Client {
         let command = match self.billing && self.number == 1 && self.draws.chance(250) {
             true => super::billing::command(self.draws.below(1_000), client_ms),
             false if self.billing && self.draws.chance(20) => super::fleet::own_token(self.draws.below(1_000)),
+            false if self.services && self.draws.chance(60) => {
+                let number = self.draws.below(100_000);
+                // One program in three soon exits.
+                super::service::command(
+                    number,
+                    lease(1, if number.is_multiple_of(3) { 300 } else { 120_000 }, 1, false),
+                )
+            }
             false => self.command(),
         };
         self.ask(command, client_ms)

@@ -29,6 +29,7 @@ const SANDBOXES_PER_1000: u64 = 150;
 
 /// How many of 1,000 worlds have fees and limits.
 const BILLING_PER_1000: u64 = 250;
+const SERVICES_PER_1000: u64 = 300;
 
 /// The one tenant.
 pub const TENANT: &str = "blue";
@@ -96,6 +97,11 @@ pub(crate) fn has_sandboxes() -> bool {
 /// Whether the operators of this world set fees and limits.
 pub(crate) fn has_billing() -> bool {
     runtime::stream("billing", &[]).chance(BILLING_PER_1000)
+}
+
+/// Whether the tenant of this world runs services.
+pub(crate) fn has_services() -> bool {
+    runtime::stream("services", &[]).chance(SERVICES_PER_1000)
 }
 
 /// The cards of a node: those that the product simulates.

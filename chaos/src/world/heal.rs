@@ -14,9 +14,10 @@ use holdfast_proto::billing::account::Status;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
-use holdfast_proto::lease::{EndReason, LeaseStatus};
+use holdfast_proto::lease::{EndReason, LeaseKind, LeaseStatus};
 use holdfast_proto::limits::{LEASE_DEVICES_MAX, NODE_QUIET_MS_MAX};
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::service::ServiceAction;
 use holdfast_proto::telemetry::HealthEdge;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Slot};
@@ -104,6 +105,9 @@ pub(super) async fn give_back(cluster: &Cluster) {
         let open = state.live_leases().next().map(|lease| describe(cluster, lease));
         if is_held(&state) {
             return Err("the tenant's account is still limited".to_owned());
+        }
+        if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
+            return Err(format!("service {service} is not gone"));
         }
         let mut nodes = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
         let idle = nodes.find(|node| !node.takes_work());
@@ -211,7 +215,13 @@ fn owed(state: &State) -> Vec<Command> {
         cordoned: false,
         reason: String::new(),
     });
-    let goes_on = state.live_leases().filter(|lease| lease.end_reason().is_none());
+    // A service ends its own instances, and would replace one that was released.
+    let kept = state.services.iter().filter(|(_, service)| !service.status.deleting);
+    let delete = kept.map(|(name, _)| ServiceAction::Delete.on(name.clone()));
+    let leases = state
+        .live_leases()
+        .filter(|lease| lease.requested.kind != LeaseKind::Service);
+    let goes_on = leases.filter(|lease| lease.end_reason().is_none());
     let release = goes_on.map(|lease| Command::ReleaseLease { lease: lease.id() });
     let tenant = setup::name(setup::TENANT);
     let reopen = is_held(state).then(billing::reopen).into_iter().flatten();
@@ -220,7 +230,7 @@ fn owed(state: &State) -> Vec<Command> {
         tenant,
         quota: setup::QUOTA,
     });
-    open.chain(release).chain(quota).chain(reopen).collect()
+    open.chain(delete).chain(release).chain(quota).chain(reopen).collect()
 }
 
 fn repaired(state: &State) -> impl Iterator<Item = Command> {

@@ -170,6 +170,10 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
     };
     runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
     devices::start(machine, incarnation, live, &propose);
+    if setup::has_services() {
+        let draws = runtime::stream("gateway", &[node.0, life.into()]);
+        runtime::spawn_on(host, super::gateway::run(node, live.clone(), propose.clone(), draws));
+    }
     schedule(node, host, live, propose);
     running
 }

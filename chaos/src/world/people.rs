@@ -162,7 +162,8 @@ pub fn open_door(cluster: &Cluster, host: Host, live: Live, store: Option<Arc<dy
 pub async fn client(cluster: Cluster, number: u64) {
     let mut client = Client::new(number, setup::devices_per_node(), runtime::stream("client", &[number]))
         .with_sandboxes(setup::has_sandboxes())
-        .with_billing(setup::has_billing());
+        .with_billing(setup::has_billing())
+        .with_services(setup::has_services());
     let mut place = usize::try_from(number).unwrap_or(0) % cluster.machines.len();
     let mut reads = runtime::stream("reads", &[number]);
     while !cluster.is_closed() {

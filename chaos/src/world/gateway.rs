@@ -1,0 +1,77 @@
+//! What a node's gateway puts into the log: health reports, drains, rollups, and the leader's scaling decisions.
+//!
+//! Requests are not simulated, so the findings are drawn. They are made on this replica's state, which may be stale.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_consensus::Propose;
+use holdfast_proto::command::by_node;
+use holdfast_proto::id::{NodeId, TokenId};
+use holdfast_proto::service::{Finding, KeyUsage, RequestCounts, Rollup, Service, ServiceAction};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::service::Phase;
+
+use super::assembly::Live;
+use crate::random::Stream;
+use crate::runtime;
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut draws: Stream) {
+    loop {
+        runtime::sleep(LOOK_EVERY).await;
+        let state = live.source.state();
+        for (name, service) in state.services.iter() {
+            for action in actions(node, &state, service, &mut draws) {
+                propose.propose(by_node(node, action.on(name.clone()))).await;
+            }
+        }
+    }
+}
+
+fn actions(node: NodeId, state: &State, service: &Service, draws: &mut Stream) -> Vec<ServiceAction> {
+    let mut actions = Vec::new();
+    for member in state.instances(service) {
+        let Some((_, fence)) = member.running().filter(|(host, _)| *host == node) else {
+            continue;
+        };
+        let finding = match member.phase() {
+            Phase::Draining if draws.chance(400) => Finding::Drained,
+            Phase::Starting | Phase::Unhealthy if draws.chance(400) => Finding::Healthy,
+            Phase::Starting | Phase::Ready if draws.chance(20) => {
+                Finding::Unhealthy("the health check returned 503".to_owned())
+            }
+            _ => continue,
+        };
+        actions.push(ServiceAction::Report {
+            node,
+            lease: member.id,
+            fence,
+            finding,
+        });
+    }
+    if draws.chance(50) {
+        actions.push(ServiceAction::Scale {
+            to: draws.below(6) as u32,
+            reason: "drawn".to_owned(),
+        });
+    }
+    if draws.chance(50) {
+        let usage = vec![KeyUsage {
+            key: TokenId(1),
+            counts: RequestCounts {
+                requests: 1,
+                ..RequestCounts::default()
+            },
+        }];
+        let rollup = ServiceAction::Meter(Rollup {
+            node,
+            serial: state.applied.index,
+            usage,
+            latency: Default::default(),
+        });
+        actions.extend([rollup.clone(), rollup]);
+    }
+    actions
+}
