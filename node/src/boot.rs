@@ -10,6 +10,7 @@ mod checkpoints;
 pub mod device;
 mod disk;
 mod executor;
+mod gateway;
 mod genesis;
 mod https;
 mod ids;

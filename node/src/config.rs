@@ -46,6 +46,8 @@ pub struct Config {
     pub https: HttpsConfig,
     /// What each tenant may use of it.
     pub tenant_limits: holdfast_api::TenantLimits,
+    /// The gateway in front of services.
+    pub gateway: holdfast_gateway::Config,
     /// Single sign-on.
     pub oidc: holdfast_api::sign_in::Config,
     /// The event log.
@@ -218,6 +220,7 @@ impl Default for Config {
             api: ApiConfig::default(),
             https: HttpsConfig::default(),
             tenant_limits: holdfast_api::TenantLimits::default(),
+            gateway: holdfast_gateway::Config::default(),
             oidc: holdfast_api::sign_in::Config::default(),
             events: EventConfig::default(),
             backup: holdfast_job::backup::Config::default(),

@@ -12,6 +12,8 @@ use crate::env::Entropy;
 use crate::identity::secret::{Secret, same};
 
 const PREFIX: &str = "hfa";
+/// The API key of a service is a token with another prefix, so that people and secret scanners can tell them apart.
+const KEY_PREFIX: &str = "hfk";
 const SECRET_BYTES: usize = 32;
 
 /// An access token with its secret.
@@ -48,6 +50,21 @@ impl Bearer {
     /// Whether `digest` is of this token's secret, in a time that does not depend on where they differ.
     pub fn proves(&self, digest: &Digest) -> bool {
         same(&self.digest().0, &digest.0)
+    }
+
+    /// The same as the API key of a service.
+    #[doc(hidden)]
+    pub fn reveal_as_key(&self) -> Secret<String> {
+        Secret::new(self.reveal().expose().replacen(PREFIX, KEY_PREFIX, 1))
+    }
+
+    /// Parses an API key or an access token.
+    #[doc(hidden)]
+    pub fn from_key_or_token(text: &str) -> Result<Self, BearerError> {
+        match text.trim().strip_prefix(KEY_PREFIX) {
+            Some(rest) => [PREFIX, rest].concat().parse(),
+            None => text.parse(),
+        }
     }
 
     /// The whole token, to print it once, store it for its owner, or send it.

@@ -38,6 +38,8 @@ pub enum Class {
     Lease,
     /// Checkpoints and other bulk.
     Transfer,
+    /// Requests to services' instances, and gateways' load reports.
+    Gateway,
 }
 
 /// A socket of a node. Renewals and bulk share none with Raft.
@@ -52,7 +54,7 @@ pub enum Lane {
 }
 
 impl Class {
-    /// All classes.
+    /// The classes that every release speaks.
     pub const ALL: [Self; 6] = [
         Self::Raft,
         Self::Control,
@@ -61,6 +63,11 @@ impl Class {
         Self::Lease,
         Self::Transfer,
     ];
+
+    /// [`Self::ALL`] and those that came later.
+    pub(crate) fn supported() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::Gateway])
+    }
 
     /// The protocol name that both sides must offer; its number rises when the bytes change meaning.
     pub fn alpn(self) -> &'static [u8] {
@@ -71,12 +78,13 @@ impl Class {
             Self::Events => b"holdfast/events/1",
             Self::Lease => b"holdfast/lease/1",
             Self::Transfer => b"holdfast/transfer/1",
+            Self::Gateway => b"holdfast/gateway/1",
         }
     }
 
     /// The class that a protocol name stands for.
     pub fn from_alpn(alpn: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|class| class.alpn() == alpn)
+        Self::supported().find(|class| class.alpn() == alpn)
     }
 
     /// The socket that carries it.
@@ -84,7 +92,7 @@ impl Class {
         match self {
             Self::Raft | Self::Control | Self::Snapshot => Lane::Main,
             Self::Lease => Lane::Lease,
-            Self::Transfer | Self::Events => Lane::Bulk,
+            Self::Transfer | Self::Events | Self::Gateway => Lane::Bulk,
         }
     }
 
@@ -97,7 +105,7 @@ impl Class {
             Self::Control => 8 * 1024 * 1024,
             // The listing of a checkpoint directory is one frame.
             Self::Transfer => 64 * 1024 * 1024,
-            Self::Snapshot => 4 * 1024 * 1024,
+            Self::Snapshot | Self::Gateway => 4 * 1024 * 1024,
             Self::Lease => 64 * 1024,
         }
     }
@@ -218,7 +226,7 @@ mod tests {
 
     #[test]
     fn every_class_is_found_by_its_protocol_name() {
-        for class in Class::ALL {
+        for class in Class::supported() {
             assert_eq!(Class::from_alpn(class.alpn()), Some(class));
         }
         assert_eq!(Class::from_alpn(b"h2"), None);

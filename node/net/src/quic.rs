@@ -184,7 +184,7 @@ fn bind_lane(
 ) -> Result<Arc<Dialler>, BindError> {
     let at = SocketAddr::new(setup.listen.ip, port);
     let listen = |source| BindError::Listen { at, lane, source };
-    let classes: Vec<Class> = Class::ALL.into_iter().filter(|class| class.lane() == lane).collect();
+    let classes: Vec<Class> = Class::supported().filter(|class| class.lane() == lane).collect();
 
     let mut tls = peer_server(setup.identity, setup.admission.clone(), &classes, lane == Lane::Main)?;
     if lane == Lane::Main {

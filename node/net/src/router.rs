@@ -34,7 +34,7 @@ impl Router {
     /// A table with a free place for every class.
     pub fn new() -> Self {
         Self {
-            services: Class::ALL.into_iter().map(|class| (class, OnceLock::new())).collect(),
+            services: Class::supported().map(|class| (class, OnceLock::new())).collect(),
             door: OnceLock::new(),
         }
     }

@@ -42,6 +42,7 @@ use super::bootstrap::Beginning;
 use super::checkpoints::Served;
 use super::device::Devices;
 use super::disk::DiskHere;
+use super::gateway::NodeGateway;
 use super::link::Link;
 use super::storage::Storage;
 use crate::cli::daemon::DaemonError;
@@ -61,9 +62,12 @@ pub(super) fn start(
     devices: &Devices,
     link: &Link,
     (checkpoints, jobs): (Served, Arc<holdfast_job::Jobs>),
-) -> Result<watch::Sender<bool>, DaemonError> {
+) -> Result<(watch::Sender<bool>, Arc<NodeGateway>), DaemonError> {
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
-    let built = build(config, beginning, shared, storage, devices)?
+    let sockets = &beginning.sockets;
+    let tls = super::https::start(&beginning.identity, sockets.certificate.as_ref(), &sockets.address.host)?;
+    let gateway = super::gateway::start(beginning, shared, link, tls.clone());
+    let built = build(config, beginning, shared, storage, devices, gateway.clone())?
         .with_checkpoints(Arc::new(checkpoints))
         .with_jobs(jobs)
         .with_oidc(&config.oidc)
@@ -75,8 +79,6 @@ pub(super) fn start(
     dispatcher::start(&built);
     holdfast_api::metrics::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
-    let sockets = &beginning.sockets;
-    let tls = super::https::start(&beginning.identity, sockets.certificate.as_ref(), &sockets.address.host)?;
     let pages = holdfast_console::pages::router();
     let (stop, mut stopping) = watch::channel(false);
     let stopper = shared.stopper.clone();
@@ -89,7 +91,7 @@ pub(super) fn start(
             stopper.stop(format!("HTTPS server stopped: {error}"));
         }
     });
-    Ok(stop)
+    Ok((stop, gateway))
 }
 
 /// Builds the interface.
@@ -99,6 +101,7 @@ fn build(
     shared: &Shared,
     storage: &Storage,
     devices: &Devices,
+    gateway: Arc<NodeGateway>,
 ) -> Result<Api, DaemonError> {
     let identity = &beginning.identity;
     let failed = |error: &dyn std::error::Error| DaemonError::failed(error);
@@ -115,6 +118,7 @@ fn build(
             log: storage.log.clone(),
         }),
         storage.backups.clone(),
+        gateway,
     ];
     Ok(Api::new(Parts {
         node: shared.me,

@@ -50,6 +50,8 @@ pub(super) struct Link {
     pub(super) voter: Arc<voter::Server>,
     /// Responds to requests for GPU samples and Raft progress.
     pub(super) responder: Arc<peer::Responder>,
+    /// Where the gateway's connections run, so that tenants' traffic cannot delay the API or the scheduler.
+    pub(super) gateway_runtime: Handle,
 }
 
 /// Wait before an address that a person named is tried again.
@@ -61,6 +63,7 @@ impl Link {
         beginning: &Beginning,
         lease_runtime: &LeaseRuntime,
         bulk_runtime: &Handle,
+        gateway_runtime: &Handle,
     ) -> Result<Self, DaemonError> {
         let (book, admission) = (Arc::new(AddressBook::default()), Arc::new(Admission::default()));
         // Only a directory that has been in use can be a copy.
@@ -87,6 +90,7 @@ impl Link {
             admission,
             voter: Arc::default(),
             responder: Arc::default(),
+            gateway_runtime: gateway_runtime.clone(),
         })
     }
 

@@ -50,7 +50,9 @@ pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonEr
     beginning.keep()?;
     let consensus = runtime("raft", 1)?;
     let rest = runtime("work", WORKERS_MAX.min(available_parallelism().map_or(1, usize::from)))?;
-    let result = consensus.block_on(live(beginning, ready, rest.handle()));
+    let gateway = runtime("gateway", beginning.config.gateway.threads.get().into())?;
+    let result = consensus.block_on(live(beginning, ready, rest.handle(), gateway.handle()));
+    gateway.shutdown_background();
     rest.shutdown_timeout(Duration::from_secs(2));
     consensus.shutdown_timeout(Duration::from_secs(2));
     result
@@ -65,7 +67,7 @@ fn runtime(name: &str, workers: usize) -> Result<Runtime, DaemonError> {
     built.map_err(|error| DaemonError::failed(&error))
 }
 
-async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(), DaemonError> {
+async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &Handle) -> Result<(), DaemonError> {
     let config = beginning.config.clone();
     let (clock, entropy): (Arc<dyn Clock>, Arc<dyn Entropy>) = (Arc::new(OsClock), Arc::new(OsEntropy));
     let (stopper, mut stopped) = Stopper::channel();
@@ -75,7 +77,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
         applied = (storage.state)().applied.index,
         "loaded the snapshot and Raft log"
     );
-    let link = Link::bind(&beginning, &lease_runtime, rest)?;
+    let link = Link::bind(&beginning, &lease_runtime, rest, gateway)?;
     let (keys, host) = (
         beginning.folder.part("identity"),
         beginning.sockets.address.host.clone(),
@@ -121,7 +123,8 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle) -> Result<(
     rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
     let why = wait_stop(&mut stopped).await;
     if why.is_none() {
-        take_quiet(&shared, &running).await;
+        let metered = tokio::time::timeout(QUIET_WITHIN, running.gateway.0.flush());
+        let _ = tokio::join!(take_quiet(&shared, &running), metered);
     }
     stop(running, link, consensus, shared, storage).await;
     match why {
@@ -164,6 +167,7 @@ struct Running {
     /// Sampling ends when this is dropped, and with it the inventory.
     devices: device::Devices,
     stop_api: watch::Sender<bool>,
+    gateway: Arc<super::gateway::NodeGateway>,
 }
 
 impl Running {
@@ -204,7 +208,7 @@ impl Running {
             standing: shared.replica.clone(),
         };
         tokio::spawn(backup::run(config.backup.clone(), source, storage.backups.clone()));
-        let stop_api = api::start(
+        let (stop_api, gateway) = api::start(
             config,
             beginning,
             shared,
@@ -218,6 +222,7 @@ impl Running {
             worker,
             devices,
             stop_api,
+            gateway,
         })
     }
 }

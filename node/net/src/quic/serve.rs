@@ -27,6 +27,8 @@ use crate::{CLIENT_ALPN, Channel, Class, Lane};
 const REQUEST_WAIT: Duration = Duration::from_secs(30);
 /// Channels that one client connection may have open.
 const CLIENT_CHANNELS_MAX: usize = 16;
+/// Requests that one gateway may have open on this node's instances; each is a stream.
+const RELAYED_MAX: VarInt = VarInt::from_u32(4_096);
 /// What may be on its way to a client unacknowledged: what a subscriber that says nothing can cost.
 const CLIENT_SEND_BYTES: u64 = 2 * 1_024 * 1_024;
 /// Application code with which connections of a node's protocols that show no certificate are closed.
@@ -86,6 +88,9 @@ impl Serving {
         if class.lane() != self.lane || self.admission.is_removed(peer) {
             connection.close(REMOVED, b"");
             return;
+        }
+        if class == Class::Gateway {
+            connection.set_max_concurrent_bi_streams(RELAYED_MAX);
         }
         self.book.hear(peer, self.lane, connection.remote_address());
         let accept = async {

@@ -93,6 +93,7 @@ pub(super) fn dialling(class: Class) -> TransportConfig {
         Class::Lease => (2_000, None),
         Class::Control | Class::Snapshot | Class::Transfer => (10_000, None),
         Class::Events => (10_000, Some(3_000)),
+        Class::Gateway => (5_000, Some(1_000)),
     };
     config.max_idle_timeout(Some(idle(Duration::from_millis(idle_ms))));
     config.keep_alive_interval(keep_alive_ms.map(Duration::from_millis));

@@ -1,0 +1,46 @@
+//! The `[gateway]` section of a node's configuration.
+
+use std::num::NonZeroU8;
+
+use hyper::Uri;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+
+/// Where the gateway listens, and what it accepts.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Config {
+    /// Its TCP port. If that is taken, it uses a free one.
+    pub port: u16,
+    /// The URL that tenants are given, such as that of a load balancer; by default this node's address.
+    #[serde(deserialize_with = "base_url")]
+    pub url: Option<String>,
+    /// Its threads, and so the most cores that requests can take from workloads.
+    pub threads: NonZeroU8,
+    /// Largest request body.
+    pub body_mib_max: u32,
+    /// Disk space for the large bodies of open requests. One tenant gets half of it.
+    pub spool_mib_max: u32,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            port: 7_443,
+            url: None,
+            threads: NonZeroU8::MIN.saturating_add(1),
+            body_mib_max: 128,
+            spool_mib_max: 4_096,
+        }
+    }
+}
+
+fn base_url<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    let is_valid = |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none();
+    match text.len() <= holdfast_proto::limits::TEXT_BYTES_MAX && text.parse().is_ok_and(is_valid) {
+        true => Ok(Some(text.trim_end_matches('/').to_owned())),
+        false => Err(D::Error::custom("expected a URL such as https://inference.example.com")),
+    }
+}

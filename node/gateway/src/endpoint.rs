@@ -1,0 +1,307 @@
+//! One service as this gateway sees it: its ready instances, its open requests, and its counters.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use holdfast_base::env::OsClock;
+use holdfast_proto::id::{LeaseId, NodeId, TokenId};
+use holdfast_proto::service::{LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
+use holdfast_proto::time::Timestamp;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::autoscale::Load;
+use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
+use crate::error::Error;
+use crate::lock;
+use crate::upstream::Local;
+
+/// An instance that may get requests.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) lease: LeaseId,
+    pub(crate) node: NodeId,
+    pub(crate) local: Option<Arc<Local>>,
+}
+
+/// This gateway's requests on one instance.
+#[derive(Debug, Default, Clone, Copy)]
+struct Outstanding {
+    requests: u32,
+    work: u64,
+    /// It could not be reached, and is avoided until then.
+    down_until_us: u64,
+}
+
+/// The result of looking for an instance.
+pub(crate) enum Pick {
+    Target(Target),
+    /// Instances are ready, but all at their limit.
+    Busy,
+    /// None is ready or reachable.
+    Nobody,
+}
+
+/// Requests and their latency.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Totals {
+    pub(crate) counts: RequestCounts,
+    pub(crate) latency: [u64; LATENCY_BOUNDS_MS.len() + 1],
+    pub(crate) latency_sum_us: u64,
+}
+
+pub(crate) struct Live {
+    service: Arc<Service>,
+    targets: Vec<Target>,
+    outstanding: HashMap<LeaseId, Outstanding>,
+    balancer: Balancer,
+    pub(crate) open: u32,
+    pub(crate) waiting: u32,
+    /// The integral of `open` in request-microseconds, from `sampled_us` to `changed_us`.
+    area: u64,
+    changed_us: u64,
+    sampled_us: u64,
+    /// Since the last sample: requests rejected for lack of capacity, and work that arrived or got its first byte.
+    rejected: u32,
+    arrived: u64,
+    served: u64,
+    /// Ends the open requests of a key or token when it is revoked.
+    pub(crate) callers: HashMap<TokenId, CancellationToken>,
+    /// Since the last rollup.
+    pub(crate) usage: HashMap<TokenId, RequestCounts>,
+    pub(crate) latency: [u64; LATENCY_BOUNDS_MS.len() + 1],
+    /// A rollup whose fate is unknown, and the last serial.
+    pub(crate) unconfirmed: Option<Rollup>,
+    pub(crate) serial: u64,
+    /// Since this process started.
+    pub(crate) totals: Totals,
+}
+
+impl Live {
+    fn set_open(&mut self, open: u32, now_us: u64) {
+        self.area += u64::from(self.open) * now_us.saturating_sub(self.changed_us);
+        (self.open, self.changed_us) = (open, now_us.max(self.changed_us));
+    }
+}
+
+pub(crate) struct Endpoint {
+    pub(crate) name: ServiceName,
+    /// Tells it from an earlier service of the same name.
+    pub(crate) created: Timestamp,
+    pub(crate) live: Mutex<Live>,
+    /// Wakes waiting requests when the instances change.
+    pub(crate) changed: Notify,
+}
+
+impl Endpoint {
+    pub(crate) fn new(name: ServiceName, service: Arc<Service>) -> Self {
+        let (created, now_us) = (service.created, OsClock.boot_us());
+        let live = Live {
+            service,
+            targets: Vec::new(),
+            outstanding: HashMap::new(),
+            balancer: Balancer::default(),
+            open: 0,
+            waiting: 0,
+            area: 0,
+            changed_us: now_us,
+            sampled_us: now_us,
+            rejected: 0,
+            arrived: 0,
+            served: 0,
+            callers: HashMap::new(),
+            usage: HashMap::new(),
+            latency: Default::default(),
+            unconfirmed: None,
+            serial: 0,
+            totals: Totals::default(),
+        };
+        Self {
+            name,
+            created,
+            live: Mutex::new(live),
+            changed: Notify::new(),
+        }
+    }
+
+    pub(crate) fn service(&self) -> Arc<Service> {
+        lock(&self.live).service.clone()
+    }
+
+    pub(crate) fn update(&self, service: Arc<Service>, targets: Vec<Target>) {
+        let mut live = lock(&self.live);
+        let is_new = !Arc::ptr_eq(&live.service, &service) || live.targets.len() != targets.len();
+        live.outstanding
+            .retain(|lease, load| load.requests > 0 || service.instances.contains_key(lease));
+        (live.service, live.targets) = (service, targets);
+        if is_new {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Returns the load since the last call.
+    pub(crate) fn sample(&self) -> Load {
+        let (mut live, now_us) = (lock(&self.live), OsClock.boot_us());
+        let open = live.open;
+        live.set_open(open, now_us);
+        let elapsed_us = now_us.saturating_sub(live.sampled_us).max(1) as f64;
+        let load = Load {
+            // A rejected request would have been open, had there been room.
+            concurrency: live.area as f64 / elapsed_us + f64::from(live.rejected),
+            arrived: live.arrived as f64 * 1e6 / elapsed_us,
+            served: live.served as f64 * 1e6 / elapsed_us,
+        };
+        (live.area, live.rejected, live.arrived, live.served, live.sampled_us) = (0, 0, 0, 0, now_us);
+        load
+    }
+}
+
+/// One request, from the arrival of its whole body to the end of its response. Dropping it meters the request.
+pub(crate) struct Ticket {
+    endpoint: Arc<Endpoint>,
+    key: TokenId,
+    /// The prompt's estimated tokens.
+    pub(crate) prompt: u64,
+    began_us: u64,
+    /// Its instance, and the work that it counts for there.
+    assigned: Option<(LeaseId, u64)>,
+    is_waiting: bool,
+    has_responded: bool,
+    pub(crate) revoked: CancellationToken,
+    pub(crate) counts: RequestCounts,
+}
+
+impl Ticket {
+    pub(crate) fn open(endpoint: Arc<Endpoint>, key: TokenId, prompt: u64) -> Self {
+        let began_us = OsClock.boot_us();
+        let revoked = {
+            let mut live = lock(&endpoint.live);
+            let open = live.open + 1;
+            live.set_open(open, began_us);
+            live.arrived += REQUEST_WORK + prompt;
+            live.callers.entry(key).or_default().clone()
+        };
+        let counts = RequestCounts {
+            requests: 1,
+            ..RequestCounts::default()
+        };
+        Self {
+            endpoint,
+            key,
+            prompt,
+            began_us,
+            assigned: None,
+            is_waiting: false,
+            has_responded: false,
+            revoked,
+            counts,
+        }
+    }
+
+    /// Assigns the request to an instance that is not in `busy`.
+    pub(crate) fn pick(&mut self, prefixes: &Prefixes, busy: &[LeaseId]) -> Pick {
+        let mut guard = lock(&self.endpoint.live);
+        let (live, now_us) = (&mut *guard, OsClock.boot_us());
+        let (mut candidates, mut is_reachable) = (Vec::with_capacity(live.targets.len()), false);
+        for target in &live.targets {
+            let load = live.outstanding.get(&target.lease).copied().unwrap_or_default();
+            is_reachable |= load.down_until_us <= now_us;
+            if load.down_until_us <= now_us
+                && load.requests < live.service.settings.concurrency_max
+                && !busy.contains(&target.lease)
+            {
+                candidates.push((target.lease, load.work));
+            }
+        }
+        let chosen = match candidates[..] {
+            [(only, _)] => Some(only),
+            _ => live.balancer.choose(&candidates, prefixes),
+        };
+        let Some(target) = live.targets.iter().find(|target| Some(target.lease) == chosen) else {
+            return if is_reachable { Pick::Busy } else { Pick::Nobody };
+        };
+        let (load, work) = (
+            live.outstanding.entry(target.lease).or_default(),
+            REQUEST_WORK + self.prompt,
+        );
+        (load.requests, load.work) = (load.requests + 1, load.work + work);
+        live.waiting -= u32::from(std::mem::take(&mut self.is_waiting));
+        self.assigned = Some((target.lease, work));
+        Pick::Target(target.clone())
+    }
+
+    /// Takes the request off its instance, which is then avoided for `avoid_us`.
+    pub(crate) fn withdraw(&mut self, avoid_us: u64) {
+        let mut live = lock(&self.endpoint.live);
+        if let Some(load) = unassign(&mut live, self.assigned.take()) {
+            load.down_until_us = load.down_until_us.max(OsClock.boot_us() + avoid_us);
+        }
+    }
+
+    /// Joins the queue, unless the request is in it already, and checks that waiting can still help.
+    pub(crate) fn wait(&mut self) -> Result<(), Error> {
+        let mut live = lock(&self.endpoint.live);
+        let service = &live.service;
+        if service.serving().is_none() || service.settings.instances_max == 0 {
+            let cause = match service.status.deleting {
+                true => "it was deleted",
+                false if service.settings.instances_max == 0 => "it is scaled to no instances",
+                false => service.status.problem.as_deref().unwrap_or_default(),
+            };
+            return Err(Error::NotRunning(cause.to_owned()));
+        }
+        if OsClock.boot_us().saturating_sub(self.began_us) / 1_000 >= service.settings.queue_timeout_ms {
+            return Err(Error::QueueTimeout);
+        }
+        if !self.is_waiting && live.waiting >= service.settings.queue_max {
+            return Err(Error::QueueFull);
+        }
+        live.waiting += u32::from(!std::mem::replace(&mut self.is_waiting, true));
+        Ok(())
+    }
+
+    /// The gateway answers the request itself.
+    pub(crate) fn fail(&mut self, error: &Error) {
+        self.counts.errors = u64::from(error.kind().0.is_server_error() || *error == Error::Overloaded);
+        lock(&self.endpoint.live).rejected += u32::from(matches!(error, Error::Overloaded | Error::QueueFull));
+    }
+
+    /// The first byte of the response is there, so the instance has processed the prompt.
+    pub(crate) fn respond(&mut self) {
+        if std::mem::replace(&mut self.has_responded, true) {
+            return;
+        }
+        let latency_us = OsClock.boot_us().saturating_sub(self.began_us);
+        let (mut live, bucket) = (lock(&self.endpoint.live), latency_bucket(latency_us));
+        live.served += REQUEST_WORK + self.prompt;
+        live.latency[bucket] += 1;
+        live.totals.latency[bucket] += 1;
+        live.totals.latency_sum_us += latency_us;
+        if let Some((lease, work)) = &mut self.assigned
+            && let Some(load) = live.outstanding.get_mut(lease)
+        {
+            load.work -= std::mem::replace(work, REQUEST_WORK) - REQUEST_WORK;
+        }
+    }
+}
+
+fn unassign(live: &mut Live, assigned: Option<(LeaseId, u64)>) -> Option<&mut Outstanding> {
+    let (lease, work) = assigned?;
+    let load = live.outstanding.get_mut(&lease)?;
+    (load.requests, load.work) = (load.requests - 1, load.work - work);
+    Some(load)
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut live = lock(&self.endpoint.live);
+        let open = live.open - 1;
+        live.set_open(open, OsClock.boot_us());
+        live.waiting -= u32::from(self.is_waiting);
+        live.usage.entry(self.key).or_default().add(&self.counts);
+        live.totals.counts.add(&self.counts);
+        if unassign(&mut live, self.assigned).is_some() && live.waiting > 0 {
+            self.endpoint.changed.notify_one();
+        }
+    }
+}

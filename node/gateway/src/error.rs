@@ -1,0 +1,88 @@
+//! Why the gateway answers a request itself, in the form that OpenAI clients show.
+
+use bytes::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::{Response, StatusCode};
+use serde_json::{Value, json};
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("{0}")]
+    Unauthorized(&'static str),
+    #[error("this key or token may not call this service")]
+    Forbidden,
+    #[error("unknown path; use a service's URL, or /v1/... with `model` in the body")]
+    Path,
+    #[error("there is no such service; see `holdfast service list`")]
+    Service,
+    #[error("no service has the name or model {0:?}; see GET /v1/models")]
+    Model(String),
+    #[error("the body must be a JSON object whose `model` names a service; or use the service's own URL")]
+    NoModel,
+    #[error("the request body exceeds {0} MiB")]
+    TooLarge(u64),
+    #[error("the request body arrives too slowly")]
+    SlowBody,
+    #[error("the request body is malformed or was cut off")]
+    BrokenBody,
+    #[error("this gateway has no room for another large request; retry, or use another gateway")]
+    SpoolFull,
+    #[error("every instance is serving as many requests as it may")]
+    Overloaded,
+    #[error("no instance is ready, and the queue is full")]
+    QueueFull,
+    #[error("no instance became ready in time; see `holdfast service show`")]
+    QueueTimeout,
+    #[error("the service is not running: {0}")]
+    NotRunning(String),
+    #[error("the instance failed before it responded, and the request is not safe to repeat")]
+    Upstream,
+}
+
+impl Error {
+    /// The status, the code, and after how many seconds a retry may succeed.
+    pub(crate) fn kind(&self) -> (StatusCode, &'static str, Option<u16>) {
+        match self {
+            Self::Unauthorized(_) => (StatusCode::UNAUTHORIZED, "invalid_api_key", None),
+            Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden", None),
+            Self::Path => (StatusCode::NOT_FOUND, "unknown_path", None),
+            Self::Service => (StatusCode::NOT_FOUND, "service_not_found", None),
+            Self::Model(_) => (StatusCode::NOT_FOUND, "model_not_found", None),
+            Self::NoModel => (StatusCode::BAD_REQUEST, "model_missing", None),
+            Self::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", None),
+            Self::SlowBody => (StatusCode::REQUEST_TIMEOUT, "body_timeout", None),
+            Self::BrokenBody => (StatusCode::BAD_REQUEST, "body_malformed", None),
+            Self::SpoolFull => (StatusCode::SERVICE_UNAVAILABLE, "gateway_full", Some(5)),
+            Self::Overloaded => (StatusCode::TOO_MANY_REQUESTS, "overloaded", Some(1)),
+            Self::QueueFull => (StatusCode::SERVICE_UNAVAILABLE, "queue_full", Some(5)),
+            Self::QueueTimeout => (StatusCode::SERVICE_UNAVAILABLE, "queue_timeout", Some(5)),
+            Self::NotRunning(_) => (StatusCode::SERVICE_UNAVAILABLE, "service_not_running", Some(60)),
+            Self::Upstream => (StatusCode::BAD_GATEWAY, "instance_failed", None),
+        }
+    }
+
+    pub(crate) fn response(&self) -> Response<Bytes> {
+        let (status, code, retry_after) = self.kind();
+        let error =
+            json!({ "message": self.to_string(), "type": "holdfast_gateway_error", "code": code, "param": null });
+        let mut response = json_response(&json!({ "error": error }));
+        *response.status_mut() = status;
+        response
+            .headers_mut()
+            .extend(retry_after.map(|seconds| (RETRY_AFTER, HeaderValue::from(seconds))));
+        if status == StatusCode::UNAUTHORIZED {
+            response
+                .headers_mut()
+                .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"holdfast\""));
+        }
+        response
+    }
+}
+
+pub(crate) fn json_response(value: &Value) -> Response<Bytes> {
+    let mut response = Response::new(value.to_string().into());
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}

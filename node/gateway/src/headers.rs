@@ -1,0 +1,105 @@
+//! What the gateway changes in the heads that it passes on.
+
+use std::net::IpAddr;
+
+use hyper::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderName, HeaderValue,
+    PROXY_AUTHORIZATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, Version};
+
+/// Browsers send the console's cookies to every port of its host.
+const CONSOLE_COOKIE: &[u8] = b"__Host-holdfast-";
+static HOP_BY_HOP: [HeaderName; 6] = [
+    CONNECTION,
+    HeaderName::from_static("keep-alive"),
+    TE,
+    TRAILER,
+    TRANSFER_ENCODING,
+    UPGRADE,
+];
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+
+/// Removes the headers that concern one connection (RFC 9110, section 7.6.1), except for the two of a WebSocket handshake.
+pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let is_hop_by_hop = |name: &HeaderName| HOP_BY_HOP.contains(name);
+    if !headers.keys().any(is_hop_by_hop) {
+        return;
+    }
+    let is_websocket = headers
+        .get(UPGRADE)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    let named = headers
+        .get_all(CONNECTION)
+        .iter()
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let named: Vec<HeaderName> = named
+        .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
+        .collect();
+    for name in named.iter().chain(&HOP_BY_HOP) {
+        headers.remove(name);
+    }
+    if is_websocket {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    }
+}
+
+/// The address of a client, as an instance is told it.
+pub(crate) fn client_address(ip: IpAddr) -> Option<HeaderValue> {
+    HeaderValue::try_from(ip.to_canonical().to_string()).ok()
+}
+
+/// Turns a client's request into one for an instance. No credential of the cluster is left in it.
+pub(crate) fn prepare_request(head: &mut Parts, client: &HeaderValue, body_bytes: u64) {
+    let headers = &mut head.headers;
+    let has_body = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
+    remove_hop_by_hop(headers);
+    for name in [AUTHORIZATION, PROXY_AUTHORIZATION, EXPECT] {
+        headers.remove(name);
+    }
+    if headers.contains_key(COOKIE) {
+        let pairs = headers
+            .get_all(COOKIE)
+            .iter()
+            .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let kept: Vec<&[u8]> = pairs
+            .map(<[u8]>::trim_ascii)
+            .filter(|pair| !pair.starts_with(CONSOLE_COOKIE))
+            .collect();
+        let kept = HeaderValue::from_bytes(&kept.join(&b"; "[..]))
+            .ok()
+            .filter(|value| !value.is_empty());
+        headers.remove(COOKIE);
+        headers.extend(kept.map(|value| (COOKIE, value)));
+    }
+    if head.method == Method::POST {
+        // The token counts in a compressed response could not be read.
+        headers.remove(ACCEPT_ENCODING);
+    }
+    if has_body {
+        headers.insert(CONTENT_LENGTH, body_bytes.into());
+    }
+    headers.entry(HOST).or_insert(HeaderValue::from_static("localhost"));
+    headers.insert(FORWARDED_FOR, client.clone());
+    headers.insert(FORWARDED_PROTO, HeaderValue::from_static("https"));
+    head.version = Version::HTTP_11;
+}
+
+/// Turns an instance's response into one for the client. It cannot sign a browser in to the console.
+pub(crate) fn prepare_response(headers: &mut HeaderMap) {
+    remove_hop_by_hop(headers);
+    let is_harmless = |line: &&HeaderValue| memchr::memmem::find(line.as_bytes(), CONSOLE_COOKIE).is_none();
+    let kept: Vec<HeaderValue> = headers
+        .get_all(SET_COOKIE)
+        .iter()
+        .filter(is_harmless)
+        .cloned()
+        .collect();
+    headers.remove(SET_COOKIE);
+    for line in kept {
+        headers.append(SET_COOKIE, line);
+    }
+}

@@ -1,0 +1,109 @@
+//! Watches one instance on this node, and reports to the log when its health changes or it has drained.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_proto::service::{Finding, InstanceHealth, ServiceAction};
+use holdfast_storage::machine::service::Phase;
+use http_body_util::{BodyExt, Empty};
+use hyper::Request;
+use hyper::header::{HOST, USER_AGENT};
+
+use crate::context::Context;
+use crate::upstream::Local;
+
+/// Time between two checks until one passes, and between two looks at a draining instance.
+const QUICK: Duration = Duration::from_millis(250);
+/// Time between two checks of a healthy instance.
+const STEADY_MS: u64 = 2_000;
+/// A saturated engine answers slowly, and replacing it would make the overload worse.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Failed checks in a row that make a healthy instance unhealthy.
+const FAILURES_MAX: u32 = 3;
+/// The cause of a failure goes into the log at most this often.
+const PROBLEM_EVERY_MS: u64 = 5_000;
+
+pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
+    let (mut failures, mut check_ms, mut problem_ms) = (0, 0, OsClock.boot_ms() + 1_000);
+    while let Some((phase, path, reported)) = look(&context, &local) {
+        local.sweep();
+        let finding = if phase == Phase::Draining {
+            // A gateway that still chooses this instance is refused, and tries another.
+            local.close().then_some(Finding::Drained)
+        } else if OsClock.boot_ms() >= check_ms {
+            let problem = tokio::time::timeout(CHECK_TIMEOUT, check(&local, path.as_deref())).await;
+            let problem = problem
+                .unwrap_or_else(|_| Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())))
+                .err();
+            let (now_ms, has_passed) = (
+                OsClock.boot_ms(),
+                reported.as_ref().is_some_and(|health| health.has_passed),
+            );
+            failures = if problem.is_some() { failures + 1 } else { 0 };
+            check_ms = if has_passed { now_ms + STEADY_MS } else { 0 };
+            match problem {
+                _ if reported.is_some_and(|health| health.problem == problem) => None,
+                None => Some(Finding::Healthy),
+                Some(problem) if failures >= FAILURES_MAX && now_ms >= problem_ms => {
+                    problem_ms = now_ms + PROBLEM_EVERY_MS;
+                    Some(Finding::Unhealthy(problem))
+                }
+                Some(_) => None,
+            }
+        } else {
+            None
+        };
+        if let Some(finding) = finding {
+            let (node, lease, fence) = (context.parts.node, local.lease, local.fence);
+            context
+                .propose(
+                    &local.service,
+                    ServiceAction::Report {
+                        node,
+                        lease,
+                        fence,
+                        finding,
+                    },
+                )
+                .await;
+        }
+        tokio::time::sleep(QUICK).await;
+    }
+}
+
+/// Returns what the log says of the instance, and its health path; `None` once this start is no longer routed.
+fn look(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>, Option<InstanceHealth>)> {
+    context
+        .routes()
+        .locals
+        .get(&local.lease)
+        .filter(|current| Arc::ptr_eq(current, local))?;
+    let state = context.parts.source.state();
+    let service = state.services.get(&local.service)?;
+    let member = state.instances(service).find(|member| member.id == local.lease)?;
+    let path = service.revision(member.instance.revision)?.template.health.path.clone();
+    Some((member.phase(), path, member.health().cloned()))
+}
+
+async fn check(local: &Local, path: Option<&str>) -> Result<(), String> {
+    let mut sender = local
+        .connect()
+        .await
+        .map_err(|error| format!("cannot connect to $PORT: {error}"))?;
+    let Some(path) = path else { return Ok(()) };
+    let request = Request::get(path)
+        .header(HOST, "localhost")
+        .header(USER_AGENT, "holdfast-health");
+    let request = request.body(Empty::new().map_err(|never| match never {}).boxed_unsync());
+    let response = sender
+        .send_request(request.map_err(|error| format!("invalid health path: {error}"))?)
+        .await;
+    match response
+        .map_err(|error| format!("the health check failed: {error}"))?
+        .status()
+    {
+        status if status.as_u16() < 400 => Ok(()),
+        status => Err(format!("the health check returned {status}")),
+    }
+}

@@ -1,0 +1,101 @@
+//! Requests to an instance on another node, over the cluster's mutually authenticated QUIC connections.
+//!
+//! Each request has a channel of its own. The instance's node first admits it, and only then gets it as HTTP/1.1. That costs a
+//! round trip, and proves for a node that has just died that the request was never sent.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_net::{Channel, Class, Service};
+use holdfast_proto::id::{LeaseId, NodeId};
+use http_body_util::BodyExt;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
+use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+
+use crate::context::Context;
+use crate::upstream::{BUFFER_BYTES, Body, Refusal, handshake};
+use crate::{lock, response, tunnel};
+
+/// Another instance is tried after this long.
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(1);
+const ADMITTED: &[u8] = b"admitted";
+const BUSY: &[u8] = b"busy";
+const UNREACHABLE: &[u8] = b"unreachable";
+
+/// Returns a connection for one request that the instance's node has admitted.
+pub(crate) async fn open(context: &Context, node: NodeId, lease: LeaseId) -> Result<SendRequest<Body>, Refusal> {
+    let asking = async {
+        let mut channel = context.parts.transport.open(node, Class::Gateway).await.ok()?;
+        channel.sink.send(lease.to_string().into()).await.ok()?;
+        Some((channel.source.next().await.ok()??, channel))
+    };
+    match tokio::time::timeout(ADMIT_TIMEOUT, asking).await {
+        Ok(Some((reply, channel))) if reply == ADMITTED => {
+            handshake(tunnel::open(channel)).await.map_err(|_| Refusal::Unreachable)
+        }
+        Ok(Some((reply, _))) if reply == BUSY => Err(Refusal::Busy),
+        _ => Err(Refusal::Unreachable),
+    }
+}
+
+/// Serves other nodes' gateways: their requests as channels, and their load reports as calls.
+pub(crate) struct Responder(pub(crate) Arc<Context>);
+
+impl Service for Responder {
+    fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, holdfast_net::Refusal>> {
+        let report = serde_json::from_slice(&request).map_err(|error| holdfast_net::Refusal(error.to_string()));
+        let stored = report.map(|loads| lock(&self.0.loads).insert(from, (OsClock.boot_ms(), loads)));
+        Box::pin(std::future::ready(stored.map(|_| Bytes::new())))
+    }
+
+    fn channel(self: Arc<Self>, _: NodeId, channel: Channel) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            serve(&self.0, channel).await;
+        })
+    }
+}
+
+async fn serve(context: &Context, mut channel: Channel) -> Option<()> {
+    let lease: LeaseId = std::str::from_utf8(&channel.source.next().await.ok()??)
+        .ok()?
+        .parse()
+        .ok()?;
+    let local = context.routes().locals.get(&lease).cloned();
+    let admitted = async { local.ok_or(Refusal::Unreachable)?.admit().await }.await;
+    let reply = match admitted {
+        Ok(_) => ADMITTED,
+        Err(Refusal::Busy) => BUSY,
+        Err(Refusal::Unreachable) => UNREACHABLE,
+    };
+    channel.sink.send(Bytes::from_static(reply)).await.ok()?;
+    let Ok(slot) = admitted else {
+        return channel.sink.finish().await.ok();
+    };
+    let slot = std::sync::Mutex::new(Some(slot));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let slot = lock(&slot).take();
+        async move {
+            let (mut slot, upgrade) = (
+                slot.ok_or(io::ErrorKind::InvalidInput)?,
+                request.extensions_mut().remove::<OnUpgrade>(),
+            );
+            let response = slot
+                .send(request.map(|body| body.map_err(io::Error::other).boxed_unsync()))
+                .await?;
+            io::Result::Ok(response::pass_on(response, upgrade, Some(slot), None))
+        }
+    });
+    let connection = Builder::new()
+        .max_buf_size(BUFFER_BYTES)
+        .serve_connection(TokioIo::new(tunnel::open(channel)), service);
+    connection.with_upgrades().await.ok()
+}

@@ -1,0 +1,137 @@
+//! A response on its way from an instance. It holds the request's place there, and meters it, until it ends or is dropped.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::header::CONTENT_TYPE;
+use hyper::upgrade::OnUpgrade;
+use hyper::{Response, StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use tokio_util::sync::WaitForCancellationFutureOwned;
+
+use crate::endpoint::Ticket;
+use crate::headers;
+use crate::tokens::TokenScanner;
+use crate::upstream::{Body, Slot};
+
+/// `slot` is set on the instance's node, and `ticket` on the client's.
+pub(crate) fn pass_on(
+    mut response: Response<Incoming>,
+    upgrade: Option<OnUpgrade>,
+    slot: Option<Slot>,
+    mut ticket: Option<Ticket>,
+) -> Response<Body> {
+    let (status, mut held) = (response.status(), None);
+    headers::prepare_response(response.headers_mut());
+    // An HTTP/1.0 server's version would end the client's keep-alive, and with it the means to tell a cut-off response.
+    *response.version_mut() = Version::HTTP_11;
+    if let Some(ticket) = &mut ticket {
+        ticket.counts.errors = u64::from(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
+    }
+    match upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) {
+        Some(client) => drop(tokio::spawn(splice(
+            client,
+            hyper::upgrade::on(&mut response),
+            slot,
+            ticket,
+        ))),
+        None => held = Some((slot, ticket)),
+    }
+    let (slot, ticket) = held.unwrap_or_default();
+    let kind = response.headers().get(CONTENT_TYPE).filter(|_| ticket.is_some());
+    let scanner = kind.and_then(|kind| TokenScanner::of(kind.as_bytes()));
+    response.map(|inner| {
+        Passing {
+            inner,
+            slot,
+            ticket,
+            scanner,
+            revoked: None,
+            has_ended: false,
+        }
+        .boxed_unsync()
+    })
+}
+
+/// Copies a WebSocket's bytes both ways.
+async fn splice(client: OnUpgrade, instance: OnUpgrade, _slot: Option<Slot>, mut ticket: Option<Ticket>) {
+    ticket.iter_mut().for_each(Ticket::respond);
+    let (Ok(client), Ok(instance)) = tokio::join!(client, instance) else {
+        return;
+    };
+    let (mut client, mut instance) = (TokioIo::new(client), TokioIo::new(instance));
+    let revoked = ticket.as_ref().map(|ticket| ticket.revoked.clone()).unwrap_or_default();
+    revoked
+        .run_until_cancelled(tokio::io::copy_bidirectional(&mut client, &mut instance))
+        .await;
+}
+
+struct Passing {
+    inner: Incoming,
+    slot: Option<Slot>,
+    ticket: Option<Ticket>,
+    scanner: Option<TokenScanner>,
+    /// Created at the first wait, which most short responses never have.
+    revoked: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    has_ended: bool,
+}
+
+impl hyper::body::Body for Passing {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let this = self.get_mut();
+        let polled = Pin::new(&mut this.inner).poll_frame(context);
+        this.has_ended = matches!(polled, Poll::Ready(None));
+        if let Some(ticket) = &mut this.ticket {
+            match &polled {
+                Poll::Ready(Some(Ok(frame))) => {
+                    ticket.respond();
+                    if let (Some(scanner), Some(data)) = (&mut this.scanner, frame.data_ref()) {
+                        scanner.feed(data);
+                    }
+                }
+                Poll::Ready(Some(Err(_))) => ticket.counts.errors = 1,
+                Poll::Ready(None) => {}
+                Poll::Pending => {
+                    let revoked = this
+                        .revoked
+                        .get_or_insert_with(|| Box::pin(ticket.revoked.clone().cancelled_owned()));
+                    if revoked.as_mut().poll(context).is_ready() {
+                        return Poll::Ready(Some(Err(io::ErrorKind::PermissionDenied.into())));
+                    }
+                }
+            }
+        }
+        polled.map_err(io::Error::other)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+impl Drop for Passing {
+    fn drop(&mut self) {
+        let is_whole = self.has_ended || hyper::body::Body::is_end_stream(&self.inner);
+        if let Some(slot) = &mut self.slot {
+            slot.is_reusable = is_whole;
+        }
+        let Some(ticket) = &mut self.ticket else { return };
+        if is_whole {
+            ticket.respond();
+        }
+        if let Some(scanner) = &self.scanner {
+            scanner.finish(ticket.prompt, &mut ticket.counts);
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! The services that this gateway routes to, derived from the applied state.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use holdfast_proto::id::{Digest, LeaseId, NodeId, TokenId};
+use holdfast_proto::service::{Service, ServiceName};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::service::Phase;
+
+use crate::endpoint::{Endpoint, Target};
+use crate::upstream::{Connect, Dial, Local};
+
+/// An immutable table. Endpoints and local instances carry over from one to the next, with their open requests.
+#[derive(Default)]
+pub(crate) struct Routes {
+    /// The log index that it reflects.
+    pub(crate) index: u64,
+    /// By `TENANT/NAME`.
+    pub(crate) endpoints: BTreeMap<String, Arc<Endpoint>>,
+    pub(crate) keys: HashMap<TokenId, (Digest, ServiceName)>,
+    /// Instances whose rank 0 runs on this node.
+    pub(crate) locals: HashMap<LeaseId, Arc<Local>>,
+}
+
+impl Routes {
+    /// Returns the table for a newer state.
+    pub(crate) fn follow(&self, state: &State, node: NodeId, connect: &Connect) -> Self {
+        let mut next = Self {
+            index: state.applied.index,
+            ..Self::default()
+        };
+        for (name, service) in state.services.iter() {
+            let path = name.to_string();
+            let known = self
+                .endpoints
+                .get(&path)
+                .filter(|known| known.created == service.created)
+                .cloned();
+            let endpoint = known.unwrap_or_else(|| Arc::new(Endpoint::new(name.clone(), service.clone())));
+            let mut targets = Vec::new();
+            for member in state.instances(service) {
+                let Some((host, fence)) = member.running() else {
+                    continue;
+                };
+                let local = (host == node).then(|| {
+                    let known = self
+                        .locals
+                        .get(&member.id)
+                        .filter(|local| local.fence == fence)
+                        .cloned();
+                    let (connect, lease, port) = (connect.clone(), member.id, member.instance.port);
+                    let dial: Dial = Arc::new(move || connect(lease, fence, port));
+                    known.unwrap_or_else(|| Arc::new(Local::new(name.clone(), lease, fence, dial)))
+                });
+                if let Some(local) = &local {
+                    local.set_limit(service.settings.concurrency_max);
+                    next.locals.insert(member.id, local.clone());
+                }
+                // A node that has lost the leader still reaches its own instances.
+                let is_cut_off = member.phase() == Phase::Unreachable
+                    && member.health().is_some_and(|health| health.problem.is_none());
+                if member.phase() == Phase::Ready || (is_cut_off && local.is_some()) {
+                    targets.push(Target {
+                        lease: member.id,
+                        node: host,
+                        local,
+                    });
+                }
+            }
+            endpoint.update(service.clone(), targets);
+            next.keys
+                .extend(service.keys.iter().map(|(id, key)| (*id, (key.secret, name.clone()))));
+            next.endpoints.insert(path, endpoint);
+        }
+        for (path, endpoint) in &self.endpoints {
+            if next
+                .endpoints
+                .get(path)
+                .is_none_or(|current| !Arc::ptr_eq(current, endpoint))
+            {
+                let mut gone = Service::clone(&endpoint.service());
+                gone.status.deleting = true;
+                endpoint.update(Arc::new(gone), Vec::new());
+            }
+        }
+        next
+    }
+
+    /// Returns a tenant's services.
+    pub(crate) fn of_tenant(&self, tenant: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
+        // `0` follows `/`.
+        self.endpoints
+            .range(format!("{tenant}/")..format!("{tenant}0"))
+            .map(|(_, endpoint)| endpoint)
+    }
+
+    /// Returns the service that a request's `model` selects. A name goes before an alias.
+    pub(crate) fn by_model(&self, tenant: &str, model: &str) -> Option<&Arc<Endpoint>> {
+        let has_alias = |endpoint: &&Arc<Endpoint>| endpoint.service().settings.model.as_deref() == Some(model);
+        (self.endpoints.get(&format!("{tenant}/{model}"))).or_else(|| self.of_tenant(tenant).find(has_alias))
+    }
+}

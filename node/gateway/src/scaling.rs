@@ -1,0 +1,102 @@
+//! Reports this gateway's load to the leader, and runs the autoscaler there.
+//!
+//! Load never goes into the log; decisions do. A new leader starts without history, and so holds each service's size for its
+//! scale-down delay.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_net::Class;
+use holdfast_proto::service::{ServiceAction, ServiceName};
+use holdfast_storage::machine::service::Phase;
+
+use crate::auth::valid_token;
+use crate::autoscale::{Autoscaler, Fleet, Load, PERIOD_MS, scheduled_minimum};
+use crate::context::Context;
+use crate::lock;
+
+const PERIOD: Duration = Duration::from_millis(PERIOD_MS);
+/// A gateway reports only while it has load, so an older report means none.
+const REPORT_AGE_MS_MAX: u64 = 3 * PERIOD_MS;
+
+pub(crate) async fn run(context: Arc<Context>) {
+    let (mut autoscalers, mut was_loaded) = (BTreeMap::new(), false);
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        end_revoked(&context);
+        let (routes, leadership) = (context.routes(), context.parts.lead.leadership());
+        let loads = routes
+            .endpoints
+            .values()
+            .map(|endpoint| (endpoint.name.clone(), endpoint.sample()));
+        let loads: Vec<_> = loads.filter(|(_, load)| *load != Load::default()).collect();
+        let has_news = std::mem::replace(&mut was_loaded, !loads.is_empty()) || was_loaded;
+        if leadership.own_term_applied {
+            lock(&context.loads).insert(context.parts.node, (OsClock.boot_ms(), loads));
+            decide(&context, &mut autoscalers);
+            continue;
+        }
+        autoscalers.clear();
+        if let Some(leader) = leadership
+            .leader
+            .filter(|leader| has_news && *leader != context.parts.node)
+        {
+            let report = serde_json::to_vec(&loads).unwrap_or_default();
+            let call = context.parts.transport.call(leader, Class::Gateway, report.into());
+            tokio::spawn(tokio::time::timeout(2 * PERIOD, call));
+        }
+    }
+}
+
+/// Ends the open requests of keys and tokens that no longer work.
+fn end_revoked(context: &Context) {
+    let routes = context.routes();
+    for endpoint in routes.endpoints.values() {
+        lock(&endpoint.live).callers.retain(|key, revoked| {
+            // Read under the lock: these are at least as new as whatever admitted a request before.
+            let is_valid =
+                context.routes().keys.contains_key(key) || valid_token(&context.parts.source.state(), *key).is_some();
+            if !is_valid {
+                revoked.cancel();
+            }
+            is_valid
+        });
+    }
+}
+
+fn decide(context: &Arc<Context>, autoscalers: &mut BTreeMap<(ServiceName, u64), Autoscaler>) {
+    let (state, now_ms) = (context.parts.source.state(), OsClock.boot_ms());
+    let mut totals: BTreeMap<ServiceName, Load> = BTreeMap::new();
+    let mut reports = lock(&context.loads);
+    reports.retain(|_, (at_ms, _)| now_ms < *at_ms + REPORT_AGE_MS_MAX);
+    for (name, load) in reports.values().flat_map(|(_, loads)| loads) {
+        totals.entry(name.clone()).or_default().add(load);
+    }
+    drop(reports);
+    let mut before = std::mem::take(autoscalers);
+    for (name, service) in state.services.iter().filter(|(_, service)| service.serving().is_some()) {
+        let key = (name.clone(), service.created.0);
+        let autoscaler = autoscalers
+            .entry(key.clone())
+            .or_insert(before.remove(&key).unwrap_or_default());
+        let count = |phase| {
+            state
+                .instances(service)
+                .filter(|member| member.phase() == phase)
+                .count() as u32
+        };
+        let fleet = Fleet {
+            desired: service.desired,
+            ready: count(Phase::Ready),
+            starting: count(Phase::Starting),
+        };
+        let floor = scheduled_minimum(&service.settings.schedules, OsClock.wall_ms());
+        let load = totals.get(name).copied().unwrap_or_default();
+        if let Some((to, reason)) = autoscaler.decide(now_ms, &service.settings, floor, fleet, load) {
+            let (context, name) = (context.clone(), name.clone());
+            tokio::spawn(async move { context.propose(&name, ServiceAction::Scale { to, reason }).await });
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! An instance on this node: its connections, and its open requests from every gateway.
+
+use std::io;
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_proto::id::{Fence, LeaseId};
+use holdfast_proto::service::ServiceName;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::lock;
+
+/// Servers close idle connections after 2 s at the earliest, and a `POST` that crosses such a close cannot be repeated.
+const IDLE_MS_MAX: u64 = 1_000;
+/// Bounds each connection's buffers, and so the size of a request's or response's head.
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+
+/// Connects to a port of a workload on this node, inside its network namespace if it has one. Blocks.
+pub type Connect = Arc<dyn Fn(LeaseId, Fence, u16) -> io::Result<TcpStream> + Send + Sync>;
+/// The same for one instance.
+pub(crate) type Dial = Arc<dyn Fn() -> io::Result<TcpStream> + Send + Sync>;
+pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+/// Why an instance did not get a request, which may therefore go to another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    Busy,
+    Unreachable,
+}
+
+pub(crate) struct Local {
+    pub(crate) service: ServiceName,
+    pub(crate) lease: LeaseId,
+    pub(crate) fence: Fence,
+    dial: Dial,
+    is_watched: AtomicBool,
+    pool: Mutex<Pool>,
+}
+
+#[derive(Default)]
+struct Pool {
+    /// With the time at which each became idle, newest last.
+    idle: Vec<(u64, SendRequest<Body>)>,
+    open: u32,
+    limit: u32,
+    is_closed: bool,
+}
+
+impl Local {
+    pub(crate) fn new(service: ServiceName, lease: LeaseId, fence: Fence, dial: Dial) -> Self {
+        Self {
+            service,
+            lease,
+            fence,
+            dial,
+            is_watched: AtomicBool::new(false),
+            pool: Mutex::default(),
+        }
+    }
+
+    /// True for the first caller only.
+    pub(crate) fn claim_watch(&self) -> bool {
+        !self.is_watched.swap(true, Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_limit(&self, limit: u32) {
+        lock(&self.pool).limit = limit;
+    }
+
+    /// Takes no more requests, and returns whether none is open.
+    pub(crate) fn close(&self) -> bool {
+        let mut pool = lock(&self.pool);
+        pool.is_closed = true;
+        pool.open == 0
+    }
+
+    /// Closes the connections that have been idle for too long to be used.
+    pub(crate) fn sweep(&self) {
+        let now_ms = OsClock.boot_ms();
+        lock(&self.pool)
+            .idle
+            .retain(|(since_ms, _)| now_ms < since_ms + IDLE_MS_MAX);
+    }
+
+    /// Admits one request and gives it a connection.
+    pub(crate) async fn admit(self: &Arc<Self>) -> Result<Slot, Refusal> {
+        let sender = {
+            let (mut pool, now_ms) = (lock(&self.pool), OsClock.boot_ms());
+            if pool.is_closed || pool.open >= pool.limit {
+                return Err(if pool.is_closed {
+                    Refusal::Unreachable
+                } else {
+                    Refusal::Busy
+                });
+            }
+            pool.open += 1;
+            let usable = pool
+                .idle
+                .iter()
+                .rposition(|(since_ms, sender)| now_ms < since_ms + IDLE_MS_MAX && sender.is_ready());
+            usable.map(|at| pool.idle.remove(at).1)
+        };
+        let mut slot = Slot {
+            local: self.clone(),
+            sender,
+            is_reusable: true,
+        };
+        if slot.sender.is_none() {
+            slot.sender = Some(Box::pin(self.connect()).await.map_err(|_| Refusal::Unreachable)?);
+        }
+        Ok(slot)
+    }
+
+    pub(crate) async fn connect(&self) -> io::Result<SendRequest<Body>> {
+        let dial = self.dial.clone();
+        let stream = blocking(move || dial()).await?;
+        stream.set_nonblocking(true).and_then(|()| stream.set_nodelay(true))?;
+        handshake(tokio::net::TcpStream::from_std(stream)?).await
+    }
+}
+
+/// Speaks HTTP/1.1 as a client. Dropping a response before its end closes the connection, which cancels the request.
+pub(crate) async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> io::Result<SendRequest<Body>> {
+    let connected = Builder::new()
+        .max_buf_size(BUFFER_BYTES)
+        .handshake(TokioIo::new(stream))
+        .await;
+    let (sender, connection) = connected.map_err(io::Error::other)?;
+    tokio::spawn(connection.with_upgrades());
+    Ok(sender)
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+/// One open request on an instance.
+pub(crate) struct Slot {
+    local: Arc<Local>,
+    sender: Option<SendRequest<Body>>,
+    /// Its connection has no unfinished exchange.
+    pub(crate) is_reusable: bool,
+}
+
+impl Slot {
+    pub(crate) async fn send(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
+        self.is_reusable = false;
+        let sender = self.sender.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        let mut error = match sender.try_send_request(request).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        // The request comes back if the instance had closed the connection before any of it was written.
+        let request = error
+            .take_message()
+            .ok_or_else(|| io::Error::other(error.into_error()))?;
+        // Rare paths are boxed: hyper moves the whole future of each request several times.
+        Box::pin(async {
+            let sender = self.sender.insert(self.local.connect().await?);
+            sender.send_request(request).await.map_err(io::Error::other)
+        })
+        .await
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut pool = lock(&self.local.pool);
+        pool.open -= 1;
+        let sender = self
+            .sender
+            .take()
+            .filter(|sender| self.is_reusable && !sender.is_closed());
+        pool.idle.extend(sender.map(|sender| (OsClock.boot_ms(), sender)));
+    }
+}

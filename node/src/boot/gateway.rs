@@ -1,0 +1,77 @@
+//! Connects the gateway with the replica, the other nodes and this node's workloads.
+
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use holdfast_api::backend::MetricSource;
+use holdfast_control::context::Shared;
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::enter;
+use holdfast_gateway::{Gateway, Parts};
+use holdfast_net::Class;
+use rustix::process::{Resource, getrlimit};
+use rustls::ServerConfig;
+
+use super::bootstrap::Beginning;
+use super::link::Link;
+
+/// A client takes two open files, and the log and the API need theirs.
+const FILES_PER_CLIENT: u64 = 4;
+const CLIENTS_MAX: u64 = 65_536;
+
+pub(super) struct NodeGateway(pub(super) Gateway);
+
+impl MetricSource for NodeGateway {
+    fn write(&self, out: &mut String) {
+        self.0.write_metrics(out);
+    }
+}
+
+/// Never fails: without a listener, the node still serves its instances to other gateways.
+pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: ServerConfig) -> Arc<NodeGateway> {
+    let _on_own_threads = link.gateway_runtime.enter();
+    let runs = beginning.folder.part("executor");
+    let gateway = Gateway::start(Parts {
+        node: shared.me,
+        config: beginning.config.gateway.clone(),
+        source: shared.source.clone(),
+        lead: shared.replica.clone(),
+        linearize: shared.replica.clone(),
+        propose: shared.propose.clone(),
+        transport: shared.transport.clone(),
+        connect: Arc::new(move |lease, fence, port| {
+            let run = RunKey {
+                lease,
+                epoch: fence.epoch,
+                attempt: fence.attempt,
+            };
+            enter::connect(&runs.join(format!("lease-{run}")), port)
+        }),
+        spool: beginning.folder.root().to_owned(),
+    });
+    link.router.register(Class::Gateway, gateway.service());
+    match listen(beginning, &gateway, tls) {
+        Ok(url) => shared.host.send_modify(|host| host.gateway = Some(url)),
+        Err(error) => tracing::warn!(%error, "cannot start the gateway; clients must use another node's"),
+    }
+    Arc::new(NodeGateway(gateway))
+}
+
+/// Returns the gateway's URL.
+fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Result<String> {
+    let (config, sockets) = (&beginning.config.gateway, &beginning.sockets);
+    let listener = TcpListener::bind((sockets.listen.ip, config.port)).or_else(|error| {
+        let listener = TcpListener::bind((sockets.listen.ip, 0))?;
+        let (wanted, used) = (config.port, listener.local_addr()?.port());
+        tracing::warn!(%error, "the gateway cannot use port {wanted} and listens on {used}; set `port` under [gateway]");
+        io::Result::Ok(listener)
+    })?;
+    let mut address = sockets.address.clone();
+    address.main_port = listener.local_addr()?.port();
+    let clients = getrlimit(Resource::Nofile)
+        .current
+        .map_or(CLIENTS_MAX, |files| CLIENTS_MAX.min(files / FILES_PER_CLIENT));
+    gateway.listen(listener, tls, clients as usize)?;
+    Ok(config.url.clone().unwrap_or_else(|| format!("https://{address}")))
+}
