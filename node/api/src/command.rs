@@ -89,6 +89,10 @@ pub async fn issue_many(
             )));
             continue;
         }
+        if matches!(command.split().0, Command::Service { .. }) {
+            ends.push(Err(Failure::bad_request("a service must be changed over HTTP")));
+            continue;
+        }
         // A tenant that chose its token's id could pass for a node, or for a forgotten token, in the audit log.
         if matches!(command.split().0, Command::Set { setting } if matches!(**setting, Setting::OwnToken(_))) {
             ends.push(Err(Failure::bad_request("a tenant's token must be created over HTTP")));

@@ -58,6 +58,7 @@ pub mod route;
 pub mod schema;
 mod secret;
 pub mod server;
+mod service;
 mod session;
 #[doc(hidden)]
 pub mod sign_in;

@@ -73,7 +73,7 @@ impl Kind {
                 Self::Checked(Period::PATTERN.to_owned())
             }
             ("/v1/usage", "by") => Self::Checked(format!("^({0})(,({0}))*$", crate::report::grouping_names("|"))),
-            (_, "tenant" | "project" | "owner" | "name" | "webhook" | "subscription") => Self::Name,
+            (_, "tenant" | "project" | "owner" | "name" | "service" | "webhook" | "subscription") => Self::Name,
             (_, "lease") => Self::Lease,
             (_, "gpu") => Self::Device,
             (_, "token") => Self::Token,

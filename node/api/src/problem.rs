@@ -196,6 +196,7 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::CheckpointUnknown { .. }
         | Rejection::ReservationUnknown { .. }
         | Rejection::SubscriptionUnknown { .. }
+        | Rejection::ServiceUnknown { .. }
         | Rejection::WebhookUnknown { .. } => StatusCode::NOT_FOUND,
         Rejection::AccountBlocked { .. } => StatusCode::PAYMENT_REQUIRED,
         Rejection::NodeRemoved { .. } => StatusCode::GONE,

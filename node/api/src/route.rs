@@ -31,7 +31,7 @@ use crate::{
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, upload};
-use crate::{audit, offer, replica, telemetry};
+use crate::{audit, offer, replica, service, telemetry};
 
 /// One endpoint.
 pub struct Route {
@@ -64,7 +64,22 @@ pub fn table() -> Vec<Route> {
         .chain(pricing_routes())
         .chain(sign_in_routes())
         .chain(monitoring_routes())
+        .chain(service_routes())
         .collect()
+}
+
+#[rustfmt::skip]
+fn service_routes() -> Vec<Route> {
+    vec![
+        route::<service::__path_create, _, _>(Needs::Leases, service::create),
+        route::<service::__path_list, _, _>(Needs::Reads, service::list),
+        route::<service::__path_show, _, _>(Needs::Reads, service::show),
+        route::<service::__path_update, _, _>(Needs::Leases, service::update),
+        route::<service::__path_rollback, _, _>(Needs::Leases, service::rollback),
+        route::<service::__path_delete, _, _>(Needs::Leases, service::delete),
+        route::<service::__path_create_key, _, _>(Needs::Leases, service::create_key),
+        route::<service::__path_revoke_key, _, _>(Needs::Leases, service::revoke_key),
+    ]
 }
 
 #[rustfmt::skip]

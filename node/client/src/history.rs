@@ -5,6 +5,7 @@
 
 mod billing;
 mod fields;
+mod service;
 
 use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
 use holdfast_proto::condition::{Condition, Only};
@@ -30,6 +31,7 @@ pub fn sentence(event: &Event, label: NodeLabel<'_>, currency: &str) -> String {
         .or_else(|| placement_sentence(event, &named, &price))
         .or_else(|| reservation_sentence(event, &named, &price))
         .or_else(|| billing::told(event, &price))
+        .or_else(|| service::sentence(event))
         .or_else(|| node_sentence(event, &named))
         .unwrap_or_else(|| cluster_sentence(event, &named))
 }

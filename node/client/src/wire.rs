@@ -26,6 +26,7 @@ pub mod queue;
 pub mod replica;
 pub mod report;
 pub mod reservation;
+pub mod service;
 pub mod session;
 pub mod state;
 pub mod subscription;

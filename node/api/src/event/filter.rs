@@ -23,6 +23,7 @@ const BOOKKEEPING: [u16; 2] = [56, 59];
 
 /// Tags of the events that a cluster writes all day: rollups and state hashes.
 const ROLLUP: u16 = 36;
+const SERVICE_METERED: u16 = 109;
 const STATE_HASH: u16 = 37;
 
 /// A tag that no event has.
@@ -150,6 +151,7 @@ impl Filter {
         }
         match &record.event {
             event if let Some(tenant) = event.account() => tenant == own,
+            event if let Some(service) = event.service() => service.tenant == *own,
             Event::TenantSet { tenant, .. } | Event::LimitsSet { tenant, .. } => tenant == own,
             // Not the policy, which names other tenants' discounts.
             Event::TariffSet(_)
@@ -174,6 +176,7 @@ impl Filter {
             && self.tenant.as_ref().is_none_or(|tenant| match event {
                 Event::TenantSet { tenant: of, .. } | Event::LimitsSet { tenant: of, .. } => of == tenant,
                 event if let Some(of) = event.account() => of == tenant,
+                event if let Some(service) = event.service() => service.tenant == *tenant,
                 event if event.reservation().is_some() => event.reservation().map(|(_, of)| of) == Some(tenant),
                 event if event.subscription().is_some() => {
                     event.subscription().and_then(|key| key.tenant.as_ref()) == Some(tenant)
@@ -203,7 +206,7 @@ impl Filter {
     /// Whether this is the tag of telemetry or bookkeeping that was not asked for.
     pub(crate) fn omits_as_routine(&self, tag: u16) -> bool {
         let is_routine = match tag {
-            ROLLUP => !self.topics.contains(&Topic::Telemetry),
+            ROLLUP | SERVICE_METERED => !self.topics.contains(&Topic::Telemetry),
             _ => tag == STATE_HASH || BOOKKEEPING.contains(&tag),
         };
         is_routine && !self.types.contains(&tag)

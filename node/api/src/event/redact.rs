@@ -4,8 +4,9 @@
 //! they are bound to the tenant, and so does every webhook.
 
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::Digest;
+use holdfast_proto::id::{Digest, TenantId};
 use holdfast_proto::tenant::Role;
+use holdfast_proto::workload::Workload;
 
 use crate::auth::Caller;
 
@@ -13,25 +14,35 @@ const REDACTED: &str = "[redacted]";
 
 /// Returns the event as this reader may see it, if that differs from the event itself.
 pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<EventRecord> {
-    let Event::LeaseRequested(requested) = &record.event else {
-        return None;
+    let (tenant, workload) = match &record.event {
+        Event::LeaseRequested(requested) => (&requested.tenant, &requested.workload),
+        Event::ServiceConfigured(configured) => (
+            &configured.service.tenant,
+            &configured.revision.as_ref()?.template.lease.workload,
+        ),
+        _ => return None,
     };
-    let entitled = reader.is_some_and(|reader| match reader.role {
-        Role::Operator => true,
-        Role::Tenant => reader.tenant.as_ref() == Some(&requested.tenant),
-        _ => false,
-    });
-    if entitled || requested.workload.environment.is_empty() {
+    if reader.is_some_and(|reader| is_entitled(reader, tenant)) || workload.environment.is_empty() {
         return None;
     }
-    let mut requested = requested.clone();
-    for (_, value) in &mut requested.workload.environment {
+    let mut record = record.clone();
+    redact(match &mut record.event {
+        Event::LeaseRequested(requested) => &mut requested.workload,
+        Event::ServiceConfigured(configured) => &mut configured.revision.as_mut()?.template.lease.workload,
+        _ => return None,
+    });
+    Some(record)
+}
+
+/// Whether a reader may see the values of a tenant's environment variables.
+pub(crate) fn is_entitled(reader: &Caller, tenant: &TenantId) -> bool {
+    reader.role == Role::Operator || (reader.role == Role::Tenant && reader.tenant.as_ref() == Some(tenant))
+}
+
+pub(crate) fn redact(workload: &mut Workload) {
+    for (_, value) in &mut workload.environment {
         REDACTED.clone_into(value);
     }
-    Some(EventRecord {
-        event: Event::LeaseRequested(requested),
-        ..record.clone()
-    })
 }
 
 /// Like [`redacted`], and also blanks digests, salts and ciphertexts, which only a copy of the state needs.
@@ -42,6 +53,7 @@ pub(crate) fn without_secrets(record: &EventRecord, reader: Option<&Caller>) -> 
         Event::JoinTokenCreated(token) => token.secret = blank,
         Event::AccessTokenCreated(token) => token.secret = blank,
         Event::WebhookCreated(hook) | Event::WebhookRotated(hook) => (hook.salt, hook.secret) = (blank, blank),
+        Event::ServiceKeyChanged(changed) => changed.key.iter_mut().for_each(|key| key.secret = blank),
         Event::FieldsSet(set) => {
             for retired in set.fields.retired_secrets.iter_mut().flatten() {
                 (retired.salt, retired.secret) = (blank, blank);

@@ -123,6 +123,11 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
         list("/v1/secrets", "secrets", &[Ascending("")], vec![
             filter("name", Kind::Variable, &[""], "Filter by name"),
         ]),
+        list("/v1/services", "services", &[Ascending("/tenant"), Ascending("/name")], vec![
+            name(&["/name"]),
+            tenant(),
+            status(Kind::any_of(&["starting", "ready", "updating", "idle", "halted", "failed", "stopped", "deleting"])),
+        ]),
         list("/v1/images", "images", &[Ascending("/name")], vec![name(&["/name"])]),
         list("/v1/leases/{lease}/checkpoints", "checkpoints", &[Descending("/id")], vec![
             filter("name", Kind::Text, &["/name"], "Filter by name"),

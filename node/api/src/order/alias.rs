@@ -9,6 +9,7 @@ use holdfast_client::wire::cluster::TariffView;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::pricing::{ComparisonOrder, PricingOrder};
 use holdfast_client::wire::reservation::ReservationOrder;
+use holdfast_client::wire::service::{ServiceOrder, ServiceUpdate};
 use holdfast_client::wire::token::LimitsOrder;
 use holdfast_device::catalog::resolve;
 use holdfast_proto::id::Name;
@@ -47,6 +48,18 @@ impl NamesModels for LeaseOrder {
     fn resolve(&mut self, state: &Machine) {
         list(&mut self.models, state);
         keys(&mut self.prefer_models, state);
+    }
+}
+
+impl NamesModels for ServiceOrder {
+    fn resolve(&mut self, state: &Machine) {
+        self.instance.resolve(state);
+    }
+}
+
+impl NamesModels for ServiceUpdate {
+    fn resolve(&mut self, state: &Machine) {
+        self.instance.iter_mut().for_each(|order| order.resolve(state));
     }
 }
 

@@ -20,6 +20,7 @@ use holdfast_proto::limits::{
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
 use holdfast_proto::reservation::{WINDOW_MS_MAX, WINDOW_MS_MIN};
+use holdfast_proto::service::{CONCURRENCY_MAX, INSTANCES_MAX, SCHEDULES_MAX, TIMEOUT_MAX};
 use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX};
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::Role;
@@ -128,6 +129,32 @@ fn pricing_rules() -> Vec<Rule> {
 }
 
 #[rustfmt::skip]
+fn service_rules() -> Vec<Rule> {
+    vec![
+        ("ServiceSettings", "instances_min instances_max", range(0, INSTANCES_MAX)),
+        ("ServiceSettings", "target_concurrency concurrency_max", range(1, CONCURRENCY_MAX)),
+        ("ServiceSettings", "queue_max", range(0, CONCURRENCY_MAX)),
+        ("ServiceSettings", "scale_down_after_ms queue_timeout_ms drain_timeout_ms", range(1_000, TIMEOUT_MAX)),
+        ("ServiceSettings", "cap_micros", range(1, CAP_MICROS_MAX)),
+        ("ServiceSettings", "schedules", json!({ "maxItems": SCHEDULES_MAX })),
+        ("ServiceSettings", "model", text()),
+        ("Schedule", "days", range(1, 0x7f)),
+        ("Schedule", "from_minute", range(0, 1_439)),
+        ("Schedule", "until_minute", range(0, 1_440)),
+        ("Schedule", "instances", range(1, INSTANCES_MAX)),
+        ("HealthCheck", "path", json!({ "pattern": "^/[!-~]*$", "maxLength": TEXT_BYTES_MAX })),
+        ("HealthCheck", "start_timeout_ms", range(1_000, TIMEOUT_MAX)),
+        ("KeyOrder", "note", text()),
+    ]
+}
+
+fn rules() -> impl Iterator<Item = Rule> {
+    [lease_rules(), cluster_rules(), pricing_rules(), service_rules()]
+        .into_iter()
+        .flatten()
+}
+
+#[rustfmt::skip]
 fn cluster_rules() -> Vec<Rule> {
     let mut rules = vec![
         ("CordonOrder DrainOrder GradeOrder", "reason", text()),
@@ -224,7 +251,7 @@ pub(super) fn apply(schemas: &mut Value) {
     for variant in schemas["TokenOrder"]["oneOf"].as_array_mut().into_iter().flatten() {
         variant["additionalProperties"] = json!(false);
     }
-    for (owners, members, keywords) in lease_rules().into_iter().chain(cluster_rules()).chain(pricing_rules()) {
+    for (owners, members, keywords) in rules() {
         for (owner, member) in targets(owners, members) {
             if let Some(schema) = schemas.pointer_mut(&format!("/{owner}/properties/{member}")) {
                 refine(schema, &keywords);
@@ -266,7 +293,7 @@ mod tests {
     #[test]
     fn every_rule_names_a_member_of_the_document() {
         let document = served();
-        for (owners, members, _) in lease_rules().into_iter().chain(cluster_rules()).chain(pricing_rules()) {
+        for (owners, members, _) in rules() {
             for (owner, member) in targets(owners, members) {
                 let pointer = format!("/components/schemas/{owner}/properties/{member}");
                 assert!(document.pointer(&pointer).is_some(), "{pointer}");

@@ -98,6 +98,10 @@ fn mismatches(document: &Value, schema: &Value, value: &Value, place: &str) -> V
 fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, Option<Value>) {
     let order = serde_json::to_value(LeaseOrder::new(1, 60_000, vec!["true".to_owned()])).unwrap();
     let body = match (method, path) {
+        ("post", "/v1/services") => Some(json!({ "name": "new", "instance": order })),
+        ("post", "/v1/services/{service}/update") => Some(json!({ "health": { "path": "/" } })),
+        ("post", "/v1/services/{service}/rollback") => Some(json!({ "revision": 1 })),
+        ("post", "/v1/services/{service}/keys") => Some(json!({})),
         ("post", "/v1/leases" | "/v1/quotes" | "/v1/previews") => Some(order),
         ("post", "/v1/reservations" | "/v1/reservations/quote") => Some(json!({ "devices": 1, "duration_ms": 60_000 })),
         ("post", "/v1/leases/{lease}/resize") => Some(json!({ "devices": 1 })),
@@ -137,8 +141,15 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/leases/{lease}/migrate") => Some(json!({})),
         _ => None,
     };
-    let lease = if method == "delete" { ending } else { lease };
+    (
+        fill(method, path, if method == "delete" { ending } else { lease }),
+        body,
+    )
+}
+
+fn fill(method: &str, path: &str, lease: LeaseId) -> String {
     let filled = path
+        .replace("{service}", if method == "delete" { "gone" } else { "kept" })
         .replace("{lease}", &lease.to_string())
         .replace("{month}", "current")
         .replace("{node}", "n1")
@@ -148,12 +159,11 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         .replace("{type}", "lease-ended")
         .replace("{webhook}", if method == "delete" { "hook-gone" } else { "hook-kept" })
         .replace("{tenant}", "blue");
-    let filled = if path == "/v1/events" {
+    if path == "/v1/events" {
         filled + "?limit=5&after=0"
     } else {
         filled
-    };
-    (filled, body)
+    }
 }
 
 async fn accepted(world: &World) -> LeaseId {
@@ -206,6 +216,17 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     world.operate(Command::Set {
         setting: serde_json::from_value(secret).unwrap(),
     });
+    for name in ["kept", "gone"] {
+        let instance = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
+        let (client, order) = (
+            world.client(Some(&world.operator)),
+            json!({ "name": name, "instance": instance }),
+        );
+        client
+            .command::<Value>(Method::POST, "/v1/services", &order)
+            .await
+            .unwrap();
+    }
     for subscription in ["kept", "gone"] {
         world.operate(Command::CreateSubscription(Box::new(Subscription {
             key: SubscriptionKey {
@@ -270,7 +291,7 @@ async fn every_documented_operation_answers_as_it_is_documented() {
             // A token that does not exist cannot be revoked, and this world admits nobody.
             let fails = matches!(
                 (method.as_str(), path.as_str()),
-                ("delete", "/v1/tokens/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
+                ("delete", "/v1/tokens/{token}" | "/v1/services/{service}/keys/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
                     // This world stores no checkpoints.
                     | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
                     // It runs no workloads and has no key for secrets; the containers suite covers these.

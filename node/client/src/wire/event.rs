@@ -197,6 +197,9 @@ fn subject(event: &Event) -> Option<String> {
     if let Some(lease) = event.lease() {
         return Some(lease.to_string());
     }
+    if let Some(service) = event.service() {
+        return Some(service.to_string());
+    }
     if let Some((reservation, _)) = event.reservation() {
         return Some(reservation.to_string());
     }

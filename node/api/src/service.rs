@@ -1,0 +1,272 @@
+//! `/v1/services`: create, change and delete services, and manage their API keys.
+
+mod template;
+mod view;
+
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use holdfast_base::bearer::Bearer;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::service::{
+    KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceOrder, ServiceUpdate, ServiceView,
+};
+use holdfast_proto::id::TenantId;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::{ServiceAction, ServiceName, ServiceSettings};
+use serde::Deserialize;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::command::issue;
+use crate::order::alias::Resolved;
+use crate::order::{OfTenant, tenant_of};
+use crate::problem::Failure;
+use crate::read::{Reading, fresh};
+
+/// Unlike [`OfTenant`], it lets the parameters of a read pass.
+#[derive(Deserialize)]
+pub(crate) struct ShowQuery {
+    tenant: Option<TenantId>,
+}
+
+fn name_of(caller: &Caller, tenant: Option<TenantId>, name: &str) -> Result<ServiceName, Failure> {
+    Ok(ServiceName {
+        tenant: tenant_of(caller, tenant)?,
+        name: name.parse()?,
+    })
+}
+
+fn unknown(name: &ServiceName) -> Failure {
+    Failure::refused(
+        Rejection::ServiceUnknown {
+            service: name.to_string(),
+        },
+        None,
+    )
+}
+
+/// The state machine has no time zone database.
+fn check_time_zones(settings: &ServiceSettings) -> Result<(), Failure> {
+    match settings
+        .schedules
+        .iter()
+        .position(|schedule| jiff::tz::TimeZone::get(&schedule.time_zone).is_err())
+    {
+        Some(at) => Err(Failure::bad_request(format!(
+            "invalid field `settings.schedules[{at}].time_zone`: expected an IANA time zone such as Europe/Berlin"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Creates a service and starts its first instances.
+#[utoipa::path(post, path = "/v1/services", tag = "services", operation_id = "create_service", request_body = ServiceOrder,
+    responses((status = 201, description = "Service created", body = Applied)))]
+pub(crate) async fn create(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Resolved(order): Resolved<ServiceOrder>,
+) -> Result<Response, Failure> {
+    let ServiceOrder {
+        name,
+        mut instance,
+        health,
+        settings,
+    } = order;
+    let name = ServiceName {
+        tenant: tenant_of(&caller, instance.tenant.clone())?,
+        name,
+    };
+    check_time_zones(&settings)?;
+    crate::image::admit(&api, &name.tenant, &mut instance).await?;
+    let template = template::of_order(&name, instance, health)?;
+    let done = issue(
+        &api,
+        &caller,
+        request,
+        ServiceAction::Create { settings, template }.on(name),
+    )
+    .await?;
+    Ok(done.answer(StatusCode::CREATED, &Applied { index: done.index }))
+}
+
+/// Lists services.
+#[utoipa::path(get, path = "/v1/services", tag = "services", operation_id = "list_services",
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "Services", body = ServiceList)))]
+pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Reading) -> Response {
+    let gateways = view::gateways(&reading.state, api.parts().node);
+    let visible = reading
+        .state
+        .services
+        .iter()
+        .filter(|(name, _)| caller.sees(&name.tenant));
+    let services = visible
+        .filter_map(|(name, service)| view::of(&reading, &caller, name, service, &gateways))
+        .collect();
+    reading.answer(&ServiceList { services })
+}
+
+/// Shows a service, with its requests of the last hour.
+#[utoipa::path(get, path = "/v1/services/{service}", tag = "services", operation_id = "show_service",
+    params(("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)"),
+        ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "The service", body = ServiceView)))]
+pub(crate) async fn show(
+    State(api): State<Api>,
+    caller: Caller,
+    reading: Reading,
+    Path(name): Path<String>,
+    Query(of): Query<ShowQuery>,
+) -> Result<Response, Failure> {
+    let name = name_of(&caller, of.tenant, &name)?;
+    let service = reading
+        .state
+        .services
+        .get(&name)
+        .filter(|_| caller.sees(&name.tenant))
+        .ok_or_else(|| unknown(&name))?;
+    let gateways = view::gateways(&reading.state, api.parts().node);
+    let shown = view::of(&reading, &caller, &name, service, &gateways).ok_or_else(|| unknown(&name))?;
+    Ok(reading.answer(&ServiceView {
+        minutes: view::minutes(service, reading.now),
+        ..shown
+    }))
+}
+
+/// Changes a service's settings, or rolls out a new revision. A failed or stopped service tries again.
+#[utoipa::path(post, path = "/v1/services/{service}/update", tag = "services", operation_id = "update_service", request_body = ServiceUpdate,
+    params(("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Update accepted", body = Applied)))]
+pub(crate) async fn update(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(name): Path<String>,
+    Query(of): Query<OfTenant>,
+    Resolved(ServiceUpdate {
+        instance,
+        health,
+        settings,
+    }): Resolved<ServiceUpdate>,
+) -> Result<Response, Failure> {
+    let name = name_of(&caller, of.tenant, &name)?;
+    settings.iter().try_for_each(check_time_zones)?;
+    let mut template = None;
+    if instance.is_some() || health.is_some() {
+        let state = fresh(&api).await?.state;
+        let service = state.services.get(&name).ok_or_else(|| unknown(&name))?;
+        let before = state.template_of(
+            service
+                .revision(service.status.revision)
+                .ok_or_else(|| unknown(&name))?,
+        );
+        let mut order = instance.unwrap_or_else(|| template::to_order(&before));
+        // An image that stays keeps its digest, whatever its tag names by now.
+        let is_pinned = before
+            .fields
+            .job
+            .as_ref()
+            .is_some_and(|job| job.image == order.job.image && job.volumes == order.job.volumes);
+        if !is_pinned || order.models != before.lease.request.models || order.folder.is_some() {
+            crate::image::admit(&api, &name.tenant, &mut order).await?;
+        }
+        template = Some(template::of_order(&name, order, health.unwrap_or(before.health))?);
+    }
+    Ok(issue(
+        &api,
+        &caller,
+        request,
+        ServiceAction::Update { settings, template }.on(name),
+    )
+    .await?
+    .applied())
+}
+
+/// Rolls out an earlier revision.
+#[utoipa::path(post, path = "/v1/services/{service}/rollback", tag = "services", operation_id = "rollback_service", request_body = RollbackOrder,
+    params(("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Rollback accepted", body = Applied)))]
+pub(crate) async fn rollback(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(name): Path<String>,
+    Query(of): Query<OfTenant>,
+    Posted(order): Posted<RollbackOrder>,
+) -> Result<Response, Failure> {
+    let command = ServiceAction::Rollback(order.revision).on(name_of(&caller, of.tenant, &name)?);
+    Ok(issue(&api, &caller, request, command).await?.applied())
+}
+
+/// Deletes a service once its open requests have finished.
+#[utoipa::path(delete, path = "/v1/services/{service}", tag = "services", operation_id = "delete_service",
+    params(("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Deletion accepted", body = Applied)))]
+pub(crate) async fn delete(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(name): Path<String>,
+    Query(of): Query<OfTenant>,
+) -> Result<Response, Failure> {
+    let command = ServiceAction::Delete.on(name_of(&caller, of.tenant, &name)?);
+    Ok(issue(&api, &caller, request, command).await?.applied())
+}
+
+/// Creates an API key, which may call this service and do nothing else.
+#[utoipa::path(post, path = "/v1/services/{service}/keys", tag = "services", operation_id = "create_service_key", request_body = KeyOrder,
+    params(("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 201, description = "Key created", body = KeyCreated)))]
+pub(crate) async fn create_key(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(name): Path<String>,
+    Query(of): Query<OfTenant>,
+    Posted(KeyOrder { note }): Posted<KeyOrder>,
+) -> Result<Response, Failure> {
+    let bearer = Bearer::draw(&*api.parts().entropy);
+    let action = ServiceAction::CreateKey {
+        key: bearer.id,
+        secret: bearer.digest(),
+        note,
+    };
+    let done = issue(&api, &caller, request, action.on(name_of(&caller, of.tenant, &name)?)).await?;
+    if done.events.is_empty() {
+        let detail = "an earlier copy of this request created a key whose secret cannot be shown again; revoke it and create another";
+        return Err(Failure::new(StatusCode::CONFLICT, "key-already-created", detail));
+    }
+    Ok(done.answer(
+        StatusCode::CREATED,
+        &KeyCreated {
+            id: bearer.id,
+            key: bearer.reveal_as_key().expose().clone(),
+        },
+    ))
+}
+
+/// Revokes an API key, and ends its open streams.
+#[utoipa::path(delete, path = "/v1/services/{service}/keys/{token}", tag = "services", operation_id = "revoke_service_key",
+    params(("token" = String, Path, description = "Key ID"),
+        ("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Key revoked", body = Applied)))]
+pub(crate) async fn revoke_key(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path((name, key)): Path<(String, String)>,
+    Query(of): Query<OfTenant>,
+) -> Result<Response, Failure> {
+    let command = ServiceAction::RevokeKey(key.parse()?).on(name_of(&caller, of.tenant, &name)?);
+    Ok(issue(&api, &caller, request, command).await?.applied())
+}

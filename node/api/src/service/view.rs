@@ -1,0 +1,151 @@
+//! A service as clients see it.
+
+use std::collections::BTreeSet;
+
+use holdfast_client::segment;
+use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, MinuteView, ServiceView};
+use holdfast_proto::id::NodeId;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::service::{Service, ServiceName, Traffic, latency_quantile};
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::service::{InstanceRef, Phase};
+
+use super::template::to_order;
+use crate::auth::Caller;
+use crate::cluster::currency_of;
+use crate::event::redact::{is_entitled, redact};
+use crate::read::Reading;
+
+/// Returns one gateway of each zone. This node's comes first, because the caller is known to reach it.
+pub(super) fn gateways(state: &State, own: NodeId) -> Vec<&str> {
+    let mut nodes = Vec::from_iter(state.present_nodes().filter(|node| node.status == NodeStatus::Ready));
+    nodes.sort_by_key(|node| (node.spec.node != own, &node.spec.zone, node.joined));
+    let (mut zones, mut urls) = (BTreeSet::new(), Vec::new());
+    for node in nodes {
+        let url = state.host_of(node.spec.node).and_then(|host| host.gateway.as_deref());
+        let url = url.filter(|url| zones.insert(&node.spec.zone) && !urls.contains(url));
+        urls.extend(url);
+    }
+    urls
+}
+
+pub(super) fn of(
+    reading: &Reading,
+    caller: &Caller,
+    name: &ServiceName,
+    service: &Service,
+    gateways: &[&str],
+) -> Option<ServiceView> {
+    let (state, status) = (&*reading.state, &service.status);
+    let mut template = state.template_of(service.revision(status.revision)?);
+    if !is_entitled(caller, &name.tenant) {
+        redact(&mut template.lease.workload);
+    }
+    let url = |gateway: &&str| {
+        format!(
+            "{gateway}/services/{}/{}",
+            segment(name.tenant.as_str()),
+            segment(name.name.as_str())
+        )
+    };
+    let ready = state
+        .instances(service)
+        .filter(|member| member.phase() == Phase::Ready)
+        .count() as u32;
+    let (cost_micros, micros_per_hour) = state.service_cost(service, reading.now);
+    let decisions = service
+        .decisions
+        .iter()
+        .cloned()
+        .map(|(at, instances, reason)| DecisionView {
+            at_ms: at.0,
+            instances,
+            reason,
+        });
+    let keys = service.keys.iter().map(|(id, key)| KeyView {
+        id: *id,
+        note: key.note.clone(),
+        created_ms: key.created.0,
+        usage: service.traffic.by_key.get(id).copied().unwrap_or_default(),
+    });
+    Some(ServiceView {
+        name: name.name.clone(),
+        tenant: name.tenant.clone(),
+        project: service.project.clone(),
+        status: status_word(state, service, ready).to_owned(),
+        problem: status.problem.clone(),
+        url: gateways.first().map(url),
+        urls: gateways.iter().map(url).collect(),
+        created_ms: service.created.0,
+        settings: service.settings.clone(),
+        revision: status.revision,
+        stable_revision: status.stable,
+        revisions: service.revisions.iter().map(|revision| revision.number).collect(),
+        instance: to_order(&template),
+        health: template.health,
+        desired: service.desired,
+        ready,
+        instances: state
+            .instances(service)
+            .map(|member| instance(state, &member))
+            .collect(),
+        decisions: decisions.collect(),
+        keys: keys.collect(),
+        usage: service.traffic.total,
+        minutes: Vec::new(),
+        currency: currency_of(state, state.cluster.tariff),
+        cost_micros,
+        micros_per_hour,
+    })
+}
+
+fn status_word(state: &State, service: &Service, ready: u32) -> &'static str {
+    let status = &service.status;
+    let is_old =
+        |member: InstanceRef<'_>| member.phase() > Phase::Draining && member.instance.revision != status.revision;
+    match status {
+        _ if status.deleting => "deleting",
+        _ if status.stopped => "stopped",
+        _ if status.halted && status.stable.is_none() => "failed",
+        _ if status.halted => "halted",
+        _ if service.desired == 0 => "idle",
+        _ if ready == 0 => "starting",
+        _ if status.stable.is_some_and(|stable| stable != status.revision) || state.instances(service).any(is_old) => {
+            "updating"
+        }
+        _ => "ready",
+    }
+}
+
+fn instance(state: &State, member: &InstanceRef<'_>) -> InstanceView {
+    let node = member.node().and_then(|node| state.nodes.get(&node));
+    let unhealthy = member.health().and_then(|health| health.problem.clone());
+    InstanceView {
+        lease: member.id,
+        revision: member.instance.revision,
+        status: member.phase().name().to_owned(),
+        problem: match member.phase() {
+            Phase::Queued => member.lease.and_then(|lease| lease.reason.clone()),
+            _ => member.instance.failure.clone().or(unhealthy),
+        },
+        node: node.map(|node| node.spec.label.clone()),
+        zone: node.map(|node| node.spec.zone.clone()),
+        port: member.instance.port,
+    }
+}
+
+pub(super) fn minutes(service: &Service, now: Timestamp) -> Vec<MinuteView> {
+    let existed = Traffic::last_hour(now).filter(|minute| *minute >= service.created.0 / 60_000);
+    let view = |minute: u64| {
+        let sums = service.traffic.minutes.get(&minute).cloned().unwrap_or_default();
+        let [p50_ms, p99_ms] = [50, 99].map(|percent| latency_quantile(&sums.latency, percent));
+        MinuteView {
+            at_ms: minute * 60_000,
+            usage: sums.counts,
+            p50_ms,
+            p99_ms,
+        }
+    };
+    existed.map(view).collect()
+}

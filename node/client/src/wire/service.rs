@@ -1,0 +1,186 @@
+//! Services as clients create and see them.
+
+use holdfast_proto::id::{LeaseId, Name, TokenId};
+use holdfast_proto::service::{HealthCheck, RequestCounts, ServiceSettings};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::lease::LeaseOrder;
+
+/// The duration that the CLI gives each instance's lease, which is renewed at half of it: one day.
+pub const TERM_MS_DEFAULT: u64 = 86_400_000;
+
+/// A new service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ServiceOrder {
+    /// Unique within the tenant, which `instance` names.
+    pub name: Name,
+    /// Each instance's lease. It is renewed at half its duration, and gets the kind `service` and the service's name.
+    pub instance: LeaseOrder,
+    /// When an instance counts as healthy.
+    #[serde(default)]
+    pub health: HealthCheck,
+    /// Scaling and limits.
+    #[serde(default)]
+    pub settings: ServiceSettings,
+}
+
+/// A change to a service. Each part that is present replaces the old one whole.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ServiceUpdate {
+    /// Starts a rolling update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<LeaseOrder>,
+    /// Starts a rolling update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthCheck>,
+    /// Applies at once.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<ServiceSettings>,
+}
+
+/// The revision to return to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RollbackOrder {
+    /// By default the last one that was rolled out completely, or else the previous one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u32>,
+}
+
+/// A new API key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeyOrder {
+    /// What it is for.
+    #[serde(default)]
+    pub note: String,
+}
+
+/// An API key, shown only this once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeyCreated {
+    /// Its public part.
+    pub id: TokenId,
+    /// The bearer token for the gateway.
+    pub key: String,
+}
+
+/// Services.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ServiceList {
+    /// By tenant and name.
+    pub services: Vec<ServiceView>,
+}
+
+/// A service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ServiceView {
+    /// Its name.
+    pub name: Name,
+    /// The owner.
+    pub tenant: Name,
+    /// The project of its leases.
+    pub project: Option<Name>,
+    /// `starting`, `ready`, `updating`, `idle` (no instances), `halted` (an update failed and the revision before serves),
+    /// `failed`, `stopped` (at its cap or end time) or `deleting`.
+    pub status: String,
+    /// What holds it back.
+    pub problem: Option<String>,
+    /// Its base URL; absent while no node has a gateway.
+    pub url: Option<String>,
+    /// Its URL at one gateway of each zone.
+    pub urls: Vec<String>,
+    /// When it was created.
+    pub created_ms: u64,
+    /// Scaling and limits.
+    pub settings: ServiceSettings,
+    /// The revision that was asked for last.
+    pub revision: u32,
+    /// The last revision that was rolled out completely.
+    pub stable_revision: Option<u32>,
+    /// The revisions that a rollback can name.
+    pub revisions: Vec<u32>,
+    /// The lease of `revision`. Only the tenant and operators see the values of its environment.
+    pub instance: LeaseOrder,
+    /// The health check of `revision`.
+    pub health: HealthCheck,
+    /// How many instances should run.
+    pub desired: u32,
+    /// How many get requests.
+    pub ready: u32,
+    /// Its instances, oldest first.
+    pub instances: Vec<InstanceView>,
+    /// The last changes of `desired`, oldest first.
+    pub decisions: Vec<DecisionView>,
+    /// Its API keys.
+    pub keys: Vec<KeyView>,
+    /// All its requests.
+    pub usage: RequestCounts,
+    /// The last hour, oldest first; empty in a list.
+    pub minutes: Vec<MinuteView>,
+    /// The currency of its cost.
+    pub currency: String,
+    /// What its GPU time has cost so far, before tax.
+    pub cost_micros: u64,
+    /// What it costs per hour now.
+    pub micros_per_hour: u64,
+}
+
+/// One instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InstanceView {
+    /// Its lease.
+    pub lease: LeaseId,
+    /// Its revision.
+    pub revision: u32,
+    /// `queued`, `starting`, `ready`, `unhealthy`, `unreachable`, `draining` or `stopping`.
+    pub status: String,
+    /// Why it waits or fails its health check.
+    pub problem: Option<String>,
+    /// The node that serves its requests.
+    pub node: Option<Name>,
+    /// That node's zone.
+    pub zone: Option<Name>,
+    /// Its `$PORT`.
+    pub port: u16,
+}
+
+/// One change of a service's size.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DecisionView {
+    /// When.
+    pub at_ms: u64,
+    /// The new number of instances.
+    pub instances: u32,
+    /// Why.
+    pub reason: String,
+}
+
+/// An API key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeyView {
+    /// Its public part.
+    pub id: TokenId,
+    /// What it is for.
+    pub note: String,
+    /// When it was created.
+    pub created_ms: u64,
+    /// Its requests.
+    pub usage: RequestCounts,
+}
+
+/// The requests whose rollups were committed in one minute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MinuteView {
+    /// Its start.
+    pub at_ms: u64,
+    /// The requests.
+    pub usage: RequestCounts,
+    /// An upper bound of their median time to the first byte.
+    pub p50_ms: Option<u64>,
+    /// The same for the 99th percentile.
+    pub p99_ms: Option<u64>,
+}
