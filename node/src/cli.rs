@@ -50,6 +50,7 @@ mod run;
 mod secret;
 pub mod serve;
 mod service;
+mod services;
 pub mod shape;
 pub mod show;
 pub mod subscribe;
@@ -79,6 +80,7 @@ use error::{CliError, code};
 #[doc(hidden)]
 pub use holdfast_base::{duration, moment};
 use holdfast_client::View;
+use services::ServiceCommand;
 
 /// What the exit codes mean, for `--help`.
 const EXIT_CODES: &str = "\
@@ -205,6 +207,9 @@ pub enum Command {
     /// Upload the current directory and run a command in it on leased GPUs.
     #[command(after_help = run::RUN_HELP)]
     Run(Box<run::RunArgs>),
+    /// Serve a model or another HTTP server behind the gateway, with autoscaling.
+    #[command(subcommand, alias = "services")]
+    Service(ServiceCommand),
     /// Run a command or a shell in a running lease.
     Exec(exec::ExecArgs),
     /// Copy files from or to a lease.
@@ -404,6 +409,7 @@ fn reads(command: &Command) -> bool {
         Command::Token(command) => matches!(command, token::TokenCommand::List),
         Command::Tenant(command) => matches!(command, tenant::TenantCommand::List),
         Command::Secret(command) => matches!(command, secret::SecretCommand::List(_)),
+        Command::Service(command) => command.is_read(),
         Command::Image(command) => matches!(command, image::ImageCommand::List),
         Command::Price(command) => matches!(command, price::PriceCommand::List),
         Command::Tariff(command) => matches!(command, tariff::TariffCommand::Show { .. }),
@@ -452,6 +458,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Context(command) => done(context::context(command, console)),
         Command::Doctor(args) => doctor::doctor(args, console),
         Command::Replay(args) => done(replay::replay(args, console)),
+        Command::Service(ServiceCommand::Simulate(args)) => done(services::simulate::simulate(&args, console)),
         Command::Tco(args) => done(tco::tco(&args, console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),
@@ -485,6 +492,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Lease(args) => return lease::lease(args, client, console).await,
         Command::Run(args) => return run::run(*args, client, console).await,
         Command::Exec(args) => return exec::exec(args, client, console).await,
+        Command::Service(command) => return services::service(command, client, console).await,
         Command::Top => return top::top(client, console).await,
         Command::Audit(args) => audit::audit(args, client, console).await?,
         Command::Copy(args) => copy::copy(args, client, console).await?,

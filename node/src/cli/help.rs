@@ -7,10 +7,11 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 use super::error::CliError;
 
-const GROUPS: [(&str, &str); 11] = [
+const GROUPS: [(&str, &str); 12] = [
     ("Sign in", "login logout context console"),
     ("Run jobs", "run lease leases show logs why renew resize release"),
     ("Work with a job", "exec cp port-forward secret image"),
+    ("Serve models", "service"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (
         "Find and reserve capacity",

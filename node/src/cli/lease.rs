@@ -163,7 +163,7 @@ pub enum KindWord {
     Job,
     /// Interactive: runs the command, or a shell, in a terminal, and ends when that exits. With --detach it waits for `exec`.
     Session,
-    /// Recorded as a service; runs like a job.
+    /// Only labels the lease, which runs like a job. For an endpoint with autoscaling, use `holdfast service create`.
     Service,
 }
 
@@ -181,7 +181,7 @@ fn assignment(text: &str) -> Result<(String, String), String> {
 }
 
 impl LeaseArgs {
-    fn order(self, console: &Console<'_>) -> Result<LeaseOrder, CliError> {
+    pub(super) fn order(self, console: &Console<'_>) -> Result<LeaseOrder, CliError> {
         let start_by = self.start_by.as_ref().map(|start| {
             let at = start.ms(console.clock.wall_ms(), &console.zone);
             at.ok_or_else(|| CliError::Usage("--start-by is out of range".to_owned()))

@@ -56,7 +56,7 @@ fn stream(text: &str) -> Result<Stream, &'static str> {
         .ok_or("expected stdout or stderr")
 }
 
-fn line_count(text: &str) -> Result<u64, &'static str> {
+pub(super) fn line_count(text: &str) -> Result<u64, &'static str> {
     match text {
         // As in Docker and kubectl.
         "all" | "-1" => Ok(u64::MAX),

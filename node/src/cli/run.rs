@@ -49,24 +49,44 @@ pub(super) async fn run(args: RunArgs, client: &Client, console: &mut Console<'_
     lease::submit(args.lease, Some(run), client, console).await
 }
 
-/// Adds the options of `run --file` to the command line, so that one parser checks both. Other commands pass unchanged.
+/// Adds the options of a job file to the command line, so that one parser checks both. Other commands pass unchanged.
 pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result<Vec<OsString>, CliError> {
-    if !arguments.iter().any(|word| word == "run") {
+    if !arguments
+        .iter()
+        .any(|word| word == "run" || word == "service" || word == "services")
+    {
         return Ok(arguments);
     }
-    let root = root.mut_subcommand("run", |run| run.mut_args(|arg| arg.required(false)));
+    let optional = |command: Command| command.mut_args(|arg| arg.required(false));
+    let root = root
+        .mut_subcommand("run", optional)
+        .mut_subcommand("service", |service| {
+            service
+                .mut_subcommand("create", optional)
+                .mut_subcommand("update", optional)
+        });
     let matches = root.clone().try_get_matches_from(&arguments).ok();
-    let given = matches.as_ref().and_then(|matches| matches.subcommand_matches("run"));
-    let (Some(given), Some(run)) = (given, root.find_subcommand("run")) else {
+    let found = matches.as_ref().and_then(|matches| match matches.subcommand()? {
+        ("run", given) => Some((given, root.find_subcommand("run")?)),
+        ("service", service) => {
+            let (name, given) = service
+                .subcommand()
+                .filter(|(name, _)| matches!(*name, "create" | "update"))?;
+            Some((given, root.find_subcommand("service")?.find_subcommand(name)?))
+        }
+        _ => None,
+    });
+    let Some((given, run)) = found else {
         return Ok(arguments);
     };
+    let is_service = run.get_name() != "run";
     let Some(file) = given.get_one::<PathBuf>("file") else {
         return Ok(arguments);
     };
     let invalid = |error: document::Error| CliError::Usage(format!("{}: {error}", file.display()));
     let source = text::read(file)?;
     let table = DeTable::parse(&source).map_err(|error| invalid(document::Error::of_toml(&source, &error)))?;
-    let (mut options, mut command) = (Vec::new(), Vec::new());
+    let (mut options, mut devices, mut command) = (Vec::new(), Vec::new(), Vec::new());
     for (key, value) in table.get_ref() {
         let at = |what: String| {
             let mut error = document::Error::at(&source, key.span().start, what);
@@ -74,17 +94,29 @@ pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result
             invalid(error)
         };
         let arg = find(run, key.get_ref());
-        let arg = arg.ok_or_else(|| at(format!("unknown key `{}`; see `holdfast run --help`", key.get_ref())))?;
+        let help = if is_service { "service create" } else { "run" };
+        let arg = arg.ok_or_else(|| at(format!("unknown key `{}`; see `holdfast {help} --help`", key.get_ref())))?;
         let words = words(run, arg, value.get_ref(), given).map_err(at)?;
-        if arg.is_last_set() { &mut command } else { &mut options }.extend(words.into_iter().map(OsString::from));
+        let list = match arg {
+            _ if arg.is_last_set() => &mut command,
+            _ if is_service && arg.is_positional() => &mut devices,
+            _ => &mut options,
+        };
+        list.extend(words.into_iter().map(OsString::from));
     }
     // The file's repeatable options come first, so that the command line's override them.
     let after_run = arguments
         .iter()
         .skip(1)
-        .position(|word| word == "run")
+        .position(|word| word == run.get_name())
         .map_or(arguments.len(), |at| at + 2);
     arguments.splice(after_run..after_run, options);
+    // A service's GPUs follow its name.
+    let end = arguments
+        .iter()
+        .position(|word| word == "--")
+        .unwrap_or(arguments.len());
+    arguments.splice(end..end, devices);
     if !command.is_empty() {
         arguments.pop_if(|last| last == "--");
         arguments.extend([OsString::from("--")].into_iter().chain(command));
@@ -106,7 +138,9 @@ fn find<'a>(run: &'a Command, key: &str) -> Option<&'a Arg> {
             arg.get_long().unwrap_or(arg.get_id().as_str()) == name
                 || arg.get_all_aliases().is_some_and(|all| all.contains(&name))
         };
-        run.get_arguments().find(is).filter(|arg| arg.get_id() != "file")
+        run.get_arguments()
+            .find(is)
+            .filter(|arg| arg.get_id() != "file" && arg.get_id() != "service")
     };
     named(key).or_else(|| named(key.strip_suffix('s')?))
 }
@@ -142,6 +176,7 @@ fn words(run: &Command, arg: &Arg, value: &Value<'_>, given: &ArgMatches) -> Res
     // Checked here too, so that the error names the file and the key.
     let alone = ["run".to_owned()]
         .into_iter()
+        .chain((run.get_name() != "run").then(|| "name".to_owned()))
         .chain(arg.is_last_set().then(|| "--".to_owned()))
         .chain(words.clone());
     match run.clone().try_get_matches_from(alone) {

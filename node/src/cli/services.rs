@@ -1,0 +1,257 @@
+//! `holdfast service`: creates, changes and inspects services.
+
+mod deploy;
+mod logs;
+mod settings;
+mod show;
+pub(super) mod simulate;
+
+use clap::{Args, Subcommand};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::service::{KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceUpdate, ServiceView};
+use holdfast_client::{Client, segment};
+use holdfast_proto::id::{Name, TokenId};
+use reqwest::Method;
+
+use self::settings::Instances;
+use super::console::Console;
+use super::error::{CliError, code};
+
+const CREATE_HELP: &str = "\
+Uploads the current directory as `holdfast run` does, and prints the service's URL. The command must serve HTTP on \
+127.0.0.1:$PORT. On a terminal it waits until an instance is ready; requests that come earlier wait at the gateway.
+
+  holdfast service create chat 1xh100 --instances 1-8 --health /health -- sh -c 'llama-server -m model.gguf --port $PORT'";
+
+const UPDATE_HELP: &str = "\
+An option that is left out keeps its value. A change to the instances starts a rolling update, which is given up after three \
+failures; scaling and limits apply at once. Without any option, a failed service tries again.";
+
+/// What to do with services.
+#[derive(Debug, Subcommand)]
+pub enum ServiceCommand {
+    /// Create a service.
+    #[command(after_help = CREATE_HELP)]
+    Create(Box<deploy::CreateArgs>),
+    /// List services.
+    #[command(alias = "ls")]
+    List {
+        /// Only this tenant's.
+        #[arg(long)]
+        tenant: Option<Name>,
+    },
+    /// Show a service's URL, instances, requests and cost.
+    Show(Target),
+    /// Print the logs of a service's instances, or of the last one that ended.
+    Logs(logs::LogsArgs),
+    /// Set the number of instances, or the range within which they are autoscaled.
+    Scale {
+        /// Which service.
+        #[command(flatten)]
+        target: Target,
+        /// A number such as 3, or a range such as 0-8.
+        #[arg(required_unless_present = "instances", value_name = "INSTANCES")]
+        size: Option<Instances>,
+        /// The same as a flag.
+        #[arg(long, hide = true, conflicts_with = "size")]
+        instances: Option<Instances>,
+    },
+    /// Change a service, with a rolling update where needed.
+    #[command(after_help = UPDATE_HELP)]
+    Update(Box<deploy::UpdateArgs>),
+    /// Return to an earlier revision.
+    Rollback {
+        /// Which service.
+        #[command(flatten)]
+        target: Target,
+        /// The revision [default: the last one that was rolled out completely, or the previous one].
+        #[arg(long, value_name = "REVISION")]
+        to: Option<u32>,
+        /// Return at once, also on a terminal.
+        #[arg(long, short)]
+        detach: bool,
+        /// Wait for the rollout, also without a terminal; exits with 66 if it fails.
+        #[arg(long, conflicts_with = "detach")]
+        wait: bool,
+    },
+    /// Delete a service; its open requests finish first.
+    #[command(aliases = ["rm", "remove"])]
+    Delete {
+        /// Which service.
+        #[command(flatten)]
+        target: Target,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Create and revoke API keys, which may call one service and do nothing else.
+    #[command(subcommand, alias = "keys")]
+    Key(KeyCommand),
+    /// Run the autoscaler on a request trace, beside a fixed size and the Kubernetes HPA.
+    ///
+    /// Needs no cluster.
+    Simulate(simulate::SimulateArgs),
+}
+
+/// What to do with API keys.
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Create a key and print it, this once.
+    Create {
+        /// Which service.
+        #[command(flatten)]
+        target: Target,
+        /// What it is for.
+        #[arg(long, default_value = "")]
+        note: String,
+    },
+    /// List keys with their requests and tokens.
+    #[command(alias = "ls")]
+    List(Target),
+    /// Revoke a key and end its open streams.
+    Revoke {
+        /// Which service.
+        #[command(flatten)]
+        target: Target,
+        /// The key's ID, such as tok-f8691d9f05937297.
+        key: TokenId,
+    },
+}
+
+/// Which service.
+#[derive(Debug, Clone, Args)]
+pub struct Target {
+    /// Service name.
+    service: Name,
+    /// Tenant, for an operator [default: the token's, or `default`].
+    #[arg(long)]
+    tenant: Option<Name>,
+}
+
+impl Target {
+    fn path(&self, rest: &str) -> String {
+        format!(
+            "/v1/services/{}{rest}{}",
+            segment(self.service.as_str()),
+            tenant_query(self.tenant.as_ref())
+        )
+    }
+
+    async fn get(&self, client: &Client) -> Result<ServiceView, CliError> {
+        Ok(client.get(&self.path("")).await?.body)
+    }
+}
+
+fn tenant_query(tenant: Option<&Name>) -> String {
+    tenant
+        .map(|tenant| format!("?tenant={}", segment(tenant.as_str())))
+        .unwrap_or_default()
+}
+
+impl ServiceCommand {
+    pub(super) fn is_read(&self) -> bool {
+        matches!(
+            self,
+            Self::List { .. } | Self::Show(_) | Self::Logs(_) | Self::Key(KeyCommand::List(_))
+        )
+    }
+}
+
+pub(super) async fn service(
+    command: ServiceCommand,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<u8, CliError> {
+    match command {
+        ServiceCommand::Create(args) => return deploy::create(*args, client, console).await,
+        ServiceCommand::Update(args) => return deploy::update(*args, client, console).await,
+        ServiceCommand::Rollback {
+            target,
+            to,
+            detach,
+            wait,
+        } => {
+            client
+                .command::<Applied>(Method::POST, &target.path("/rollback"), &RollbackOrder { revision: to })
+                .await?;
+            let detach = detach || !(wait || console.is_terminal);
+            return deploy::follow(&target, detach, client, console).await;
+        }
+        ServiceCommand::List { tenant } => {
+            let list: ServiceList = client
+                .get(&format!("/v1/services{}", tenant_query(tenant.as_ref())))
+                .await?
+                .body;
+            console.show(&list, show::list)?;
+        }
+        ServiceCommand::Show(target) => console.show(&target.get(client).await?, show::service)?,
+        ServiceCommand::Logs(args) => logs::logs(args, client, console).await?,
+        ServiceCommand::Scale {
+            target,
+            size,
+            instances,
+        } => {
+            let mut settings = target.get(client).await?.settings;
+            size.or(instances).iter().for_each(|size| size.apply(&mut settings));
+            let update = ServiceUpdate {
+                instance: None,
+                health: None,
+                settings: Some(settings),
+            };
+            client
+                .command::<Applied>(Method::POST, &target.path("/update"), &update)
+                .await?;
+            console.show(&target.get(client).await?, |_, view| {
+                format!("{}: {}", view.name, show::size(view))
+            })?;
+        }
+        ServiceCommand::Delete { target, yes } => {
+            if !yes
+                && console.is_terminal
+                && !console.ask(&format!("delete service {} and its API keys?", target.service))?
+            {
+                return Err(CliError::Declined);
+            }
+            let done: Applied = client
+                .command(Method::DELETE, &target.path(""), &serde_json::json!({}))
+                .await?
+                .body;
+            console.show(&done, |_, _| {
+                format!(
+                    "service {} is deleted once its open requests have finished",
+                    target.service
+                )
+            })?;
+        }
+        ServiceCommand::Key(command) => key(command, client, console).await?,
+        ServiceCommand::Simulate(args) => simulate::simulate(&args, console)?,
+    }
+    Ok(code::DONE)
+}
+
+async fn key(command: KeyCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    match command {
+        KeyCommand::Create { target, note } => {
+            let created: KeyCreated = client
+                .command(Method::POST, &target.path("/keys"), &KeyOrder { note })
+                .await?
+                .body;
+            console.tell(&format!("API key {} created; it is not shown again", created.id));
+            console.show(&created, |_, created| created.key.clone())
+        }
+        KeyCommand::List(target) => {
+            let keys = target.get(client).await?.keys;
+            console.show(&serde_json::json!({ "keys": keys }), |console, _| {
+                show::keys(console, &keys)
+            })
+        }
+        KeyCommand::Revoke { target, key } => {
+            let path = target.path(&format!("/keys/{key}"));
+            let done: Applied = client
+                .command(Method::DELETE, &path, &serde_json::json!({}))
+                .await?
+                .body;
+            console.show(&done, |_, _| format!("API key {key} revoked"))
+        }
+    }
+}

@@ -1,0 +1,475 @@
+//! `service create` and `service update`: from flags to an order, and then following the rollout.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use holdfast_base::duration;
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::lease::{LeaseOrder, Quote};
+use holdfast_client::wire::service::{ServiceOrder, ServiceUpdate, TERM_MS_DEFAULT};
+use holdfast_proto::id::Name;
+use holdfast_proto::lease::Isolation;
+use holdfast_proto::service::{HealthCheck, ServiceSettings};
+use holdfast_proto::time::Span;
+use reqwest::Method;
+use serde_json::Value;
+
+use super::super::console::Console;
+use super::super::error::{CliError, code};
+use super::super::interrupt::interrupted;
+use super::super::lease::LeaseArgs;
+use super::super::show::money;
+use super::super::upload::Upload;
+use super::Target;
+use super::settings::{ScalingArgs, schedule};
+
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// Flags of `lease` that make no sense for an instance.
+const UNFIT: [(&str, &str); 3] = [("kind", "--kind"), ("name", "--name"), ("start_by", "--start-by")];
+/// The members of an order that a flag sets even when its value is the default.
+const MEMBERS: [(&str, &[&str]); 8] = [
+    ("devices", &["devices", "devices_max", "share_milli", "models"]),
+    ("plan", &["plan", "spot_ceiling_micros"]),
+    ("isolation", &["isolation"]),
+    ("priority", &["priority"]),
+    ("grace", &["grace_ms"]),
+    ("retries", &["retries"]),
+    ("command", &["command"]),
+    ("zone", &["zones"]),
+];
+
+/// The flags of `lease`, and which of them were given.
+#[derive(Debug)]
+struct InstanceArgs {
+    lease: LeaseArgs,
+    given: BTreeSet<String>,
+}
+
+impl FromArgMatches for InstanceArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let ids = matches.ids().map(|id| id.as_str().to_owned());
+        let given = ids
+            .filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine))
+            .collect();
+        Ok(Self {
+            lease: LeaseArgs::from_arg_matches(matches)?,
+            given,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|parsed| *self = parsed)
+    }
+}
+
+impl Args for InstanceArgs {
+    fn augment_args(command: Command) -> Command {
+        // `mut_arg` would reorder the positional arguments.
+        let is_update = command.get_name() == "update";
+        LeaseArgs::augment_args(command).mut_args(|arg| match arg.get_id().as_str() {
+            "devices" if is_update => arg.required(false).default_value("1xany").hide_default_value(true),
+            "length" => arg
+                .required(false)
+                .default_value("1d")
+                .hide_default_value(true)
+                .help("Stop the service after this long [default: never]"),
+            "cap" => arg.help("Stop the service when its GPU time has cost this much in total"),
+            "isolation" => arg.default_value("keep"),
+            "detach" => arg.help("Return at once, also on a terminal"),
+            "command" => arg.help("Program and arguments; it must serve HTTP on $PORT"),
+            id if UNFIT.iter().any(|(unfit, _)| id == *unfit) => arg.hide(true),
+            _ => arg,
+        })
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+/// What `create` and `update` have in common.
+#[derive(Debug, Args)]
+struct DeployArgs {
+    /// Service name.
+    service: Name,
+    /// Read options from a TOML job file, as `holdfast run` does.
+    #[arg(long, short)]
+    file: Option<PathBuf>,
+    /// Do not upload the current directory; implied by --folder.
+    #[arg(long)]
+    no_upload: bool,
+    /// Wait for the rollout, also without a terminal; exits with 66 if it fails.
+    #[arg(long, conflicts_with = "detach")]
+    wait: bool,
+    /// Path that returns a status below 400 once an instance is ready [default: $PORT accepts connections].
+    #[arg(long, value_name = "PATH")]
+    health: Option<String>,
+    /// Stop an instance that is not healthy this long after its start [default: 10m].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    start_timeout: Option<Span>,
+    /// Longest wait for open requests before an instance is stopped [default: 10m].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    drain_timeout: Option<Span>,
+    /// A value of `model` in OpenAI-style requests that selects this service, besides its name.
+    #[arg(long, value_name = "MODEL")]
+    served_model_name: Option<String>,
+    #[command(flatten)]
+    instance: InstanceArgs,
+    #[command(flatten)]
+    scaling: ScalingArgs,
+    /// Keep more instances at set times, such as 'mon-fri 08:00-18:00=4' or '22:00-02:00 Asia/Shanghai=2'; repeatable; `none` removes all.
+    #[arg(long)]
+    schedule: Vec<String>,
+}
+
+/// A new service.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    deploy: DeployArgs,
+}
+
+/// A change to a service.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// Upload the current directory again [default: only with a new command].
+    #[arg(long, conflicts_with = "no_upload")]
+    upload: bool,
+    /// Give the options that are left out their defaults.
+    #[arg(long, requires = "command")]
+    replace: bool,
+    #[command(flatten)]
+    deploy: DeployArgs,
+}
+
+impl DeployArgs {
+    fn target(&self) -> Target {
+        Target {
+            service: self.service.clone(),
+            tenant: self.instance.lease.shape.place.tenant.clone(),
+        }
+    }
+
+    fn detaches(&self, console: &Console<'_>) -> bool {
+        self.instance.lease.detach || !(self.wait || console.is_terminal)
+    }
+
+    fn settings(&self, mut settings: ServiceSettings, console: &Console<'_>) -> Result<ServiceSettings, CliError> {
+        let InstanceArgs { lease, given } = &self.instance;
+        if let Some((_, flag)) = UNFIT.iter().find(|(id, _)| given.contains(*id)) {
+            return Err(CliError::Usage(format!("{flag} does not apply to a service")));
+        }
+        self.scaling.apply(&mut settings);
+        settings.drain_timeout_ms = self.drain_timeout.map_or(settings.drain_timeout_ms, |span| span.0);
+        settings.model = self.served_model_name.clone().or(settings.model);
+        settings.cap_micros = lease.cap.or(settings.cap_micros);
+        settings.until_ms = given
+            .contains("length")
+            .then(|| console.clock.wall_ms().saturating_add(lease.length.0))
+            .or(settings.until_ms);
+        if !self.schedule.is_empty() {
+            let parse = |text: &String| {
+                schedule(text, console.zone.iana_name())
+                    .map_err(|why| CliError::Usage(format!("invalid --schedule {text:?}: {why}")))
+            };
+            settings.schedules = self
+                .schedule
+                .iter()
+                .filter(|text| *text != "none")
+                .map(parse)
+                .collect::<Result<_, _>>()?;
+        }
+        if let Some(above) = settings
+            .schedules
+            .iter()
+            .find(|schedule| schedule.instances > settings.instances_max)
+        {
+            let most = above.instances;
+            return Err(CliError::Usage(format!(
+                "a schedule keeps {most} instances; allow them with --instances {}-{most}",
+                settings.instances_min
+            )));
+        }
+        Ok(settings)
+    }
+
+    fn health(&self, before: HealthCheck) -> HealthCheck {
+        let absolute = |path: &String| format!("/{}", path.trim_start_matches('/'));
+        HealthCheck {
+            path: self.health.as_ref().map(absolute).or(before.path),
+            start_timeout_ms: self.start_timeout.map_or(before.start_timeout_ms, |span| span.0),
+        }
+    }
+
+    /// Builds the instances' order on top of `before`, has its price confirmed, and uploads its files.
+    async fn order(
+        self,
+        before: Option<&LeaseOrder>,
+        (uploads, most): (bool, u32),
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<LeaseOrder, CliError> {
+        let InstanceArgs { lease, given } = self.instance;
+        let (yes, archive, source) = (lease.yes, lease.job.archive(), lease.resume_from.clone());
+        let mut order = lease.order(console)?;
+        (order.duration_ms, order.cap_micros) = (TERM_MS_DEFAULT, None);
+        if let Some(source) = source {
+            order.resume_from = Some(source.find(client).await?);
+        }
+        if let Some(before) = before {
+            order = overlay(before, &order, &given)?;
+        }
+        if order.command.is_empty() {
+            return Err(CliError::Usage(
+                "a command is required after `--`, such as `-- sh -c 'vllm serve MODEL --port $PORT'`".to_owned(),
+            ));
+        }
+        let directory = (uploads && !self.no_upload && order.folder.is_none()).then(std::env::current_dir);
+        let project = directory
+            .transpose()
+            .map_err(CliError::Io)?
+            .map(|directory| Upload::of_project(&directory, console))
+            .transpose()?;
+        let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
+        if !yes && before.is_none_or(|before| price_terms(before) != price_terms(&order)) {
+            confirm(&order, most, client, console).await?;
+        }
+        if let Some(project) = project {
+            order.job.upload = match project.is_empty() {
+                true => None,
+                false => Some(project.send(order.tenant.as_ref(), false, client, console).await?),
+            };
+        }
+        if let Some((image, archive)) = order.job.image.as_mut().zip(archive) {
+            image.archive = Some(archive.send(order.tenant.as_ref(), false, client, console).await?);
+        }
+        Ok(order)
+    }
+}
+
+fn price_terms(order: &LeaseOrder) -> impl PartialEq {
+    (
+        order.devices,
+        order.devices_max,
+        order.share_milli,
+        order.models.clone(),
+        order.plan,
+        order.reservation,
+    )
+}
+
+/// Returns `before` with what the flags have set: the members that differ from their defaults, and those in [`MEMBERS`].
+fn overlay(before: &LeaseOrder, flags: &LeaseOrder, given: &BTreeSet<String>) -> Result<LeaseOrder, CliError> {
+    let defaults = LeaseOrder {
+        isolation: Isolation::Keep,
+        ..LeaseOrder::new(1, TERM_MS_DEFAULT, Vec::new())
+    };
+    let [mut merged, flags, defaults] = [before, flags, &defaults].map(|order| match serde_json::to_value(order) {
+        Ok(Value::Object(members)) => members,
+        _ => Default::default(),
+    });
+    for member in MEMBERS
+        .iter()
+        .filter(|(id, _)| given.contains(*id))
+        .flat_map(|(_, members)| *members)
+    {
+        merged.remove(*member);
+        merged.extend(
+            flags
+                .get_key_value(*member)
+                .map(|(name, value)| (name.clone(), value.clone())),
+        );
+    }
+    for (name, value) in flags
+        .into_iter()
+        .filter(|(name, value)| defaults.get(name) != Some(value))
+    {
+        match (merged.get_mut(&name), value) {
+            (Some(Value::Object(old)), Value::Object(new)) => old.extend(new),
+            (_, value) => drop(merged.insert(name, value)),
+        }
+    }
+    serde_json::from_value(merged.into())
+        .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))
+}
+
+async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    if !console.is_terminal {
+        let wrong =
+            "cannot prompt for confirmation: pass --yes to accept the price, and --cap AMOUNT to limit the cost";
+        return Err(CliError::Usage(wrong.to_owned()));
+    }
+    let quote: Quote = client.ask("/v1/quotes", order).await?.body;
+    for offer in &quote.offers {
+        let [one, all] =
+            [1, most].map(|count| money(offer.micros_per_hour.saturating_mul(count.into()), &quote.currency));
+        console.tell(&format!(
+            "{}x{}: {one} per instance and hour; {all} per hour with {most}",
+            order.devices, offer.model
+        ));
+    }
+    console.tell("Billed per second, before tax, until the service is deleted or scales to zero.");
+    console.ask("deploy?")?.then_some(()).ok_or(CliError::Declined)
+}
+
+pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let args = args.deploy;
+    let (target, detach) = (args.target(), args.detaches(console));
+    let (settings, health) = (
+        args.settings(ServiceSettings::default(), console)?,
+        args.health(HealthCheck::default()),
+    );
+    let instance = args
+        .order(None, (true, settings.instances_max), client, console)
+        .await?;
+    let order = ServiceOrder {
+        name: target.service.clone(),
+        instance,
+        health,
+        settings,
+    };
+    client.command::<Applied>(Method::POST, "/v1/services", &order).await?;
+    follow(&target, detach, client, console).await
+}
+
+pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let UpdateArgs {
+        upload,
+        replace,
+        deploy: args,
+    } = args;
+    let (target, detach, has_command) = (
+        args.target(),
+        args.detaches(console),
+        args.instance.given.contains("command"),
+    );
+    let before = target.get(client).await?;
+    if replace && !args.instance.given.contains("devices") {
+        return Err(CliError::Usage("--replace needs the GPUs, such as 1xh100".to_owned()));
+    }
+    let settings = args.settings(
+        if replace {
+            ServiceSettings::default()
+        } else {
+            before.settings.clone()
+        },
+        console,
+    )?;
+    let health = args.health(if replace {
+        HealthCheck::default()
+    } else {
+        before.health.clone()
+    });
+    let base = Some(&before.instance).filter(|_| !replace);
+    let instance = args
+        .order(base, (upload || has_command, settings.instances_max), client, console)
+        .await?;
+    // With a command, the tenant expects a restart even if nothing has changed.
+    let rolls = has_command || instance != before.instance || health != before.health;
+    let update = ServiceUpdate {
+        instance: rolls.then_some(instance),
+        health: rolls.then_some(health),
+        settings: Some(settings),
+    };
+    client
+        .command::<Applied>(Method::POST, &target.path("/update"), &update)
+        .await?;
+    follow(
+        &target,
+        detach || !(rolls || before.status == "failed"),
+        client,
+        console,
+    )
+    .await
+}
+
+/// Reports on the instances until the rollout is over, and prints the service's URL.
+pub(super) async fn follow(
+    target: &Target,
+    detach: bool,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<u8, CliError> {
+    let (mut interrupts, mut shown, mut problem) = (Interrupts::listen(), BTreeMap::new(), None);
+    loop {
+        let view = target.get(client).await?;
+        for instance in view.instances.iter().filter(|_| !detach) {
+            let place = instance.node.iter().map(|node| format!(" on {node}"));
+            let line = format!(
+                "{} (revision {}) is {}",
+                instance.lease, instance.revision, instance.status
+            );
+            let line = line + &String::from_iter(place.chain(instance.problem.iter().map(|why| format!(": {why}"))));
+            if shown.insert(instance.lease, line.clone()).as_ref() != Some(&line) {
+                console.tell(&line);
+            }
+        }
+        if let Some(why) = view.problem.as_ref().filter(|_| view.problem != problem) {
+            console.tell(why);
+        }
+        problem.clone_from(&view.problem);
+        let has_failed = !detach && matches!(&*view.status, "failed" | "halted" | "stopped" | "deleting");
+        if has_failed {
+            let serving = view
+                .stable_revision
+                .filter(|_| view.status == "halted")
+                .map(|stable| format!("; revision {stable} keeps serving"));
+            console.tell(&format!(
+                "service {}: {}{}; see `holdfast service logs {0}`",
+                view.name,
+                view.status,
+                serving.unwrap_or_default()
+            ));
+        }
+        if detach || has_failed || matches!(&*view.status, "ready" | "idle") {
+            if console.json || !has_failed {
+                console.show(&view, |_, view| view.url.clone().unwrap_or_default())?;
+            }
+            return Ok(if has_failed { code::LEASE_ENDED } else { code::DONE });
+        }
+        if let Ok(exit_code) = tokio::time::timeout(POLL_EVERY, interrupts.next()).await {
+            return Err(interrupted(
+                exit_code,
+                format!("the rollout continues; see `holdfast service show {}`", view.name),
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_update_keeps_what_its_flags_leave_out() {
+        let order = |members: Value| {
+            let mut order = json!({ "devices": 1, "duration_ms": TERM_MS_DEFAULT, "command": [], "isolation": "keep" });
+            order
+                .as_object_mut()
+                .unwrap()
+                .extend(members.as_object().unwrap().clone());
+            serde_json::from_value::<LeaseOrder>(order).unwrap()
+        };
+        let before = order(
+            json!({ "share_milli": 400, "models": ["t4"], "command": ["a"], "priority": 7,
+            "environment": { "A": "1", "B": "1" }, "job": { "secrets": ["S"] } }),
+        );
+        assert_eq!(overlay(&before, &order(json!({})), &BTreeSet::new()).unwrap(), before);
+        let flags = order(json!({ "environment": { "B": "2" }, "job": { "image": { "name": "i" } } }));
+        let after = order(
+            json!({ "command": ["a"], "environment": { "A": "1", "B": "2" }, "job": { "secrets": ["S"], "image": { "name": "i" } } }),
+        );
+        assert_eq!(
+            overlay(&before, &flags, &["devices", "priority"].map(str::to_owned).into()).unwrap(),
+            after
+        );
+    }
+}

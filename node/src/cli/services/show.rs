@@ -1,0 +1,194 @@
+//! Services as text.
+
+use holdfast_client::wire::service::{KeyView, ServiceList, ServiceView};
+use holdfast_proto::service::RequestCounts;
+
+use super::super::console::Console;
+use super::super::render::{command, fields, length, table, when};
+use super::super::show::money;
+use super::settings::schedule_text;
+
+/// Scaling decisions that `show` lists.
+const DECISIONS_SHOWN: usize = 5;
+
+fn range(view: &ServiceView) -> String {
+    match (view.settings.instances_min, view.settings.instances_max) {
+        (least, most) if least == most => most.to_string(),
+        (least, most) => format!("{least}-{most}"),
+    }
+}
+
+pub(super) fn size(view: &ServiceView) -> String {
+    let scaling = (view.settings.instances_min < view.settings.instances_max)
+        .then(|| format!(", autoscaled within {}", range(view)));
+    format!(
+        "{} ready, {} wanted{}",
+        view.ready,
+        view.desired,
+        scaling.unwrap_or_default()
+    )
+}
+
+fn usage(counts: &RequestCounts) -> String {
+    let RequestCounts {
+        requests,
+        errors,
+        input_tokens,
+        output_tokens,
+        estimated,
+    } = counts;
+    let note = (*estimated > 0).then(|| format!(" (estimated for {estimated} requests)"));
+    format!(
+        "{requests} with {errors} errors; {input_tokens} tokens in, {output_tokens} out{}",
+        note.unwrap_or_default()
+    )
+}
+
+pub(super) fn list(console: &Console<'_>, list: &ServiceList) -> String {
+    if list.services.is_empty() {
+        return "no services; create one with `holdfast service create`".to_owned();
+    }
+    let row = |view: &ServiceView| {
+        let (name, tenant, ready) = (
+            view.name.to_string(),
+            view.tenant.to_string(),
+            format!("{}/{}", view.ready, view.desired),
+        );
+        let (requests, rate) = (
+            view.usage.requests.to_string(),
+            money(view.micros_per_hour, &view.currency),
+        );
+        vec![
+            name,
+            tenant,
+            view.status.clone(),
+            ready,
+            range(view),
+            view.revision.to_string(),
+            requests,
+            rate,
+        ]
+    };
+    let head = [
+        "SERVICE", "TENANT", "STATUS", "READY", "RANGE", "REVISION", "REQUESTS", "PER HOUR",
+    ];
+    table(console.width, &head, list.services.iter().map(row))
+}
+
+pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
+    let (settings, price) = (&view.settings, |micros| money(micros, &view.currency));
+    let kept: Vec<String> = view.revisions.iter().map(ToString::to_string).collect();
+    let serving = view
+        .stable_revision
+        .filter(|stable| *stable != view.revision)
+        .map(|stable| format!(", after {stable}"));
+    let latency = view
+        .minutes
+        .iter()
+        .rev()
+        .find_map(|minute| minute.p50_ms.zip(minute.p99_ms));
+    let mut pairs = vec![
+        ("service", format!("{} of tenant {}", view.name, view.tenant)),
+        ("status", view.status.clone()),
+        ("problem", view.problem.clone().unwrap_or_default()),
+        (
+            "url",
+            view.url
+                .clone()
+                .unwrap_or_else(|| "none: no node has a gateway".to_owned()),
+        ),
+        ("other zones", view.urls.get(1..).unwrap_or_default().join("  ")),
+        ("model", settings.model.clone().unwrap_or_default()),
+        ("command", command(&view.instance.command)),
+        (
+            "revision",
+            format!(
+                "{}{} (kept: {})",
+                view.revision,
+                serving.unwrap_or_default(),
+                kept.join(", ")
+            ),
+        ),
+        ("instances", size(view)),
+        (
+            "concurrency",
+            format!(
+                "target {}, at most {} per instance",
+                settings.target_concurrency, settings.concurrency_max
+            ),
+        ),
+        ("scale down", format!("after {}", length(settings.scale_down_after_ms))),
+        (
+            "schedules",
+            Vec::from_iter(settings.schedules.iter().map(schedule_text)).join("; "),
+        ),
+        ("requests", usage(&view.usage)),
+        (
+            "first byte",
+            latency
+                .map(|(p50, p99)| format!("p50 ≤ {p50} ms, p99 ≤ {p99} ms"))
+                .unwrap_or_default(),
+        ),
+        (
+            "cost",
+            format!(
+                "{} so far, {} per hour now",
+                price(view.cost_micros),
+                price(view.micros_per_hour)
+            ),
+        ),
+        ("cap", settings.cap_micros.map(price).unwrap_or_default()),
+        (
+            "stops at",
+            settings.until_ms.map(|ms| when(ms, &console.zone)).unwrap_or_default(),
+        ),
+    ];
+    pairs.retain(|(_, value)| !value.is_empty());
+    let instances = view.instances.iter().map(|instance| {
+        let [node, zone] =
+            [&instance.node, &instance.zone].map(|name| name.as_ref().map(ToString::to_string).unwrap_or_default());
+        let (lease, revision) = (instance.lease.to_string(), instance.revision.to_string());
+        vec![
+            lease,
+            revision,
+            instance.status.clone(),
+            node,
+            zone,
+            instance.problem.clone().unwrap_or_default(),
+        ]
+    });
+    let decisions = view.decisions[view.decisions.len().saturating_sub(DECISIONS_SHOWN)..].iter();
+    let decisions = decisions.map(|decision| {
+        vec![
+            when(decision.at_ms, &console.zone),
+            decision.instances.to_string(),
+            decision.reason.clone(),
+        ]
+    });
+    let mut parts = vec![fields(&pairs)];
+    parts.extend((!view.instances.is_empty()).then(|| {
+        table(
+            console.width,
+            &["INSTANCE", "REVISION", "STATUS", "NODE", "ZONE", ""],
+            instances,
+        )
+    }));
+    parts.extend((!view.decisions.is_empty()).then(|| table(console.width, &["SCALED", "TO", "REASON"], decisions)));
+    Vec::from_iter(parts.iter().map(|part| part.trim_end())).join("\n\n")
+}
+
+pub(super) fn keys(console: &Console<'_>, keys: &[KeyView]) -> String {
+    let row = |key: &KeyView| {
+        vec![
+            key.id.to_string(),
+            key.note.clone(),
+            when(key.created_ms, &console.zone),
+            usage(&key.usage),
+        ]
+    };
+    table(
+        console.width,
+        &["KEY", "NOTE", "CREATED", "REQUESTS"],
+        keys.iter().map(row),
+    )
+}

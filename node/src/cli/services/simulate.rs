@@ -1,0 +1,220 @@
+//! `service simulate`: compares scaling policies on a request trace.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use holdfast_base::duration;
+use holdfast_gateway::simulate::{self, Model, Outcome, Policy, Request};
+use holdfast_proto::service::{INSTANCES_MAX, ServiceSettings};
+use holdfast_proto::time::Span;
+use holdfast_tools::table::{Table, TableError};
+use serde::Serialize;
+
+use super::super::console::Console;
+use super::super::error::CliError;
+use super::super::render::{length, table};
+use super::settings::ScalingArgs;
+
+/// Bounds the time that a simulation takes.
+const SPAN_US_MAX: u64 = 31 * 86_400 * 1_000_000;
+const TOKENS_MAX: u64 = 10_000_000;
+const INSTANCES_DEFAULT_MAX: u32 = 8;
+
+const HELP: &str = "\
+TRACE is a CSV file with the columns `timestamp` (a date and time, or seconds), `input_tokens` and `output_tokens`; the Azure LLM \
+inference traces can be used as they are. --instances defaults to 1-8 here. Instances are modelled as continuous-batching engines, \
+so set --prefill-rate and --step from your own measurements.";
+
+/// The trace, the instances' speed and the objective.
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub struct SimulateArgs {
+    /// Request trace.
+    trace: PathBuf,
+    /// Time from an instance's launch until it is ready.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "2m")]
+    cold_start: Span,
+    /// Prompt tokens that one instance processes per second.
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(10..))]
+    prefill_rate: u64,
+    /// Time of one decoding step.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "20ms")]
+    step: Span,
+    /// Objective for the time to the first token.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "2s")]
+    ttft: Span,
+    /// Objective for the mean time per further token.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "100ms")]
+    tpot: Span,
+    #[command(flatten)]
+    scaling: ScalingArgs,
+}
+
+#[derive(Serialize)]
+struct Row {
+    policy: &'static str,
+    /// The HPA's target concurrency, or the fixed size.
+    parameter: u32,
+    #[serde(flatten)]
+    outcome: Outcome,
+}
+
+#[derive(Serialize)]
+struct Report {
+    requests: usize,
+    duration_ms: u64,
+    policies: Vec<Row>,
+}
+
+fn time_us(text: &str) -> Option<i64> {
+    let text = text.trim();
+    let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..1e11).contains(seconds));
+    let civil = || {
+        text.replace('/', "-")
+            .parse::<jiff::civil::DateTime>()
+            .ok()?
+            .to_zoned(jiff::tz::TimeZone::UTC)
+            .ok()
+    };
+    let date = || {
+        text.parse::<jiff::Timestamp>()
+            .ok()
+            .or_else(|| Some(civil()?.timestamp()))
+    };
+    seconds
+        .map(|seconds| (seconds * 1e6) as i64)
+        .or_else(|| Some(date()?.as_microsecond()))
+}
+
+fn read(path: &Path) -> Result<Vec<Request>, TableError> {
+    let table = Table::open(path)?;
+    let column = |name, others: [&str; 2]| {
+        others
+            .iter()
+            .find_map(|other| table.find(other))
+            .map_or_else(|| table.column(name), Ok)
+    };
+    let time = column("timestamp", ["time", "arrived_at"])?;
+    let input = column("input_tokens", ["ContextTokens", "prompt_tokens"])?;
+    let output = column("output_tokens", ["GeneratedTokens", "completion_tokens"])?;
+    let (mut rows, mut first, mut last) = (Vec::new(), i64::MAX, i64::MIN);
+    for row in table.rows() {
+        let row = row?;
+        let at = time_us(row.text(time))
+            .ok_or_else(|| row.wrong(time, "expected seconds, or a time such as 2027-01-15 18:00:00.5"))?;
+        (first, last) = (first.min(at), last.max(at));
+        if last.abs_diff(first) > SPAN_US_MAX {
+            return Err(row.wrong(time, "the trace spans more than 31 days; numbers are read as seconds"));
+        }
+        rows.push((
+            at,
+            row.number(input, 0..=TOKENS_MAX)?,
+            row.number(output, 0..=TOKENS_MAX)?,
+        ));
+    }
+    rows.sort_by_key(|(at, ..)| *at);
+    Ok(rows
+        .into_iter()
+        .map(|(at, input, output)| Request {
+            at_us: at.abs_diff(first),
+            input,
+            output,
+        })
+        .collect())
+}
+
+fn compare(trace: &[Request], model: &Model, settings: &ServiceSettings) -> Vec<Row> {
+    let row = |policy, parameter, kind| Row {
+        policy,
+        parameter,
+        outcome: simulate::simulate(trace, model, settings, kind),
+    };
+    let target = settings.target_concurrency;
+    let (ours, hpa) = (
+        row("holdfast", target, Policy::Holdfast),
+        row("hpa", target, Policy::Hpa(target)),
+    );
+    let is_as_good = |row: &Row| row.outcome.slo_percent >= ours.outcome.slo_percent;
+    // The baselines are tuned with hindsight: each is the cheapest that does as well as the autoscaler.
+    let targets = [1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 64, 128]
+        .into_iter()
+        .map(|target| row("hpa-tuned", target, Policy::Hpa(target)));
+    let tuned = targets
+        .filter(is_as_good)
+        .min_by_key(|row| row.outcome.instance_seconds);
+    let sizes = Vec::from_iter(1..=settings.instances_max);
+    let fixed = |size: &u32| row("fixed", *size, Policy::Fixed(*size));
+    let fixed = sizes
+        .get(sizes.partition_point(|size| !is_as_good(&fixed(size))))
+        .map(fixed);
+    [ours, hpa].into_iter().chain(tuned).chain(fixed).collect()
+}
+
+pub(in super::super) fn simulate(args: &SimulateArgs, console: &mut Console<'_>) -> Result<(), CliError> {
+    let mut settings = ServiceSettings {
+        instances_max: INSTANCES_DEFAULT_MAX,
+        ..ServiceSettings::default()
+    };
+    args.scaling.apply(&mut settings);
+    let spans = [
+        args.cold_start,
+        args.step,
+        args.ttft,
+        args.tpot,
+        Span(settings.queue_timeout_ms),
+        Span(settings.scale_down_after_ms),
+    ];
+    if !(1..=INSTANCES_MAX).contains(&settings.instances_max)
+        || spans.iter().any(|span| span.0 > 86_400_000)
+        || !(1..=10_000).contains(&args.step.0)
+    {
+        return Err(CliError::Usage(format!(
+            "a simulation takes 1 to {INSTANCES_MAX} instances, a step of 1ms to 10s, and durations up to a day"
+        )));
+    }
+    let trace = read(&args.trace).map_err(|error| CliError::Usage(holdfast_base::error::chain(&error)))?;
+    let last = trace
+        .last()
+        .ok_or_else(|| CliError::Usage(format!("{} has no requests", args.trace.display())))?;
+    let [cold_start_us, step_us, first_token_us, per_token_us] =
+        [args.cold_start, args.step, args.ttft, args.tpot].map(|span| span.0 * 1_000);
+    let model = Model {
+        cold_start_us,
+        prefill_rate: args.prefill_rate,
+        step_us,
+        first_token_us,
+        per_token_us,
+    };
+    let report = Report {
+        requests: trace.len(),
+        duration_ms: last.at_us / 1_000,
+        policies: compare(&trace, &model, &settings),
+    };
+    console.show(&report, |console, report| {
+        let cells = |Row {
+                         policy,
+                         parameter,
+                         outcome,
+                     }: &Row| {
+            let name = match *policy {
+                "holdfast" => format!("Holdfast, target {parameter}"),
+                "hpa" => format!("Kubernetes HPA, target {parameter}"),
+                "hpa-tuned" => format!("cheapest HPA that does as well: target {parameter}"),
+                _ => format!("smallest fixed size that does as well: {parameter}"),
+            };
+            let hours = outcome.instance_seconds as f64 / 3_600.0;
+            vec![
+                name,
+                format!("{:.1} %", outcome.slo_percent),
+                format!("{hours:.2}"),
+                outcome.launches.to_string(),
+            ]
+        };
+        let rows = table(
+            console.width,
+            &["POLICY", "SLO MET", "INSTANCE HOURS", "COLD STARTS"],
+            report.policies.iter().map(cells),
+        );
+        format!("{} requests in {}\n{rows}", report.requests, length(report.duration_ms))
+    })
+}
