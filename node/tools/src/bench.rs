@@ -8,6 +8,7 @@ mod catch_up;
 mod events;
 mod failover;
 mod gangs;
+mod gateway;
 mod grants;
 mod invoice;
 mod lease;
@@ -53,6 +54,10 @@ enum Bench {
     Transfer(transfer::TransferFlags),
     /// Measure the time to invoice a month of leases, and the ledger's size.
     Invoice(invoice::InvoiceFlags),
+    /// Measure the gateway against nginx: throughput, added latency, memory for open streams, and the time to scale out.
+    Gateway(gateway::GatewayFlags),
+    #[command(hide = true)]
+    GatewayBackend,
     #[command(hide = true)]
     LogClient(log::ClientFlags),
     #[command(hide = true)]
@@ -105,6 +110,8 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::Replica(flags) => replica::measure(&program, flags, json).await,
             Bench::Transfer(flags) => transfer::measure(&program, flags, json).await,
             Bench::Invoice(flags) => invoice::measure(flags, json),
+            Bench::Gateway(flags) => gateway::measure(&program, flags).await,
+            Bench::GatewayBackend => gateway::backend::serve().await,
             Bench::LogClient(flags) => log::load(flags).await,
             Bench::EventClient(flags) => events::subscribe(flags).await,
             Bench::EventReader(flags) => catch_up::read(flags).await,
