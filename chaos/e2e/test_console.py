@@ -217,6 +217,24 @@ def test_every_page_is_accessible_and_shows_markup_as_text(page, cluster):
     expect(page.get_by_role("navigation").get_by_role("link", name="租约")).to_be_visible()
 
 
+def test_a_service_shows_its_requests_and_is_scaled(page, cluster):
+    server = ["sh", "-c", "exec python3 -m http.server --bind 127.0.0.1 $PORT"]
+    url = cluster.ok("service", "create", "web", "1xh100", "--no-upload", "--wait", "-y", "--", *server).strip()
+    key = cluster.ok("service", "key", "create", "web", "--note", MARKUP).strip()
+    assert page.request.get(url, headers={"authorization": f"Bearer {key}"}).ok
+    sign_in(page, cluster.token("tenant", "--tenant", "default"))
+    page.get_by_role("link", name="Services").click()
+    page.get_by_role("link", name="web", exact=True).click()
+    button(page, "Scale").click()
+    page.get_by_label("Fewest instances").fill("2")
+    page.get_by_label("Most instances").fill("2")
+    button(page.get_by_role("dialog"), "Scale").click()
+    expect(page.get_by_text("2 / 2")).to_be_visible(timeout=60_000)
+    expect(page.get_by_role("row", name=f"{MARKUP} 1 0 0")).to_be_visible(timeout=60_000)
+    assert inspect(page, "service") == []
+    cluster.ok("service", "delete", "web")
+
+
 def test_an_operator_cordons_a_node_and_sees_the_quorum_go_and_return(page, cluster):
     sign_in(page, cluster.token("operator"))
     page.goto("/#/nodes/n1")

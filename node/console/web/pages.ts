@@ -19,6 +19,8 @@ import { Gpu } from "./operator/gpu";
 import { NodePage } from "./operator/node";
 import { Queue } from "./operator/queue";
 import { Raft } from "./operator/raft";
+import { Services } from "./services/list";
+import { Service } from "./services/service";
 import { isOperator, mayRent, seesAll } from "./session";
 import type { Text } from "./text";
 
@@ -35,6 +37,8 @@ export const ROUTES: Route[] = [
   { path: "/launch", view: Launch, menu: ["Rent", "Launch"], allowed: mayRent },
   { path: "/leases", view: Leases, menu: ["Rent", "Leases"] },
   { path: "/leases/", view: Lease },
+  { path: "/services", view: Services, menu: ["Rent", "Services"] },
+  { path: "/services/", view: Service },
   { path: "/usage", view: Usage, menu: ["Account", "Usage"] },
   { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"] },
   { path: "/invoices/", view: Invoice },

@@ -3,9 +3,10 @@ import { language } from "./preferences";
 import { billing } from "./zh/billing";
 import { leases } from "./zh/leases";
 import { operator } from "./zh/operator";
+import { services } from "./zh/services";
 import { shell } from "./zh/shell";
 
-const chinese = { ...billing, ...leases, ...operator, ...shell };
+const chinese = { ...billing, ...leases, ...operator, ...services, ...shell };
 
 export type Text = keyof typeof chinese;
 
