@@ -196,12 +196,19 @@ class Cluster:
         wait(lambda: all(node["status"] == "ready" for node in self.view().values()), "all nodes")
         wait(lambda: not self.json("leases")["leases"], "all leases to end")
 
-    def cli(self, *args: Arg, env: Env | None = None, binary: Path | None = None, timeout: float = TIMEOUT) -> Result:
+    def cli(
+        self,
+        *args: Arg,
+        env: Env | None = None,
+        binary: Path | None = None,
+        timeout: float = TIMEOUT,
+        cwd: Path | None = None,
+    ) -> Result:
         """Runs a CLI command, whatever its exit code."""
         return subprocess.run(
             [binary or self.binary, *map(str, args)],
             env={**self.env, **(env or {})},
-            cwd=self.root,
+            cwd=cwd or self.root,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -209,9 +216,9 @@ class Cluster:
             check=False,
         )
 
-    def ok(self, *args: Arg, env: Env | None = None, binary: Path | None = None) -> str:
+    def ok(self, *args: Arg, env: Env | None = None, binary: Path | None = None, cwd: Path | None = None) -> str:
         """Runs a CLI command that must succeed and returns its stdout."""
-        result = self.cli(*args, env=env, binary=binary)
+        result = self.cli(*args, env=env, binary=binary, cwd=cwd)
         if result.returncode:
             raise RuntimeError(f"{args} exited with {result.returncode}: {result.stdout}{result.stderr}")
         return result.stdout

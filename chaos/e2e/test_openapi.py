@@ -51,6 +51,8 @@ RELATIONAL = re.compile(
     "|^life is .* at most 24h|absent for a metrics token|longer than 63 bytes|expected one model"
     "|either `lease` or `month`|^(amount|currency|bytes of the (reference|address)|number of the tenant's .*) is "
     "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
+    "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
+    "|time_zone`"
 )
 
 
@@ -87,6 +89,12 @@ def api(node, session):
     document = session.get(f"https://{node.address}/openapi.json").json()
     for member in REMOTE:
         del document["components"]["schemas"]["Job"]["properties"][member]
+    # `POST /v1/leases` covers the optional members of an instance, which take a minute to generate.
+    schemas = document["components"]["schemas"]
+    order = schemas["LeaseOrder"]
+    instance = {**order, "properties": {member: order["properties"][member] for member in order["required"]}}
+    schemas["ServiceOrder"]["properties"]["instance"] = instance
+    schemas["ServiceUpdate"]["properties"]["instance"] = {"oneOf": [{"type": "null"}, instance]}
     # Without `limit`, and with `follow`, a response is a stream that never ends.
     for parameter in document["paths"]["/v1/events"]["get"]["parameters"]:
         parameter["required"] = parameter["name"] == "limit"
@@ -108,7 +116,10 @@ def api(node, session):
 
 def is_safe(case):
     """Invalid requests are generated too, so editing the document is not enough."""
-    job = case.body.get("job") if isinstance(case.body, dict) else None
+    order = case.body.get("instance", case.body) if isinstance(case.body, dict) else None
+    job = order.get("job") if isinstance(order, dict) else None
+    if isinstance(order, list) and order:
+        return False
     # serde reads a nested array as the fields in order.
     if (isinstance(job, list) and job) or (isinstance(job, dict) and not job.keys().isdisjoint(REMOTE)):
         return False

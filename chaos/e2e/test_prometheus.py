@@ -67,6 +67,9 @@ def prometheus(tmp_path_factory):
             scraper = Prometheus(cluster, port)
             scraper.value("sum(up) == 3")
             cluster.ok("webhook", "add", f"http://{HOST}:{next(cluster.ports)}/", "--name", "nobody")
+            cluster.ok("tenant", "set", "web", "--trusted")
+            flags = ["--tenant", "web", "--instances", 0, "--no-upload", "--detach", "-y"]
+            cluster.ok("service", "create", "chat", "1xh100", *flags, "--", "true")
             cluster.ok("credit", "limit", "default", "prepaid")
             cluster.ok("tenant", "set", "研发部", "--trusted")
             scraper.lease = cluster.lease("sleep 600", "--tenant", "研发部")
@@ -88,6 +91,10 @@ def test_histograms_count_each_lease_once(prometheus):
     assert prometheus.value('max(holdfast_failover_seconds_count{cause="node-lost"})') == 1
     # A node counts as lost only once its lease has certainly expired.
     assert prometheus.value("max(holdfast_failover_seconds_sum)") > 1
+
+
+def test_every_gateway_has_a_latency_histogram_for_each_service(prometheus):
+    assert prometheus.value('count(holdfast_gateway_first_byte_seconds_bucket{service="chat",le="+Inf"})') >= 2
 
 
 def test_every_dashboard_query_has_data(prometheus):

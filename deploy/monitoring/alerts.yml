@@ -56,6 +56,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: 'Tenant {{ $labels.tenant }} has no funds left and cannot run workloads. See `holdfast balance`.'}
+      - alert: HoldfastServiceDown
+        expr: max by (tenant, service) (holdfast_service_instances_desired > 0 and holdfast_service_instances_ready == 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: 'Service {{ $labels.service }} of {{ $labels.tenant }} has no ready instance. See `holdfast service show`.'}
       - alert: HoldfastBackupFailing
         expr: increase(holdfast_backup_failures_total[1h]) > 0
         labels: {severity: warning}

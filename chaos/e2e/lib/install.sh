@@ -35,14 +35,14 @@ need_venv() {
     export PATH=$venv/bin:$PATH
 }
 
-# need_conda PROGRAM PACKAGE: unless PROGRAM is on PATH, installs PACKAGE from conda-forge into $CACHE and adds it to PATH.
+# need_conda PROGRAM PACKAGE [CONSTRAINT]: unless PROGRAM is on PATH, installs PACKAGE from conda-forge into $CACHE and adds it to PATH.
 need_conda() {
     local prefix=$CACHE/conda-$2
     ! command -v "$1" >/dev/null || return 0
     if [[ ! -x $prefix/bin/$1 ]]; then
         command -v micromamba >/dev/null || { echo "install $2, or micromamba to fetch it" >&2; return 1; }
         echo "installing: $2"
-        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$2"
+        micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$2${3-}"
     fi
     export PATH=$PATH:$prefix/bin
 }
