@@ -1,13 +1,15 @@
 //! Reaches into a running workload from outside: runs a command beside it, writes its input, connects to its ports, or kills it.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
@@ -99,6 +101,36 @@ pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
     connecting
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Connects only to ports on which the workload itself listens. On the host's network, anyone could have taken one.
+#[derive(Debug, Default)]
+pub struct OwnPorts {
+    /// Runs whose port was theirs, and has accepted every connection since. The check reads every socket of the machine.
+    verified: Mutex<BTreeSet<PathBuf>>,
+}
+
+impl OwnPorts {
+    /// As [`connect`], for a run's one port.
+    pub fn connect(&self, folder: &Path, port: u16) -> io::Result<TcpStream> {
+        let verified = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let stream = connect(folder, port).map_err(|error| {
+            verified().remove(folder);
+            io::Error::new(error.kind(), format!("{error} on port {port}"))
+        })?;
+        if !verified().contains(folder) {
+            let (run, setup) = (running(folder)?, record::read::<Setup>(folder, SETUP_FILE)?);
+            let is_private = setup.and_then(|setup| setup.container?.slirp).is_some();
+            let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
+            if !is_private && !procfs::listen_on(pids, port) {
+                return Err(io::Error::other(format!("another process on the node has port {port}")));
+            }
+            let mut verified = verified();
+            verified.retain(|other| is_running(other));
+            verified.insert(folder.to_owned());
+        }
+        Ok(stream)
+    }
 }
 
 /// Kills a workload as the kernel would at its memory limit, and tells the tenant why.

@@ -6,9 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
-use procfs::process::{Process, all_processes};
+use procfs::net::TcpState;
+use procfs::process::{FDTarget, Process, all_processes};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The fields of `/proc/PID/stat` that this crate reads.
@@ -45,6 +47,28 @@ pub fn command_line(pid: i32) -> Vec<u8> {
         drop(file.take(4096).read_to_end(&mut line));
     }
     line
+}
+
+/// Whether these processes hold every socket that takes connections to a loopback port.
+pub(crate) fn listen_on(pids: impl IntoIterator<Item = i32>, port: u16) -> bool {
+    let sockets = [procfs::net::tcp(), procfs::net::tcp6()]
+        .into_iter()
+        .flatten()
+        .flatten();
+    let is_local = |ip: IpAddr| ip.is_unspecified() || ip.to_canonical().is_loopback();
+    let mut listeners: BTreeSet<u64> = sockets
+        .filter(|socket| socket.state == TcpState::Listen && socket.local_address.port() == port)
+        .filter(|socket| is_local(socket.local_address.ip()))
+        .map(|socket| socket.inode)
+        .collect();
+    let has_any = !listeners.is_empty();
+    let files = pids.into_iter().flat_map(|pid| Process::new(pid)?.fd());
+    for file in files.flatten().flatten() {
+        if let FDTarget::Socket(inode) = file.target {
+            listeners.remove(&inode);
+        }
+    }
+    has_any && listeners.is_empty()
 }
 
 /// The pids that `/proc` shows.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use holdfast_api::backend::MetricSource;
 use holdfast_control::context::Shared;
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::enter;
+use holdfast_executor::enter::OwnPorts;
 use holdfast_gateway::{Gateway, Parts};
 use holdfast_net::Class;
 use rustix::process::{Resource, getrlimit};
@@ -31,7 +31,7 @@ impl MetricSource for NodeGateway {
 /// Never fails: without a listener, the node still serves its instances to other gateways.
 pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: ServerConfig) -> Arc<NodeGateway> {
     let _on_own_threads = link.gateway_runtime.enter();
-    let runs = beginning.folder.part("executor");
+    let (runs, ports) = (beginning.folder.part("executor"), OwnPorts::default());
     let gateway = Gateway::start(Parts {
         node: shared.me,
         config: beginning.config.gateway.clone(),
@@ -46,7 +46,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
                 epoch: fence.epoch,
                 attempt: fence.attempt,
             };
-            enter::connect(&runs.join(format!("lease-{run}")), port)
+            ports.connect(&runs.join(format!("lease-{run}")), port)
         }),
         spool: beginning.folder.root().to_owned(),
     });
