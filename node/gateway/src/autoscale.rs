@@ -157,7 +157,13 @@ impl Autoscaler {
         let keeps_pace = mean(SUSTAINED_WINDOW_MS, |load, _| {
             load.arrived - PACE_TOLERANCE * load.served
         }) <= 0.0;
-        let sustained = if is_covered && keeps_pace { lowest / target } else { 0.0 };
+        // The backlog of a cold start is still draining when the new instances are ready.
+        let is_settled = self.samples.iter().map(|(.., ready)| ready).is_sorted_by(|a, b| a >= b);
+        let sustained = if is_covered && keeps_pace && is_settled {
+            lowest / target
+        } else {
+            0.0
+        };
         let need = (concurrency / target).min(by_rate).max(sustained).ceil() as u32;
         (need.max(u32::from(concurrency > 0.0)), concurrency)
     }
