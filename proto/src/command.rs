@@ -7,6 +7,7 @@
 #![allow(missing_docs)]
 
 pub mod extended;
+mod service;
 mod table;
 
 use crate::billing::Action;
@@ -20,7 +21,9 @@ use crate::id::{
     ProjectId, RequestId, ReservationId, TenantId, TokenId,
 };
 use crate::label::Label;
-use crate::lease::{EndReason, LeaseKind, ResourceRequest, Terms};
+use crate::lease::EndReason;
+#[doc(hidden)]
+pub use crate::lease::{ArchivedCreateLease, CreateLease, CreateLeaseResolver};
 use crate::node::{BootProof, Inventory, NodeAddress, NodeRole, NodeSpec};
 use crate::placement::{Allocation, Exit};
 use crate::preemption::Preemption;
@@ -33,7 +36,7 @@ use crate::telemetry::{HealthEdge, Rollup};
 use crate::tenant::{AccessToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
 use crate::webhook::{CreateWebhook, Delivery, RotateWebhook};
-use crate::workload::{Checkpoint, Workload};
+use crate::workload::Checkpoint;
 
 /// A command with what the cluster must know about where it comes from.
 #[derive(
@@ -520,25 +523,6 @@ pub struct InitCluster {
     pub operator: AccessToken,
     /// First prices.
     pub tariff: Tariff,
-}
-
-/// A request for a lease.
-#[derive(
-    Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
-)]
-pub struct CreateLease {
-    /// Who pays.
-    pub tenant: TenantId,
-    /// What the work is.
-    pub kind: LeaseKind,
-    /// Label for people, not unique.
-    pub label: Option<Name>,
-    /// Which devices.
-    pub request: ResourceRequest,
-    /// On what terms.
-    pub terms: Terms,
-    /// What to run.
-    pub workload: Workload,
 }
 
 /// A request for a lease under conditions.

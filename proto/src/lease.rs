@@ -1,8 +1,28 @@
 //! Leases: what a tenant asks for, on what terms, and the states a lease goes through.
 
 use crate::device::ModelName;
-use crate::id::ZoneId;
+use crate::id::{Name, TenantId, ZoneId};
 use crate::time::Span;
+use crate::workload::Workload;
+
+/// A request for a lease.
+#[derive(
+    Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize, serde::Serialize, serde::Deserialize,
+)]
+pub struct CreateLease {
+    /// Who pays.
+    pub tenant: TenantId,
+    /// What the work is.
+    pub kind: LeaseKind,
+    /// Label for people, not unique.
+    pub label: Option<Name>,
+    /// Which devices.
+    pub request: ResourceRequest,
+    /// On what terms.
+    pub terms: Terms,
+    /// What to run.
+    pub workload: Workload,
+}
 
 /// What the work is.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]

@@ -22,11 +22,11 @@ pub use self::settings::{HealthCheck, Schedule, ServiceSettings};
 pub use self::traffic::{
     KeyUsage, LATENCY_BOUNDS_MS, Minute, RequestCounts, Rollup, Traffic, latency_bucket, latency_quantile,
 };
-use crate::command::{Command, CreateLease, CreateLeaseWith};
 use crate::condition::Condition;
 use crate::fields::Fields;
 use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, TenantId, TokenId, ZoneId};
 use crate::json_archive::{self, archive_as_json};
+use crate::lease::CreateLease;
 use crate::time::{Span, Timestamp};
 
 /// Most services of one tenant; every node keeps them in memory.
@@ -80,17 +80,6 @@ pub struct InstanceTemplate {
 }
 
 impl InstanceTemplate {
-    /// Returns the command that requests the lease.
-    #[must_use]
-    pub fn command(self) -> Command {
-        let (lease, conditions) = (self.lease, self.conditions);
-        let base = match conditions.is_empty() {
-            true => Command::CreateLease(Box::new(lease)),
-            false => Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions })),
-        };
-        base.with_fields(self.fields)
-    }
-
     /// Returns the tenant's own value for [`PORT_VARIABLE`], if it has set one.
     #[must_use]
     pub fn fixed_port(&self) -> Option<&str> {
@@ -227,6 +216,13 @@ impl Service {
         let status = &self.status;
         let number = if status.halted { status.stable? } else { status.revision };
         self.revision(number).filter(|_| !status.stopped && !status.deleting)
+    }
+
+    /// Returns the revision that an update builds on: the newest, unless it was given up for an earlier one.
+    #[must_use]
+    pub fn current(&self) -> Option<&Revision> {
+        let status = &self.status;
+        self.revision(status.stable.filter(|_| status.halted).unwrap_or(status.revision))
     }
 }
 

@@ -161,11 +161,7 @@ pub(crate) async fn update(
     if instance.is_some() || health.is_some() {
         let state = fresh(&api).await?.state;
         let service = state.services.get(&name).ok_or_else(|| unknown(&name))?;
-        let before = state.template_of(
-            service
-                .revision(service.status.revision)
-                .ok_or_else(|| unknown(&name))?,
-        );
+        let before = state.template_of(service.current().ok_or_else(|| unknown(&name))?);
         let mut order = instance.unwrap_or_else(|| template::to_order(&before));
         // An image that stays keeps its digest, whatever its tag names by now.
         let is_pinned = before

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{InstanceTemplate, Rollup, ServiceName, ServiceSettings};
-use crate::command::Command;
+use super::{InstanceTemplate, Rollup, ServiceSettings};
 use crate::id::{Digest, Fence, LeaseId, NodeId, TokenId};
 use crate::json_archive::{self, archive_as_json};
 
@@ -74,17 +73,6 @@ pub enum Finding {
     Unhealthy(String),
     /// It has no open requests and takes no more.
     Drained,
-}
-
-impl ServiceAction {
-    /// Returns the command that applies it to a service.
-    #[must_use]
-    pub fn on(self, service: ServiceName) -> Command {
-        Command::Service {
-            service: Box::new(service),
-            action: Box::new(self),
-        }
-    }
 }
 
 archive_as_json!(ServiceAction, json_archive::exact);

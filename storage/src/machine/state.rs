@@ -4,6 +4,8 @@
 //! public event stream alone, but for [`State::applied`], which says how far this replica has read the log and is no
 //! part of the state hash.
 
+mod lease;
+
 use std::sync::Arc;
 
 use holdfast_proto::condition::Condition;
@@ -16,7 +18,7 @@ use holdfast_proto::id::{
     RequestId, ReservationId, TenantId, TokenId, ZoneId,
 };
 use holdfast_proto::label::Label;
-use holdfast_proto::lease::{EndReason, LeaseStatus, Plan};
+use holdfast_proto::lease::{LeaseStatus, Plan};
 use holdfast_proto::node::{BootProof, Inventory, NodeSpec, NodeStatus};
 use holdfast_proto::placement::{Allocation, Exit};
 use holdfast_proto::preemption::Preemption;
@@ -529,73 +531,4 @@ pub struct Answer {
 pub fn queue_class(plan: Plan, priority: u8, lost_its_place: bool) -> u16 {
     let spot = u16::from(plan == Plan::Spot) * 512;
     spot + u16::from(u8::MAX - priority) * 2 + u16::from(!lost_its_place)
-}
-
-impl Lease {
-    /// Returns the lease's id.
-    #[must_use]
-    pub fn id(&self) -> LeaseId {
-        self.requested.lease
-    }
-
-    /// Returns why the lease ends or has ended.
-    #[must_use]
-    pub fn end_reason(&self) -> Option<EndReason> {
-        match self.status {
-            LeaseStatus::Ending(reason) | LeaseStatus::Ended(reason) => Some(reason),
-            _ => None,
-        }
-    }
-
-    /// Returns every placement that is not proven to be over: earlier ones first, the present one last.
-    pub fn placements(&self) -> impl Iterator<Item = &Placement> {
-        self.earlier.iter().chain(self.placement.as_ref())
-    }
-
-    /// Returns the lease's class in the queue and its id, if it waits in it.
-    #[must_use]
-    pub fn queue_key(&self) -> Option<(u16, LeaseId)> {
-        let waits = matches!(self.status, LeaseStatus::Pending | LeaseStatus::Migrating);
-        let class = queue_class(
-            self.requested.terms.plan,
-            self.requested.terms.priority,
-            self.epoch > Epoch(0),
-        );
-        waits.then(|| (class, self.id()))
-    }
-
-    /// Reports whether the lease has devices that nobody has told it to give up.
-    #[must_use]
-    pub fn stays(&self) -> bool {
-        let stays = matches!(
-            self.status,
-            LeaseStatus::Placed | LeaseStatus::Starting | LeaseStatus::Active | LeaseStatus::Frozen
-        );
-        stays && self.placement.as_ref().is_some_and(|placement| !placement.given_up)
-    }
-
-    /// Reports whether the lease's work needs to hear from `node`. A member that has done all its work is not awaited.
-    #[must_use]
-    pub fn awaits(&self, node: NodeId) -> bool {
-        let Some(placement) = &self.placement else { return false };
-        let done =
-            |member: &Member| placement.attempt_runs() && matches!(&member.run, Run::Exited(exit) if exit.is_success());
-        placement
-            .member(node)
-            .is_some_and(|member| !member.released && !done(member))
-    }
-
-    /// Reports whether the lease waits for a placement that may be committed now. A lease that runs is moved only when
-    /// one member's end is proven: its node is lost, it has reported its end, or it never started.
-    #[must_use]
-    pub fn is_placeable(&self) -> bool {
-        match self.status {
-            LeaseStatus::Pending => true,
-            LeaseStatus::Migrating => self
-                .placement
-                .as_ref()
-                .is_none_or(|placement| placement.members.iter().any(|member| !member.may_run())),
-            _ => false,
-        }
-    }
 }

@@ -38,7 +38,7 @@ pub(super) fn of(
     gateways: &[&str],
 ) -> Option<ServiceView> {
     let (state, status) = (&*reading.state, &service.status);
-    let mut template = state.template_of(service.revision(status.revision)?);
+    let mut template = state.template_of(service.current()?);
     if !is_entitled(caller, &name.tenant) {
         redact(&mut template.lease.workload);
     }

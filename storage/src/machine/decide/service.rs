@@ -246,8 +246,8 @@ impl Subject<'_> {
             .or_else(|| numbers().rfind(|number| *number < status.revision));
         let Some(number) = target.filter(|number| self.service.revision(*number).is_some()) else {
             let kept: Vec<String> = numbers().map(|number| number.to_string()).collect();
-            let given = to.map_or("the first that is kept".to_owned(), |to| to.to_string());
-            let allowed = to.map_or("a later one to roll back".to_owned(), |_| {
+            let given = to.map_or("the oldest one".to_owned(), |to| to.to_string());
+            let allowed = to.map_or("preceded by another to roll back to".to_owned(), |_| {
                 format!("one of {}", kept.join(", "))
             });
             return Err(shape::out_of_range("revision", given, &allowed));
