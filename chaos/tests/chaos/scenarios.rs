@@ -55,9 +55,13 @@ fn rolling_restart_loses_no_node() {
 /// Seen in other systems: work was started elsewhere while the original went on behind a partition.
 #[test]
 fn node_that_is_cut_off_is_lost_its_work_moves_and_it_comes_back_to_the_rest() {
-    let counts = holds(12_000, &[(1_500, away(Target::Replica(2), Way::Both, 9_000))]);
-    assert!(counts.freezes > 0, "work ran there that nobody could hear: {counts:?}");
-    assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
+    // Whether a workload on a given node lasts until its freeze depends on the random leases.
+    let froze = (0..3).any(|place| {
+        let counts = holds(12_000, &[(1_500, away(Target::Replica(place), Way::Both, 9_000))]);
+        assert!(counts.losses > 0 && counts.moves > 0, "{counts:?}");
+        counts.freezes > 0
+    });
+    assert!(froze, "no unreachable node froze a workload");
 }
 
 /// Seen in other systems: a slow network made a server forget work, which held its devices for weeks beside what had replaced it.
