@@ -337,3 +337,22 @@ def test_a_sandboxed_tenant_serves_its_upload_from_a_job_file_up_to_a_cap(cluste
         cluster.ok("service", "update", "web", "--cap", f"{cap / 1e6:.6f}", env=env)
         wait(lambda: "cost cap" in http.get(url).text, "the cap")
     assert cluster.json("service", "show", "web", env=env)["cost_micros"] <= cap
+
+
+def test_a_process_that_has_taken_the_port_gets_no_request(service):
+    with socket.create_server((HOST, 0)) as squatter:
+        port = squatter.getsockname()[1]
+        service.create(f"--env=PORT={port}", command=["sleep", "600"], mode="--detach")
+        problem = f"cannot connect to $PORT: another process on the node has port {port}"
+        shown = service.until(lambda shown: [one["problem"] for one in shown["instances"]] == [problem])
+        assert shown["ready"] == 0
+
+
+def test_an_update_does_not_inherit_from_a_revision_that_was_given_up(service):
+    service.create(command=["sh", "-c", 'test -z "$BAD" && exec "$@"', "sh", *ENGINE])
+    service.until(lambda shown: shown["stable_revision"] == 1)
+    assert service.cli("update", "--env=BAD=1", "--wait").returncode == 66
+    service.ok("update", "--env=GOOD=1", "--wait")
+    assert service.show()["instance"]["environment"] == {"GOOD": "1"}
+    service.cluster.ok("service", "key", "revoke", service.name, service.key)
+    assert service.show()["keys"] == []

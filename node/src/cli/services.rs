@@ -7,6 +7,7 @@ mod show;
 pub(super) mod simulate;
 
 use clap::{Args, Subcommand};
+use holdfast_base::bearer::Bearer;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::service::{KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceUpdate, ServiceView};
 use holdfast_client::{Client, segment};
@@ -113,7 +114,8 @@ pub enum KeyCommand {
         /// Which service.
         #[command(flatten)]
         target: Target,
-        /// The key's ID, such as tok-f8691d9f05937297.
+        /// The key, or its ID from `holdfast service key list`.
+        #[arg(value_parser = key_id)]
         key: TokenId,
     },
 }
@@ -140,6 +142,14 @@ impl Target {
     async fn get(&self, client: &Client) -> Result<ServiceView, CliError> {
         Ok(client.get(&self.path("")).await?.body)
     }
+}
+
+fn key_id(text: &str) -> Result<TokenId, String> {
+    let of_key = Bearer::from_key_or_token(text).map(|key| key.id);
+    of_key.or_else(|_| {
+        text.parse()
+            .map_err(|_| "expected an ID such as tok-f8691d9f05937297".to_owned())
+    })
 }
 
 fn tenant_query(tenant: Option<&Name>) -> String {

@@ -379,6 +379,9 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     client
         .command::<Applied>(Method::POST, &target.path("/update"), &update)
         .await?;
+    if rolls {
+        console.tell(&format!("rolling out revision {}", before.revision + 1));
+    }
     follow(
         &target,
         detach || !(rolls || before.status == "failed"),
@@ -409,7 +412,7 @@ pub(super) async fn follow(
                 console.tell(&line);
             }
         }
-        if let Some(why) = view.problem.as_ref().filter(|_| view.problem != problem) {
+        if let Some(why) = view.problem.as_ref().filter(|_| !detach && view.problem != problem) {
             console.tell(why);
         }
         problem.clone_from(&view.problem);

@@ -50,10 +50,10 @@ async fn leases(target: &Target, client: &Client) -> Result<Vec<LeaseId>, CliErr
             segment(view.tenant.as_str())
         );
         let ended = client.get::<LeaseList>(&path).await?.body.leases.into_iter();
-        let mut own = ended.filter(|lease| {
+        let own = ended.filter(|lease| {
             lease.kind == LeaseKind::Service && lease.requested_ms >= view.created_ms && lease.epoch > 0
         });
-        leases.splice(..0, own.next().map(|lease| lease.id));
+        leases.splice(..0, own.max_by_key(|lease| lease.since_ms).map(|lease| lease.id));
     }
     Ok(leases)
 }

@@ -39,7 +39,7 @@ fn usage(counts: &RequestCounts) -> String {
     } = counts;
     let note = (*estimated > 0).then(|| format!(" (estimated for {estimated} requests)"));
     format!(
-        "{requests} with {errors} errors; {input_tokens} tokens in, {output_tokens} out{}",
+        "{requests}, of which {errors} failed; {input_tokens} tokens in, {output_tokens} out{}",
         note.unwrap_or_default()
     )
 }
@@ -64,7 +64,10 @@ pub(super) fn list(console: &Console<'_>, list: &ServiceList) -> String {
             view.status.clone(),
             ready,
             range(view),
-            view.revision.to_string(),
+            view.stable_revision
+                .filter(|_| view.status == "halted")
+                .unwrap_or(view.revision)
+                .to_string(),
             requests,
             rate,
         ]
@@ -75,19 +78,36 @@ pub(super) fn list(console: &Console<'_>, list: &ServiceList) -> String {
     table(console.width, &head, list.services.iter().map(row))
 }
 
-pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
-    let (settings, price) = (&view.settings, |micros| money(micros, &view.currency));
+fn revision(view: &ServiceView) -> String {
     let kept: Vec<String> = view.revisions.iter().map(ToString::to_string).collect();
     let serving = view
         .stable_revision
         .filter(|stable| *stable != view.revision)
-        .map(|stable| format!(", after {stable}"));
+        .map(|stable| match &*view.status {
+            "halted" => format!(" was given up; {stable} is serving"),
+            _ => format!(", replacing {stable}"),
+        });
+    format!(
+        "{}{} (kept: {})",
+        view.revision,
+        serving.unwrap_or_default(),
+        kept.join(", ")
+    )
+}
+
+fn summary(console: &Console<'_>, view: &ServiceView) -> String {
+    let (settings, price) = (&view.settings, |micros| money(micros, &view.currency));
+    let variables = view
+        .instance
+        .environment
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
     let latency = view
         .minutes
         .iter()
         .rev()
         .find_map(|minute| minute.p50_ms.zip(minute.p99_ms));
-    let mut pairs = vec![
+    let pairs = [
         ("service", format!("{} of tenant {}", view.name, view.tenant)),
         ("status", view.status.clone()),
         ("problem", view.problem.clone().unwrap_or_default()),
@@ -100,15 +120,9 @@ pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
         ("other zones", view.urls.get(1..).unwrap_or_default().join("  ")),
         ("model", settings.model.clone().unwrap_or_default()),
         ("command", command(&view.instance.command)),
-        (
-            "revision",
-            format!(
-                "{}{} (kept: {})",
-                view.revision,
-                serving.unwrap_or_default(),
-                kept.join(", ")
-            ),
-        ),
+        ("environment", command(&Vec::from_iter(variables))),
+        ("health check", view.health.path.clone().unwrap_or_default()),
+        ("revision", revision(view)),
         ("instances", size(view)),
         (
             "concurrency",
@@ -143,7 +157,10 @@ pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
             settings.until_ms.map(|ms| when(ms, &console.zone)).unwrap_or_default(),
         ),
     ];
-    pairs.retain(|(_, value)| !value.is_empty());
+    fields(&pairs)
+}
+
+pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
     let instances = view.instances.iter().map(|instance| {
         let [node, zone] =
             [&instance.node, &instance.zone].map(|name| name.as_ref().map(ToString::to_string).unwrap_or_default());
@@ -165,11 +182,11 @@ pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
             decision.reason.clone(),
         ]
     });
-    let mut parts = vec![fields(&pairs)];
+    let mut parts = vec![summary(console, view)];
     parts.extend((!view.instances.is_empty()).then(|| {
         table(
             console.width,
-            &["INSTANCE", "REVISION", "STATUS", "NODE", "ZONE", ""],
+            &["INSTANCE", "REVISION", "STATUS", "NODE", "ZONE", "PROBLEM"],
             instances,
         )
     }));
