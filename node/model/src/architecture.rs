@@ -1,0 +1,419 @@
+//! A model's shape, read from its `config.json`. Sizes are floats, so that no config can overflow them.
+
+use serde_json::Value;
+
+use crate::sizing::Quant;
+
+/// `model_type`s whose layers are attention and a gated MLP, or experts that are such MLPs.
+const GATED: &str = "cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 exaone4 gemma gemma2 gemma3_text glm glm4 glm4_moe \
+    glm4_moe_lite glm_moe_dsa gpt_oss granite internlm2 internlm3 kimi_k2 llama minimax_m2 ministral ministral3 mistral mixtral olmo \
+    olmo2 olmo3 olmoe phi3 qwen2 qwen2_5_vl qwen2_5_vl_text qwen2_moe qwen2_vl qwen2_vl_text qwen3 qwen3_5_moe_text qwen3_5_text \
+    qwen3_moe qwen3_next qwen3_vl_moe_text qwen3_vl_text seed_oss smollm3";
+/// Those whose MLP has two matrices.
+const UNGATED: &str = "gpt2 gpt_neox phi starcoder2";
+/// Those that share the embedding with the output layer unless the config says otherwise.
+const TIED: &str = "cohere cohere2 gemma gemma2 gemma3_text gpt2 smollm3 starcoder2";
+/// Those that have Gated DeltaNet layers, and an output gate in the others.
+const HYBRID: &str = "qwen3_5_moe_text qwen3_5_text qwen3_next";
+/// Far above any published size.
+const NUMBER_MAX: u64 = 1 << 24;
+const LAYERS_MAX: f64 = 4_096.0;
+
+/// Why a config cannot be sized.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// The layers of this architecture are not modelled.
+    #[error("unknown architecture `{0}`; known model types: {GATED} {UNGATED}")]
+    Unknown(String),
+    /// A size is absent.
+    #[error("the config is incomplete: it lacks `{0}`")]
+    Missing(&'static str),
+    /// A value makes no sense.
+    #[error("the config has an invalid `{0}`: {1}")]
+    Invalid(&'static str, String),
+}
+
+/// What an attention layer keeps for each token.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Cache {
+    /// Grouped-query attention (GQA): a key and a value for each KV head.
+    Heads { count: f64, width: f64 },
+    /// Multi-head latent attention (MLA): one compressed vector, and the key of a sparse-attention indexer.
+    Latent { rank: f64, rope: f64, index: f64 },
+}
+
+/// The routed experts of a MoE model.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Experts {
+    /// In each layer that has some.
+    pub count: u32,
+    /// How many a token is routed to.
+    pub per_token: u32,
+    /// Layers that have experts.
+    pub layers: u32,
+    /// Dense layers before the first of them.
+    pub first_layer: u32,
+    /// Groups, if routing keeps a token within some of them; otherwise 1.
+    pub groups: u32,
+    pub(crate) width: f64,
+}
+
+/// Parameters, by how they are sharded and quantised.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Parameters {
+    /// The embedding, the output layer and any vision encoder, which stay in 16 bits.
+    pub(crate) outer: f64,
+    /// Attention matrices that tensor parallelism splits.
+    pub(crate) attention: f64,
+    /// Key and value projections, which split no further than one head.
+    pub(crate) key_value: f64,
+    /// MLA's down-projections and routers, of which every rank has a copy.
+    pub(crate) replicated: f64,
+    /// Dense MLPs and shared experts.
+    pub(crate) mlp: f64,
+    /// Routed experts.
+    pub(crate) experts: f64,
+}
+
+/// A decoder-only transformer.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Architecture {
+    /// The config's `model_type`.
+    pub model_type: String,
+    /// Its layers.
+    pub layers: u32,
+    /// The longest context that it was trained or scaled for.
+    pub context_max: Option<u32>,
+    /// The format of the checkpoint.
+    pub quant: Quant,
+    /// Its experts.
+    pub experts: Option<Experts>,
+    pub(crate) hidden: f64,
+    pub(crate) vocabulary: f64,
+    pub(crate) heads: u32,
+    pub(crate) parameters: Parameters,
+    pub(crate) cache: Cache,
+    /// Layers that attend to the whole context.
+    pub(crate) full_layers: f64,
+    /// Layers with a sliding window, and its length.
+    pub(crate) sliding: (f64, f64),
+    /// Bytes of all recurrent layers' state, for one sequence.
+    pub(crate) state_bytes: f64,
+    /// The checkpoint keeps its attention matrices in 16 bits.
+    pub(crate) is_attention_kept: bool,
+}
+
+fn lists(names: &str, name: &str) -> bool {
+    names.split_whitespace().any(|known| known == name)
+}
+
+struct Config<'a>(&'a Value);
+
+impl Config<'_> {
+    /// The value of the first of these keys that is set.
+    fn optional(&self, keys: &[&'static str]) -> Result<Option<f64>, ConfigError> {
+        let Some(key) = keys.iter().find(|key| !self.0[**key].is_null()) else {
+            return Ok(None);
+        };
+        match self.0[key].as_f64() {
+            Some(number) if number.fract() == 0.0 && (0.0..=NUMBER_MAX as f64).contains(&number) => Ok(Some(number)),
+            _ => Err(ConfigError::Invalid(
+                key,
+                format!("expected a whole number up to {NUMBER_MAX}"),
+            )),
+        }
+    }
+
+    fn size(&self, keys: &[&'static str]) -> Result<f64, ConfigError> {
+        match self.optional(keys)?.ok_or(ConfigError::Missing(keys[0]))? {
+            0.0 => Err(ConfigError::Invalid(keys[0], "it is 0".to_owned())),
+            size => Ok(size),
+        }
+    }
+
+    fn or(&self, keys: &[&'static str], default: f64) -> Result<f64, ConfigError> {
+        Ok(self.optional(keys)?.filter(|size| *size > 0.0).unwrap_or(default))
+    }
+}
+
+impl Architecture {
+    /// Reads a config. A multimodal model's language model is in `text_config`.
+    pub fn parse(root: &Value) -> Result<Self, ConfigError> {
+        let config = Config(root.get("text_config").filter(|text| text.is_object()).unwrap_or(root));
+        let kind = config.0["model_type"]
+            .as_str()
+            .ok_or(ConfigError::Missing("model_type"))?;
+        if !lists(GATED, kind) && !lists(UNGATED, kind) {
+            return Err(ConfigError::Unknown(kind.chars().take(64).collect()));
+        }
+        let (hidden, vocabulary) = (config.size(&["hidden_size", "n_embd"])?, config.size(&["vocab_size"])?);
+        let layers = config.size(&["num_hidden_layers", "n_layer"])?;
+        if layers > LAYERS_MAX {
+            return Err(ConfigError::Invalid(
+                "num_hidden_layers",
+                format!("more than {LAYERS_MAX}"),
+            ));
+        }
+        let is_tied = [config.0, root]
+            .iter()
+            .find_map(|config| config["tie_word_embeddings"].as_bool());
+        let embeddings = if is_tied.unwrap_or(lists(TIED, kind)) { 1.0 } else { 2.0 };
+        let (quant, is_attention_kept) = checkpoint_format(root, config.0)?;
+        let mut model = Self {
+            model_type: kind.to_owned(),
+            layers: layers as u32,
+            context_max: context_max(&config)?,
+            quant,
+            experts: None,
+            hidden,
+            vocabulary,
+            heads: config.size(&["num_attention_heads", "n_head"])? as u32,
+            parameters: Parameters {
+                outer: embeddings * vocabulary * hidden + vision_parameters(root)?,
+                ..Parameters::default()
+            },
+            cache: Cache::Heads { count: 1.0, width: 1.0 },
+            full_layers: layers,
+            sliding: (0.0, 0.0),
+            state_bytes: 0.0,
+            is_attention_kept,
+        };
+        model.read_layer_types(&config)?;
+        match lists(
+            "deepseek_v2 deepseek_v3 deepseek_v32 glm4_moe_lite glm_moe_dsa kimi_k2",
+            kind,
+        ) {
+            true => model.read_latent_attention(&config)?,
+            false => model.read_attention(&config)?,
+        }
+        model.read_mlp(&config)?;
+        Ok(model)
+    }
+
+    /// All parameters.
+    pub fn total(&self) -> f64 {
+        let all = self.parameters;
+        all.outer + all.attention + all.key_value + all.replicated + all.mlp + all.experts
+    }
+
+    /// The parameters that one token uses.
+    pub fn active(&self) -> f64 {
+        let unused = |experts: Experts| 1.0 - f64::from(experts.per_token) / f64::from(experts.count);
+        self.total() - self.parameters.experts * self.experts.map_or(0.0, unused)
+    }
+
+    fn read_layer_types(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
+        let (layers, kind) = (f64::from(self.layers), self.model_type.as_str());
+        let window = config.or(&["sliding_window"], 0.0)?;
+        let but_every = |period: f64| layers - (layers / period).floor();
+        let (sliding, recurrent) = match config.0["layer_types"].as_array() {
+            Some(types) => {
+                let count = |name: &str| types.iter().filter(|one| *one == name).count() as f64;
+                let [full, sliding, recurrent] = ["full_attention", "sliding_attention", "linear_attention"].map(count);
+                let full = full + count("indexed_attention");
+                if full + sliding + recurrent != layers || types.len() != self.layers as usize {
+                    let why = "expected full, sliding or linear attention for each layer".to_owned();
+                    return Err(ConfigError::Invalid("layer_types", why));
+                }
+                (sliding, recurrent)
+            }
+            None if lists(HYBRID, kind) => (0.0, but_every(config.size(&["full_attention_interval"])?)),
+            None if kind == "gemma2" => (but_every(2.0), 0.0),
+            None if kind == "gemma3_text" => (but_every(config.or(&["sliding_window_pattern"], 6.0)?), 0.0),
+            None if kind == "cohere2" => (but_every(config.or(&["sliding_window_pattern"], 4.0)?), 0.0),
+            None if kind == "gpt_oss" => return Err(ConfigError::Missing("layer_types")),
+            // Qwen states a window that it does not use.
+            None if window > 0.0 && lists("mistral mixtral phi3 starcoder2", kind) => (layers, 0.0),
+            None => (0.0, 0.0),
+        };
+        if sliding > 0.0 {
+            self.sliding = (sliding, config.size(&["sliding_window"])?);
+        }
+        self.full_layers = layers - sliding - recurrent;
+        if recurrent > 0.0 {
+            let key_width = config.size(&["linear_key_head_dim"])?;
+            let keys = config.size(&["linear_num_key_heads"])? * key_width;
+            let values = config.size(&["linear_num_value_heads"])? * config.size(&["linear_value_head_dim"])?;
+            self.parameters.attention += recurrent * self.hidden * (2.0 * keys + 3.0 * values);
+            self.state_bytes = recurrent * values * key_width * 4.0;
+        }
+        Ok(())
+    }
+
+    fn read_attention(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
+        let (heads, kind) = (f64::from(self.heads), self.model_type.as_str());
+        // Only configs from before GQA may omit these: elsewhere the library's defaults are those of one particular model.
+        let count = match lists("cohere gpt2 gpt_neox llama olmo olmo2 phi phi3", kind) {
+            true => config.or(&["num_key_value_heads"], heads)?,
+            false => config.size(&["num_key_value_heads"])?,
+        };
+        let width = match kind.starts_with("gemma")
+            || (kind.starts_with("qwen3") && kind != "qwen3_moe")
+            || kind == "gpt_oss"
+        {
+            true => config.size(&["head_dim"])?,
+            false => config.or(&["head_dim"], (self.hidden / heads).floor().max(1.0))?,
+        };
+        if heads % count != 0.0 {
+            let why = "it does not divide the number of attention heads".to_owned();
+            return Err(ConfigError::Invalid("num_key_value_heads", why));
+        }
+        let per_head = (self.full_layers + self.sliding.0) * self.hidden * width;
+        self.parameters.attention += per_head * heads * if lists(HYBRID, kind) { 3.0 } else { 2.0 };
+        self.parameters.key_value = per_head * count * 2.0;
+        self.cache = Cache::Heads { count, width };
+        Ok(())
+    }
+
+    fn read_latent_attention(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
+        let (layers, heads, hidden) = (f64::from(self.layers), f64::from(self.heads), self.hidden);
+        let (rank, rope) = (config.size(&["kv_lora_rank"])?, config.size(&["qk_rope_head_dim"])?);
+        let (key, value) = (config.size(&["qk_nope_head_dim"])?, config.size(&["v_head_dim"])?);
+        let query_rank = config.or(&["q_lora_rank"], 0.0)?;
+        let query_input = if query_rank > 0.0 { query_rank } else { hidden };
+        let (index, index_heads) = match lists("deepseek_v32 glm_moe_dsa", &self.model_type) {
+            true => (config.size(&["index_head_dim"])?, config.size(&["index_n_heads"])?),
+            false => (0.0, 0.0),
+        };
+        let indexer = query_input * index_heads * index + hidden * (index + index_heads);
+        self.parameters.attention +=
+            layers * heads * (query_input * (key + rope) + rank * (key + value) + value * hidden);
+        self.parameters.replicated += layers * (hidden * (query_rank + rank + rope) + indexer);
+        self.cache = Cache::Latent { rank, rope, index };
+        Ok(())
+    }
+
+    fn read_mlp(&mut self, config: &Config<'_>) -> Result<(), ConfigError> {
+        const COUNT: &[&str] = &["n_routed_experts", "num_experts", "num_local_experts"];
+        let kind = self.model_type.as_str();
+        let per_unit = self.hidden * if lists(GATED, kind) { 3.0 } else { 2.0 };
+        let mut dense_layers = self.layers;
+        if kind.contains("moe")
+            || lists(
+                "deepseek_v2 deepseek_v3 deepseek_v32 gpt_oss kimi_k2 minimax_m2 mixtral qwen3_next",
+                kind,
+            )
+        {
+            let (count, per_token) = (
+                config.size(COUNT)?,
+                config.size(&["num_experts_per_tok", "experts_per_token"])?,
+            );
+            if per_token > count {
+                return Err(ConfigError::Invalid(
+                    "num_experts_per_tok",
+                    "more than there are experts".to_owned(),
+                ));
+            }
+            let width = match lists("gpt_oss minimax_m2 mixtral olmoe", kind) {
+                true => config.size(&["intermediate_size"])?,
+                false => config.size(&["moe_intermediate_size"])?,
+            };
+            let types = config.0["mlp_layer_types"].as_array().into_iter().flatten();
+            let first = config.or(
+                &["first_k_dense_replace"],
+                types.take_while(|one| *one == "dense").count() as f64,
+            )? as u32;
+            let step = config.or(&["decoder_sparse_step"], 1.0)? as u32;
+            let dense = config.0["mlp_only_layers"].as_array();
+            let is_sparse = |layer: &u32| {
+                (layer + 1).is_multiple_of(step) && !dense.is_some_and(|dense| dense.contains(&(*layer).into()))
+            };
+            let layers = (first..self.layers).filter(is_sparse).count() as u32;
+            let shared = config.or(
+                &["shared_expert_intermediate_size"],
+                config.or(&["n_shared_experts"], 0.0)? * width,
+            )?;
+            dense_layers -= layers;
+            self.parameters.experts = f64::from(layers) * count * width * per_unit;
+            self.parameters.mlp = f64::from(layers) * shared * per_unit;
+            self.parameters.replicated += f64::from(layers) * count * self.hidden;
+            self.experts = Some(Experts {
+                count: count as u32,
+                per_token: per_token as u32,
+                layers,
+                first_layer: first,
+                groups: config.or(&["n_group"], 1.0)? as u32,
+                width,
+            });
+        }
+        if dense_layers > 0 {
+            let width = match kind {
+                "gpt2" => config.or(&["n_inner"], 4.0 * self.hidden)?,
+                _ => config.size(&["intermediate_size"])?,
+            };
+            self.parameters.mlp += f64::from(dense_layers) * width * per_unit;
+        }
+        Ok(())
+    }
+}
+
+fn context_max(config: &Config<'_>) -> Result<Option<u32>, ConfigError> {
+    let stated = config
+        .optional(&["max_position_embeddings", "n_positions"])?
+        .filter(|tokens| *tokens > 0.0);
+    let scaled = ["rope_scaling", "rope_parameters"].iter().find_map(|key| {
+        let rope = &config.0[key];
+        Some(rope["factor"].as_f64()? * rope["original_max_position_embeddings"].as_f64()?)
+    });
+    Ok(stated.map(|stated| stated.max(scaled.unwrap_or(0.0)) as u32))
+}
+
+/// A vision transformer has four attention matrices and two of its MLP in each layer.
+fn vision_parameters(root: &Value) -> Result<f64, ConfigError> {
+    if !root["vision_config"].is_object() {
+        return Ok(0.0);
+    }
+    let vision = Config(&root["vision_config"]);
+    let hidden = vision.size(&["embed_dim", "hidden_size"])?;
+    let layer = hidden * (4.0 * hidden + 2.0 * vision.or(&["intermediate_size"], 4.0 * hidden)?);
+    Ok(vision.size(&["num_hidden_layers", "depth"])? * layer)
+}
+
+/// Returns the checkpoint's format, and whether its attention is left out of the quantisation.
+fn checkpoint_format(root: &Value, text: &Value) -> Result<(Quant, bool), ConfigError> {
+    let Some(config) = [root, text]
+        .iter()
+        .map(|config| &config["quantization_config"])
+        .find(|config| config.is_object())
+    else {
+        // Engines load 32-bit checkpoints in 16 bits.
+        return Ok((Quant::Bf16, false));
+    };
+    let group = config["config_groups"]
+        .as_object()
+        .and_then(|groups| groups.values().next());
+    let weights = group.map_or(config, |group| &group["weights"]);
+    let bits = weights["bits"].as_u64().or(weights["num_bits"].as_u64());
+    let quant = match (
+        config["quant_method"].as_str().unwrap_or_default(),
+        bits,
+        weights["type"] == "float",
+    ) {
+        ("fp8" | "fbgemm_fp8", ..) | (_, Some(8), true) => Quant::Fp8,
+        ("mxfp4", ..) => Quant::Mxfp4,
+        (_, Some(4), true) => Quant::Nvfp4,
+        (_, Some(8), false) => Quant::Int8,
+        (_, Some(4), false) => Quant::Int4,
+        _ if config["load_in_4bit"] == true => Quant::Int4,
+        _ if config["load_in_8bit"] == true => Quant::Int8,
+        _ if config["quant_algo"] == "FP8" => Quant::Fp8,
+        _ if config["quant_algo"] == "NVFP4" => Quant::Nvfp4,
+        _ => {
+            return Err(ConfigError::Invalid(
+                "quantization_config",
+                "expected 4 or 8 bits in a known format".to_owned(),
+            ));
+        }
+    };
+    let kept = ["modules_to_not_convert", "ignore", "ignored_layers"]
+        .iter()
+        .filter_map(|key| config[key].as_array());
+    let is_attention = |name: &str| {
+        let rest = name.split_once("self_attn").map(|(_, rest)| rest);
+        !name.contains("vis") && rest.is_some_and(|rest| rest.contains("o_proj") || !rest.contains(char::is_alphabetic))
+    };
+    Ok((quant, kept.flatten().filter_map(Value::as_str).any(is_attention)))
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,30 @@
+//! Planners for language models. Pure: text and numbers in, plans out.
+//!
+//! [`architecture`] reads a Hugging Face `config.json`. [`sizing`] computes the memory that one rank needs, and [`search`] finds the
+//! layouts that fit. [`experts`] places the experts of a mixture-of-experts (MoE) model on GPUs. [`dataset`] validates fine-tuning data.
+//!
+//! The public items serve sibling crates and may change.
+
+pub mod architecture;
+pub mod dataset;
+pub mod experts;
+pub mod search;
+mod sheet;
+pub mod sizing;
+
+/// A mistake in a file that a user wrote.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {what}")]
+pub struct LineError {
+    /// Counted from 1.
+    pub line: usize,
+    /// What is wrong there.
+    pub what: String,
+}
+
+impl LineError {
+    fn new(line: usize, what: impl Into<String>) -> Self {
+        let what = what.into();
+        Self { line, what }
+    }
+}

@@ -1,0 +1,103 @@
+//! Text and CSV as editors and spreadsheets save them.
+
+use holdfast_base::text;
+
+use crate::LineError;
+
+/// Lines that are searched for the delimiter.
+const SAMPLE_LINES: usize = 60;
+
+/// Decodes UTF-8 or UTF-16, with LF line ends. With `guess`, a legacy encoding is detected, and its name returned too.
+pub(crate) fn decode(bytes: &[u8], guess: bool) -> Result<(String, Option<&'static str>), LineError> {
+    if let Some(text) = text::decode_strictly(bytes) {
+        return Ok((text::with_lf(&text), None));
+    }
+    if bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(b"PAR1") || bytes.contains(&0) {
+        return Err(LineError::new(1, "this is not a text file; save it as CSV or JSONL"));
+    }
+    let valid: usize = bytes
+        .utf8_chunks()
+        .map(|chunk| chunk.valid().chars().filter(|c| !c.is_ascii()).count())
+        .sum();
+    // Text that is mostly UTF-8 is damaged, not in another encoding.
+    if guess && valid < bytes.utf8_chunks().filter(|chunk| !chunk.invalid().is_empty()).count() {
+        let mut detector = chardetng::EncodingDetector::new(chardetng::Iso2022JpDetection::Deny);
+        detector.feed(bytes, true);
+        let encoding: &encoding_rs::Encoding = detector.guess(None, chardetng::Utf8Detection::Deny);
+        if let Some(text) = encoding.decode_without_bom_handling_and_without_replacement(bytes) {
+            return Ok((text::with_lf(&text), Some(encoding.name())));
+        }
+    }
+    let before = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    Err(LineError::new(
+        text::with_lf(before).matches('\n').count() + 1,
+        "invalid UTF-8; save the file as UTF-8",
+    ))
+}
+
+/// A row's first line, and its cells without the empty ones at its end.
+pub(crate) type Row = (usize, Vec<String>);
+
+/// Returns the rows that are not empty. The delimiter is the one under which most of the first rows satisfy `is_sign`.
+pub(crate) fn rows(text: &str, is_sign: impl Fn(&[String]) -> bool) -> Result<Vec<Row>, LineError> {
+    let stated = text
+        .lines()
+        .next()
+        .and_then(|line| line.trim_matches('"').strip_prefix("sep=")?.bytes().next());
+    let sample: String = text.split_inclusive('\n').take(SAMPLE_LINES).collect();
+    let score = |delimiter: &u8| {
+        let signs = records(&sample, *delimiter)
+            .filter_map(Result::ok)
+            .filter(|(_, cells)| is_sign(cells));
+        signs.map(|(_, cells)| cells.len()).sum::<usize>()
+    };
+    let delimiter = stated
+        .or([b'|', b'\t', b';', b','].into_iter().max_by_key(score))
+        .unwrap_or(b',');
+    records(text, delimiter)
+        .filter(|row| stated.is_none() || !matches!(row, Ok((1, _))))
+        .collect()
+}
+
+fn records(text: &str, delimiter: u8) -> impl Iterator<Item = Result<Row, LineError>> {
+    let mut reader = csv::ReaderBuilder::new()
+        .delimiter(delimiter)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(text.as_bytes());
+    let (mut record, mut start, mut line) = (csv::StringRecord::new(), 0, 1);
+    let all = std::iter::from_fn(move || {
+        reader.read_record(&mut record).ok().filter(|more| *more)?;
+        let raw = &text[start..reader.position().byte() as usize];
+        let first = line + raw.bytes().take_while(|byte| *byte == b'\n').count();
+        (start, line) = (start + raw.len(), line + raw.matches('\n').count());
+        // The parser lets an unclosed quote swallow the rows after it.
+        let is_open = raw.trim().contains('\n') || start == text.len() && raw.starts_with('"');
+        if is_open && !is_well_quoted(raw.trim_matches('\n'), delimiter) {
+            return Some(Err(LineError::new(
+                first,
+                "a quote is not closed, or not doubled inside a quoted cell",
+            )));
+        }
+        let mut cells: Vec<String> = record.iter().map(str::to_owned).collect();
+        while cells.pop_if(|cell| cell.trim().is_empty()).is_some() {}
+        Some(Ok((first, cells)))
+    });
+    all.filter(|row| !matches!(row, Ok((_, cells)) if cells.is_empty()))
+}
+
+/// Whether each quoted cell ends at a delimiter or at the end of the row.
+fn is_well_quoted(row: &str, delimiter: u8) -> bool {
+    let (mut bytes, mut is_inside, mut previous) = (row.bytes().peekable(), false, delimiter);
+    while let Some(byte) = bytes.next() {
+        match (byte, is_inside) {
+            (b'"', false) => is_inside = previous == delimiter,
+            (b'"', true) if bytes.next_if_eq(&b'"').is_some() => {}
+            (b'"', true) if bytes.peek().is_none_or(|next| *next == delimiter || *next == b' ') => is_inside = false,
+            (b'"', true) => return false,
+            _ => {}
+        }
+        previous = byte;
+    }
+    !is_inside
+}
