@@ -100,6 +100,8 @@ pub struct DeviceConfig {
     pub simulate_script: Option<PathBuf>,
     /// Devices that no probe finds, such as FPGAs.
     pub declared: Vec<Declaration>,
+    /// Commands that program and reset declared devices.
+    pub commands: Vec<holdfast_job::fpga::Commands>,
     /// CPU for tenants, in thousandths of a core; all of it when absent.
     pub cpu_milli: Option<u32>,
     /// Memory for tenants, in MiB; all but a reserve when absent.

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use holdfast_device::nvml;
+use holdfast_job::mpi;
 use holdfast_node::{boot, cli};
 use holdfast_tools::trainer;
 
@@ -26,6 +27,8 @@ fn main() -> ExitCode {
         Some("supervise") => holdfast_executor::command::supervise_command(&arguments.collect::<Vec<_>>()),
         // The work that the demo leases devices for.
         Some("trainer") => trainer::main(std::iter::once(first).chain(arguments)),
+        Some(mpi::RANK_COMMAND) => mpi::rank_main(&arguments.collect::<Vec<_>>()),
+        Some(mpi::LAUNCH_COMMAND) => mpi::launch_main(&arguments.collect::<Vec<_>>()),
         Some(nvml::PROBE_COMMAND) => nvml::probe_main(),
         _ => cli::main(&boot::RealDaemon),
     }

@@ -52,9 +52,23 @@ pub struct Job {
     /// Standard output and standard error are also recorded separately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub split_output: bool,
+    /// The command runs on rank 0 only, where `mpirun` starts processes on all ranks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mpi: bool,
+    /// A file in the working directory, with which the leased FPGAs are programmed before the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bitstream: Option<String>,
 }
 
 impl Job {
+    /// The cluster version that knows all members that are set.
+    pub(crate) fn level(&self) -> u32 {
+        match self.mpi || self.bitstream.is_some() {
+            true => crate::version::RECIPES,
+            false => crate::version::JOBS,
+        }
+    }
+
     /// The uploads that it needs at every start.
     pub fn uploads(&self) -> impl Iterator<Item = &Shard> {
         self.upload

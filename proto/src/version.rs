@@ -35,8 +35,10 @@ pub const BILLING: u32 = 13;
 pub const SIGN_IN: u32 = 14;
 /// Services, their instances and API keys, and gateways.
 pub const SERVICES: u32 = 15;
+/// MPI jobs and FPGA bitstreams.
+pub const RECIPES: u32 = 16;
 /// The newest version that this build supports.
-pub const LATEST: u32 = SERVICES;
+pub const LATEST: u32 = RECIPES;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

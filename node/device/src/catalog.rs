@@ -293,6 +293,16 @@ pub fn fast_enough(accepted: &[Name], gflops_min: u32) -> Result<Vec<Name>, TooS
     }
 }
 
+/// Sorts models by their FP64 rate for the price, best first. Where `price` has none, the default list price counts.
+pub fn rank_by_fp64(models: &mut [Name], price: impl Fn(&Name) -> Option<u64>) {
+    models.sort_by_cached_key(|name| {
+        let micros_per_tflops = |model: &GpuModel| {
+            u128::from(price(name).unwrap_or(model.micros_per_hour)) * 1_000 / u128::from(model.fp64_gflops)
+        };
+        find(name.as_str()).map_or(u128::MAX, micros_per_tflops)
+    });
+}
+
 /// Lower case, letters and digits only.
 fn plain(name: &str) -> String {
     name.chars()
@@ -406,6 +416,15 @@ mod tests {
             slow.contains("reaches 9.7 TFLOPS at double precision; the fastest, rtx4090, reaches 1.2"),
             "{slow}"
         );
+    }
+
+    #[test]
+    fn double_precision_is_ranked_by_rate_for_the_price() {
+        let mut models = ["b300", "l4", "a100", "h100"].map(|name| name.parse::<Name>().unwrap());
+        rank_by_fp64(&mut models, |_| None);
+        assert_eq!(models.each_ref().map(Name::as_str), ["h100", "a100", "l4", "b300"]);
+        rank_by_fp64(&mut models, |name| (name.as_str() == "a100").then_some(500_000));
+        assert_eq!(models[0].as_str(), "a100");
     }
 
     #[test]

@@ -50,16 +50,21 @@ impl<P> Declared<P> {
     }
 }
 
-fn device(node: NodeId, declared: &Declaration, number: u16) -> Device {
+/// The UUID of a node's declared device, by its number within its model.
+pub fn device_id(node: NodeId, model: &Name, number: u16) -> DeviceId {
     let mut hasher = blake3::Hasher::new();
     hasher.update(b"holdfast declared device");
     hasher.update(&node.0.to_be_bytes());
     hasher.update(&number.to_be_bytes());
-    hasher.update(declared.model.as_str().as_bytes());
+    hasher.update(model.as_str().as_bytes());
     let mut id = [0; 16];
     id.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
+    DeviceId(id)
+}
+
+fn device(node: NodeId, declared: &Declaration, number: u16) -> Device {
     Device {
-        id: DeviceId(id),
+        id: device_id(node, &declared.model, number),
         kind: declared.kind,
         model: declared.model.clone(),
         memory_mib: declared.memory_mib,

@@ -54,6 +54,8 @@ pub struct Parts {
     pub incarnation: Incarnation,
     /// Its configuration.
     pub config: Config,
+    /// Its devices that are programmed and reset.
+    pub boards: crate::fpga::Boards,
     /// The applied state.
     pub state: Arc<dyn Fn() -> Arc<State> + Send + Sync>,
     /// Whether the node lease is valid, and the state at least as new as its last renewal.

@@ -4,6 +4,8 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
+//! [`fpga`] programs and resets declared devices, and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.
+//!
 //! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
 //!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
@@ -17,7 +19,9 @@ mod bucket;
 mod cdi;
 mod context;
 mod files;
+pub mod fpga;
 mod image;
+pub mod mpi;
 mod oci;
 mod output;
 mod preparation;

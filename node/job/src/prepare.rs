@@ -20,7 +20,7 @@ use crate::oci::{self, Bind, Plan};
 use crate::preparation::Preparation;
 use crate::secret::Values;
 use crate::tree::Dir;
-use crate::{failed, image, scratch, upload, voter};
+use crate::{failed, fpga, image, mpi, scratch, upload, voter};
 
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
@@ -100,7 +100,14 @@ impl Wanted {
             }
             std::thread::sleep(Duration::from_millis(250 << tries.min(6)));
         };
-        let mut setup = filled.unwrap_or_else(|error| Setup {
+        let programmed = filled.and_then(|setup| {
+            let load = |path: &String| {
+                fpga::program(parts, self.order.run, &self.order.work.allocation.devices, path)
+                    .map_err(|error| failed(format!("cannot load bitstream {path}"), &error))
+            };
+            self.job.bitstream.iter().try_for_each(load).map(|()| setup)
+        });
+        let mut setup = programmed.unwrap_or_else(|error| Setup {
             failure: Some(printable(&error.to_string())),
             ..Setup::default()
         });
@@ -156,14 +163,32 @@ impl Wanted {
                 .extend(self.uid.map(|_| ("USER".to_owned(), plan.user.clone())));
             setup.container = Some(plan.build(parts)?);
         }
+        self.add_program(parts, &mut setup);
         // Hugging Face, PyTorch and pip all keep their downloads below this.
         setup.defaults.insert("XDG_CACHE_HOME".to_owned(), seen_cache.clone());
         setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), seen_cache);
         let shown: Values = secrets
             .into_iter()
-            .filter(|(name, _)| self.job.secrets.contains(name))
+            .filter(|(name, _)| self.job.secrets.contains(name) || name == mpi::KEY_VARIABLE)
             .collect();
         record::write_atomic(directory, SECRETS_FILE, &shown).map(|()| setup)
+    }
+
+    /// Lets the workload call `holdfast`, and starts it through that if it uses MPI.
+    fn add_program(&self, parts: &Parts, setup: &mut Setup) {
+        let program = match self.contained {
+            true => Path::new(oci::PROGRAMS).join("holdfast"),
+            false => parts.program.clone(),
+        };
+        if let (false, None, Some(directory)) = (self.contained, self.variable("PATH"), program.parent()) {
+            let path = std::env::var("PATH").unwrap_or_else(|_| oci::DEFAULT_PATH.to_owned());
+            setup
+                .overrides
+                .insert("PATH".to_owned(), format!("{path}:{}", directory.display()));
+        }
+        if self.job.mpi {
+            setup.wrapper = vec![program.display().to_string(), mpi::RANK_COMMAND.to_owned()];
+        }
     }
 
     fn fill_workspace(&self, preparation: &Preparation<'_>, secrets: &Values) -> io::Result<()> {

@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use holdfast_api::backend::JobError;
 use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::secret::Secret;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::Job;
 use holdfast_proto::setting::Sealed;
 use holdfast_storage::machine::State;
@@ -34,6 +34,7 @@ pub(crate) type Values = BTreeMap<String, String>;
 struct Key {
     id: String,
     cipher: LessSafeKey,
+    gangs: [u8; 32],
 }
 
 impl Key {
@@ -42,6 +43,7 @@ impl Key {
         Some(Self {
             id: hex::encode(&blake3::derive_key("holdfast 2026 name of the key for secrets", material)[..8]),
             cipher: LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).ok()?),
+            gangs: blake3::derive_key("holdfast 2026 key from which the keys of gangs are derived", material),
         })
     }
 }
@@ -68,6 +70,11 @@ impl Keys {
                 .chain(KEY_FILES[1..].iter().filter_map(read))
                 .collect(),
         ))
+    }
+
+    /// The key by which the ranks of one lease recognise each other.
+    pub(crate) fn of_gang(&self, lease: LeaseId) -> String {
+        blake3::keyed_hash(&self.0[0].gangs, lease.to_string().as_bytes()).to_string()
     }
 
     pub(crate) fn seal(&self, tenant: &TenantId, name: &str, value: String, nonce: [u8; NONCE_LEN]) -> Sealed {

@@ -27,7 +27,7 @@ use crate::output::Member;
 use crate::prepare::Wanted;
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
-use crate::{files, lock, probe, scratch};
+use crate::{files, fpga, lock, probe, scratch};
 
 /// The exit code of a workload that succeeded but whose outputs could not be saved: `EX_IOERR`.
 const EXIT_OUTPUTS_LOST: i32 = 74;
@@ -48,6 +48,7 @@ impl Jobs {
         for (name, task) in [
             ("scratch-collect", scratch::collect as fn(&_)),
             ("scratch-watch", scratch::watch),
+            ("device-reset", fpga::sweep),
         ] {
             let parts = Arc::downgrade(&parts);
             std::thread::Builder::new()
@@ -66,10 +67,12 @@ impl Jobs {
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
     pub async fn prepare(&self, order: &PrepareOrder) -> Result<(), String> {
         let wanted = Wanted::of(&(self.parts.state)(), order);
-        let prepared = match wanted {
-            Ok(Some(wanted)) => self.parts.blocking(move |parts| wanted.prepare(parts)).await,
-            other => other.map(drop),
+        let (run, devices) = (order.run, order.work.allocation.devices.clone());
+        let prepare = move |parts: &Parts| {
+            fpga::claim(parts, run, &devices)?;
+            wanted?.map_or(Ok(()), |wanted| wanted.prepare(parts))
         };
+        let prepared = self.parts.blocking(prepare).await;
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
     }
 

@@ -53,13 +53,19 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
     let mut child = command
         .stdout(stdout.try_clone()?)
         .stderr(stderr.try_clone()?)
+        .process_group(0)
         .spawn()?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
         if let Err(error) = check() {
-            child.kill().and_then(|()| child.wait())?;
+            // The whole group, because a script has children.
+            rustix::process::kill_process_group(
+                rustix::process::Pid::from_child(&child),
+                rustix::process::Signal::KILL,
+            )?;
+            child.wait()?;
             return Err(error);
         }
         std::thread::sleep(POLL);

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::context::Parts;
+use crate::mpi::KEY_VARIABLE;
 use crate::registry::Registry;
 use crate::secret::{self, Keys, REGISTRY_AUTH, Values};
 
@@ -89,12 +90,11 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 .zip(state.job_of(lease))
                 .ok_or_else(|| JobError::Invalid(format!("{lease} is not placed on this node")))?;
             let tenant = &found.requested.tenant;
-            Ok(json!(open(
-                parts,
-                &state,
-                tenant,
-                &secret::needed(&state, tenant, job)
-            )?))
+            let mut values = open(parts, &state, tenant, &secret::needed(&state, tenant, job))?;
+            if job.mpi {
+                values.insert(KEY_VARIABLE.to_owned(), Keys::load(&parts.data)?.of_gang(lease));
+            }
+            Ok(json!(values))
         }
         Request::Resolve {
             tenant,

@@ -7,10 +7,14 @@ use std::sync::Arc;
 use holdfast_api::delivery::egress::Reach;
 use holdfast_checkpoint::Engine;
 use holdfast_control::context::{NodeKeeper, Shared};
+use holdfast_device::declared::device_id;
+use holdfast_job::fpga::Boards;
 use holdfast_job::voter::Server;
 use holdfast_job::{Jobs, Parts};
+use holdfast_proto::id::NodeId;
 
 use super::bootstrap::Beginning;
+use crate::config::DeviceConfig;
 
 pub(super) fn start(
     shared: &Shared,
@@ -29,6 +33,7 @@ pub(super) fn start(
         node: shared.me,
         incarnation: shared.incarnation,
         config: beginning.config.workloads.clone(),
+        boards: boards(&beginning.config.devices, shared.me)?,
         state: shared.state.clone(),
         permitted: Box::new(permitted),
         propose: shared.propose.clone(),
@@ -45,4 +50,19 @@ pub(super) fn start(
         runs: runs.to_owned(),
     };
     Jobs::start(parts, server, shared.host.clone())
+}
+
+fn boards(config: &DeviceConfig, node: NodeId) -> io::Result<Boards> {
+    let mut boards = Boards::default();
+    for commands in &config.commands {
+        let model = &commands.model;
+        let declared = config.declared.iter().find(|declared| declared.model == *model);
+        let declared = declared.ok_or_else(|| {
+            io::Error::other(format!(
+                "devices.commands names {model}, which is not in devices.declared"
+            ))
+        })?;
+        (0..declared.count).for_each(|index| boards.add(device_id(node, model, index), index, commands.clone()));
+    }
+    Ok(boards)
 }

@@ -5,6 +5,7 @@ use crate::checkpoint::CheckpointChange;
 use crate::condition::Condition;
 use crate::id::Name;
 use crate::lease::EndReason;
+use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
 use crate::version::{FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN};
@@ -119,8 +120,22 @@ impl Command {
                     .iter()
                     .flat_map(|host| &host.gateway)
                     .map(|_| SERVICES);
-                fields.chain(names).chain(gateway).chain([extended.base.level()]).max()
+                let job = extended.fields.job.as_ref().map(|job| job.level());
+                fields
+                    .chain(names)
+                    .chain(gateway)
+                    .chain(job)
+                    .chain([extended.base.level()])
+                    .max()
             }
+            Self::Service { action, .. } => match &**action {
+                ServiceAction::Create { template, .. }
+                | ServiceAction::Update {
+                    template: Some(template),
+                    ..
+                } => template.fields.job.as_ref().map(|job| job.level()),
+                _ => None,
+            },
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
             Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
             Self::DisplaceLease { cause, .. } => Some(cause.level()),

@@ -53,6 +53,9 @@ pub struct Setup {
     pub split_output: bool,
     /// Its container.
     pub container: Option<Container>,
+    /// Words that go before the command.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub wrapper: Vec<String>,
 }
 
 /// Where standard input comes from.
@@ -94,6 +97,7 @@ impl Setup {
             setup.overrides.clone(),
         ];
         spec.env = layers.into_iter().flatten().collect();
+        spec.argv.splice(..0, setup.wrapper.iter().cloned());
         if setup.container.is_some()
             && let Some(path) = spec.env.get_mut(notice::VARIABLE)
         {

@@ -50,7 +50,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
         let known = draft.state().secret(&create.tenant, name).is_some();
         require(known, "secret", name, "set first, with `holdfast secret set`")?;
     }
-    let inputs = job.inputs.iter().map(|input| &input.path);
+    let inputs = job.inputs.iter().map(|input| &input.path).chain(&job.bitstream);
     for path in inputs.chain(job.outputs.iter().map(|output| &output.path)) {
         let valid = !path.is_empty() && relative_parts(path).is_some();
         require(valid, "path", path, "relative to the working directory, without `..`")?;

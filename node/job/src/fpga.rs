@@ -1,0 +1,215 @@
+//! Runs the operator's commands that program a declared device before a lease and reset it afterwards.
+//!
+//! A durable marker names the run that last had a device, so the reset also happens after a crash, and always before the next run.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, Weak};
+use std::time::Duration;
+
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::enter;
+use holdfast_executor::supervisor::record::WORK_DIR;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::device::Grade;
+use holdfast_proto::id::{DeviceId, Name};
+use holdfast_proto::telemetry::HealthEdge;
+use serde::Deserialize;
+
+use crate::context::{Parts, printable};
+use crate::tree::Dir;
+use crate::{failed, lock, tool};
+
+/// In the data directory: the markers, and the bitstream that is being loaded.
+const DIRECTORY: &str = "devices";
+/// Several times the largest FPGA's.
+const BITSTREAM_BYTES_MAX: u64 = 1 << 30;
+const SWEEP_EVERY: Duration = Duration::from_millis(500);
+/// How long the previous run's processes may take to go.
+const PREVIOUS_RUN_MS_MAX: u64 = 60_000;
+
+/// One of the `[[devices.commands]]` of the node's configuration. Commands run in `sh`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Commands {
+    /// A declared model.
+    #[serde(deserialize_with = "holdfast_base::gpus::deserialize_model")]
+    pub model: Name,
+    /// Loads `$HOLDFAST_BITSTREAM`.
+    pub program: Option<String>,
+    /// Removes what a lease has left.
+    pub reset: String,
+    /// A command that takes longer has failed.
+    #[serde(default = "timeout_seconds")]
+    pub timeout_seconds: u32,
+}
+
+fn timeout_seconds() -> u32 {
+    300
+}
+
+struct Board {
+    id: DeviceId,
+    index: u16,
+    commands: Commands,
+    /// Held while its marker is read or a command runs.
+    busy: Mutex<()>,
+}
+
+/// The devices that have commands.
+#[derive(Default)]
+pub struct Boards(BTreeMap<DeviceId, Board>);
+
+impl Boards {
+    /// Adds a device, with its number within its model.
+    pub fn add(&mut self, id: DeviceId, index: u16, commands: Commands) {
+        let busy = Mutex::default();
+        self.0.insert(
+            id,
+            Board {
+                id,
+                index,
+                commands,
+                busy,
+            },
+        );
+    }
+}
+
+impl Board {
+    fn file(&self, parts: &Parts, extension: &str) -> PathBuf {
+        parts.data.join(DIRECTORY).join(format!("{}.{extension}", self.id))
+    }
+
+    fn run(&self, parts: &Parts, script: &str, bitstream: Option<&Path>) -> io::Result<()> {
+        let mut command = tool::command("sh", &parts.data.join(DIRECTORY))?;
+        command
+            .args(["-c", script])
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command
+            .env("HOLDFAST_DEVICE", self.id.to_string())
+            .env("HOLDFAST_DEVICE_INDEX", self.index.to_string());
+        command.envs(bitstream.map(|path| ("HOLDFAST_BITSTREAM", path)));
+        let seconds = self.commands.timeout_seconds;
+        let deadline_ms = parts.clock.boot_ms() + u64::from(seconds) * 1_000;
+        let in_time = || match parts.clock.boot_ms() < deadline_ms {
+            true => Ok(()),
+            false => Err(io::Error::other(format!("timed out after {seconds} s"))),
+        };
+        tool::run(&mut command, in_time).map(drop)
+    }
+
+    /// `None` if the device is clean. An unreadable marker names no run, but still asks for a reset.
+    fn last_run(&self, parts: &Parts) -> Option<Option<RunKey>> {
+        match fs::read_to_string(self.file(parts, "used")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            text => Some(text.ok().and_then(|text| text.parse().ok())),
+        }
+    }
+
+    /// A failure quarantines the device. Its marker stays, so the reset is repeated once an operator has cleared it.
+    fn reset(&self, parts: &Parts) -> io::Result<()> {
+        let Err(error) = self.run(parts, &self.commands.reset, None) else {
+            return fs::remove_file(self.file(parts, "used"));
+        };
+        let reason = printable(&format!("reset failed: {error}"));
+        tracing::warn!(device = %self.id, reason, "quarantining");
+        let edges = vec![HealthEdge {
+            device: self.id,
+            grade: Grade::Quarantined,
+            xid: None,
+            reason: reason.clone(),
+        }];
+        let report = by_node(
+            parts.node,
+            Command::ReportHealth {
+                node: parts.node,
+                edges,
+            },
+        );
+        let outcome = parts.runtime.block_on(parts.propose.propose(report));
+        tracing::debug!(?outcome, "quarantine report");
+        Err(io::Error::other(format!("device {}: {reason}", self.id)))
+    }
+}
+
+/// Resets a run's devices if they are not clean, and marks them as used. An error is the node's. Blocks.
+pub(crate) fn claim(parts: &Parts, run: RunKey, devices: &[DeviceId]) -> io::Result<()> {
+    for board in devices.iter().filter_map(|id| parts.boards.0.get(id)) {
+        let (_busy, deadline_ms) = (lock(&board.busy), parts.clock.boot_ms() + PREVIOUS_RUN_MS_MAX);
+        fs::create_dir_all(parts.data.join(DIRECTORY))?;
+        if let Some(last) = board.last_run(parts) {
+            while last.is_some_and(|last| enter::is_running(&parts.directory(last))) {
+                if parts.clock.boot_ms() > deadline_ms {
+                    return Err(io::Error::other(format!("device {} is still in use", board.id)));
+                }
+                std::thread::sleep(SWEEP_EVERY);
+            }
+            board.reset(parts)?;
+        }
+        let mut marker = File::create(board.file(parts, "used"))?;
+        marker.write_all(run.to_string().as_bytes())?;
+        marker.sync_all()?;
+        File::open(parts.data.join(DIRECTORY))?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Loads a bitstream from a run's working directory into each of its devices. An error is the tenant's. Blocks.
+pub(crate) fn program(parts: &Parts, run: RunKey, devices: &[DeviceId], path: &str) -> io::Result<()> {
+    let work = Dir::open(&parts.directory(run).join(WORK_DIR), None)?;
+    for id in devices {
+        let board = parts.boards.0.get(id);
+        let found = board.and_then(|board| Some((board, board.commands.program.as_ref()?)));
+        let (board, script) =
+            found.ok_or_else(|| io::Error::other(format!("the operator has no program command for device {id}")))?;
+        let (_busy, source) = (lock(&board.busy), work.read(path.as_ref())?);
+        let bytes = source.metadata()?.len();
+        if bytes > BITSTREAM_BYTES_MAX {
+            return Err(io::Error::other("it is larger than 1 GiB"));
+        }
+        parts.check_room(bytes)?;
+        // The command runs as root, so it gets a copy, and no name that the tenant chose. Tools tell formats by the extension.
+        let extension = Path::new(path).extension().and_then(|extension| extension.to_str());
+        let plain = extension
+            .filter(|extension| extension.len() <= 8 && extension.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+        let copy = board.file(parts, &format!("bitstream.{}", plain.unwrap_or("bin")));
+        let copied = File::create(&copy).and_then(|mut file| io::copy(&mut source.take(bytes), &mut file));
+        let loaded = copied.and_then(|_| board.run(parts, script, Some(&copy)));
+        drop(fs::remove_file(copy));
+        loaded.map_err(|error| failed(format!("device {id}"), &error))?;
+    }
+    Ok(())
+}
+
+/// Resets devices whose run is over. Ends with the node.
+pub(crate) fn sweep(parts: &Weak<Parts>) {
+    while let Some(parts) = parts.upgrade().filter(|parts| !parts.boards.0.is_empty()) {
+        for board in parts.boards.0.values() {
+            let Ok(_busy) = board.busy.try_lock() else { continue };
+            let (Some(last), state) = (board.last_run(&parts), (parts.state)()) else {
+                continue;
+            };
+            let is_held = |run: RunKey| {
+                state
+                    .holders(board.id)
+                    .iter()
+                    .any(|holder| (holder.lease, holder.epoch) == (run.lease, run.epoch))
+            };
+            let is_out = state
+                .devices
+                .get(&board.id)
+                .is_none_or(|slot| slot.grade == Grade::Quarantined);
+            if !is_out
+                && (parts.permitted)()
+                && !last.is_some_and(|run| is_held(run) || enter::is_running(&parts.directory(run)))
+            {
+                drop(board.reset(&parts));
+            }
+        }
+        drop(parts);
+        std::thread::sleep(SWEEP_EVERY);
+    }
+}

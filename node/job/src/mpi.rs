@@ -1,0 +1,238 @@
+//! Lets `mpirun` span a gang without SSH. All of this runs inside the workload, with the tenant's rights.
+//!
+//! Every rank starts as [`rank_main`]. The others connect to rank 0 and wait for commands. Rank 0 writes a hostfile and runs the
+//! tenant's command, whose `mpirun` calls [`launch_main`] in place of `ssh`; rank 0 relays that to the rank that it names.
+
+mod channel;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitCode, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
+
+use self::channel::{Channel, Message};
+use crate::{failed, lock};
+
+/// The hidden subcommand that wraps the workload.
+pub const RANK_COMMAND: &str = "mpi-rank";
+/// The hidden subcommand that stands in for `ssh`.
+pub const LAUNCH_COMMAND: &str = "mpi-launch";
+/// Holds the lease's key.
+pub(crate) const KEY_VARIABLE: &str = "HOLDFAST_MPI_KEY";
+/// Holds the loopback port on which rank 0 relays.
+const RELAY_VARIABLE: &str = "HOLDFAST_MPI_RELAY";
+/// The ranks start together, once all are prepared.
+const JOIN_WITHIN: Duration = Duration::from_secs(120);
+const RETRY_EVERY: Duration = Duration::from_millis(100);
+/// As `ssh` and shells report that nothing was run.
+const EXIT_NO_CONNECTION: u8 = 255;
+const EXIT_NOT_FOUND: u8 = 127;
+
+/// The other ranks, with their number of devices.
+type Ranks = BTreeMap<u32, (u32, Mutex<Channel>)>;
+
+fn variable<T: std::str::FromStr>(name: &str) -> io::Result<T> {
+    let value = std::env::var(name).ok().and_then(|value| value.parse().ok());
+    value.ok_or_else(|| io::Error::other(format!("{name} is not set correctly")))
+}
+
+fn code_of(status: ExitStatus) -> u8 {
+    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u8
+}
+
+fn exit(result: io::Result<u8>) -> ExitCode {
+    ExitCode::from(result.unwrap_or_else(|error| {
+        eprintln!("holdfast: MPI: {error}");
+        if error.kind() == io::ErrorKind::NotFound {
+            EXIT_NOT_FOUND
+        } else {
+            EXIT_NO_CONNECTION
+        }
+    }))
+}
+
+/// Every process of the workload gets SIGTERM, and this one must outlive its child. A handler, unlike ignoring, is not inherited.
+fn outlive_sigterm(outlive: bool) -> io::Result<()> {
+    extern "C" fn nothing(_: i32) {}
+    let handler = if outlive {
+        SigHandler::Handler(nothing)
+    } else {
+        SigHandler::SigDfl
+    };
+    // SAFETY: the handler does nothing.
+    unsafe {
+        sigaction(
+            Signal::SIGTERM,
+            &SigAction::new(handler, SaFlags::SA_RESTART, SigSet::empty()),
+        )
+    }?;
+    Ok(())
+}
+
+/// Runs one rank of a workload whose command is `command`.
+pub fn rank_main(command: &[OsString]) -> ExitCode {
+    exit(variable("HOLDFAST_RANK").and_then(|rank| if rank == 0 { lead(command) } else { follow(rank) }))
+}
+
+/// Runs `HOST COMMAND…` on the rank that the hostfile calls HOST.
+pub fn launch_main(arguments: &[OsString]) -> ExitCode {
+    let launch = || {
+        let mut words = arguments
+            .iter()
+            .map(|word| word.to_string_lossy())
+            .skip_while(|word| word.starts_with('-'));
+        let rank = words.next().and_then(|host| host.strip_prefix("rank")?.parse().ok());
+        let rank = rank.ok_or_else(|| io::Error::other("expected a host from $HOLDFAST_HOSTFILE, and a command"))?;
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, variable(RELAY_VARIABLE)?))?;
+        let script = words.collect::<Vec<_>>().join(" ");
+        Channel::open(stream, &variable::<String>(KEY_VARIABLE)?)?.run(rank, script)
+    };
+    exit(launch())
+}
+
+fn follow(rank: u32) -> io::Result<u8> {
+    let (key, slots): (String, u32) = (variable(KEY_VARIABLE)?, variable("HOLDFAST_LOCAL_DEVICES")?);
+    let leader: (String, u16) = (variable("MASTER_ADDR")?, variable("MASTER_PORT")?);
+    let join = || Channel::open(TcpStream::connect(&leader)?, &key);
+    let tries = JOIN_WITHIN.as_millis() / RETRY_EVERY.as_millis();
+    let joined = (0..tries).find_map(|_| join().inspect_err(|_| std::thread::sleep(RETRY_EVERY)).ok());
+    let mut channel = joined
+        .map_or_else(join, Ok)
+        .map_err(|error| failed("cannot reach rank 0", &error))?;
+    channel.send(&Message::Join { rank, slots })?;
+    outlive_sigterm(true)?;
+    loop {
+        match channel.receive() {
+            Ok(Message::Run { script, .. }) => {
+                let status = Command::new("sh").args(["-c", &script]).stdin(Stdio::null()).status()?;
+                drop(channel.send(&Message::Exited(code_of(status))));
+            }
+            Ok(_) => return Ok(0),
+            // Rank 0 is gone. Its exit or its node's loss decides the lease's fate, and the cluster stops this rank.
+            Err(_) => {
+                outlive_sigterm(false)?;
+                loop {
+                    std::thread::park();
+                }
+            }
+        }
+    }
+}
+
+/// Calls `serve` in a thread of its own for each connection that knows the key, with its first message.
+fn accept(listener: TcpListener, key: String, serve: impl Fn(Message, Channel) + Clone + Send + 'static) {
+    std::thread::spawn(move || {
+        for stream in listener.incoming().map_while(Result::ok) {
+            let (key, serve) = (key.clone(), serve.clone());
+            let first = move || {
+                let mut channel = Channel::open(stream, &key)?;
+                channel.receive().map(|message| serve(message, channel))
+            };
+            drop(std::thread::Builder::new().spawn(first));
+        }
+    });
+}
+
+fn gather(key: &str) -> io::Result<Ranks> {
+    let (others, mut ranks) = (
+        variable::<usize>("HOLDFAST_WORLD_SIZE")?.saturating_sub(1),
+        Ranks::new(),
+    );
+    if others == 0 {
+        return Ok(ranks);
+    }
+    let port: u16 = variable("MASTER_PORT")?;
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))
+        .or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+    let (joined, joins) = mpsc::channel();
+    accept(listener.try_clone()?, key.to_owned(), move |message, channel| {
+        if let Message::Join { rank, slots } = message {
+            drop(joined.send((rank, (slots, Mutex::new(channel)))));
+        }
+    });
+    while ranks.len() < others {
+        let missing = |_| io::Error::other(format!("only {} of {others} other ranks have connected", ranks.len()));
+        let (rank, member) = joins.recv_timeout(JOIN_WITHIN).map_err(missing)?;
+        ranks.insert(rank, member);
+    }
+    // The workload may want MASTER_PORT for itself.
+    nix::sys::socket::shutdown(listener.as_raw_fd(), nix::sys::socket::Shutdown::Both)?;
+    Ok(ranks)
+}
+
+fn lead(command: &[OsString]) -> io::Result<u8> {
+    let key: String = variable(KEY_VARIABLE)?;
+    let ranks = Arc::new(gather(&key)?);
+    let mut hostfile = tempfile::Builder::new().prefix("hostfile-").tempfile()?;
+    writeln!(
+        hostfile,
+        "localhost slots={}",
+        variable::<u32>("HOLDFAST_LOCAL_DEVICES")?
+    )?;
+    ranks
+        .iter()
+        .try_for_each(|(rank, (slots, _))| writeln!(hostfile, "rank{rank} slots={slots}"))?;
+    let (relay, shared) = (TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, ranks.clone());
+    let mut child = Command::new(command.first().ok_or(io::ErrorKind::NotFound)?);
+    child
+        .args(&command[1..])
+        .env(RELAY_VARIABLE, relay.local_addr()?.port().to_string());
+    let launcher = format!("{} {LAUNCH_COMMAND}", std::env::current_exe()?.display());
+    let defaults = settings(&hostfile.path().display().to_string(), &launcher);
+    child.envs(
+        defaults
+            .into_iter()
+            .filter(|(name, _)| std::env::var_os(name).is_none()),
+    );
+    accept(relay, key, move |message, mut caller| {
+        if let Message::Run { rank, script } = message {
+            let code = shared
+                .get(&rank)
+                .and_then(|(_, channel)| lock(channel).run(rank, script).ok());
+            drop(caller.send(&Message::Exited(code.unwrap_or(EXIT_NO_CONNECTION))));
+        }
+    });
+    outlive_sigterm(true)?;
+    let status = child
+        .status()
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot run {}: {error}", command[0].display())));
+    // After a failure the others keep waiting, so that the lease reports this rank's exit code.
+    for (_, channel) in ranks
+        .values()
+        .filter(|_| status.as_ref().is_ok_and(ExitStatus::success))
+    {
+        drop(lock(channel).send(&Message::Done));
+    }
+    status.map(code_of)
+}
+
+/// The variables that Open MPI 4 and 5 read.
+fn settings(hostfile: &str, launcher: &str) -> Vec<(&'static str, String)> {
+    let all = [
+        ("HOLDFAST_HOSTFILE", hostfile),
+        ("OMPI_MCA_orte_default_hostfile", hostfile),
+        ("PRTE_MCA_prte_default_hostfile", hostfile),
+        ("HOLDFAST_MPI_LAUNCHER", launcher),
+        ("OMPI_MCA_plm_rsh_agent", launcher),
+        ("PRTE_MCA_plm_ssh_agent", launcher),
+        // Only rank 0 has the relay.
+        ("OMPI_MCA_plm_rsh_no_tree_spawn", "1"),
+        ("PRTE_MCA_plm_ssh_no_tree_spawn", "1"),
+        // The hostfile's names are not in DNS.
+        ("OMPI_MCA_if_base_do_not_resolve", "1"),
+        ("PMIX_MCA_pif_base_do_not_resolve", "1"),
+        // Other leases share the node's cores.
+        ("OMPI_MCA_hwloc_base_binding_policy", "none"),
+        ("PRTE_MCA_hwloc_default_binding_policy", "none"),
+        ("OMPI_ALLOW_RUN_AS_ROOT", "1"),
+        ("OMPI_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
+    ];
+    all.map(|(name, value)| (name, value.to_owned())).into()
+}

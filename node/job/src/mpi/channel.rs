@@ -1,0 +1,111 @@
+//! Messages between the ranks of one lease. Gangs share the host's network with other tenants, so each message carries a MAC.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use holdfast_base::env::{Entropy, OsEntropy};
+use serde::{Deserialize, Serialize};
+
+/// Far more than any command line of `mpirun`.
+const LINE_BYTES_MAX: u64 = 1 << 20;
+const GREET_WITHIN: Duration = Duration::from_secs(10);
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Message {
+    Hello,
+    Join { rank: u32, slots: u32 },
+    Run { rank: u32, script: String },
+    Exited(u8),
+    Done,
+}
+
+pub(super) struct Channel {
+    stream: BufReader<TcpStream>,
+    /// Each direction's key, which is replaced after every message, so that none can be replayed.
+    sending: blake3::Hash,
+    receiving: blake3::Hash,
+}
+
+impl Channel {
+    /// Fails unless the other side has the same key.
+    pub(super) fn open(mut stream: TcpStream, key: &str) -> io::Result<Self> {
+        let (mut ours, mut theirs) = ([0; 32], [0; 32]);
+        OsEntropy.fill(&mut ours);
+        stream.set_read_timeout(Some(GREET_WITHIN))?;
+        stream.write_all(&ours).and_then(|()| stream.read_exact(&mut theirs))?;
+        let derive = |from: [u8; 32], to: [u8; 32]| {
+            blake3::keyed_hash(blake3::hash(key.as_bytes()).as_bytes(), &[from, to].concat())
+        };
+        let mut channel = Self {
+            stream: BufReader::new(stream),
+            sending: derive(ours, theirs),
+            receiving: derive(theirs, ours),
+        };
+        channel.send(&Message::Hello)?;
+        // An echo would have the right MAC.
+        if ours == theirs || channel.receive()? != Message::Hello {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        channel.stream.get_ref().set_read_timeout(None).map(|()| channel)
+    }
+
+    pub(super) fn send(&mut self, message: &Message) -> io::Result<()> {
+        let text = serde_json::to_string(message)?;
+        let line = format!("{} {text}\n", sign(&mut self.sending, &text));
+        self.stream.get_mut().write_all(line.as_bytes())
+    }
+
+    pub(super) fn receive(&mut self) -> io::Result<Message> {
+        let mut line = String::new();
+        self.stream.by_ref().take(LINE_BYTES_MAX).read_line(&mut line)?;
+        let (mac, text) = line.trim_end().split_once(' ').ok_or(io::ErrorKind::UnexpectedEof)?;
+        match mac.parse::<blake3::Hash>().ok() == Some(sign(&mut self.receiving, text)) {
+            true => Ok(serde_json::from_str(text)?),
+            false => Err(io::ErrorKind::PermissionDenied.into()),
+        }
+    }
+
+    /// Has a script run, and returns its exit code.
+    pub(super) fn run(&mut self, rank: u32, script: String) -> io::Result<u8> {
+        self.send(&Message::Run { rank, script })?;
+        match self.receive()? {
+            Message::Exited(code) => Ok(code),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+}
+
+fn sign(key: &mut blake3::Hash, text: &str) -> blake3::Hash {
+    let mac = blake3::keyed_hash(key.as_bytes(), text.as_bytes());
+    *key = blake3::hash(key.as_bytes());
+    mac
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::net::TcpListener;
+
+    use super::*;
+
+    fn against(other: impl FnOnce(TcpStream) + Send + 'static) -> io::Result<Message> {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        std::thread::spawn(move || other(listener.accept().unwrap().0));
+        Channel::open(stream, "key")?.receive()
+    }
+
+    #[test]
+    fn only_a_peer_with_the_key_is_heard() {
+        let with =
+            |key| move |stream| drop(Channel::open(stream, key).and_then(|mut channel| channel.send(&Message::Done)));
+        assert_eq!(against(with("key")).unwrap(), Message::Done);
+        assert_eq!(
+            against(with("other")).unwrap_err().kind(),
+            io::ErrorKind::PermissionDenied
+        );
+        let echo = |stream: TcpStream| drop(io::copy(&mut &stream, &mut &stream));
+        assert_eq!(against(echo).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+    }
+}
