@@ -118,6 +118,15 @@ def test_an_expired_or_revoked_token_ends_the_session(page, cluster):
     expect(page.get_by_role("alert")).to_contain_text("Your session was revoked")
 
 
+def test_a_recipe_fills_the_launch_form(page):
+    sign_in_as(page, "member")
+    page.get_by_role("navigation").get_by_role("link", name="Launch").click()
+    page.get_by_role("combobox", name="Recipe").select_option("lammps")
+    expect(page.get_by_text(re.compile(r"^holdfast lease 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))).to_be_visible()
+    expect(page.get_by_text("Would start now")).to_be_visible()
+    assert inspect(page, "recipe") == []
+
+
 def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluster):
     sign_in_as(page, "member")
     expect(page.get_by_text("member@example.com")).to_be_visible()

@@ -21,7 +21,10 @@ pub mod drain;
 pub mod error;
 pub mod event;
 mod exec;
+mod experts;
 mod failover;
+mod finetune;
+mod fit;
 pub mod gpu;
 mod help;
 mod image;
@@ -33,6 +36,7 @@ pub mod lease;
 mod leases;
 pub mod log;
 mod login;
+mod model;
 pub mod node;
 mod page;
 pub mod plan;
@@ -40,6 +44,7 @@ mod port;
 pub mod price;
 pub mod queue;
 mod quote;
+mod recipe;
 mod release;
 pub mod render;
 pub mod replay;
@@ -210,6 +215,22 @@ pub enum Command {
     /// Serve a model or another HTTP server behind the gateway, with autoscaling.
     #[command(subcommand, alias = "services")]
     Service(ServiceCommand),
+    /// Find the cheapest GPUs that a model fits on, or judge given ones.
+    ///
+    /// Needs no cluster; with one, uses its GPUs and prices.
+    Fit(Box<fit::FitArgs>),
+    /// Fine-tune a model with LoRA, and download the adapter.
+    Finetune(Box<finetune::FinetuneArgs>),
+    /// Place the experts of a mixture-of-experts model on GPUs.
+    #[command(subcommand)]
+    Experts(experts::ExpertsCommand),
+    /// List, print and copy the built-in job files.
+    #[command(alias = "recipes")]
+    Recipe {
+        /// What to do; lists them by default.
+        #[command(subcommand)]
+        command: Option<recipe::RecipeCommand>,
+    },
     /// Run a command or a shell in a running lease.
     Exec(exec::ExecArgs),
     /// Copy files from or to a lease.
@@ -351,12 +372,13 @@ pub fn main(daemon: &dyn Daemon) -> ExitCode {
 }
 
 /// Runs one command line; gives the exit code.
-pub fn run(arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<'_>) -> u8 {
+pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Console<'_>) -> u8 {
     // A misspelt command line is answered as JSON too when that was asked for.
     console.json = arguments
         .iter()
         .take_while(|argument| *argument != "--")
         .any(|argument| argument == "--json");
+    model::respell_context(&mut arguments);
     let arguments = match run::expand_file(help::command(), arguments) {
         Ok(arguments) => arguments,
         Err(error) => return console.fail(&error),
@@ -460,6 +482,10 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Replay(args) => done(replay::replay(args, console)),
         Command::Service(ServiceCommand::Simulate(args)) => done(services::simulate::simulate(&args, console)),
         Command::Tco(args) => done(tco::tco(&args, console)),
+        Command::Recipe { command } => done(recipe::recipe(command, console)),
+        Command::Fit(args) => done(runtime()?.block_on(fit::fit(*args, console))),
+        Command::Experts(command) => done(runtime()?.block_on(experts::experts(command, console))),
+        Command::Finetune(args) => runtime()?.block_on(finetune::finetune(*args, console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),
         Command::Chaos(args) => Err(daemon::become_chaos(&args.arguments, console.json)),
@@ -473,13 +499,16 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
     }
 }
 
-/// Runs a command that talks to a cluster.
-fn talk(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
+fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
+    tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(CliError::Io)?;
-    runtime.block_on(async {
+        .map_err(CliError::Io)
+}
+
+/// Runs a command that talks to a cluster.
+fn talk(command: Command, console: &mut Console<'_>) -> Result<u8, CliError> {
+    runtime()?.block_on(async {
         let client = console.client()?;
         let result = speak(command, &client, console).await;
         console.keep_addresses(&client);

@@ -49,6 +49,8 @@ pub mod problem;
 pub mod queue;
 pub mod quote;
 pub mod read;
+#[doc(hidden)]
+pub mod recipe;
 mod replica;
 #[doc(hidden)]
 pub mod report;

@@ -58,12 +58,18 @@ fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<GpuOffer> {
     let mut offers = BTreeMap::new();
     for node in nodes {
         let (id, zone) = (node.spec.node, &node.spec.zone);
+        let mut here = BTreeMap::new();
         for slot in state.devices_of(id).filter(|slot| slot.device.kind == DeviceKind::Gpu) {
             let gpu = &slot.device;
             let is_reserved = state.reserved_on(id, soon).any(|one| one.has_any(id, &[gpu.id]));
             let free = u32::from(node.takes_work() && state.is_free(slot) && !is_reserved);
             let offer = offers.entry(&gpu.model).or_insert_with(|| priced(state, tenant, gpu));
             offer.memory_mib = offer.memory_mib.min(gpu.memory_mib);
+            offer.compute_capability = offer.compute_capability.min(gpu.compute_capability);
+            offer.node_gpus = offer
+                .node_gpus
+                .max(*here.entry(&gpu.model).and_modify(|count| *count += 1).or_insert(1));
+            offer.simulated &= node.inventory.as_ref().is_some_and(|inventory| inventory.simulated);
             offer.total += 1;
             offer.free += free;
             match offer.zones.last_mut().filter(|last| last.zone == *zone) {
@@ -85,6 +91,9 @@ fn priced(state: &Machine, tenant: &TenantId, gpu: &Device) -> GpuOffer {
     GpuOffer {
         model: gpu.model.clone(),
         memory_mib: gpu.memory_mib,
+        compute_capability: gpu.compute_capability,
+        node_gpus: 0,
+        simulated: true,
         total: 0,
         free: 0,
         zones: Vec::new(),

@@ -31,7 +31,7 @@ use crate::{
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, upload};
-use crate::{audit, offer, replica, service, telemetry};
+use crate::{audit, offer, recipe, replica, service, telemetry};
 
 /// One endpoint.
 pub struct Route {
@@ -101,6 +101,7 @@ fn sign_in_routes() -> Vec<Route> {
 fn monitoring_routes() -> Vec<Route> {
     vec![
         route::<offer::__path_list, _, _>(Needs::Reads, offer::list),
+        route::<recipe::__path_list, _, _>(Needs::Reads, recipe::list),
         route::<telemetry::__path_latest, _, _>(Needs::Reads, telemetry::latest),
         route::<telemetry::series::__path_of_gpu, _, _>(Needs::Reads, telemetry::series::of_gpu),
         route::<telemetry::series::__path_of_lease, _, _>(Needs::Reads, telemetry::series::of_lease),

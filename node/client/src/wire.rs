@@ -23,6 +23,7 @@ pub mod preview;
 pub mod pricing;
 pub mod problem;
 pub mod queue;
+pub mod recipe;
 pub mod replica;
 pub mod report;
 pub mod reservation;

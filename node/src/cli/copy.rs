@@ -89,7 +89,7 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
     })
 }
 
-async fn download(
+pub(super) async fn download(
     lease: LeaseId,
     rank: u32,
     path: &str,

@@ -9,9 +9,9 @@ use super::error::CliError;
 
 const GROUPS: [(&str, &str); 12] = [
     ("Sign in", "login logout context console"),
-    ("Run jobs", "run lease leases show logs why renew resize release"),
+    ("Run jobs", "run lease recipe leases show logs why renew resize release"),
     ("Work with a job", "exec cp port-forward secret image"),
-    ("Serve models", "service"),
+    ("Size, tune and serve models", "fit finetune service experts"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (
         "Find and reserve capacity",

@@ -20,7 +20,7 @@ use super::error::CliError;
 pub struct JobArgs {
     /// Run in a container: a catalog name (see `holdfast image list`), a registry reference, or a local .tar archive.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    image: Option<String>,
+    pub(super) image: Option<String>,
     /// Set this secret as an environment variable (see `holdfast secret set`); repeatable.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     secret: Vec<String>,
@@ -32,7 +32,7 @@ pub struct JobArgs {
     input: Vec<Input>,
     /// Keep a path: in another zone at the end, or in a bucket periodically and at the end; repeatable.
     #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output)]
-    output: Vec<Output>,
+    pub(super) output: Vec<Output>,
     /// Copy each checkpoint to a bucket too; implies --checkpoints.
     #[arg(long, value_name = "s3://BUCKET/PREFIX", value_parser = url)]
     checkpoint_mirror: Option<String>,
@@ -42,6 +42,12 @@ pub struct JobArgs {
     /// Mount a host directory that the operator shares; repeatable.
     #[arg(long, short, value_name = "HOST[:PATH][:ro|rw]", value_parser = volume)]
     volume: Vec<Volume>,
+    /// Run the command on rank 0 only, where `mpirun` reaches all nodes; `run` implies it if the command is mpirun.
+    #[arg(long)]
+    pub(super) mpi: bool,
+    /// Program the leased FPGAs with this file from the working directory.
+    #[arg(long, value_name = "PATH", value_parser = path)]
+    bitstream: Option<String>,
 }
 
 fn url(text: &str) -> Result<String, String> {
@@ -145,6 +151,8 @@ impl JobArgs {
             checkpoint_mirror: self.checkpoint_mirror,
             sync_interval: self.sync_interval,
             volumes: self.volume,
+            mpi: self.mpi,
+            bitstream: self.bitstream,
             ..Job::default()
         };
         if job.sync_interval.is_some() && job.urls().count() == job.inputs.len() {
@@ -157,7 +165,7 @@ impl JobArgs {
 }
 
 /// The rows of `holdfast show`.
-pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 7] {
+pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 8] {
     let job = lease.job.clone().unwrap_or_default();
     let list = |items: Vec<String>| items.join(", ");
     let output = |output: &Output| {
@@ -195,6 +203,7 @@ pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 7] {
                     .collect(),
             ),
         ),
+        ("bitstream", job.bitstream.clone().unwrap_or_default()),
         ("progress", lease.progress.clone().unwrap_or_default()),
     ]
 }

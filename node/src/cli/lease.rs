@@ -1,7 +1,6 @@
 //! `holdfast lease`: price, y/n, and then attached to the work.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use holdfast_base::interrupt::Interrupts;
@@ -9,7 +8,7 @@ use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
-use holdfast_proto::id::{Name, ReservationId};
+use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
@@ -24,7 +23,7 @@ use super::job::JobArgs;
 use super::shape::ShapeArgs;
 use super::upload::Upload;
 use super::which::{self, Which};
-use super::{amount, quote};
+use super::{amount, quote, resource};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
@@ -233,22 +232,23 @@ impl LeaseArgs {
 /// # Errors
 /// When the cluster cannot be asked, says no, or the person does.
 pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    submit(args, None, client, console).await
+    submit(args, None, client, console).await.map(|(_, code)| code)
 }
 
 /// What `holdfast run` adds to a lease.
 pub(super) struct Run {
-    /// The directory to upload.
-    pub(super) project: Option<PathBuf>,
+    /// The files to upload.
+    pub(super) project: Option<Upload>,
     pub(super) quiet: bool,
 }
 
+/// Returns the lease and the exit code.
 pub(super) async fn submit(
     args: LeaseArgs,
     run: Option<Run>,
     client: &Client,
     console: &mut Console<'_>,
-) -> Result<u8, CliError> {
+) -> Result<(LeaseId, u8), CliError> {
     let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
     let is_session = matches!(args.kind, KindWord::Session);
     if args.command.is_empty() && !is_session {
@@ -257,7 +257,7 @@ pub(super) async fn submit(
         ));
     }
     let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
-    let optional = args.shape.place.optional_models();
+    let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
     let mut order = args.order(console)?;
     // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
     let interactive = is_session && !detach && (console.is_terminal || order.command.is_empty());
@@ -265,11 +265,14 @@ pub(super) async fn submit(
         (interactive || order.command.is_empty()).then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));
     order.job.split_output = run.is_some() && !interactive;
     order.job.stdin = !detach && !interactive && (is_session || (run.is_some() && exec::has_input()));
-    // Before the prompt, so that an oversized directory is rejected at once.
-    let project = run
-        .and_then(|run| run.project)
-        .map(|directory| Upload::of_project(&directory, console))
-        .transpose()?;
+    let project = run.and_then(|run| run.project);
+    if let Some(path) = order.job.bitstream.as_ref().filter(|_| order.job.inputs.is_empty())
+        && !project.as_ref().is_some_and(|project| project.has(path))
+    {
+        return Err(CliError::Usage(format!(
+            "--bitstream {path} is not among the uploaded files; see `holdfast run --help`"
+        )));
+    }
     let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
     if let Some(source) = source {
         order.resume_from = Some(source.find(client).await?);
@@ -278,6 +281,7 @@ pub(super) async fn submit(
         console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
     }
     optional.warn(client, console).await;
+    resource::rank_by_fp64(&mut order, fp64, client).await?;
     if !yes {
         confirm(&mut order, client, console).await?;
     }
@@ -300,7 +304,7 @@ pub(super) async fn submit(
     }
     if detach {
         console.show(&accepted, |_, accepted| accepted.lease.to_string())?;
-        return Ok(code::DONE);
+        return Ok((accepted.lease, code::DONE));
     }
     if console.json {
         console.print_json(&accepted)?;
@@ -308,14 +312,17 @@ pub(super) async fn submit(
     if let Some(command) = beside
         && let Some(code) = exec::session(accepted.lease, command, client, console, &mut interrupts).await?
     {
-        return Ok(code);
+        return Ok((accepted.lease, code));
     }
     let options = Options {
         split: order.job.split_output,
         stdin: order.job.stdin,
         quiet,
     };
-    attach_with(accepted.lease, options, client, console, &mut interrupts).await
+    Ok((
+        accepted.lease,
+        attach_with(accepted.lease, options, client, console, &mut interrupts).await?,
+    ))
 }
 
 async fn confirm(order: &mut LeaseOrder, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

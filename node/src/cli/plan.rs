@@ -39,7 +39,9 @@ pub struct PlanArgs {
 /// When the cluster cannot be asked, or says that it can never be placed.
 pub async fn plan(args: PlanArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     args.shape.place.optional_models().warn(client, console).await;
+    let fp64 = args.shape.place.fp64;
     let mut order = args.shape.order(args.length.0, vec!["true".to_owned()])?;
+    super::resource::rank_by_fp64(&mut order, fp64, client).await?;
     order.plan = args.plan.into();
     let preview: Preview = client.ask("/v1/previews", &order).await?.body;
     console.show(&preview, |console, preview| told(console, preview))

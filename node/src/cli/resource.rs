@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 
 pub use holdfast_base::gpus::{Devices, model, percent};
-use holdfast_client::Client;
+use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::node::GpuList;
+use holdfast_client::wire::offer::OfferList;
+use holdfast_client::{Client, segment};
 use holdfast_device::catalog;
 use holdfast_proto::id::Name;
+use holdfast_proto::lease::Plan;
 
 use super::console::Console;
 use super::error::CliError;
@@ -16,6 +19,31 @@ pub(super) async fn present(client: &Client) -> Result<Vec<Name>, CliError> {
     let list: GpuList = client.get("/v1/gpus").await?.body;
     let models: BTreeSet<Name> = list.gpus.into_iter().map(|gpu| gpu.model).collect();
     Ok(models.into_iter().collect())
+}
+
+/// The cluster's GPU models, at a tenant's prices.
+pub(super) async fn offers(tenant: Option<&Name>, client: &Client) -> Result<OfferList, CliError> {
+    let query = tenant.map(|tenant| format!("?tenant={}", segment(tenant.as_str())));
+    Ok(client
+        .get(&format!("/v1/offers{}", query.unwrap_or_default()))
+        .await?
+        .body)
+}
+
+/// With `--fp64`, ranks an order's models at the cluster's prices.
+pub(super) async fn rank_by_fp64(order: &mut LeaseOrder, fp64: Option<u32>, client: &Client) -> Result<(), CliError> {
+    if fp64.is_some() {
+        let (list, is_spot) = (offers(order.tenant.as_ref(), client).await?, order.plan == Plan::Spot);
+        catalog::rank_by_fp64(&mut order.models, |model| {
+            let offer = list.offers.iter().find(|offer| offer.model == *model)?;
+            if is_spot {
+                offer.spot_micros
+            } else {
+                offer.on_demand_micros
+            }
+        });
+    }
+    Ok(())
 }
 
 /// Warns of those among `models` that no node has.

@@ -13,6 +13,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::job::text::{self, scalar};
 use super::lease::{self, LeaseArgs, Run};
+use super::upload::Upload;
 
 pub(super) const RUN_HELP: &str = "\
 Uploads the files that .gitignore and .holdfastignore do not exclude, then behaves as `holdfast lease`, except that the \
@@ -40,13 +41,24 @@ pub struct RunArgs {
     lease: LeaseArgs,
 }
 
-pub(super) async fn run(args: RunArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let program = args
+        .lease
+        .command
+        .first()
+        .and_then(|program| program.rsplit('/').next());
+    args.lease.job.mpi |= matches!(program, Some("mpirun" | "mpiexec"));
     let project = (!args.no_upload && args.lease.folder.is_none()).then(std::env::current_dir);
     let run = Run {
-        project: project.transpose().map_err(CliError::Io)?,
+        // Before the prompt, so that an oversized directory is rejected at once.
+        project: project
+            .map(|directory| Upload::of_project(&directory.map_err(CliError::Io)?, console))
+            .transpose()?,
         quiet: args.quiet,
     };
-    lease::submit(args.lease, Some(run), client, console).await
+    lease::submit(args.lease, Some(run), client, console)
+        .await
+        .map(|(_, code)| code)
 }
 
 /// Adds the options of a job file to the command line, so that one parser checks both. Other commands pass unchanged.

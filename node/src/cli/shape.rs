@@ -44,8 +44,8 @@ pub struct PlaceArgs {
     /// Minimum CUDA compute capability, such as 9.0.
     #[arg(long, value_name = "VERSION", value_parser = capability)]
     pub compute_capability: Option<u16>,
-    /// Minimum FP64 TFLOPS per device, excluding tensor cores, such as 9.7.
-    #[arg(long, value_name = "TFLOPS", value_parser = amount::tflops)]
+    /// Minimum FP64 TFLOPS per device, excluding tensor cores, such as 9.7; prefers the most TFLOPS for the price.
+    #[arg(long, value_name = "TFLOPS", num_args = 0..=1, default_missing_value = "0.001", value_parser = amount::tflops)]
     pub fp64: Option<u32>,
     /// Device kind: gpu, fpga or other.
     #[arg(long, value_parser = kind)]
@@ -106,7 +106,9 @@ impl PlaceArgs {
             None => self.devices.models,
             Some(gflops) => {
                 let fast = catalog::fast_enough(&self.devices.models, gflops);
-                fast.map_err(|slow| CliError::Usage(slow.to_string()))?
+                let mut fast = fast.map_err(|slow| CliError::Usage(slow.to_string()))?;
+                catalog::rank_by_fp64(&mut fast, |_| None);
+                fast
             }
         };
         order.share_milli = self.devices.share_milli;

@@ -33,6 +33,7 @@ const BATCH_BYTES: usize = CHUNKS_BYTES_MAX / 4;
 /// The node holds chunks for ten minutes after it was last told of them.
 const ROUND_MS: u64 = 5 * 60_000;
 
+#[derive(Debug)]
 pub(super) struct Upload {
     /// Each entry with its local path.
     files: Vec<(PathBuf, Entry)>,
@@ -133,6 +134,22 @@ impl Upload {
             files: vec![(file.to_owned(), entry)],
         }
         .within_limits("push the image to a registry")
+    }
+
+    /// Takes local files under the given names, whatever ignore files say.
+    pub(super) fn of_files(files: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Result<Self, CliError> {
+        let mut upload = Self { files: Vec::new() };
+        for (local, path) in files {
+            let described = local.metadata().and_then(|found| describe(&local, path, &found));
+            upload.files.extend(described.map_err(CliError::at(&local))?);
+        }
+        upload.within_limits("name the model as it is called on a model hub")
+    }
+
+    pub(super) fn has(&self, path: &str) -> bool {
+        self.files
+            .iter()
+            .any(|(_, entry)| Path::new(".").join(&entry.path) == Path::new(".").join(path))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -10,12 +10,13 @@ use holdfast_proto::lease::ResourceRequest;
 use holdfast_storage::machine::{HostNeeds, State, Unfit};
 
 /// Name, reference, range of compute capabilities and CUDA version; best first.
-const BUILT_IN: [(&str, &str, u16, u16, u16); 7] = [
+const BUILT_IN: [(&str, &str, u16, u16, u16); 8] = [
     ("pytorch", "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime", 70, 120, 128),
     ("pytorch", "pytorch/pytorch:2.6.0-cuda12.4-cudnn9-runtime", 50, 90, 124),
     ("pytorch", "pytorch/pytorch:2.7.1-cuda11.8-cudnn9-runtime", 50, 90, 118),
     ("tensorflow", "tensorflow/tensorflow:2.19.0-gpu", 60, 90, 125),
     ("tensorflow", "tensorflow/tensorflow:2.14.0-gpu", 60, 90, 118),
+    ("vllm", "vllm/vllm-openai:v0.35.0", 75, 120, 130),
     ("vllm", "vllm/vllm-openai:v0.10.2", 70, 120, 128),
     ("vllm", "vllm/vllm-openai:v0.8.5", 70, 90, 124),
 ];

@@ -97,6 +97,7 @@ async fn offers_count_what_a_new_lease_could_get_at_the_tenants_price() {
     assert_eq!(send(&world, &blue, "POST /v1/reservations", reservation).await.0, 201);
 
     let expected = json!({ "currency": "USD", "offers": [{ "model": "h100", "memory_mib": 81_559, "total": 8, "free": 4,
+        "compute_capability": 90, "node_gpus": 8, "simulated": true,
         "zones": [{ "zone": "a", "total": 8, "free": 4 }],
         "on_demand_micros": 1_500_000, "spot_micros": null, "reserved_micros": 1_500_000 }] });
     assert_eq!(get(&world, &red, "/v1/offers").await, expected);

@@ -22,6 +22,15 @@ pub struct GpuOffer {
     pub model: Name,
     /// Memory of its smallest GPU, in MiB.
     pub memory_mib: u32,
+    /// Its lowest CUDA compute capability, times ten; 0 when unknown.
+    #[serde(default)]
+    pub compute_capability: u16,
+    /// The most that one node has.
+    #[serde(default)]
+    pub node_gpus: u32,
+    /// All of them are simulated, so they run no GPU kernels.
+    #[serde(default)]
+    pub simulated: bool,
     /// GPUs, whatever their state.
     pub total: u32,
     /// Whole GPUs that are healthy, unleased and unreserved, on nodes that are ready and not cordoned.

@@ -6,7 +6,7 @@ import { useQuery } from "../api/query";
 import { type Text, t, word } from "../text";
 import { Field } from "../ui/form";
 import type { Offers } from "./available";
-import { type Draft, type Errors, PLANS } from "./order";
+import { type Draft, type Errors, ofRecipe, PLANS } from "./order";
 import { TenantField } from "./tenant-field";
 
 export interface Form {
@@ -75,6 +75,15 @@ function Select({ form, name, label, options }: InputProps & { options: string[]
   );
 }
 
+function RecipeField({ form }: { form: Form }): JSX.Element {
+  const all = useQuery(null, () => body(api.GET("/v1/recipes"))).data?.recipes ?? [];
+  // Those with a health check are for services.
+  const recipes = all.filter(({ options }) => !options.health);
+  const change = ({ recipe }: Partial<Draft>): void => form.change(ofRecipe(all.find(({ name }) => name === recipe)));
+  const options = [["", t("None")], ...recipes.map(({ name }) => [name, name])];
+  return <Select form={{ ...form, change }} name="recipe" label="Recipe" options={options} />;
+}
+
 export function MainFields({ form }: { form: Form }): JSX.Element {
   const { offers, currency } = form.offers;
   const models = offers.map(({ model, free }) => [
@@ -84,6 +93,7 @@ export function MainFields({ form }: { form: Form }): JSX.Element {
   const session = t("Runs in a shell. Leave it empty for a session that you use through the terminal.");
   return (
     <div class="launch-fields">
+      <RecipeField form={form} />
       <Select form={form} name="model" label="GPU model" options={[...models, ["", t("Any")]]} />
       <Input form={form} name="gpus" label="Number of GPUs" />
       <Input form={form} name="duration" label="Duration" hint={t("Such as 2h, 90min or 1d 12h.")} />
@@ -101,6 +111,10 @@ export function MoreFields({ form }: { form: Form }): JSX.Element {
   const images = useQuery(null, () => body(api.GET("/v1/images"))).data?.images.map(({ name }) => name);
   const secrets = useQuery(tenant, () => body(api.GET("/v1/secrets", { params: { query: { tenant } } }))).data?.secrets;
   const zones = [...new Set(form.offers.offers.flatMap(({ zones }) => zones.map(({ zone }) => zone)))].sort();
+  const ranks = [
+    ["", t("Every node")],
+    ["yes", t("Rank 0, for mpirun")],
+  ];
   const hints = {
     image: t("A catalog name or a registry reference."),
     nodes: t("Splits the GPUs evenly."),
@@ -118,6 +132,9 @@ export function MoreFields({ form }: { form: Form }): JSX.Element {
       <Input form={form} name="secrets" label="Secrets" hint={hints.secrets} suggestions={secrets} />
       <Input form={form} name="environment" label="Environment" rows={2} hint={hints.environment} />
       <Input form={form} name="outputs" label="Outputs" rows={2} hint={hints.outputs} />
+      <Input form={form} name="inputs" label="Inputs" rows={2} hint={t("Write s3://BUCKET/KEY:PATH on each line.")} />
+      <Select form={form} name="mpi" label="Command runs on" options={ranks} />
+      <Input form={form} name="bitstream" label="Bitstream" hint={t("For FPGAs: a file among the inputs.")} />
     </div>
   );
 }

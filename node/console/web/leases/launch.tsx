@@ -68,7 +68,7 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
     <form class="launch" onSubmit={send}>
       <Card title={t("Workload")}>
         <MainFields form={form} />
-        <details open={more} onToggle={(event) => setMore(event.currentTarget.open)}>
+        <details open={more || Boolean(draft.recipe)} onToggle={(event) => setMore(event.currentTarget.open)}>
           <summary>{t("More options")}</summary>
           <MoreFields form={form} />
         </details>

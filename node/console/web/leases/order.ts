@@ -21,6 +21,10 @@ export const BLANK = {
   secrets: "",
   outputs: "",
   checkpoints: "",
+  inputs: "",
+  mpi: "",
+  bitstream: "",
+  recipe: "",
 };
 /** The form's fields as typed. */
 export type Draft = typeof BLANK;
@@ -67,6 +71,34 @@ function output(line: string): Schemas["Output"] {
   return { path, url: key && `s3://${key}` };
 }
 
+function input(line: string): Schemas["Input"] {
+  const [, key, path] = /^s3:\/\/(.+):([^:]+)$/i.exec(line) ?? [];
+  if (!key || !path) throw new Error(t("Write s3://BUCKET/KEY:PATH on each line."));
+  return { url: `s3://${key}`, path: output(path).path };
+}
+
+/** The fields that a recipe fills. Without one, they are emptied. */
+export function ofRecipe(recipe?: Schemas["Recipe"]): Partial<Draft> {
+  const { gpus = "1xany", env = {}, ...options } = recipe?.options ?? {};
+  const [, count = "1", model = "any"] = /^(\d+)x(.+)$/.exec(gpus) ?? [];
+  return {
+    ...(model === "any" ? {} : { model }),
+    recipe: recipe?.name ?? "",
+    gpus: count,
+    duration: options.for ?? BLANK.duration,
+    nodes: String(options.nodes ?? ""),
+    image: options.image ?? "",
+    command: options.command ?? "",
+    environment: Object.entries(env)
+      .map((pair) => pair.join("="))
+      .join("\n"),
+    outputs: options.output?.join("\n") ?? "",
+    checkpoints: options.checkpoint_dir ?? "",
+    mpi: options.mpi ? "yes" : "",
+    bitstream: options.bitstream ?? "",
+  };
+}
+
 function image(name: string): Schemas["Image"] {
   if (/^([/.]|(oci|docker)-archive:)|\.(tar|tar\.gz|tgz)$/.test(name))
     throw new Error(t("Only the CLI can upload an image archive."));
@@ -110,6 +142,9 @@ export function readDraft(draft: Draft, currency: string): { order?: Order; erro
       image: optional("image", image),
       secrets: optional("secrets", secrets),
       outputs: optional("outputs", (text) => lines(text).map(output)),
+      inputs: optional("inputs", (text) => lines(text).map(input)),
+      mpi: draft.mpi ? true : undefined,
+      bitstream: optional("bitstream", (text) => output(text).path),
     },
   };
   return { order: Object.keys(errors).length ? undefined : order, errors };
@@ -142,6 +177,9 @@ export function commandLine(order: Order): string {
     ...flag("env", ...Object.entries(order.environment ?? {}).map((pair) => pair.join("="))),
     ...flag("secret", ...(job?.secrets ?? [])),
     ...flag("output", ...(job?.outputs ?? []).map(({ path, url }) => (url ? `${path}:${url}` : path))),
+    ...flag("input", ...(job?.inputs ?? []).map(({ url, path }) => `${url}:${path}`)),
+    ...flag("bitstream", job?.bitstream),
+    ...(job?.mpi ? ["--mpi"] : []),
     ...flag("checkpoint-dir", order.checkpoint_dir),
     ...flag("kind", kind === "session" && kind),
     "--detach",

@@ -21,18 +21,20 @@ use serde_json::Value;
 
 use super::super::console::Console;
 use super::super::error::{CliError, code};
+use super::super::fit::EngineArgs;
 use super::super::interrupt::interrupted;
 use super::super::lease::LeaseArgs;
 use super::super::show::money;
 use super::super::upload::Upload;
-use super::Target;
 use super::settings::{ScalingArgs, schedule};
+use super::{Target, model};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Flags of `lease` that make no sense for an instance.
 const UNFIT: [(&str, &str); 3] = [("kind", "--kind"), ("name", "--name"), ("start_by", "--start-by")];
 /// The members of an order that a flag sets even when its value is the default.
-const MEMBERS: [(&str, &[&str]); 8] = [
+const MEMBERS: [(&str, &[&str]); 9] = [
+    ("nodes", &["nodes", "single_node"]),
     ("devices", &["devices", "devices_max", "share_milli", "models"]),
     ("plan", &["plan", "spot_ceiling_micros"]),
     ("isolation", &["isolation"]),
@@ -70,9 +72,8 @@ impl FromArgMatches for InstanceArgs {
 impl Args for InstanceArgs {
     fn augment_args(command: Command) -> Command {
         // `mut_arg` would reorder the positional arguments.
-        let is_update = command.get_name() == "update";
         LeaseArgs::augment_args(command).mut_args(|arg| match arg.get_id().as_str() {
-            "devices" if is_update => arg.required(false).default_value("1xany").hide_default_value(true),
+            "devices" => arg.required(false).default_value("1xany").hide_default_value(true),
             "length" => arg
                 .required(false)
                 .default_value("1d")
@@ -118,6 +119,13 @@ struct DeployArgs {
     /// A value of `model` in OpenAI-style requests that selects this service, besides its name.
     #[arg(long, value_name = "MODEL")]
     served_model_name: Option<String>,
+    /// Serve this model with vLLM: a Hugging Face name, a directory, or the adapter from `holdfast finetune`. Without GPUs, the
+    /// cheapest that fit are used. Words after `--` are added to vLLM's flags.
+    #[arg(long, conflicts_with_all = ["folder", "no_upload"])]
+    model: Option<String>,
+    /// The model's files.
+    #[arg(skip)]
+    files: Option<Upload>,
     #[command(flatten)]
     instance: InstanceArgs,
     #[command(flatten)]
@@ -125,6 +133,8 @@ struct DeployArgs {
     /// Keep more instances at set times, such as 'mon-fri 08:00-18:00=4' or '22:00-02:00 Asia/Shanghai=2'; repeatable; `none` removes all.
     #[arg(long)]
     schedule: Vec<String>,
+    #[command(flatten)]
+    engine: EngineArgs,
 }
 
 /// A new service.
@@ -153,6 +163,28 @@ impl DeployArgs {
             service: self.service.clone(),
             tenant: self.instance.lease.shape.place.tenant.clone(),
         }
+    }
+
+    /// Turns `--model` into the options that a user would otherwise write.
+    async fn expand_model(&mut self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+        let Some(model) = &self.model else {
+            let unused = || CliError::Usage("options that size a model need --model".to_owned());
+            return (self.engine == EngineArgs::default()).then_some(()).ok_or_else(unused);
+        };
+        let wanted = model::Wanted {
+            model,
+            name: self.served_model_name.as_deref().unwrap_or(self.service.as_str()),
+            flags: &self.engine,
+            has_gpus: self.instance.given.contains("devices"),
+        };
+        let engine = model::prepare(wanted, &mut self.instance.lease, client, console).await?;
+        self.instance
+            .given
+            .extend(["devices", "nodes", "command"].map(str::to_owned));
+        self.health = self.health.take().or(engine.health);
+        self.start_timeout = self.start_timeout.or(engine.start_timeout);
+        self.files = Some(engine.upload);
+        Ok(())
     }
 
     fn detaches(&self, console: &Console<'_>) -> bool {
@@ -229,12 +261,14 @@ impl DeployArgs {
                 "a command is required after `--`, such as `-- sh -c 'vllm serve MODEL --port $PORT'`".to_owned(),
             ));
         }
-        let directory = (uploads && !self.no_upload && order.folder.is_none()).then(std::env::current_dir);
+        let directory =
+            (uploads && !self.no_upload && order.folder.is_none() && self.files.is_none()).then(std::env::current_dir);
         let project = directory
             .transpose()
             .map_err(CliError::Io)?
             .map(|directory| Upload::of_project(&directory, console))
-            .transpose()?;
+            .transpose()?
+            .or(self.files);
         let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
         if !yes && before.is_none_or(|before| price_terms(before) != price_terms(&order)) {
             confirm(&order, most, client, console).await?;
@@ -318,7 +352,13 @@ async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut C
 }
 
 pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let args = args.deploy;
+    let mut args = args.deploy;
+    args.expand_model(client, console).await?;
+    if !args.instance.given.contains("devices") {
+        return Err(CliError::Usage(
+            "name the GPUs, such as 1xh100, or a --model".to_owned(),
+        ));
+    }
     let (target, detach) = (args.target(), args.detaches(console));
     let (settings, health) = (
         args.settings(ServiceSettings::default(), console)?,
@@ -341,8 +381,9 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     let UpdateArgs {
         upload,
         replace,
-        deploy: args,
+        deploy: mut args,
     } = args;
+    args.expand_model(client, console).await?;
     let (target, detach, has_command) = (
         args.target(),
         args.detaches(console),

@@ -1,0 +1,176 @@
+"""Trains a LoRA adapter into ./adapter. The settings are the variables in finetune.toml."""
+
+import json
+import os
+import random
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from peft import LoraConfig, get_peft_model
+from transformers.trainer_utils import get_last_checkpoint
+
+CHECKPOINTS, ADAPTER = Path("checkpoints"), Path("adapter")
+# The label of a token that is not learned.
+IGNORED = -100
+# More held-back examples make the loss no more telling, only slower to compute.
+HELD_BACK_MAX = 500
+PLAIN_TEMPLATE = (
+    "{% for message in messages %}{{ message.role }}: {{ message.content }}"
+    "{% if message.role == 'assistant' %}{{ eos_token }}{% endif %}{{ '\\n' }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant:{% endif %}"
+)
+Example = dict[str, list[int]]
+
+
+def say(text: str) -> None:
+    if os.environ.get("RANK", "0") == "0":
+        print(text, flush=True)
+
+
+def encode(record: dict[str, Any], tokenizer: Any) -> Example:
+    """Tokenizes an example. Of a conversation, only the assistant's turns are learned."""
+    if "text" in record:
+        tokens = tokenizer(record["text"] + (tokenizer.eos_token or ""))["input_ids"]
+        return {"input_ids": tokens, "labels": tokens}
+    messages = record["messages"]
+    text = tokenizer.apply_chat_template(messages, tokenize=False)
+    spans = []
+    for turn, message in enumerate(messages):
+        if turn and message["role"] == "assistant":
+            before = tokenizer.apply_chat_template(messages[:turn], tokenize=False, add_generation_prompt=True)
+            through = tokenizer.apply_chat_template(messages[: turn + 1], tokenize=False)
+            start, answer = len(os.path.commonprefix([before, text])), message["content"].strip()
+            # Some templates render a turn differently once it is no longer the last.
+            spans.append((start, len(through) if text.startswith(through) else text.find(answer, start) + len(answer)))
+    encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)
+    pairs = zip(encoded["input_ids"], encoded["offset_mapping"], strict=True)
+    labels = [token if any(start < last <= end for start, end in spans) else IGNORED for token, (_, last) in pairs]
+    return {"input_ids": encoded["input_ids"], "labels": labels}
+
+
+def load_examples(tokenizer: Any) -> tuple[list[Example], list[Example]]:
+    """Returns the examples to train on and those held back, the same at every restart."""
+    context = int(os.environ["CONTEXT"])
+    with Path(os.environ["DATA"]).open(encoding="utf-8") as lines:
+        whole = [encode(json.loads(line), tokenizer) for line in lines if line.strip()]
+    cut = [{name: tokens[:context] for name, tokens in example.items()} for example in whole]
+    examples = [example for example in cut if any(label != IGNORED for label in example["labels"][1:])]
+    if long := sum(len(example["input_ids"]) > context for example in whole):
+        say(f"warning: {long} examples were cut to {context} tokens; {len(cut) - len(examples)} lost their answer")
+    if len(examples) < 2:
+        raise SystemExit("fewer than two examples have tokens to learn; raise the context")
+    random.Random(0).shuffle(examples)
+    held = min(max(1, round(len(examples) * float(os.environ["HOLDOUT"]))), HELD_BACK_MAX, len(examples) - 1)
+    return examples[held:], examples[:held]
+
+
+def load_model(dtype: Any) -> Any:
+    options: dict[str, Any] = {"dtype": dtype}
+    if torch.cuda.is_available():
+        options["device_map"] = "auto" if os.environ["SPREAD"] == "1" else {"": int(os.environ.get("LOCAL_RANK", 0))}
+    if os.environ["METHOD"] == "qlora":
+        options["quantization_config"] = transformers.BitsAndBytesConfig(
+            load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype
+        )
+    model = transformers.AutoModelForCausalLM.from_pretrained(os.environ["MODEL"], **options)
+    rank = int(os.environ["LORA_RANK"])
+    lora = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
+    return get_peft_model(model, lora)
+
+
+class Progress(transformers.TrainerCallback):  # type: ignore[misc]  # transformers is not installed for linting
+    """Prints progress, and saves by the clock and on SIGTERM."""
+
+    def __init__(self) -> None:
+        self.saved = time.monotonic()
+        self.stopping = self.exiting = False
+        signal.signal(signal.SIGTERM, lambda *_: setattr(self, "stopping", True))
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        due = time.monotonic() - self.saved >= float(os.environ["SAVE_SECONDS"])
+        flags = torch.tensor([due, self.stopping], dtype=torch.int32, device=args.device)
+        # All ranks must save at the same step.
+        if torch.distributed.is_initialized():
+            torch.distributed.all_reduce(flags)
+        self.exiting = bool(flags[1])
+        control.should_save = bool(flags.any())
+
+    def on_save(self, *_: Any, **__: Any) -> None:
+        self.saved = time.monotonic()
+        if self.exiting:
+            raise SystemExit(128 + signal.SIGTERM)
+
+    def on_log(self, _: Any, state: Any, *__: Any, logs: dict[str, Any], **___: Any) -> None:
+        for key, name in [("loss", "training loss"), ("eval_loss", "held-back loss")]:
+            if key in logs:
+                step = f"step {state.global_step}/{state.max_steps}" if state.global_step else "before training"
+                say(f"{step}: {name} {float(logs[key]):.4f}")
+
+
+def main() -> None:
+    transformers.logging.disable_progress_bar()
+    gpu = torch.cuda.is_available()
+    bf16 = gpu and torch.cuda.get_device_capability()[0] >= 8
+    tokenizer = transformers.AutoTokenizer.from_pretrained(os.environ["MODEL"])
+    tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    train, held_back = load_examples(tokenizer)
+    say(f"{len(train)} examples to train on, {len(held_back)} held back")
+    model = load_model(torch.bfloat16 if bf16 else torch.float16 if gpu else torch.float32)
+    # One sequence at a time is what `holdfast fit` sized; short ones share a pass.
+    batch = max(1, int(os.environ["BATCH"]) // int(os.environ.get("WORLD_SIZE", 1)))
+    room = int(os.environ["CONTEXT"]) // max(len(example["input_ids"]) for example in train + held_back)
+    at_once = max(size for size in range(1, batch + 1) if batch % size == 0 and size <= room)
+    arguments = transformers.TrainingArguments(
+        output_dir=CHECKPOINTS,
+        num_train_epochs=float(os.environ["EPOCHS"]),
+        learning_rate=float(os.environ["LEARNING_RATE"]),
+        per_device_train_batch_size=at_once,
+        per_device_eval_batch_size=at_once,
+        gradient_accumulation_steps=batch // at_once,
+        gradient_checkpointing=gpu,
+        gradient_checkpointing_kwargs={"use_reentrant": False},
+        bf16=bf16,
+        fp16=gpu and not bf16,
+        use_cpu=not gpu,
+        eval_strategy="epoch",
+        prediction_loss_only=True,
+        logging_steps=0.02,
+        save_strategy="no",
+        save_total_limit=2,
+        disable_tqdm=True,
+        report_to=[],
+        ddp_find_unused_parameters=False,
+    )
+    trainer = transformers.Trainer(
+        model=model,
+        args=arguments,
+        train_dataset=train,
+        eval_dataset=held_back,
+        data_collator=transformers.DataCollatorForSeq2Seq(tokenizer),
+        callbacks=[Progress()],
+    )
+    trainer.remove_callback(transformers.PrinterCallback)
+    # A new adapter changes nothing, so this is the base model's loss, also before a resume.
+    before = trainer.evaluate()["eval_loss"]
+    checkpoint = get_last_checkpoint(CHECKPOINTS)
+    if checkpoint:
+        say(f"resuming from {Path(checkpoint).name}")
+    trainer.train(resume_from_checkpoint=checkpoint)
+    after = trainer.evaluate()["eval_loss"]
+    if trainer.is_world_process_zero():
+        model.peft_config["default"].base_model_name_or_path = os.environ.get("BASE_MODEL", os.environ["MODEL"])
+        model.save_pretrained(ADAPTER, save_embedding_layers=False)
+        tokenizer.save_pretrained(ADAPTER)
+        result = {"held_back_loss_before": before, "held_back_loss": after, "steps": trainer.state.global_step}
+        (ADAPTER / "result.json").write_text(json.dumps(result))
+    say(f"held-back loss {before:.4f} -> {after:.4f}")
+    trainer.accelerator.end_training()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,260 @@
+//! `holdfast finetune`: validates data, sizes the model, runs the `finetune` recipe and fetches its adapter.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, Args, value_parser};
+use holdfast_client::Client;
+use holdfast_model::dataset::{self, Dataset};
+use holdfast_model::search::Fixed;
+use holdfast_model::sizing::{Case, Layout, Task, Verdict, Workload};
+use serde_json::json;
+
+use super::console::Console;
+use super::error::{CliError, code};
+use super::fit::fraction;
+use super::lease::{self, LeaseArgs, Run};
+use super::model::market::Market;
+use super::model::{self, Model, Weights};
+use super::upload::Upload;
+use super::{copy, recipe, render, resource};
+
+/// As the GPUs, it asks for sizing.
+const AUTO: &str = "auto";
+
+/// What to train on what.
+#[derive(Debug, Args)]
+#[command(mut_args = adapt, after_help = "The remaining options are those of `holdfast lease`. `holdfast recipe copy finetune` writes the script.")]
+pub struct FinetuneArgs {
+    /// A Hugging Face name or a model's directory.
+    model: String,
+    /// JSONL with `messages`, `prompt` and `completion`, or `text`; or CSV with those columns.
+    data: PathBuf,
+    /// Directory for the adapter; must be new or empty.
+    #[arg(long, short, value_name = "DIRECTORY", default_value = "adapter")]
+    out: PathBuf,
+    /// Train on 16-bit or on 4-bit weights.
+    #[arg(long, default_value = "lora", value_parser = ["lora", "qlora"], ignore_case = true)]
+    method: String,
+    /// Cut examples to this many tokens; also --context N [default: 2K].
+    #[arg(long = "context-length", value_name = "TOKENS", value_parser = model::tokens)]
+    context_length: Option<u32>,
+    /// Passes over the data [default: 3].
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1_000))]
+    epochs: Option<u32>,
+    /// Examples in one step [default: 8].
+    #[arg(long, alias = "batch", value_name = "N", value_parser = value_parser!(u32).range(1..=10_000))]
+    batch_size: Option<u32>,
+    /// Initial learning rate [default: 0.0002].
+    #[arg(long, alias = "lr", value_name = "RATE", value_parser = fraction)]
+    learning_rate: Option<f64>,
+    /// Rank of the adapter.
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u32).range(1..=512))]
+    lora_rank: u32,
+    /// Fraction of the examples, at most 500, that is held back to measure the loss [default: 0.1].
+    #[arg(long, value_name = "FRACTION", value_parser = fraction)]
+    holdout: Option<f64>,
+    /// Validate and size, but lease nothing.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    lease: LeaseArgs,
+}
+
+fn adapt(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "devices" => arg
+            .required(false)
+            .default_value(AUTO)
+            .help("GPUs, such as 2xh100; `auto` is the cheapest that fit"),
+        "length" => arg
+            .required(false)
+            .default_value("4h")
+            .help("Longest run; only the time used is billed"),
+        "command" | "folder" | "kind" | "checkpoints" | "checkpoint_dir" | "mpi" | "bitstream" => arg.hide(true),
+        _ => arg,
+    }
+}
+
+impl FinetuneArgs {
+    fn read_data(&self, console: &mut Console<'_>) -> Result<Dataset, CliError> {
+        let name = self.data.display();
+        let data = Dataset::parse(&model::read(&self.data, dataset::BYTES_MAX)?)
+            .map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
+        console.tell(&format!("{name}: {} examples", data.examples.len()));
+        if let Some(encoding) = data.encoding {
+            let sample: String = data
+                .to_jsonl()
+                .lines()
+                .find(|line| !line.is_ascii())
+                .unwrap_or_default()
+                .chars()
+                .take(160)
+                .collect();
+            console.tell(&format!(
+                "warning: {name} is not UTF-8 and was read as {encoding}; check this example: {sample}"
+            ));
+        }
+        Ok(data)
+    }
+
+    fn check(&self) -> Result<(), CliError> {
+        let lease = &self.lease;
+        if !lease.command.is_empty() || lease.folder.is_some() || lease.checkpoint_dir.is_some() || lease.job.mpi {
+            return Err(CliError::Usage(
+                "the recipe sets the command and its directories; to change them, see `holdfast recipe copy finetune`"
+                    .to_owned(),
+            ));
+        }
+        if !lease.detach
+            && !self.dry_run
+            && self
+                .out
+                .read_dir()
+                .map_or(self.out.exists(), |mut entries| entries.next().is_some())
+        {
+            return Err(CliError::Usage(format!(
+                "{} exists; name another directory with --out",
+                self.out.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Chooses the GPUs, and gives the lease the recipe.
+    fn plan(
+        &mut self,
+        found: &Model,
+        name: String,
+        market: &Market,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        let task = if self.method.eq_ignore_ascii_case("qlora") {
+            Task::Qlora
+        } else {
+            Task::Lora
+        };
+        let usual = Workload::new(&found.architecture, task);
+        let workload = Workload {
+            context: self.context_length.unwrap_or(usual.context),
+            lora_rank: self.lora_rank,
+            ..usual
+        };
+        let asked = Some(&self.lease.shape.place.devices)
+            .filter(|devices| devices.models.first().is_none_or(|model| model.as_str() != AUTO));
+        let choices = market.choices(
+            &found.architecture,
+            (
+                workload,
+                Fixed {
+                    cp: Some(1),
+                    ..Fixed::default()
+                },
+            ),
+            asked,
+        )?;
+        let is_whole = |case: Case<'_>| {
+            Case {
+                layout: Layout::SINGLE,
+                ..case
+            }
+            .estimate()
+            .verdict
+                != Verdict::No
+        };
+        let is_one_node = self.lease.shape.nodes.is_none_or(|nodes| nodes == 1);
+        let choice = choices
+            .iter()
+            .find(|choice| is_whole(choice.case) || (choice.nodes() == 1 && is_one_node));
+        let choice = choice.ok_or_else(|| {
+            CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit --task lora`".to_owned())
+        })?;
+        console.tell(&choice.apply(&mut self.lease)?);
+        let base = match &found.weights {
+            Weights::Directory(path) => Some(path.canonicalize().map_err(CliError::at(path))?.display().to_string()),
+            _ => None,
+        };
+        let settings = [
+            ("MODEL", Some(name)),
+            ("BASE_MODEL", base),
+            ("METHOD", Some(render::word(&task))),
+            ("SPREAD", Some(u8::from(!is_whole(choice.case)).to_string())),
+            ("CONTEXT", Some(workload.context.to_string())),
+            ("LORA_RANK", Some(self.lora_rank.to_string())),
+            ("EPOCHS", self.epochs.map(|epochs| epochs.to_string())),
+            ("BATCH", self.batch_size.map(|size| size.to_string())),
+            ("LEARNING_RATE", self.learning_rate.map(|rate| rate.to_string())),
+            ("HOLDOUT", self.holdout.map(|part| part.to_string())),
+        ];
+        let set = settings.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        recipe::apply(
+            "finetune",
+            set.chain(model::mirror(console)).collect(),
+            choice.stock.is_simulated,
+            &mut self.lease,
+        );
+        Ok(())
+    }
+}
+
+pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) -> Result<u8, CliError> {
+    args.check()?;
+    let (data, found) = (args.read_data(console)?, Model::find(&args.model, console).await?);
+    if found.adapter.is_some() {
+        return Err(CliError::Usage("MODEL is an adapter; name its base model".to_owned()));
+    }
+    let ((name, mut files), client) = (found.for_workload()?, &console.client()?);
+    let market = Market::of_cluster(resource::offers(args.lease.shape.place.tenant.as_ref(), client).await?);
+    args.plan(&found, name, &market, console)?;
+    if args.dry_run {
+        let order = args.lease.order(console)?;
+        return console
+            .show(&json!({ "examples": data.examples.len(), "order": order }), |_, _| {
+                String::new()
+            })
+            .map(|()| code::DONE);
+    }
+    let directory = tempfile::tempdir().map_err(CliError::Io)?;
+    let converted = directory.path().join("data.jsonl");
+    std::fs::write(&converted, data.to_jsonl()).map_err(CliError::at(&converted))?;
+    let own = recipe::copy("finetune.py", directory.path())?
+        .into_iter()
+        .chain([converted]);
+    files.extend(own.map(|path| (path.clone(), path.file_name().unwrap_or_default().into())));
+    let (run, detach) = (
+        Run {
+            project: Some(Upload::of_files(files)?),
+            quiet: false,
+        },
+        args.lease.detach,
+    );
+    let (lease, exit_code) = lease::submit(args.lease, Some(run), client, console).await?;
+    match exit_code {
+        code::DONE if detach => console.tell(&format!(
+            "when it has ended, fetch the result with `holdfast cp {lease}:adapter .`"
+        )),
+        code::DONE => fetch(lease, &args.out, client, console).await?,
+        _ => console.tell(&format!(
+            "to continue from its last checkpoint, repeat the command with --resume-from {lease}"
+        )),
+    }
+    Ok(exit_code)
+}
+
+async fn fetch(
+    lease: holdfast_proto::id::LeaseId,
+    out: &Path,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let fetched = copy::download(lease, 0, "adapter/.", &format!("{}/", out.display()), client, console).await;
+    fetched.inspect_err(|_| {
+        console.tell(&format!(
+            "the adapter is kept; fetch it with `holdfast cp {lease}:adapter .`"
+        ))
+    })?;
+    let path = render::command(&[out.display().to_string()]);
+    console.tell(&format!(
+        "Saved the adapter. To serve it: holdfast service create chat --model {path}"
+    ));
+    console.show(&json!({ "lease": lease, "adapter": out }), |_, _| String::new())
+}

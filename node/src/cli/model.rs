@@ -1,0 +1,306 @@
+//! What `fit`, `finetune` and `service create --model` share: finding a model's config, and the GPUs that it could run on.
+
+pub(super) mod market;
+
+use std::ffi::OsString;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use holdfast_base::{error, text};
+use holdfast_model::architecture::Architecture;
+use holdfast_model::sizing::CONTEXT_MAX;
+use reqwest::StatusCode;
+use serde_json::Value;
+
+use super::console::Console;
+use super::error::CliError;
+
+/// Configs with a list of every quantised module reach a megabyte.
+const CONFIG_BYTES_MAX: u64 = 16 << 20;
+const HUB: &str = "https://huggingface.co";
+const HUB_TIMEOUT: Duration = Duration::from_secs(30);
+const ADAPTER_CONFIG: &str = "adapter_config.json";
+
+/// Where a model's weights are.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Weights {
+    Hub(String),
+    Directory(PathBuf),
+    /// Only a config was given.
+    Absent,
+}
+
+pub(super) struct Model {
+    pub(super) architecture: Architecture,
+    pub(super) weights: Weights,
+    /// The directory and rank of a LoRA adapter, whose base model the other members describe.
+    pub(super) adapter: Option<(PathBuf, u32)>,
+}
+
+/// A local file and its path in an upload.
+pub(super) type Files = Vec<(PathBuf, PathBuf)>;
+
+/// Parses `8192`, `128k`, `1M` or `1,000,000`. As in vLLM, `k` and `m` are decimal and `K` and `M` binary.
+pub(super) fn tokens(text: &str) -> Result<u32, String> {
+    let text = text.trim().replace([',', '_'], "");
+    let units = [('k', 1e3), ('K', 1_024.0), ('m', 1e6), ('M', 1_048_576.0)];
+    let with_unit = units
+        .iter()
+        .find_map(|(suffix, unit)| Some((text.strip_suffix(*suffix)?, *unit)));
+    let (number, unit) = with_unit.unwrap_or((&text, 1.0));
+    let count = number.parse::<f64>().ok().map(|number| number * unit);
+    let count = count.filter(|count| (1.0..=f64::from(CONTEXT_MAX)).contains(count));
+    count
+        .map(|count| count as u32)
+        .ok_or_else(|| "expected 1 to 16M tokens, such as 8192 or 128K".to_owned())
+}
+
+/// Where a model is sized, `--context` with a number is `--context-length`, not the global flag that selects a cluster.
+pub(super) fn respell_context(arguments: &mut [OsString]) {
+    let words: Vec<String> = arguments
+        .iter()
+        .map(|word| word.to_string_lossy().into_owned())
+        .take_while(|word| word != "--")
+        .collect();
+    let has_model = words
+        .iter()
+        .any(|word| word == "--model" || word.starts_with("--model="));
+    let is_command = |word: &String| word == "fit" || word == "finetune" || (has_model && word.starts_with("service"));
+    for at in words.iter().position(is_command).unwrap_or(words.len())..words.len() {
+        let Some(rest) = words[at].strip_prefix("--context") else {
+            continue;
+        };
+        let value = rest
+            .strip_prefix('=')
+            .or(words.get(at + 1).map(String::as_str).filter(|_| rest.is_empty()));
+        if value.is_some_and(|value| value.starts_with(|c: char| c.is_ascii_digit() || c == '-')) {
+            arguments[at] = format!("--context-length{rest}").into();
+        }
+    }
+}
+
+/// Reads a file that is at most `limit` bytes long.
+pub(super) fn read(path: &Path, limit: u64) -> Result<Vec<u8>, CliError> {
+    let (file, mut bytes) = (std::fs::File::open(path).map_err(CliError::at(path))?, Vec::new());
+    let stated = file.metadata().map_err(CliError::at(path))?.len();
+    if stated > limit
+        || file
+            .take(limit + 1)
+            .read_to_end(&mut bytes)
+            .map_err(CliError::at(path))? as u64
+            > limit
+    {
+        return Err(CliError::Usage(format!(
+            "{} is larger than {} MiB",
+            path.display(),
+            limit >> 20
+        )));
+    }
+    Ok(bytes)
+}
+
+fn parse(name: &str, bytes: &[u8]) -> Result<Value, CliError> {
+    let text = text::decode_strictly(bytes).ok_or_else(|| CliError::Usage(format!("{name} is not UTF-8 text")))?;
+    serde_json::from_str(&text).map_err(|error| CliError::Usage(format!("{name}: invalid JSON: {error}")))
+}
+
+pub(super) fn read_json(path: &Path, limit: u64) -> Result<Value, CliError> {
+    parse(&path.display().to_string(), &read(path, limit)?)
+}
+
+impl Model {
+    /// Finds a model by a directory, a config file, or a name on the hub.
+    pub(super) async fn find(name: &str, console: &Console<'_>) -> Result<Self, CliError> {
+        let (adapter, base) = match Path::new(name).join(ADAPTER_CONFIG) {
+            file if file.is_file() && !file.with_file_name("config.json").exists() => {
+                let config = read_json(&file, CONFIG_BYTES_MAX)?;
+                let found = config["r"].as_u64().zip(config["base_model_name_or_path"].as_str());
+                let (rank, base) = found
+                    .ok_or_else(|| CliError::Usage(format!("{} names no base model and LoRA rank", file.display())))?;
+                (
+                    Some((PathBuf::from(name), rank.try_into().unwrap_or(u32::MAX))),
+                    base.to_owned(),
+                )
+            }
+            _ => (None, name.to_owned()),
+        };
+        let (config, weights) = match PathBuf::from(&base) {
+            path if path.is_dir() => (
+                read_json(&path.join("config.json"), CONFIG_BYTES_MAX)?,
+                Weights::Directory(path),
+            ),
+            path if path.exists() => (read_json(&path, CONFIG_BYTES_MAX)?, Weights::Absent),
+            _ => {
+                let name = hub_name(&base).ok_or_else(|| {
+                    CliError::Usage(format!(
+                        "`{base}` is no file or directory, and no Hugging Face name such as Qwen/Qwen3-32B"
+                    ))
+                })?;
+                (
+                    parse(name, &fetch(name, console).await?)?,
+                    Weights::Hub(name.to_owned()),
+                )
+            }
+        };
+        let architecture = Architecture::parse(&config).map_err(|error| CliError::Usage(format!("{base}: {error}")))?;
+        Ok(Self {
+            architecture,
+            weights,
+            adapter,
+        })
+    }
+
+    /// Returns what a workload calls the model, and the files that it needs uploaded.
+    pub(super) fn for_workload(&self) -> Result<(String, Files), CliError> {
+        let (name, mut files) = match &self.weights {
+            Weights::Hub(name) => (name.clone(), Vec::new()),
+            Weights::Directory(directory) => ("model".to_owned(), files_of(directory, "model")?),
+            Weights::Absent => {
+                return Err(CliError::Usage(
+                    "a config has no weights; name the model's directory or its Hugging Face name".to_owned(),
+                ));
+            }
+        };
+        if let Some((directory, _)) = &self.adapter {
+            files.extend(files_of(directory, "adapter")?);
+        }
+        Ok((name, files))
+    }
+}
+
+/// A workload downloads from the same mirror as this command.
+pub(super) fn mirror(console: &Console<'_>) -> Option<(&'static str, String)> {
+    Some((
+        "HF_ENDPOINT",
+        (console.env)("HF_ENDPOINT").filter(|url| !url.is_empty())?,
+    ))
+}
+
+/// A model's own files are at the top of its directory; checkpoints and other formats are below.
+fn files_of(directory: &Path, target: &str) -> Result<Files, CliError> {
+    let mut files = vec![(directory.to_owned(), target.into())];
+    for entry in directory.read_dir().map_err(CliError::at(directory))? {
+        let entry = entry.map_err(CliError::at(directory))?;
+        if entry.path().is_file() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+            files.push((entry.path(), Path::new(target).join(entry.file_name())));
+        }
+    }
+    if !files.iter().any(|(path, _)| {
+        path.extension()
+            .is_some_and(|extension| extension == "safetensors" || extension == "bin")
+    }) {
+        return Err(CliError::Usage(format!(
+            "{} has no weights (.safetensors or .bin files)",
+            directory.display()
+        )));
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn hub_name(text: &str) -> Option<&str> {
+    let prefixes = [
+        "https://huggingface.co/",
+        "huggingface.co/",
+        "https://hf.co/",
+        "hf.co/",
+        "hf://",
+    ];
+    let name = prefixes
+        .iter()
+        .find_map(|prefix| text.strip_prefix(prefix))
+        .unwrap_or(text)
+        .trim_end_matches('/');
+    let is_part = |part: &str| {
+        part.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && part
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+    };
+    (name.split('/').count() <= 2 && name.split('/').all(is_part) && !name.ends_with(".json")).then_some(name)
+}
+
+async fn fetch(name: &str, console: &Console<'_>) -> Result<Vec<u8>, CliError> {
+    let hub = mirror(console).map_or(HUB.to_owned(), |(_, url)| url);
+    let failed = |why: String| CliError::Usage(format!("cannot get the config of {name} from {hub}: {why}"));
+    let unreachable = |cause: reqwest::Error| {
+        failed(format!(
+            "{}; pass the model's config.json instead",
+            error::chain(&cause.without_url())
+        ))
+    };
+    let tls = holdfast_net::tls::web_client().map_err(|cause| failed(error::chain(&cause)))?;
+    let client = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .timeout(HUB_TIMEOUT)
+        .build()
+        .map_err(unreachable)?;
+    let mut request = client.get(format!("{}/{name}/resolve/main/config.json", hub.trim_end_matches('/')));
+    if let Some(token) = (console.env)("HF_TOKEN").filter(|token| !token.is_empty()) {
+        request = request.bearer_auth(token);
+    }
+    let (mut response, mut bytes) = (request.send().await.map_err(unreachable)?, Vec::new());
+    match response.status() {
+        StatusCode::OK => {}
+        status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
+            return Err(failed(format!(
+                "{status}; check the name, and set HF_TOKEN for a gated model"
+            )));
+        }
+        status => return Err(failed(status.to_string())),
+    }
+    while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+        bytes.extend(chunk);
+        if bytes.len() as u64 > CONFIG_BYTES_MAX {
+            return Err(failed("it is too large".to_owned()));
+        }
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_context_that_is_a_number_counts_tokens() {
+        for (typed, meant) in [
+            (
+                "--context 1 fit m --context 8K --context lab",
+                "--context 1 fit m --context-length 8K --context lab",
+            ),
+            (
+                "service create s --context=9 --model m -- --context 1",
+                "service create s --context-length=9 --model m -- --context 1",
+            ),
+            ("service list --context 2", "service list --context 2"),
+        ] {
+            let mut words: Vec<OsString> = typed.split(' ').map(Into::into).collect();
+            respell_context(&mut words);
+            assert_eq!(words.join(" ".as_ref()), meant);
+        }
+    }
+
+    #[test]
+    fn contexts_and_names_are_read_as_people_write_them() {
+        assert_eq!(
+            ["8192", "128K", "200k", "1M", "1,000,000"].map(tokens),
+            [8_192, 131_072, 200_000, 1 << 20, 1_000_000].map(Ok)
+        );
+        assert!(
+            ["0", "-1", "17M", "many", "NaN"]
+                .iter()
+                .all(|text| tokens(text).is_err())
+        );
+        assert_eq!(
+            hub_name("https://huggingface.co/Qwen/Qwen3-32B/"),
+            Some("Qwen/Qwen3-32B")
+        );
+        assert!(
+            ["./model", "a/../b", "a/b/c", "a?b", "typo.json", ""]
+                .iter()
+                .all(|text| hub_name(text).is_none())
+        );
+    }
+}

@@ -1,0 +1,101 @@
+//! `service create --model`: from a model's name to its GPUs and its engine's command.
+
+use holdfast_base::duration;
+use holdfast_client::Client;
+use holdfast_model::search::{needs_other_checkpoint, vllm_flags};
+use holdfast_model::sizing::Task;
+use holdfast_proto::time::Span;
+
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::fit::EngineArgs;
+use crate::cli::lease::LeaseArgs;
+use crate::cli::model::market::Market;
+use crate::cli::model::{self, Model};
+use crate::cli::upload::Upload;
+use crate::cli::{recipe, render, resource};
+
+/// The values that vLLM's `--max-lora-rank` takes.
+const LORA_RANKS: [u32; 9] = [1, 8, 16, 32, 64, 128, 256, 320, 512];
+
+/// What the service needs beyond its lease.
+pub(super) struct Engine {
+    pub(super) upload: Upload,
+    pub(super) health: Option<String>,
+    pub(super) start_timeout: Option<Span>,
+}
+
+/// A model, the name that requests use for it, and whether the user has chosen its GPUs.
+pub(super) struct Wanted<'a> {
+    pub(super) model: &'a str,
+    pub(super) name: &'a str,
+    pub(super) flags: &'a EngineArgs,
+    pub(super) has_gpus: bool,
+}
+
+/// Gives the lease its GPUs and its engine. Words of its command become further flags of vLLM.
+pub(super) async fn prepare(
+    wanted: Wanted<'_>,
+    lease: &mut LeaseArgs,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Engine, CliError> {
+    let found = Model::find(wanted.model, console).await?;
+    let ((source, files), plan) = (
+        found.for_workload()?,
+        wanted.flags.plan(&found.architecture, Task::Inference)?,
+    );
+    if needs_other_checkpoint(&found.architecture, &plan.0) {
+        return Err(CliError::Usage(format!(
+            "--quant {} needs a checkpoint in that format",
+            render::word(&plan.0.quant)
+        )));
+    }
+    let market = Market::of_cluster(resource::offers(lease.shape.place.tenant.as_ref(), client).await?);
+    let choices = market.choices(
+        &found.architecture,
+        plan,
+        Some(&lease.shape.place.devices).filter(|_| wanted.has_gpus),
+    )?;
+    let choice = choices
+        .first()
+        .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit`".to_owned()))?;
+    console.tell(&choice.apply(lease)?);
+    let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
+    if let Some((_, rank)) = found.adapter.as_ref().filter(|_| !choice.stock.is_simulated) {
+        let rank = LORA_RANKS.into_iter().find(|allowed| allowed >= rank).unwrap_or(*rank);
+        flags.extend([
+            "--enable-lora".to_owned(),
+            format!("--max-lora-rank={rank}"),
+            format!("--lora-modules={name}=adapter"),
+        ]);
+        let has_template = files
+            .iter()
+            .any(|(_, path)| path.as_os_str() == "adapter/chat_template.jinja");
+        flags.extend(has_template.then(|| "--chat-template=adapter/chat_template.jinja".to_owned()));
+        name += "-base";
+    }
+    flags.append(&mut lease.command);
+    let mut settings = Vec::from_iter(
+        [("MODEL", source), ("NAME", name)]
+            .into_iter()
+            .chain(model::mirror(console)),
+    );
+    let options = if choice.stock.is_simulated {
+        console.tell(&format!(
+            "the GPUs are simulated, so a CPU engine runs in place of `vllm serve {}`",
+            flags.join(" ")
+        ));
+        settings.extend(found.adapter.as_ref().map(|_| ("ADAPTER", "adapter".to_owned())));
+        recipe::apply("cpu_engine", settings, true, lease)
+    } else {
+        let options = recipe::apply("vllm", settings, false, lease);
+        lease.command.extend(flags);
+        options
+    };
+    Ok(Engine {
+        upload: Upload::of_files(files)?,
+        health: options.health,
+        start_timeout: options.start_timeout.and_then(|text| duration::parse(&text).ok()),
+    })
+}
