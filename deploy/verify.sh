@@ -25,7 +25,8 @@ on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | 
 step on_files 'shellcheck -x' '*.sh' .ci/run deploy/debian ':!storage/benches/versus_etcd.sh'
 step ruff format --check
 step ruff check
-step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py' ':!node/client/python'
+step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py' ':!node/client/python' ':!deploy/recipes'
+step mypy --strict deploy/recipes
 step mypy --strict --python-version 3.10 node/client/python/src
 step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings

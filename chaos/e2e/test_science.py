@@ -26,36 +26,36 @@ def test_lammps_resumes_from_its_restart_file_and_syncs_with_a_bucket(tenant, tm
         bucket.put("melt/lammps.in", 'print "from the bucket"\n' + tenant.ok("recipe", "show", "lammps.in"))
         tenant.ok("recipe", "copy", "lammps.toml")
         data = ["--input", f"{bucket.url}/melt/:.", "--output", f"results:{bucket.url}/out"]
-        steps = ["-e", "STEPS=6000", "-e", "RESTART_EVERY=500"]
-        lease = tenant.ok("run", "-f", "lammps.toml", "--fp64", "-y", "--detach", *data, *steps).strip()
+        lease = tenant.ok("run", "-f", "lammps.toml", "--fp64", "-y", "--detach", *data).strip()
         cluster.prints(lease, "from the bucket", "starting at step 0")
         wait(lambda: cluster.checkpoints(lease), "a restart file")
         cluster.node_of(lease, 1).power_off()
         assert cluster.reaches(lease, "ended")["exit_code"] == 0, cluster.ok("logs", lease)
         logs = cluster.ok("logs", lease)
         first, resumed = map(int, re.findall(r"starting at step (\d+)", logs))
-        assert first == 0 < resumed < 6000
-        assert f"on 2 procs for {6000 - resumed} steps" in logs
-        assert b"timestep = 6000" in bucket.get("out/final.data")
+        assert first == 0 < resumed < 20000
+        assert f"on 2 procs for {20000 - resumed} steps" in logs
+        assert b"timestep = 20000" in bucket.get("out/final.data")
 
 
 @pytest.fixture
 def fpga():
     with Cluster() as cluster:
+        calls = cluster.root / "calls"
         (cluster.root / "holdfast.toml").write_text(f"""
             [devices]
             declared = [{{ model = "u250", kind = "fpga" }}]
             [[devices.commands]]
             model = "u250"
-            program = 'grep -q good "$HOLDFAST_BITSTREAM" && echo program $HOLDFAST_DEVICE_INDEX >> {cluster.root}/calls'
-            reset = "echo reset >> {cluster.root}/calls; ! cat {cluster.root}/stuck >&2"
+            program = 'grep -q good "$HOLDFAST_BITSTREAM" && echo program $HOLDFAST_DEVICE_INDEX >> {calls}'
+            reset = "echo reset >> {calls}; ! cat {cluster.root}/stuck >&2"
         """)
         flags = ["--config", cluster.root / "holdfast.toml"]
         cluster.add("--simulate", "1xt4", *flags).serve_flags = flags
         cluster.ok("price", "set", "u250", "1")
-        (cluster.root / "calls").touch()
+        calls.touch()
         tenant = Tenant(cluster, "lab")
-        tenant.calls = lambda: (cluster.root / "calls").read_text().splitlines()
+        tenant.calls = lambda: calls.read_text().splitlines()
         (tenant.project / "kernel.xclbin").write_text("good")
         (tenant.project / "host").write_text("#!/bin/sh\necho ran")
         (tenant.project / "host").chmod(0o755)

@@ -43,7 +43,8 @@ def encode(record: dict[str, Any], tokenizer: Any) -> Example:
         if turn and message["role"] == "assistant":
             before = tokenizer.apply_chat_template(messages[:turn], tokenize=False, add_generation_prompt=True)
             through = tokenizer.apply_chat_template(messages[: turn + 1], tokenize=False)
-            start, answer = len(os.path.commonprefix([before, text])), message["content"].strip()
+            start = next((at for at, (a, b) in enumerate(zip(before, text, strict=False)) if a != b), len(before))
+            answer = message["content"].strip()
             # Some templates render a turn differently once it is no longer the last.
             spans.append((start, len(through) if text.startswith(through) else text.find(answer, start) + len(answer)))
     encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)

@@ -55,7 +55,7 @@ pub struct Parts {
     /// Its configuration.
     pub config: Config,
     /// Its devices that are programmed and reset.
-    pub boards: crate::fpga::Boards,
+    pub boards: crate::boards::Boards,
     /// The applied state.
     pub state: Arc<dyn Fn() -> Arc<State> + Send + Sync>,
     /// Whether the node lease is valid, and the state at least as new as its last renewal.

@@ -2,11 +2,10 @@
 //!
 //! A durable marker names the run that last had a device, so the reset also happens after a crash, and always before the next run.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use holdfast_executor::assignment::RunKey;
@@ -14,10 +13,10 @@ use holdfast_executor::enter;
 use holdfast_executor::supervisor::record::WORK_DIR;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Grade;
-use holdfast_proto::id::{DeviceId, Name};
+use holdfast_proto::id::DeviceId;
 use holdfast_proto::telemetry::HealthEdge;
-use serde::Deserialize;
 
+use crate::boards::Board;
 use crate::context::{Parts, printable};
 use crate::tree::Dir;
 use crate::{failed, lock, tool};
@@ -29,54 +28,6 @@ const BITSTREAM_BYTES_MAX: u64 = 1 << 30;
 const SWEEP_EVERY: Duration = Duration::from_millis(500);
 /// How long the previous run's processes may take to go.
 const PREVIOUS_RUN_MS_MAX: u64 = 60_000;
-
-/// One of the `[[devices.commands]]` of the node's configuration. Commands run in `sh`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Commands {
-    /// A declared model.
-    #[serde(deserialize_with = "holdfast_base::gpus::deserialize_model")]
-    pub model: Name,
-    /// Loads `$HOLDFAST_BITSTREAM`.
-    pub program: Option<String>,
-    /// Removes what a lease has left.
-    pub reset: String,
-    /// A command that takes longer has failed.
-    #[serde(default = "timeout_seconds")]
-    pub timeout_seconds: u32,
-}
-
-fn timeout_seconds() -> u32 {
-    300
-}
-
-struct Board {
-    id: DeviceId,
-    index: u16,
-    commands: Commands,
-    /// Held while its marker is read or a command runs.
-    busy: Mutex<()>,
-}
-
-/// The devices that have commands.
-#[derive(Default)]
-pub struct Boards(BTreeMap<DeviceId, Board>);
-
-impl Boards {
-    /// Adds a device, with its number within its model.
-    pub fn add(&mut self, id: DeviceId, index: u16, commands: Commands) {
-        let busy = Mutex::default();
-        self.0.insert(
-            id,
-            Board {
-                id,
-                index,
-                commands,
-                busy,
-            },
-        );
-    }
-}
 
 impl Board {
     fn file(&self, parts: &Parts, extension: &str) -> PathBuf {

@@ -4,7 +4,7 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
-//! [`fpga`] programs and resets declared devices, and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.
+//! `fpga` programs and resets the declared [`boards`], and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.
 //!
 //! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
 //!
@@ -15,11 +15,12 @@
 mod access;
 mod archive;
 pub mod backup;
+pub mod boards;
 mod bucket;
 mod cdi;
 mod context;
 mod files;
-pub mod fpga;
+mod fpga;
 mod image;
 pub mod mpi;
 mod oci;

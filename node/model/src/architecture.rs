@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::sizing::Quant;
+use crate::quant::Quant;
 
 /// `model_type`s whose layers are attention and a gated MLP, or experts that are such MLPs.
 const GATED: &str = "cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 exaone4 gemma gemma2 gemma3_text glm glm4 glm4_moe \

@@ -8,6 +8,7 @@
 pub mod architecture;
 pub mod dataset;
 pub mod experts;
+mod quant;
 pub mod search;
 mod sheet;
 pub mod sizing;

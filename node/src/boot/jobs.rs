@@ -8,7 +8,7 @@ use holdfast_api::delivery::egress::Reach;
 use holdfast_checkpoint::Engine;
 use holdfast_control::context::{NodeKeeper, Shared};
 use holdfast_device::declared::device_id;
-use holdfast_job::fpga::Boards;
+use holdfast_job::boards::Boards;
 use holdfast_job::voter::Server;
 use holdfast_job::{Jobs, Parts};
 use holdfast_proto::id::NodeId;
