@@ -266,6 +266,10 @@ impl Supervisor {
             self.streams.copy(clock::boot_ms());
             let act = self.course.tick(clock::boot_ms());
             self.carry_out(act);
+            // Frozen before its program executes: the daemon must stop waiting for the launch, because only it can thaw.
+            if matches!(self.course.phase(), Phase::Frozen { .. }) {
+                self.ready();
+            }
             self.tell_watch();
             self.terminate();
             self.report_oom(clock::boot_ms());

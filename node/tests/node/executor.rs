@@ -27,6 +27,7 @@ use holdfast_proto::placement::Exit;
 use rustix::process::Signal;
 
 mod grace;
+mod launch;
 mod limits;
 
 /// Longer than any of these tests takes on a machine that is ten times overloaded.

@@ -1,0 +1,31 @@
+//! A launch that the deadline overtakes.
+
+use super::*;
+
+#[test]
+fn a_launch_returns_when_the_workload_is_frozen_before_its_program_executes() {
+    in_every_way("1-1-e1-a1", TICKER, |bench, mut spec| {
+        if spec.group == GroupChoice::Off {
+            return;
+        }
+        // On an overloaded machine the deadline may pass before the launch begins; each further try gets twice the time.
+        let mut launches = (1..8).map(|attempt| {
+            spec.run = format!("1-1-e1-a{attempt}");
+            // The process stops as it enters this group, so it cannot reach `exec` before the deadline.
+            let group = Group::create(spec.group, &bench.root, &spec.run, &Default::default());
+            group.freeze(spec.freeze_bound_ms).unwrap();
+            spec.deadline_boot_ms = boot_ms() + (250 << attempt);
+            bench.launcher.launch(&spec).unwrap()
+        });
+        let frozen = launches.find_map(|found| match found {
+            Found::Running(attached, status) => matches!(status.phase, Phase::Frozen { .. }).then_some(attached),
+            _ => None,
+        });
+        assert!(!bench.file("ticks").exists());
+        let until_boot_ms = boot_ms() + FAR_MS;
+        let mut attached = frozen.unwrap();
+        let status = attached.send(Some(Order::Thaw { until_boot_ms })).unwrap();
+        assert!(!matches!(status.phase, Phase::Frozen { .. }));
+        bench.wait_for("ticks");
+    });
+}
