@@ -15,6 +15,7 @@ pub mod compaction;
 pub mod config;
 pub mod forward;
 pub mod leadership;
+mod learners;
 pub mod membership;
 pub mod network;
 pub mod nodelease;

@@ -31,9 +31,12 @@ use openraft::raft::{
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
 use self::encoded::Encoded;
+#[cfg(test)]
+pub(crate) use self::pipeline::tests::request;
 use self::snapshot::{Snapshot, SnapshotFiles};
 use crate::acknowledged::{FORGOT, Promises};
 use crate::compaction::Departures;
+use crate::learners;
 use crate::quorum::Heartbeats;
 use crate::wire;
 use crate::wire::WireError;
@@ -179,6 +182,11 @@ where
         S: Stream<Item = AppendEntriesRequest<Types<RT>>> + OptionalSend + Unpin + 'static,
     {
         if self.heartbeats {
+            // openraft sends each round of confirmation to learners too. No response is made up for one that is left out.
+            if !self.answered.learners.is_heartbeat_due(self.to.0) {
+                let none: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
+                return Box::pin(std::future::ready(Ok(none)));
+            }
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
@@ -188,7 +196,8 @@ where
                 .await
                 .map_err(|error| rpc_error(&error))?;
             let (promises, encoded) = (self.promises.clone(), self.encoded.clone());
-            let stream: BoxStream<'s, _> = Box::pin(pipeline::run::<RT, S>(self.to, channel, input, promises, encoded));
+            let input = learners::batched::<RT, S>(self.to.0, self.answered.learners.clone(), input);
+            let stream: BoxStream<'s, _> = Box::pin(pipeline::run::<RT, _>(self.to, channel, input, promises, encoded));
             Ok(stream)
         })
     }
@@ -219,7 +228,10 @@ where
         let departure = self
             .departures
             .begin(snapshot.meta.last_log_id.map_or(0, |id| id.index));
-        let send = snapshot::send::<RT, D>(self.to, &*self.transport, self.files.clone(), vote, snapshot);
+        let send = async {
+            let _slot = self.answered.learners.snapshot_slot(self.to.0).await;
+            snapshot::send::<RT, D>(self.to, &*self.transport, self.files.clone(), vote, snapshot).await
+        };
         let sent = match RT::select2(cancel, send).await {
             openraft_rt::Select2::First(closed) => Err(closed.into()),
             openraft_rt::Select2::Second(sent) => sent,

@@ -16,6 +16,7 @@ pub mod server;
 pub mod thread;
 pub mod wire;
 
+mod cap;
 mod contact;
 mod notes;
 mod phase;
@@ -92,7 +93,7 @@ impl Timing {
         (span_ms * (1_000 + self.rho_permille)).div_ceil(1_000 - self.rho_permille)
     }
 
-    /// How many of `nodes` may be declared lost in one minute: a fault of the control plane must not empty a zone.
+    /// How many of `nodes` may be declared lost in one minute, outside a zone that is down.
     pub fn losses_per_minute(&self, nodes: usize) -> usize {
         self.losses_per_minute_min
             .max(nodes / self.losses_per_minute_share.max(1))

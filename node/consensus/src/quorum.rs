@@ -6,11 +6,13 @@
 //! accepted this leadership in answer to a heartbeat that left after the round had begun.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_storage::types::LeaderId;
 use openraft::AsyncRuntime;
 use openraft_rt::watch::{Watch, WatchReceiver, WatchSender};
+
+use crate::learners::Learners;
 
 type Answers<RT> = BTreeMap<u64, Answer<RT>>;
 type Sender<RT> = <<RT as AsyncRuntime>::Watch as Watch>::Sender<Answers<RT>>;
@@ -25,6 +27,8 @@ struct Answer<RT: AsyncRuntime> {
 /// What heartbeats were answered with.
 pub struct Heartbeats<RT: AsyncRuntime> {
     answers: Mutex<Sender<RT>>,
+    /// Those whose answers count for nothing.
+    pub(crate) learners: Arc<Learners<RT>>,
 }
 
 impl<RT: AsyncRuntime> Default for Heartbeats<RT> {
@@ -32,6 +36,7 @@ impl<RT: AsyncRuntime> Default for Heartbeats<RT> {
         let (answers, _) = RT::Watch::channel(BTreeMap::new());
         Self {
             answers: Mutex::new(answers),
+            learners: Arc::default(),
         }
     }
 }

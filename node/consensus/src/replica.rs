@@ -358,6 +358,9 @@ where
     let led = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
+        answered
+            .learners
+            .set(metrics.membership_config.membership().learner_ids());
         leading(&metrics).filter(|_| Leadership::of(&metrics).own_term_applied)
     };
     let Some(leader) = led else {

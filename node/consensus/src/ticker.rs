@@ -49,7 +49,21 @@ where
     let patience = Duration::from_millis(election_ms);
     let mut ticks = true;
     while raft.metrics().borrow_watched().running_state.is_ok() {
-        let left = patience.saturating_sub(signs.silence());
+        let is_learner = {
+            let metrics = raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics
+                .membership_config
+                .membership()
+                .learner_ids()
+                .any(|node| node == metrics.id)
+        };
+        // A learner stands for no election, and its heartbeats are further apart than a voter's patience.
+        let left = if is_learner {
+            2 * patience
+        } else {
+            patience.saturating_sub(signs.silence())
+        };
         let needed = left.is_zero();
         if needed != ticks {
             raft.runtime_config().tick(needed);

@@ -295,7 +295,7 @@ impl<RT: AsyncRuntime> Stream for Session<RT> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     #![allow(clippy::unwrap_used)]
     use std::collections::VecDeque;
 
@@ -314,7 +314,7 @@ mod tests {
         }
     }
 
-    fn request(indexes: std::ops::Range<u64>, bytes: usize) -> AppendEntriesRequest<Types<Rt>> {
+    pub(crate) fn request(indexes: std::ops::Range<u64>, bytes: usize) -> AppendEntriesRequest<Types<Rt>> {
         AppendEntriesRequest {
             vote: Vote {
                 leader_id: LeaderId { term: 1, node_id: 1 },

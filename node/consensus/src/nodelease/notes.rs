@@ -108,8 +108,8 @@ impl Notes {
     }
 
     /// Losses within the window.
-    pub(super) fn losses(&self) -> usize {
-        self.losses.len()
+    pub(super) fn losses(&self) -> impl Iterator<Item = NodeId> {
+        self.losses.keys().map(|(node, _)| *node)
     }
 
     /// Reports whether this loss has its place under the cap already.

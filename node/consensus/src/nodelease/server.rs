@@ -8,13 +8,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_proto::id::{Generation, Incarnation, LeaseId, NodeId, Nonce};
+use holdfast_proto::id::{Generation, Incarnation, LeaseId, Name, NodeId, Nonce};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
 
 use super::notes::Notes;
 use super::wire::{Refusal, Renew, Renewed, Reply, RunFor};
-use super::{Rules, Timing, mix, phase};
+use super::{Rules, Timing, cap, mix, phase};
 
 /// Nonces of refusals that a leader remembers per node: a node may show any of the last ones, because its proposal and the next refusal cross.
 const CHALLENGES_MAX: usize = 16;
@@ -29,6 +29,10 @@ pub trait ClusterView {
     fn node(&self, node: NodeId) -> Option<NodeView>;
     /// Calls `visit` with every lease placed on the node and the stamp at which it must end: the lesser of its expiry and its cap.
     fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp));
+    /// A node's zone, if zones are known.
+    fn zone(&self, _node: NodeId) -> Option<&Name> {
+        None
+    }
 }
 
 /// A node in the replicated state.
@@ -454,29 +458,19 @@ impl Answerer {
 
     /// A good tick: counts silence, and decides whom to give up.
     fn judge(&mut self, now_ms: u64, ready_ms: u64, view: &impl ClusterView) -> Vec<Output> {
-        let (mut unreachable, mut lost, mut nodes) = (Vec::new(), Vec::new(), 0);
+        let (mut unreachable, mut lost) = (Vec::new(), Vec::new());
         self.notes.forget_losses(now_ms);
-        view.for_each_node(&mut |node| {
-            nodes += 1;
-            match node.status {
-                NodeStatus::Ready if self.falls_silent(now_ms, ready_ms, node) => {
-                    unreachable.push((node.node, node.generation))
-                }
-                NodeStatus::Unreachable if self.surely_stopped(now_ms, ready_ms, node) => {
-                    lost.push((node.node, node.generation))
-                }
-                _ => {}
+        view.for_each_node(&mut |node| match node.status {
+            NodeStatus::Ready if self.falls_silent(now_ms, ready_ms, node) => {
+                unreachable.push((node.node, node.generation))
             }
+            NodeStatus::Unreachable if self.surely_stopped(now_ms, ready_ms, node) => {
+                lost.push((node.node, node.generation))
+            }
+            _ => {}
         });
         if self.rules.loss_cap {
-            let mut room = self.timing.losses_per_minute(nodes).saturating_sub(self.notes.losses());
-            lost.retain(|loss| {
-                // One that was proposed already has its place under the cap.
-                let known = self.notes.has_lost(*loss);
-                let fits = known || room > 0;
-                room -= usize::from(fits && !known);
-                fits
-            });
+            cap::apply(&self.timing, &self.notes, view, &mut lost);
         }
         for (node, generation) in &lost {
             self.notes.declare_lost((*node, *generation), now_ms);

@@ -362,8 +362,10 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
     fn turn(self: &Arc<Self>, ticks: bool, drained: bool) -> u64 {
         let view = self.surroundings.view();
         let now = self.now();
+        // A learner answers nobody. Once it votes it takes its notes late, which only makes it wait longer.
+        let leadership = ticks.then(|| self.surroundings.leadership());
         let mut core = self.lock();
-        if ticks {
+        if leadership.is_some_and(|known| known.leads || known.voters.contains(&self.node)) {
             core.answerer.applied(now.boot_ms, &*view);
             let outputs = core.answerer.tick(now, drained, &*view);
             self.answerer_outputs(&mut core, outputs);

@@ -89,7 +89,8 @@ pub(super) fn dialling(class: Class) -> TransportConfig {
     let mut config = base(class.lane());
     // A dead peer that sends no reset is noticed after the idle time, as long as something keeps the connection busy.
     let (idle_ms, keep_alive_ms) = match class {
-        Class::Raft => (2_000, Some(500)),
+        // Longer than the time between two heartbeats to a learner, so that no ping is needed beside them.
+        Class::Raft => (2_000, Some(1_200)),
         Class::Lease => (2_000, None),
         Class::Control | Class::Snapshot | Class::Transfer => (10_000, None),
         Class::Events => (10_000, Some(3_000)),

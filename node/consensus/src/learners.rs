@@ -1,0 +1,172 @@
+//! Paces what the leader sends to learners, so that their cost stays about the same however many there are.
+//!
+//! No commit waits for a learner. Each one gets entries in batches, few heartbeats, and a snapshot only when a slot is free.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::{FutureExt, Stream, StreamExt};
+use holdfast_storage::types::Types;
+use openraft::raft::AppendEntriesRequest;
+use openraft::{AsyncRuntime, Instant as _};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Each learner adds this to the time between two appends to one of them.
+const APPEND_GAP_EACH: Duration = Duration::from_millis(2);
+const APPEND_GAP_MAX: Duration = Duration::from_millis(250);
+/// The first entry after a pause waits this fraction of the gap, for its commit and for entries that it causes.
+const LINGER_DIVISOR: u32 = 16;
+/// The same for heartbeats. After two silent seconds, a learner reports that it has no leader.
+const HEARTBEAT_GAP_EACH: Duration = Duration::from_millis(20);
+const HEARTBEAT_GAP_MAX: Duration = Duration::from_millis(900);
+/// A learner that is sent this many entries at once is catching up, and is not held back.
+const CATCHING_UP_ENTRIES: usize = 1_024;
+/// Snapshots on their way to learners at once. More would only slow each other and the leader's log.
+const SNAPSHOTS_MAX: usize = 4;
+
+/// The learners of this leader.
+pub(crate) struct Learners<RT: AsyncRuntime> {
+    /// Each with the time of its last heartbeat.
+    all: Mutex<BTreeMap<u64, Option<RT::Instant>>>,
+    snapshots: Semaphore,
+}
+
+impl<RT: AsyncRuntime> Default for Learners<RT> {
+    fn default() -> Self {
+        Self {
+            all: Mutex::default(),
+            snapshots: Semaphore::new(SNAPSHOTS_MAX),
+        }
+    }
+}
+
+impl<RT: AsyncRuntime> Learners<RT> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<u64, Option<RT::Instant>>> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the current membership. A node that is not named is treated as a voter.
+    pub(crate) fn set(&self, learners: impl Iterator<Item = u64>) {
+        let (learners, mut all) = (BTreeSet::from_iter(learners), self.all());
+        if !all.keys().eq(&learners) {
+            *all = learners
+                .into_iter()
+                .map(|node| (node, all.get(&node).copied().flatten()))
+                .collect();
+        }
+    }
+
+    /// Whether a heartbeat is to be sent now, which is then noted.
+    pub(crate) fn is_heartbeat_due(&self, node: u64) -> bool {
+        let mut all = self.all();
+        let gap = (HEARTBEAT_GAP_EACH * all.len() as u32).min(HEARTBEAT_GAP_MAX);
+        match all.get_mut(&node) {
+            Some(Some(last)) if last.elapsed() < gap => false,
+            Some(last) => {
+                *last = Some(RT::Instant::now());
+                true
+            }
+            None => true,
+        }
+    }
+
+    /// Waits until a snapshot may be sent. A voter never waits.
+    pub(crate) async fn snapshot_slot(&self, node: u64) -> Option<SemaphorePermit<'_>> {
+        let is_learner = self.all().contains_key(&node);
+        if is_learner {
+            self.snapshots.acquire().await.ok()
+        } else {
+            None
+        }
+    }
+
+    fn append_gap(&self, node: u64) -> Option<Duration> {
+        let all = self.all();
+        all.contains_key(&node)
+            .then(|| (APPEND_GAP_EACH * all.len() as u32).min(APPEND_GAP_MAX))
+    }
+}
+
+/// Joins a learner's consecutive appends. The response to the joined one stands for all of them.
+pub(crate) fn batched<RT, S>(
+    node: u64,
+    learners: Arc<Learners<RT>>,
+    input: S,
+) -> impl Stream<Item = AppendEntriesRequest<Types<RT>>> + Send + Unpin + 'static
+where
+    RT: AsyncRuntime,
+    S: Stream<Item = AppendEntriesRequest<Types<RT>>> + Send + Unpin + 'static,
+{
+    let start = (input.fuse().peekable(), None::<RT::Instant>, learners);
+    Box::pin(futures_util::stream::unfold(
+        start,
+        move |(mut input, sent, learners)| async move {
+            let mut request = input.next().await?;
+            // The first request of a session finds where the logs match.
+            if let Some((gap, sent)) = learners
+                .append_gap(node)
+                .zip(sent)
+                .filter(|_| request.entries.len() < CATCHING_UP_ENTRIES)
+            {
+                RT::sleep(gap.saturating_sub(sent.elapsed()).max(gap / LINGER_DIVISOR)).await;
+                while request.entries.len() < CATCHING_UP_ENTRIES {
+                    let (vote, last) = (
+                        request.vote,
+                        request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
+                    );
+                    let follows =
+                        std::pin::Pin::new(&mut input).next_if(|next| next.vote == vote && next.prev_log_id == last);
+                    let Some(Some(next)) = follows.now_or_never() else {
+                        break;
+                    };
+                    request.entries.extend(next.entries);
+                    request.leader_commit = next.leader_commit;
+                }
+            }
+            Some((request, (input, Some(RT::Instant::now()), learners)))
+        },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::request;
+
+    type Rt = openraft_rt_tokio::TokioRuntime;
+
+    fn learners() -> Arc<Learners<Rt>> {
+        let learners = Learners::default();
+        learners.set(10..60);
+        learners.into()
+    }
+
+    #[tokio::test]
+    async fn only_a_learners_consecutive_appends_are_joined() {
+        for (node, sizes) in [(1, &[1, 2, 0, 1, 1][..]), (10, &[1, 3, 1])] {
+            let requests = [1..2, 2..4, 4..4, 4..5, 9..10].map(|indexes| request(indexes, 1));
+            let sent = batched::<Rt, _>(node, learners(), futures_util::stream::iter(requests));
+            assert_eq!(
+                sent.map(|request| request.entries.len()).collect::<Vec<_>>().await,
+                sizes
+            );
+        }
+    }
+
+    #[test]
+    fn voters_get_every_heartbeat_and_their_snapshots_at_once() {
+        let learners = learners();
+        assert_eq!(
+            [1, 1, 10, 10].map(|node| learners.is_heartbeat_due(node)),
+            [true, true, true, false]
+        );
+        let slots: Vec<_> = [10, 11, 12, 13, 14, 1]
+            .map(|node| learners.snapshot_slot(node).now_or_never())
+            .into();
+        assert_eq!(
+            slots.iter().map(Option::is_some).collect::<Vec<_>>(),
+            [true, true, true, true, false, true]
+        );
+    }
+}
