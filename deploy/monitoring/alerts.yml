@@ -61,6 +61,24 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: 'Service {{ $labels.service }} of {{ $labels.tenant }} has no ready instance. See `holdfast service show`.'}
+      - alert: HoldfastGpuAtRisk
+        expr: max by (job) (holdfast_risk_warnings) > 0
+        labels: {severity: warning}
+        annotations: {summary: '{{ $value }} GPUs are on course to cross a limit within 48 hours. See `holdfast health`.'}
+      - alert: HoldfastIdleLeases
+        expr: max by (job) (holdfast_idle_leases) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: '{{ $value }} leases do not use their GPUs. See `holdfast health`.'}
+      - alert: HoldfastGpuTimeLost
+        expr: sum by (job, model) (holdfast_day_utilization_ratio{use=~"fragmentation|unhealthy|failover|startup"}) > 0.1
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: 'Over 10 % of the time of {{ $labels.model }} GPUs was lost in the last day. See `holdfast utilization`.'}
+      - alert: HoldfastMaintenanceFailed
+        expr: max by (job) (holdfast_maintenance_nodes{phase="failed"}) > 0
+        labels: {severity: warning}
+        annotations: {summary: 'Rolling maintenance has stopped at a node. See `holdfast maintenance status`.'}
       - alert: HoldfastBackupFailing
         expr: increase(holdfast_backup_failures_total[1h]) > 0
         labels: {severity: warning}

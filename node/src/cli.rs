@@ -25,6 +25,7 @@ mod experts;
 mod failover;
 mod finetune;
 mod fit;
+mod fleet;
 pub mod gpu;
 mod help;
 mod image;
@@ -200,6 +201,9 @@ pub enum Command {
     ///
     /// Needs no leader. With --json, or if the output is not a terminal, prints one snapshot.
     Top,
+    /// GPU risks, utilization and maintenance.
+    #[command(flatten)]
+    Fleet(fleet::FleetCommand),
     /// Mark a node as unschedulable.
     Cordon(node::CordonArgs),
     /// Mark a node as schedulable and cancel any drain.
@@ -432,6 +436,7 @@ fn reads(command: &Command) -> bool {
         Command::Tenant(command) => matches!(command, tenant::TenantCommand::List),
         Command::Secret(command) => matches!(command, secret::SecretCommand::List(_)),
         Command::Service(command) => command.is_read(),
+        Command::Fleet(command) => command.is_read(),
         Command::Image(command) => matches!(command, image::ImageCommand::List),
         Command::Price(command) => matches!(command, price::PriceCommand::List),
         Command::Tariff(command) => matches!(command, tariff::TariffCommand::Show { .. }),
@@ -522,6 +527,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Run(args) => return run::run(*args, client, console).await,
         Command::Exec(args) => return exec::exec(args, client, console).await,
         Command::Service(command) => return services::service(command, client, console).await,
+        Command::Fleet(command) => return command.run(client, console).await,
         Command::Top => return top::top(client, console).await,
         Command::Audit(args) => audit::audit(args, client, console).await?,
         Command::Copy(args) => copy::copy(args, client, console).await?,

@@ -52,6 +52,12 @@ pub struct Config {
     pub oidc: holdfast_api::sign_in::Config,
     /// The event log.
     pub events: EventConfig,
+    /// Disk space that is allocated in advance.
+    pub storage: StorageConfig,
+    /// Coolant, optics and link errors.
+    pub sensors: holdfast_control::sensors::Config,
+    /// The commands of rolling maintenance.
+    pub maintenance: holdfast_control::maintenance::Config,
     /// Scheduled backups.
     pub backup: holdfast_job::backup::Config,
     /// Webhooks.
@@ -101,7 +107,7 @@ pub struct DeviceConfig {
     /// Devices that no probe finds, such as FPGAs.
     pub declared: Vec<Declaration>,
     /// Commands that program and reset declared devices.
-    pub commands: Vec<holdfast_job::fpga::Commands>,
+    pub commands: Vec<holdfast_job::boards::Commands>,
     /// CPU for tenants, in thousandths of a core; all of it when absent.
     pub cpu_milli: Option<u32>,
     /// Memory for tenants, in MiB; all but a reserve when absent.
@@ -155,6 +161,35 @@ pub struct EventConfig {
     pub retention_days: u32,
     /// Most bytes of events that are kept, in MiB.
     pub retention_mib: u64,
+}
+
+/// Disk space that is allocated in advance: four segments and the reserve.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StorageConfig {
+    /// Size of new files of the Raft log and the event log, in MiB.
+    #[serde(deserialize_with = "segment_mib")]
+    pub segment_mib: u32,
+    /// Space that is freed for a start on a full disk, in MiB; three segments when absent.
+    pub reserve_mib: Option<u32>,
+}
+
+impl Default for StorageConfig {
+    fn default() -> Self {
+        Self {
+            segment_mib: 64,
+            reserve_mib: None,
+        }
+    }
+}
+
+/// The largest log entry must fit into a segment.
+fn segment_mib<'a, D: Deserializer<'a>>(deserializer: D) -> Result<u32, D::Error> {
+    let mib = u32::deserialize(deserializer)?;
+    (8..=1_024)
+        .contains(&mib)
+        .then_some(mib)
+        .ok_or_else(|| D::Error::custom("expected 8 to 1024"))
 }
 
 /// Webhooks.
@@ -217,6 +252,9 @@ impl Default for Config {
             data: PathBuf::from("/var/lib/holdfast"),
             node: NodeConfig::default(),
             devices: DeviceConfig::default(),
+            storage: StorageConfig::default(),
+            sensors: Default::default(),
+            maintenance: Default::default(),
             workloads: holdfast_job::Config::default(),
             rdma: RdmaConfig::default(),
             api: ApiConfig::default(),

@@ -12,6 +12,7 @@ use crate::billing::policy::{Policy, SpotPrice, TariffChange};
 use crate::condition::Condition;
 use crate::displacement::Cause;
 use crate::fields::FieldsSet;
+use crate::fleet::HealthWarning;
 use crate::id::{
     Attempt, ClusterId, Cursor, Digest, Epoch, Era, Fence, FencingToken, Generation, Incarnation, LeaseId, Name,
     NodeId, ProjectId, RequestId, ReservationId, TenantId, TokenId,
@@ -694,6 +695,8 @@ pub enum Event {
     ServiceMetered(Box<ServiceMetered>),
     /// Tag 110. A service is gone.
     ServiceDeleted(Box<ServiceDeleted>),
+    /// Tag 111. A GPU is at risk, a lease is idle, or maintenance has failed.
+    HealthWarned(Box<HealthWarning>),
 }
 
 /// A lease as it was requested.
@@ -840,6 +843,7 @@ event_table! {
     ServiceKeyChanged 108 "service-key-changed" Security;
     ServiceMetered 109 "service-metered" Telemetry;
     ServiceDeleted 110 "service-deleted" Lease;
+    HealthWarned 111 "health-warned" Node;
 }
 
 impl Event {
@@ -911,6 +915,7 @@ impl Event {
         match self {
             Self::LeaseRequested(requested) => Some(requested.lease),
             Self::FieldsSet(set) => set.lease(),
+            Self::HealthWarned(warning) => warning.lease,
             Self::InstanceChanged(changed) => Some(changed.lease),
             Self::LeaseCharged(line) => Some(line.lease),
             Self::LedgerPosted(entry) => entry.item.lease(),

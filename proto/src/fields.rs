@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::billing::account::Notice;
 use crate::checkpoint::CheckpointSet;
+use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::host::HostReport;
 use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
 use crate::image::Variant;
@@ -109,6 +110,14 @@ fields! {
     person: String = version::SIGN_IN;
     /// Access token: the tenant's token that created it.
     parent: TokenId = version::SIGN_IN;
+    /// Node: its GPUs' risks and its idle leases.
+    health: Box<NodeHealth> = version::FLEET_HEALTH;
+    /// Lease: when it was warned that it is idle; 0 once it is busy again.
+    idle_warned: Timestamp = version::FLEET_HEALTH;
+    /// Cluster: what it does about risks and idle leases.
+    health_policy: Box<HealthPolicy> = version::FLEET_HEALTH;
+    /// Cluster: the current or the last maintenance run.
+    maintenance: Box<Maintenance> = version::FLEET_HEALTH;
 }
 
 /// What a set of fields belongs to.
@@ -135,6 +144,8 @@ pub enum Entity {
     Webhook(SubscriptionKey),
     /// A reservation.
     Reservation(ReservationId),
+    /// The cluster.
+    Cluster,
 }
 
 /// Fields of an entity were set. Those not named keep their values.

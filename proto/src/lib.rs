@@ -23,6 +23,7 @@ pub mod device;
 pub mod displacement;
 pub mod event;
 pub mod fields;
+pub mod fleet;
 pub mod frame;
 pub mod host;
 pub mod id;

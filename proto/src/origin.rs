@@ -4,6 +4,7 @@
 
 use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
+use crate::fleet::FleetAction;
 use crate::id::{NodeId, TenantId};
 use crate::service::ServiceAction;
 use crate::setting::Setting;
@@ -123,6 +124,11 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Progress { .. } => Allowed::LeaseOwner,
         Setting::SignIn { .. } => Allowed::Voter,
         Setting::OwnToken(_) | Setting::RevokeOwn(_) => Allowed::Bearer,
+        Setting::Fleet(FleetAction::Policy(_) | FleetAction::Start(..) | FleetAction::Stop) => Allowed::Operator,
+        Setting::Fleet(FleetAction::Report(node, _) | FleetAction::Finish(node, ..)) => Allowed::Node(*node),
+        Setting::Fleet(FleetAction::Evacuate(..) | FleetAction::ReleaseIdle(_) | FleetAction::Advance) => {
+            Allowed::Voter
+        }
     }
 }
 

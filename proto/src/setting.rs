@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::fleet::FleetAction;
 use crate::id::{Epoch, LeaseId, Name, TenantId, TokenId};
 use crate::image::Variant;
 use crate::json_archive::{self, archive_as_json};
@@ -68,6 +69,8 @@ pub enum Setting {
     OwnToken(AccessToken),
     /// The bearer revokes a token that it manages; revoking its own ends a session.
     RevokeOwn(TokenId),
+    /// A command about fleet health.
+    Fleet(FleetAction),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -37,8 +37,10 @@ pub const SIGN_IN: u32 = 14;
 pub const SERVICES: u32 = 15;
 /// MPI jobs and FPGA bitstreams.
 pub const RECIPES: u32 = 16;
+/// GPU risks, idle leases and rolling maintenance.
+pub const FLEET_HEALTH: u32 = 17;
 /// The newest version that this build supports.
-pub const LATEST: u32 = RECIPES;
+pub const LATEST: u32 = FLEET_HEALTH;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
@@ -53,7 +55,8 @@ pub fn of_event_tag(tag: u16) -> u32 {
         92..=102 => BILLING,
         103 => SIGN_IN,
         104..=110 => SERVICES,
-        111.. => u32::MAX,
+        111 => FLEET_HEALTH,
+        112.. => u32::MAX,
     }
 }
 

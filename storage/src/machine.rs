@@ -12,6 +12,7 @@ mod draft;
 mod encode;
 mod evolve;
 mod fields;
+mod fleet;
 mod hash;
 pub mod invariant;
 mod job;

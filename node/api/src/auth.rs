@@ -43,6 +43,8 @@ pub enum Needs {
     Operator,
     /// For `/metrics`: a metrics token, an operator's, or a reader's or subscriber's that is bound to no tenant.
     Everything,
+    /// The same, but no metrics token.
+    Fleet,
 }
 
 /// The bearer of a valid token.
@@ -101,7 +103,7 @@ impl Caller {
             true => Ok(()),
             false => Err(Failure::not_allowed(match needs {
                 Needs::Operator => "permission denied: requires an operator token",
-                Needs::Everything => "permission denied: requires a token that is not bound to a tenant",
+                Needs::Everything | Needs::Fleet => "permission denied: requires a token that is not bound to a tenant",
                 _ => "permission denied for this token's role",
             })),
         }
@@ -115,7 +117,7 @@ impl Caller {
             Needs::Leases => matches!(self.role, Role::Operator | Role::Tenant),
             Needs::Subscribes => self.role != Role::ReadOnly,
             Needs::Operator => self.role == Role::Operator,
-            Needs::Everything => self.sees_all(),
+            Needs::Everything | Needs::Fleet => self.sees_all(),
         }
     }
 }

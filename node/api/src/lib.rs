@@ -24,8 +24,10 @@ pub mod drain;
 pub mod drill;
 pub mod event;
 mod files;
+mod fleet;
 pub mod forward;
 pub mod gpu;
+mod gpu_hours;
 pub mod gzip;
 pub mod health;
 mod image;
@@ -210,6 +212,7 @@ pub struct Api {
     past: Arc<Past>,
     peers: Arc<peer::Peers>,
     rollups: Arc<telemetry::rollups::Rollups>,
+    utilization: Arc<gpu_hours::Cache>,
     requests: Arc<Requests>,
     histograms: Arc<metrics::histograms::Histograms>,
     compressors: Arc<Compressors>,
@@ -236,6 +239,7 @@ impl Api {
             past: Arc::default(),
             peers: Arc::default(),
             rollups: Arc::default(),
+            utilization: Arc::default(),
             requests: Arc::default(),
             histograms: Arc::default(),
             accounts: Arc::default(),

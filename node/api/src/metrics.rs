@@ -108,6 +108,10 @@ pub async fn metrics(State(api): State<Api>) -> Response {
     // There are none below the cluster version that has billing.
     let accounts = account::views(&reading.state, reading.now, &|_| true).unwrap_or_default();
     accounts::write(&mut out, &accounts);
+    crate::fleet::write_metrics(&mut out, &reading.state);
+    if leadership.leader == Some(parts.node) {
+        crate::gpu_hours::write_metrics(&api, &reading, &mut out).await;
+    }
     let mut out = out.into_text();
     api.histograms.write(&mut out);
     for source in &parts.metrics {

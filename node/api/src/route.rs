@@ -31,7 +31,7 @@ use crate::{
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, upload};
-use crate::{audit, offer, recipe, replica, service, telemetry};
+use crate::{audit, fleet, gpu_hours, offer, recipe, replica, service, telemetry};
 
 /// One endpoint.
 pub struct Route {
@@ -102,6 +102,12 @@ fn monitoring_routes() -> Vec<Route> {
     vec![
         route::<offer::__path_list, _, _>(Needs::Reads, offer::list),
         route::<recipe::__path_list, _, _>(Needs::Reads, recipe::list),
+        route::<fleet::__path_health, _, _>(Needs::Fleet, fleet::health),
+        route::<fleet::__path_set_policy, _, _>(Needs::Operator, fleet::set_policy),
+        route::<fleet::__path_maintenance, _, _>(Needs::Fleet, fleet::maintenance),
+        route::<fleet::__path_start, _, _>(Needs::Operator, fleet::start),
+        route::<fleet::__path_stop, _, _>(Needs::Operator, fleet::stop),
+        route::<gpu_hours::__path_utilization, _, _>(Needs::Fleet, gpu_hours::utilization),
         route::<telemetry::__path_latest, _, _>(Needs::Reads, telemetry::latest),
         route::<telemetry::series::__path_of_gpu, _, _>(Needs::Reads, telemetry::series::of_gpu),
         route::<telemetry::series::__path_of_lease, _, _>(Needs::Reads, telemetry::series::of_lease),

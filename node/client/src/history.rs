@@ -290,6 +290,14 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
             format!("{} is draining; leases may run there until {until}", named(*node))
         }
         Event::NodeDrained { node } => format!("{} is drained; no workloads remain", named(*node)),
+        Event::HealthWarned(warning) => match warning.device {
+            Some(device) => format!(
+                "warning: {device} on {} is at risk: {}",
+                named(warning.node),
+                warning.text
+            ),
+            None => format!("warning: {}", warning.text),
+        },
         Event::FieldsSet(set) => fields::told(set, set.node().map(named)),
         Event::NodeLabelled { node, labels: has } => format!("{} is labelled {}", named(*node), labels(has)),
         Event::NodeRemoved { node } => format!("{} was removed", named(*node)),

@@ -11,6 +11,7 @@ pub mod checkpoint;
 pub mod cluster;
 pub mod deliver;
 pub mod event;
+pub mod fleet;
 pub mod job;
 pub mod lane;
 pub mod lease;

@@ -16,9 +16,11 @@ import { Audit } from "./operator/audit";
 import { Events } from "./operator/events";
 import { Fleet } from "./operator/fleet";
 import { Gpu } from "./operator/gpu";
+import { Health } from "./operator/health";
 import { NodePage } from "./operator/node";
 import { Queue } from "./operator/queue";
 import { Raft } from "./operator/raft";
+import { Utilization } from "./operator/utilization";
 import { Services } from "./services/list";
 import { Service } from "./services/service";
 import { isOperator, mayRent, seesAll } from "./session";
@@ -47,6 +49,8 @@ export const ROUTES: Route[] = [
   { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAll },
   { path: "/nodes/", view: NodePage, allowed: seesAll },
   { path: "/gpus/", view: Gpu, allowed: seesAll },
+  { path: "/health", view: Health, menu: ["Operate", "Health"], allowed: seesAll },
+  { path: "/utilization", view: Utilization, menu: ["Operate", "GPU utilization"], allowed: seesAll },
   { path: "/raft", view: Raft, menu: ["Operate", "Raft"], allowed: seesAll },
   { path: "/queue", view: Queue, menu: ["Operate", "Queue"], allowed: seesAll },
   { path: "/tenants", view: Tenants, menu: ["Operate", "Tenants"], allowed: seesAll },

@@ -1,12 +1,13 @@
 // Translations. The English text is the key, so the type checker rejects one that has no Chinese form.
 import { language } from "./preferences";
 import { billing } from "./zh/billing";
+import { health } from "./zh/health";
 import { leases } from "./zh/leases";
 import { operator } from "./zh/operator";
 import { services } from "./zh/services";
 import { shell } from "./zh/shell";
 
-const chinese = { ...billing, ...leases, ...operator, ...services, ...shell };
+const chinese = { ...billing, ...health, ...leases, ...operator, ...services, ...shell };
 
 export type Text = keyof typeof chinese;
 

@@ -49,6 +49,7 @@ impl Stopper {
 }
 
 /// What the parts of a running node share.
+#[derive(Clone)]
 pub struct Shared {
     /// This node.
     pub me: NodeId,

@@ -34,6 +34,10 @@ impl ClusterView for LeaseView {
         self.0.nodes.get(&node).map(|node| node_view(&self.0, node))
     }
 
+    fn zone(&self, node: NodeId) -> Option<&holdfast_proto::id::Name> {
+        self.0.nodes.get(&node).map(|node| &node.spec.zone)
+    }
+
     fn for_each_limit(&self, node: NodeId, visit: &mut dyn FnMut(LeaseId, Timestamp)) {
         for lease in self.0.leases_on(node) {
             if let Some((until, _)) = self.0.leases.get(&lease).and_then(|lease| self.0.lease_due(lease)) {

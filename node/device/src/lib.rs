@@ -15,7 +15,11 @@ pub mod fabric;
 #[doc(hidden)]
 pub mod monitor;
 pub mod nvml;
+#[doc(hidden)]
+pub mod risk;
 pub mod script;
+#[doc(hidden)]
+pub mod sensors;
 pub mod sim;
 #[doc(hidden)]
 pub mod sysfs;

@@ -45,6 +45,8 @@ pub enum Action {
     Hang,
     /// `mend`: it answers again, and everything that was done to it is undone.
     Mend,
+    /// `idle`: it runs no kernel, even while it is leased.
+    Idle,
 }
 
 /// One action at one moment.
@@ -144,6 +146,7 @@ fn parse_action(action: &str, value: Option<&str>) -> Result<Action, String> {
         "remap-pending" => Some(Action::RemapPending),
         "remap-failed" => Some(Action::RemapFailed),
         "lose" => Some(Action::Lose),
+        "idle" => Some(Action::Idle),
         "hang" => Some(Action::Hang),
         "mend" => Some(Action::Mend),
         _ => None,

@@ -25,6 +25,7 @@ use self::ring::Ring;
 use self::rollup::Digest;
 use crate::condition::Condition;
 use crate::nvml::view::Discovered;
+use crate::sensors::Ambient;
 use crate::{DeviceEvent, DeviceFault, DeviceSample, Sample};
 
 /// Time between samples.
@@ -64,6 +65,9 @@ pub struct Telemetry {
     observed_ms: Option<u64>,
     /// When the allowance for edges is whole again.
     edges_full_ms: u64,
+    /// The machine's own sensors.
+    #[doc(hidden)]
+    pub ambient: Ambient,
 }
 
 impl Telemetry {
@@ -126,7 +130,14 @@ impl Telemetry {
                 continue;
             };
             track.watch.observe(now_ms, &sample);
-            if let Ok(sample) = sample {
+            if let Ok(mut sample) = sample {
+                let Ambient {
+                    coolant_c, optical_dbm, ..
+                } = self.ambient;
+                sample.coolant_decic =
+                    coolant_c.map_or(sample.coolant_decic, |celsius| Ok((celsius * 10.0).round() as i32));
+                sample.optical_rx_centidbm =
+                    optical_dbm.map_or(sample.optical_rx_centidbm, |dbm| Ok((dbm * 100.0).round() as i32));
                 track.digest.add(&sample);
                 track.ring.push(now_ms, sample);
             }

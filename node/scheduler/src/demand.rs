@@ -6,13 +6,16 @@ use std::ops::{Deref, DerefMut};
 use holdfast_proto::condition::{Only, Prefer};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Fields;
+use holdfast_proto::id::DeviceId;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::placement::Allocation;
+use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{HostNeeds, State};
 
 /// An [`Ask`] and the lease's optional fields.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Demand<'a> {
     pub(crate) ask: Ask<'a>,
     pub(crate) fields: &'a Fields,
@@ -20,6 +23,18 @@ pub(crate) struct Demand<'a> {
     pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
     /// Nodes that cannot run its container, each with a sentence that says why.
     pub(crate) unfit: BTreeMap<NodeId, String>,
+    /// The state and the lease, for the GPUs that it avoids while others are free.
+    pub(crate) avoiding: Option<Avoiding<'a>>,
+}
+
+/// Asks the state about single GPUs, because listing those at risk would cost a look at every node for every lease.
+#[derive(Clone, Copy)]
+pub(crate) struct Avoiding<'a>(pub(crate) &'a State, pub(crate) &'a Lease);
+
+impl std::fmt::Debug for Avoiding<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.1.id().fmt(out)
+    }
 }
 
 impl<'a> Demand<'a> {
@@ -37,7 +52,19 @@ impl<'a> Demand<'a> {
             fields,
             fabrics,
             unfit,
+            avoiding: None,
         }
+    }
+
+    pub(crate) fn avoids(&self, device: DeviceId) -> bool {
+        self.avoiding
+            .is_some_and(|Avoiding(state, lease)| state.avoids(lease, device))
+    }
+
+    pub(crate) fn is_risky(&self, plan: &[Allocation]) -> bool {
+        plan.iter()
+            .flat_map(|member| &member.devices)
+            .any(|device| self.avoids(*device))
     }
 
     /// Devices that each node must provide, when the node count is fixed.
@@ -63,6 +90,7 @@ impl<'a> From<Ask<'a>> for Demand<'a> {
             fields,
             fabrics: None,
             unfit: BTreeMap::new(),
+            avoiding: None,
         }
     }
 }

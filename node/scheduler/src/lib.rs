@@ -18,6 +18,7 @@ pub mod drain;
 mod elastic;
 pub mod explain;
 mod fit;
+mod fleet;
 pub mod forecast;
 pub mod gang;
 mod limits;
@@ -137,6 +138,7 @@ pub struct Scheduler {
     retention: Retention,
     billing: Billing,
     services: Services,
+    fleet: fleet::Fleet,
     /// When spot leases were told last to give way.
     preempted_ms: Option<u64>,
     /// The level of the rules that was proposed last, and when.
@@ -166,6 +168,7 @@ impl Scheduler {
         commands.extend(self.elastic.step(now_ms, stamp, state));
         commands.extend(self.retention.step(now_ms, stamp, state));
         commands.extend(self.services.step(now_ms, stamp, state));
+        commands.extend(self.fleet.step(now_ms, stamp, state));
         if self.planned != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
             self.planned = Some(state.applied.index);

@@ -39,6 +39,22 @@ pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason>
 
 /// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
 pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    let plan = find_any(picture, packing, ask)?;
+    if !ask.is_risky(&plan) {
+        return Some(plan);
+    }
+    let mut safe = picture.nodes.clone();
+    for node in safe
+        .values_mut()
+        .filter(|node| node.devices.iter().any(|device| ask.avoids(device.id)))
+    {
+        node.devices.retain(|device| !ask.avoids(device.id));
+    }
+    // Most warnings are followed by no failure, so a lease never waits because of one.
+    find_any(&picture.with(safe), None, ask).or(Some(plan))
+}
+
+fn find_any(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
     if let Some(fabrics) = &ask.fabrics {
         let plans = fabrics
             .iter()

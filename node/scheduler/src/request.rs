@@ -43,7 +43,10 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
         only: only(conditions),
         labels: labels(conditions),
     };
-    Demand::new(state, ask, &requested.tenant, fields)
+    Demand {
+        avoiding: Some(crate::demand::Avoiding(state, lease)),
+        ..Demand::new(state, ask, &requested.tenant, fields)
+    }
 }
 
 /// No lease ever has this id, so nothing that is held counts as its own.

@@ -7,6 +7,7 @@ use holdfast_control::context::Shared;
 #[doc(hidden)]
 pub use holdfast_control::inventory::InventoryTask;
 use holdfast_control::telemetry::{report as report_telemetry, report_leaks};
+use holdfast_control::{health, maintenance, sensors};
 use holdfast_device::DeviceProbe;
 use holdfast_device::declared::Declared;
 use holdfast_device::monitor::{Gpus, Wiring};
@@ -121,6 +122,8 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
         propose.clone(),
     ));
 
+    watch_health(config, devices, shared);
+
     let rules = match config.node.hold_upgrade {
         true => state().cluster.level.clamp(1, LEVEL_MAX),
         false => LEVEL_MAX,
@@ -144,6 +147,23 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
         }
         reporting.await;
     });
+}
+
+fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
+    let maintainable = config.maintenance.command.is_some();
+    tokio::spawn(sensors::poll(config.sensors.clone(), devices.telemetry()));
+    tokio::spawn(health::report(shared.clone(), devices.telemetry(), maintainable));
+    let mut arguments: Vec<_> = ["--json", "doctor", "--data"].map(Into::into).into();
+    arguments.push(config.data.clone().into());
+    let task = maintenance::Task {
+        shared: shared.clone(),
+        config: config.maintenance.clone(),
+        marker: config.data.join("maintenance.json"),
+        doctor: (std::env::current_exe().unwrap_or_else(|_| "holdfast".into()), arguments),
+    };
+    if maintainable {
+        tokio::spawn(task.run());
+    }
 }
 
 /// What the machine has besides devices.

@@ -70,21 +70,21 @@ pub(super) fn make_room(data: &Path) {
 }
 
 /// Makes the reserve where it is missing and there is plenty of room.
-pub(super) fn hold_reserve(data: &Path) {
+pub(super) fn hold_reserve(data: &Path, bytes: u64) {
     let inodes = inode_reserve(data);
     if free_inodes(data).is_some_and(|free| free > 4 * RESERVE_INODES) && fs::create_dir(&inodes).is_ok() {
         // A part of them still helps.
         let _ = (0..RESERVE_INODES).try_for_each(|number| fs::write(inodes.join(number.to_string()), ""));
     }
     let reserve = reserve(data);
-    if reserve.exists() || !free_bytes(data).is_ok_and(|free| free > PLENTY_BYTES) {
+    if bytes == 0 || reserve.exists() || !free_bytes(data).is_ok_and(|free| free > PLENTY_BYTES.max(4 * bytes)) {
         return;
     }
     let made = OpenOptions::new()
         .write(true)
         .create_new(true)
         .open(&reserve)
-        .and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?));
+        .and_then(|file| Ok(fallocate(&file, FallocateFlags::empty(), 0, bytes)?));
     if let Err(error) = made {
         tracing::debug!(%error, "cannot allocate the disk reserve");
         // A part of one would only be in the way.
@@ -135,12 +135,12 @@ mod tests {
             holdfast_base::testing::skip("this disk has no room for a reserve");
             return;
         }
-        hold_reserve(data.path());
+        hold_reserve(data.path(), RESERVE_BYTES);
         let made = fs::metadata(reserve(data.path()));
         if let Ok(made) = made {
             assert_eq!(made.len(), RESERVE_BYTES);
         }
-        hold_reserve(data.path());
+        hold_reserve(data.path(), RESERVE_BYTES);
         make_room(data.path());
         assert_eq!(folder_bytes(data.path()) % RESERVE_BYTES, 0);
     }

@@ -22,6 +22,8 @@ pub(super) struct Sockets {
     pub(super) address: NodeAddress,
 }
 
+const ANY_PORT_TRIES: u32 = 20;
+
 /// Takes the ports before anything is written, so that a taken one leaves no trace. The UDP ports are given back for the
 /// endpoints to take, all at once at the end: until then they also keep each other apart.
 pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<Sockets, DaemonError> {
@@ -42,9 +44,14 @@ pub(super) fn open_sockets(config: &Config, toward: Option<IpAddr>) -> Result<So
         }
     }
     let [port, lease_port, bulk_port] = wanted;
-    let https = TcpListener::bind((ip, port)).map_err(|error| taken("TCP", ip, port, &error))?;
-    let main_port = https.local_addr().map_err(|error| DaemonError::failed(&error))?.port();
-    let main = udp(ip, main_port)?;
+    let both = || {
+        let https = TcpListener::bind((ip, port)).map_err(|error| taken("TCP", ip, port, &error))?;
+        let main_port = https.local_addr().map_err(|error| DaemonError::failed(&error))?.port();
+        Ok((https, main_port, udp(ip, main_port)?))
+    };
+    // A port that is free for TCP may be taken for UDP.
+    let found = (0..ANY_PORT_TRIES).filter(|_| port == 0).find_map(|_| both().ok());
+    let (https, main_port, main) = found.map_or_else(both, Ok)?;
     let (lease, bulk) = (udp(ip, lease_port)?, udp(ip, bulk_port)?);
     let port = |socket: &UdpSocket| {
         let local = socket.local_addr().map_err(|error| DaemonError::failed(&error))?;

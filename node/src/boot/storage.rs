@@ -42,10 +42,23 @@ impl Storage {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let raft = beginning.folder.part("raft");
         let folders = Folders::in_data(beginning.folder.root());
+        let sizes = &beginning.config.storage;
+        let segment_bytes = sizes.segment_mib << 20;
+        let raft_options = raft_log::Options {
+            segment_bytes,
+            ..Default::default()
+        };
         // Both read all that is there, so a start takes as long as the longer one.
         let (opened, adapter) = std::thread::scope(|both| {
-            let log = both.spawn(|| raft_log::Opened::open(disk.clone(), &raft, raft_log::Options::default()));
-            let adapter = Adapter::open(&disk, &folders, event_log::Options::default());
+            let log = both.spawn(|| raft_log::Opened::open(disk.clone(), &raft, raft_options));
+            let adapter = Adapter::open(
+                &disk,
+                &folders,
+                event_log::Options {
+                    segment_bytes,
+                    ..Default::default()
+                },
+            );
             (log.join().expect("opening a log answers with errors"), adapter)
         });
         let opened = opened.map_err(|error| failed(&error))?;
@@ -66,7 +79,10 @@ impl Storage {
         }));
         let source = machine.source();
         let reads = source.clone();
-        hold_reserve(beginning.folder.root());
+        hold_reserve(
+            beginning.folder.root(),
+            u64::from(sizes.reserve_mib.unwrap_or(3 * sizes.segment_mib)) << 20,
+        );
         Ok(Self {
             disk,
             log,

@@ -332,47 +332,6 @@ fn words(console: &Console<'_>, report: &Report) -> String {
         "\n{task} in {quant}, {} × {} tokens; GiB on each GPU; {} prices\n\n",
         workload.batch, workload.context, report.source
     );
-    let row = |one: &Configuration| {
-        let (memory, layout) = (one.estimate.memory, one.layout);
-        let sizes = [
-            ("tp", layout.tp),
-            ("pp", layout.pp),
-            ("dp", layout.dp),
-            ("cp", layout.cp),
-            ("ep", if layout.ep { layout.tp * layout.dp } else { 1 }),
-        ];
-        let sizes: Vec<_> = sizes
-            .iter()
-            .filter(|(_, size)| *size > 1)
-            .map(|(name, size)| format!("{name}{size}"))
-            .collect();
-        let state = memory.kv_cache_bytes.max(memory.optimizer_bytes);
-        let bytes = [
-            memory.weights_bytes,
-            state,
-            memory.activations_bytes.saturating_add(memory.runtime_bytes),
-            one.estimate.usable_bytes,
-        ];
-        let mut cells = vec![
-            format!("{}x{}", one.gpus, one.gpu),
-            sizes.join(" "),
-            render::word(&one.estimate.verdict),
-        ];
-        cells.extend(bytes.map(|bytes| format!("{:.1}", bytes as f64 / GIB)));
-        cells.push(
-            one.estimate
-                .context_max
-                .min(report.model_context.unwrap_or(u32::MAX).max(workload.context))
-                .to_string(),
-        );
-        cells.push(
-            one.micros_per_hour
-                .map(|micros| money(micros, &report.currency))
-                .unwrap_or_default(),
-        );
-        cells.extend(one.free.map(|free| free.to_string()));
-        cells
-    };
     if let Some(first) = report.configurations.first() {
         let state = if is_inference { "KV CACHE" } else { "OPTIMIZER" };
         let head = [
@@ -390,7 +349,7 @@ fn words(console: &Console<'_>, report: &Report) -> String {
         text += &render::table(
             console.width,
             &head[..head.len() - usize::from(first.free.is_none())],
-            report.configurations.iter().map(row),
+            report.configurations.iter().map(|one| row(report, one)),
         );
         let launchable = report
             .configurations
@@ -402,4 +361,46 @@ fn words(console: &Console<'_>, report: &Report) -> String {
         .notes
         .iter()
         .fold(text.trim_end().to_owned() + "\n", |text, note| text + "\n" + note)
+}
+
+fn row(report: &Report, one: &Configuration) -> Vec<String> {
+    let (memory, layout) = (one.estimate.memory, one.layout);
+    let sizes = [
+        ("tp", layout.tp),
+        ("pp", layout.pp),
+        ("dp", layout.dp),
+        ("cp", layout.cp),
+        ("ep", if layout.ep { layout.tp * layout.dp } else { 1 }),
+    ];
+    let sizes: Vec<_> = sizes
+        .iter()
+        .filter(|(_, size)| *size > 1)
+        .map(|(name, size)| format!("{name}{size}"))
+        .collect();
+    let state = memory.kv_cache_bytes.max(memory.optimizer_bytes);
+    let bytes = [
+        memory.weights_bytes,
+        state,
+        memory.activations_bytes.saturating_add(memory.runtime_bytes),
+        one.estimate.usable_bytes,
+    ];
+    let mut cells = vec![
+        format!("{}x{}", one.gpus, one.gpu),
+        sizes.join(" "),
+        render::word(&one.estimate.verdict),
+    ];
+    cells.extend(bytes.map(|bytes| format!("{:.1}", bytes as f64 / GIB)));
+    cells.push(
+        one.estimate
+            .context_max
+            .min(report.model_context.unwrap_or(u32::MAX).max(report.workload.context))
+            .to_string(),
+    );
+    cells.push(
+        one.micros_per_hour
+            .map(|micros| money(micros, &report.currency))
+            .unwrap_or_default(),
+    );
+    cells.extend(one.free.map(|free| free.to_string()));
+    cells
 }

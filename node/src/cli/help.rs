@@ -20,7 +20,10 @@ const GROUPS: [(&str, &str); 12] = [
     ("Tenants and prices", "tenant token price tariff tco"),
     ("Billing", "bill usage invoice invoices sla balance credit budget"),
     ("Set up a node", "doctor init join serve completions help"),
-    ("Operate the cluster", "top cluster nodes node cordon uncordon"),
+    (
+        "Operate the cluster",
+        "top cluster nodes node cordon uncordon health utilization maintenance",
+    ),
     (
         "Events",
         "events audit subscribe subscriptions acknowledge unsubscribe webhook note",

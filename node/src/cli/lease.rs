@@ -266,13 +266,7 @@ pub(super) async fn submit(
     order.job.split_output = run.is_some() && !interactive;
     order.job.stdin = !detach && !interactive && (is_session || (run.is_some() && exec::has_input()));
     let project = run.and_then(|run| run.project);
-    if let Some(path) = order.job.bitstream.as_ref().filter(|_| order.job.inputs.is_empty())
-        && !project.as_ref().is_some_and(|project| project.has(path))
-    {
-        return Err(CliError::Usage(format!(
-            "--bitstream {path} is not among the uploaded files; see `holdfast run --help`"
-        )));
-    }
+    check_bitstream(&order, project.as_ref())?;
     let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
     if let Some(source) = source {
         order.resume_from = Some(source.find(client).await?);
@@ -323,6 +317,17 @@ pub(super) async fn submit(
         accepted.lease,
         attach_with(accepted.lease, options, client, console, &mut interrupts).await?,
     ))
+}
+
+fn check_bitstream(order: &LeaseOrder, project: Option<&Upload>) -> Result<(), CliError> {
+    if let Some(path) = order.job.bitstream.as_ref().filter(|_| order.job.inputs.is_empty())
+        && !project.is_some_and(|project| project.has(path))
+    {
+        return Err(CliError::Usage(format!(
+            "--bitstream {path} is not among the uploaded files; see `holdfast run --help`"
+        )));
+    }
+    Ok(())
 }
 
 async fn confirm(order: &mut LeaseOrder, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

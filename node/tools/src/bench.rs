@@ -5,11 +5,13 @@
 //! shared machine only the latter keeps.
 
 mod catch_up;
+mod cluster;
 mod events;
 mod failover;
 mod gangs;
 mod gateway;
 mod grants;
+mod health;
 mod invoice;
 mod lease;
 mod log;
@@ -56,6 +58,10 @@ enum Bench {
     Invoice(invoice::InvoiceFlags),
     /// Measure the gateway against nginx: throughput, added latency, memory for open streams, and the time to scale out.
     Gateway(gateway::GatewayFlags),
+    /// Measure idle CPU, the cost of a write and the start of a gang, on real daemons with 8 simulated GPUs each.
+    Cluster(cluster::ClusterFlags),
+    /// Measure how well GPU failures are predicted, on synthetic faults and on the Titan data.
+    Health(health::HealthFlags),
     #[command(hide = true)]
     GatewayBackend,
     #[command(hide = true)]
@@ -111,6 +117,8 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::Transfer(flags) => transfer::measure(&program, flags, json).await,
             Bench::Invoice(flags) => invoice::measure(flags, json),
             Bench::Gateway(flags) => gateway::measure(&program, flags).await,
+            Bench::Cluster(flags) => cluster::measure(&program, flags).await,
+            Bench::Health(flags) => health::measure(flags),
             Bench::GatewayBackend => gateway::backend::serve().await,
             Bench::LogClient(flags) => log::load(flags).await,
             Bench::EventClient(flags) => events::subscribe(flags).await,

@@ -6,6 +6,8 @@
 pub mod bench;
 pub mod demo;
 pub mod fleet;
+#[doc(hidden)]
+pub mod large;
 pub mod local;
 pub mod output;
 pub mod replay;

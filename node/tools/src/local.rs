@@ -515,7 +515,8 @@ impl LocalCluster {
             .and_then(|line| serde_json::from_str::<Value>(&line).ok())
             .ok_or_else(failed)?;
         if ready["address"].as_str().is_none() {
-            return Err(failed());
+            let (label, text) = (label.to_owned(), ready["error"]["message"].to_string());
+            return Err(LocalError::NotReady { label, text });
         }
         Ok((child, ready))
     }

@@ -3,12 +3,13 @@
 use super::Command;
 use crate::checkpoint::CheckpointChange;
 use crate::condition::Condition;
+use crate::fleet::FleetAction;
 use crate::id::Name;
 use crate::lease::EndReason;
 use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
-use crate::version::{FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN};
+use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -147,11 +148,19 @@ impl Command {
             Self::Set { setting } => match &**setting {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
+                Setting::Fleet(_) => Some(FLEET_HEALTH),
                 Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),
             },
             _ => None,
         };
         self.introduced().max(content.unwrap_or(INITIAL))
+    }
+}
+
+impl From<FleetAction> for Command {
+    fn from(action: FleetAction) -> Self {
+        let setting = Box::new(Setting::Fleet(action));
+        Self::Set { setting }
     }
 }
 

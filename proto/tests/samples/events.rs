@@ -43,6 +43,13 @@ pub fn all() -> Vec<Event> {
     let command = "set".to_owned();
     all.push(Event::RequestUnchanged { command });
     all.extend(super::service::events());
+    all.push(Event::HealthWarned(Box::new(holdfast_proto::fleet::HealthWarning {
+        kind: holdfast_proto::fleet::WarningKind::GpuRisk,
+        node: NodeId(7),
+        device: Some(holdfast_proto::id::DeviceId([3; 16])),
+        lease: None,
+        text: "corrected ECC errors are rising".to_owned(),
+    })));
     all.sort_by_key(Event::tag);
     all
 }

@@ -14,9 +14,11 @@ mod displace;
 mod drain;
 mod fees;
 mod fields;
+mod fleet;
 mod gang;
 mod job;
 mod lease;
+mod maintenance;
 mod node;
 mod placement;
 mod preempt;
@@ -33,6 +35,7 @@ mod webhook;
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::Setting;
 
 use super::draft::Draft;
 
@@ -94,6 +97,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
         Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),
+        Command::Set { setting } if let Setting::Fleet(action) = &**setting => fleet::decide(draft, action),
         Command::Set { setting } => job::set(draft, who, setting),
         Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {

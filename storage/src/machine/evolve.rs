@@ -129,6 +129,7 @@ impl State {
             // Facts for subscribers; the rules do not look at them.
             Event::RollupReported { .. }
             | Event::Annotated { .. }
+            | Event::HealthWarned(_)
             | Event::CheckpointPassedOver { .. }
             | Event::RequestUnchanged { .. }
             | Event::RequestRefused { .. } => {}

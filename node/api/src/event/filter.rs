@@ -308,6 +308,7 @@ fn mentions(event: &Event, wanted: NodeId) -> bool {
             allocations.iter().any(|member| member.node == wanted)
         }
         Event::FieldsSet(set) => set.node() == Some(wanted),
+        Event::HealthWarned(warning) => warning.node == wanted,
         Event::VotersChanged { voters } => voters.contains(&wanted),
         Event::NodeRegistered { node, .. }
         | Event::InventoryReported { node, .. }

@@ -101,7 +101,8 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/services") => Some(json!({ "name": "new", "instance": order })),
         ("post", "/v1/services/{service}/update") => Some(json!({ "health": { "path": "/" } })),
         ("post", "/v1/services/{service}/rollback") => Some(json!({ "revision": 1 })),
-        ("post", "/v1/services/{service}/keys") => Some(json!({})),
+        ("post", "/v1/services/{service}/keys" | "/v1/maintenance") => Some(json!({})),
+        ("put", "/v1/health/policy") => Some(json!({ "migrate": true })),
         ("post", "/v1/leases" | "/v1/quotes" | "/v1/previews") => Some(order),
         ("post", "/v1/reservations" | "/v1/reservations/quote") => Some(json!({ "devices": 1, "duration_ms": 60_000 })),
         ("post", "/v1/leases/{lease}/resize") => Some(json!({ "devices": 1 })),
@@ -297,6 +298,8 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     // It runs no workloads and has no key for secrets; the containers suite covers these.
                     | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
                     | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
+                    // Its only voter cannot be spared; the fleet suite covers these.
+                    | ("post" | "delete", "/v1/maintenance")
                     // It has no identity provider.
                     | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
                     | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")

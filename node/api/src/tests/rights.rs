@@ -131,7 +131,7 @@ async fn a_role_reaches_the_endpoints_of_its_role_and_no_others() {
                 Needs::Leases => *role == Role::Tenant,
                 Needs::Subscribes => *role != Role::ReadOnly,
                 Needs::Operator => false,
-                Needs::Everything => *role == Role::ReadOnly,
+                Needs::Everything | Needs::Fleet => *role == Role::ReadOnly,
             };
             let request = http.request(method(&route.method), world.url(&filled(&route.path)));
             let response = request.header("authorization", shown(bearer)).send().await.unwrap();

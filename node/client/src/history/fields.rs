@@ -1,6 +1,7 @@
 //! `fields-set` events as text.
 
 use holdfast_proto::fields::{Entity, FieldsSet};
+use holdfast_proto::fleet::StepPhase;
 
 /// `node` is the name of the entity, if that is a node.
 pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
@@ -24,6 +25,24 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             format!("webhook {} also signs with {count} replaced secrets", key.subscription)
         }
         Entity::Reservation(id) => format!("{id} is a commitment for {} months", fields.months.unwrap_or(0)),
+        Entity::Cluster => match fields.maintenance.as_deref() {
+            Some(run) => {
+                let done = run.steps.iter().filter(|step| step.phase == StepPhase::Done).count();
+                let stopped = run.stopped.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+                format!("maintenance: {done} of {} nodes done{stopped}", run.steps.len())
+            }
+            None => "the health policy was changed".to_owned(),
+        },
+        _ if let Some(health) = &fields.health => {
+            let (risks, idle) = (health.risks.len(), health.idle.len());
+            format!(
+                "{} reports {risks} GPUs with a risk and {idle} idle leases",
+                node.unwrap_or_default()
+            )
+        }
+        _ if let Some(warned) = fields.idle_warned => {
+            format!("the lease is {}", if warned.0 == 0 { "busy again" } else { "idle" })
+        }
         _ if let Some(notice) = fields.notice => match notice.cause {
             Some(cause) => format!("the workload will be stopped at {}: {cause}", notice.stop),
             None => "the workload will not be stopped after all".to_owned(),

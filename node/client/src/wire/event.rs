@@ -218,6 +218,11 @@ fn subject(event: &Event) -> Option<String> {
         | Event::NodeLabelled { node, .. }
         | Event::RollupReported { node, .. }
         | Event::ClockSuspected { node, .. } => Some(node.to_string()),
+        Event::HealthWarned(warning) => Some(
+            warning
+                .device
+                .map_or_else(|| warning.node.to_string(), |device| device.to_string()),
+        ),
         Event::FieldsSet(set) => set.node().map(|node| node.to_string()),
         Event::DeviceGraded { edge, .. } => Some(edge.device.to_string()),
         Event::JoinTokenCreated(token) => Some(token.token.to_string()),

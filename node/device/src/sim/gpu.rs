@@ -31,6 +31,7 @@ struct Trouble {
     leak_mib: u32,
     lost: bool,
     hung: bool,
+    idle: bool,
     remap_pending: bool,
     remap_failed: bool,
 }
@@ -97,6 +98,7 @@ impl Card {
                 self.trouble.lost = true;
                 return Some(XID_LOST);
             }
+            Action::Idle => self.trouble.idle = true,
             Action::Hang => self.trouble.hung = true,
             Action::Mend => self.trouble = Trouble::default(),
         }
@@ -119,8 +121,12 @@ impl Card {
             memory_temperature_c: has(self.model.memory_sensor, temperature + 7),
             power_mw: Ok(self.power_mw()),
             energy_mj: Ok(self.energy_uj / 1000),
-            utilisation_percent: Ok(if self.busy { 94 + self.wobble(now_ms, 6) } else { 0 }),
-            memory_utilisation_percent: Ok(if self.busy { 48 + self.wobble(now_ms, 20) } else { 0 }),
+            utilisation_percent: Ok(if self.is_busy() { 94 + self.wobble(now_ms, 6) } else { 0 }),
+            memory_utilisation_percent: Ok(if self.is_busy() {
+                48 + self.wobble(now_ms, 20)
+            } else {
+                0
+            }),
             memory_used_mib: Ok(used_mib),
             memory_free_mib: Ok(self.model.memory_mib - used_mib),
             sm_clock_mhz: Ok(self.sm_clock_mhz(throttle)),
@@ -146,7 +152,7 @@ impl Card {
         let elapsed_ms = now_ms.saturating_sub(before_ms);
         self.energy_uj += u64::from(self.power_mw()) * elapsed_ms;
         let elapsed_ms = i64::try_from(elapsed_ms).unwrap_or(i64::MAX).min(THERMAL_MS);
-        let rise_c = if self.busy { LOAD_RISE_C } else { IDLE_RISE_C };
+        let rise_c = if self.is_busy() { LOAD_RISE_C } else { IDLE_RISE_C };
         let target = (AMBIENT_C + rise_c) * 1000;
         self.millidegrees += (target - self.millidegrees) * elapsed_ms / THERMAL_MS;
     }
@@ -165,7 +171,7 @@ impl Card {
             return 0;
         }
         let span = self.model.power_limit_mw - self.model.power_idle_mw;
-        self.model.power_idle_mw + if self.busy { span / 100 * 88 } else { 0 }
+        self.model.power_idle_mw + if self.is_busy() { span / 100 * 88 } else { 0 }
     }
 
     pub(super) fn leaked_mib(&self) -> u32 {
@@ -173,7 +179,7 @@ impl Card {
     }
 
     fn memory_used_mib(&self) -> u32 {
-        let work = if self.busy {
+        let work = if self.is_busy() {
             self.model.memory_mib / 100 * WORK_MEMORY_PERCENT
         } else {
             0
@@ -182,7 +188,7 @@ impl Card {
     }
 
     fn sm_clock_mhz(&self, throttle: u64) -> u32 {
-        match (self.busy, throttle) {
+        match (self.is_busy(), throttle) {
             (false, _) => 210.min(self.model.sm_clock_mhz),
             (true, 0) => self.model.sm_clock_mhz,
             (true, _) => self.model.sm_clock_mhz / 2,
@@ -192,6 +198,10 @@ impl Card {
     /// Row remapping came with compute capability 8.0 on cards with ECC.
     fn remaps_rows(&self) -> bool {
         self.model.ecc && self.model.compute_capability >= 80
+    }
+
+    fn is_busy(&self) -> bool {
+        self.busy && !self.trouble.idle
     }
 
     /// A number below `bound` that changes each second and differs between cards.

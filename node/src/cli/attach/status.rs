@@ -126,6 +126,7 @@ impl Status {
                 .fields
                 .retries_used
                 .map(|used| format!("The workload failed; starting retry {used}")),
+            Event::HealthWarned(warning) => Some(format!("Warning: {}", warning.text)),
             Event::LeaseMigrating { reason, .. } => Some(format!("Rescheduling: {reason}")),
             Event::LeaseEnding {
                 reason: EndReason::Completed | EndReason::Failed,

@@ -37,6 +37,9 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             slot(draft, *node, edge.device)?;
             shape::text("reason", &edge.reason)?;
             grade(draft, *node, edge.clone());
+            if edge.grade == Grade::Healthy {
+                super::fleet::clear(draft, *node, edge.device);
+            }
             Ok(())
         }
         _ => unreachable!("decide.rs routes device commands only"),

@@ -27,7 +27,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
 }
 
 /// Begins a drain, or changes the time of one that goes on.
-fn begin(draft: &mut Draft, node: NodeId, span: Span, reason: &str) -> Result<(), Rejection> {
+pub(super) fn begin(draft: &mut Draft, node: NodeId, span: Span, reason: &str) -> Result<(), Rejection> {
     draft.node(node)?;
     shape::text("reason", reason)?;
     shape::level(draft.state().cluster.level, LEVEL, "drain")?;

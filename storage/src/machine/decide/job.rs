@@ -111,6 +111,7 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
+        Setting::Fleet(_) => unreachable!("decide.rs routes these to fleet.rs"),
     };
     fields::set(draft, entity, changed);
     Ok(())

@@ -1,0 +1,478 @@
+//! Folds events into GPU time by hour, model, tenant and use. Pure.
+
+use std::collections::BTreeMap;
+
+use holdfast_client::wire::fleet::{GpuHours, Utilization, UtilizationRow};
+use holdfast_proto::condition;
+use holdfast_proto::device::{Device, DeviceKind, Grade};
+use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
+use holdfast_proto::id::{Cursor, DeviceId, Epoch, LeaseId, Name, NodeId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::telemetry::Rollup;
+use holdfast_storage::machine::State;
+
+pub(super) const HOUR_MS: u64 = 3_600_000;
+/// Hours that are kept: 90 days.
+const HOURS_MAX: u64 = 90 * 24;
+/// Time is booked at most this often, which bounds both the work and the error of one change.
+const GRAIN_MS: u64 = 100;
+const MILLIJOULES_PER_KWH: f64 = 3.6e9;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Use {
+    Running,
+    Startup,
+    Failover,
+    Free,
+    Fragmented,
+    Unhealthy,
+    Cordoned,
+    /// The part of `Running` that readings cover, and the part of that in which kernels ran.
+    Measured,
+    Busy,
+    /// In kWh, not GPU hours.
+    Energy,
+}
+
+/// A GPU model, a tenant and a use.
+type Key = (Name, Option<Name>, Use);
+
+struct Lease {
+    tenant: Name,
+    /// What it waits for, if it does; empty for any model.
+    waits: Option<Vec<Name>>,
+    models: Vec<Name>,
+    share: f64,
+    state: Use,
+    since_ms: u64,
+    has_run: bool,
+    holds: Vec<(Epoch, Allocation)>,
+}
+
+#[derive(Default)]
+struct Node {
+    /// Each with its model, and whether it is healthy.
+    gpus: BTreeMap<DeviceId, (Name, bool)>,
+    is_down: bool,
+    is_cordoned: bool,
+    leases: Vec<LeaseId>,
+    /// What it adds to `Tally::now`.
+    counted: Vec<(Key, f64)>,
+}
+
+#[derive(Default)]
+pub(super) struct Tally {
+    nodes: BTreeMap<NodeId, Node>,
+    leases: BTreeMap<LeaseId, Lease>,
+    /// How many leases wait for each model, or for any.
+    waiting: BTreeMap<Option<Name>, usize>,
+    /// GPUs in each use at this moment.
+    now: BTreeMap<Key, f64>,
+    booked_ms: Option<u64>,
+    hours: BTreeMap<u64, BTreeMap<Key, f64>>,
+}
+
+impl Tally {
+    /// Events up to `floor` have expired. Of what they described, only the nodes and leases that still exist are known.
+    pub(super) fn beginning_after(floor: Cursor, state: &State) -> Self {
+        let mut tally = Self::default();
+        for node in state.present_nodes().filter(|_| floor.index > 0) {
+            tally.set_gpus(
+                node.spec.node,
+                node.inventory.iter().flat_map(|inventory| &inventory.devices),
+            );
+        }
+        for lease in state.live_leases().filter(|lease| lease.id().index <= floor.index) {
+            tally.request(&lease.requested);
+            tally.change(lease.id(), |known| {
+                known.share = f64::from(state.milli_of(lease.id())) / 1e3
+            });
+            if let Some(placement) = lease
+                .placement
+                .as_ref()
+                .filter(|placement| placement.token.index <= floor.index)
+            {
+                tally.place(
+                    lease.id(),
+                    placement.epoch,
+                    placement.members.iter().map(|member| &member.allocation),
+                );
+                tally.enter(
+                    lease.id(),
+                    if lease.status == LeaseStatus::Active {
+                        Use::Running
+                    } else {
+                        Use::Failover
+                    },
+                    0,
+                );
+            }
+        }
+        tally
+    }
+
+    pub(super) fn wants(tag: u16) -> bool {
+        // All that it reads were in the first release.
+        tag <= 89
+    }
+
+    pub(super) fn add(&mut self, record: &EventRecord) {
+        let at_ms = record.at.0;
+        self.advance(at_ms, GRAIN_MS);
+        match &record.event {
+            Event::InventoryReported { node, inventory } => self.set_gpus(*node, inventory.devices.iter()),
+            Event::NodeUnreachable { node, .. } => self.on_node(*node, |node| node.is_down = true),
+            Event::NodeReturned { node, .. } | Event::NodeRegistered { node, .. } => {
+                self.on_node(*node, |node| node.is_down = false)
+            }
+            Event::NodeCordoned { node, cordoned, .. } => self.on_node(*node, |node| node.is_cordoned = *cordoned),
+            Event::NodeRemoved { node } => self.on_node(*node, |node| node.gpus.clear()),
+            Event::DeviceGraded { node, edge } => self.on_node(*node, |node| {
+                node.gpus
+                    .entry(edge.device)
+                    .and_modify(|gpu| gpu.1 = edge.grade == Grade::Healthy);
+            }),
+            Event::LeaseRequested(requested) => self.request(requested),
+            Event::LeaseConditioned { lease, conditions } => self.change(*lease, |lease| {
+                lease.share = f64::from(condition::milli(conditions)) / 1e3
+            }),
+            Event::PlacementCommitted {
+                lease,
+                epoch,
+                allocations,
+                ..
+            } => self.place(*lease, *epoch, allocations.iter()),
+            Event::LeaseActivated { lease, .. } | Event::LeaseThawed { lease, .. } => {
+                self.enter(*lease, Use::Running, at_ms)
+            }
+            Event::LeaseFrozen { lease, .. } | Event::AttemptEnded { lease, .. } => {
+                self.enter(*lease, Use::Failover, at_ms)
+            }
+            Event::LeaseMigrating { lease, .. } => {
+                self.enter(*lease, Use::Failover, at_ms);
+                self.change(*lease, |lease| lease.waits = Some(lease.models.clone()));
+            }
+            Event::AllocationEnded { lease, epoch, node } => {
+                self.change(*lease, |lease| {
+                    lease.holds.retain(|(held, part)| (held, part.node) != (epoch, *node))
+                });
+            }
+            Event::LeaseEnded { lease, .. } => {
+                self.change(*lease, |lease| (lease.holds, lease.waits) = (Vec::new(), None));
+                self.leases.remove(lease);
+            }
+            Event::RollupReported { node, rollups } => {
+                rollups.iter().for_each(|rollup| self.measure(*node, rollup, at_ms))
+            }
+            _ => {}
+        }
+    }
+
+    /// Books the time up to `until_ms`, if more than `grain_ms` has passed.
+    pub(super) fn advance(&mut self, until_ms: u64, grain_ms: u64) {
+        let booked_ms = *self.booked_ms.get_or_insert(until_ms);
+        if until_ms <= booked_ms.saturating_add(grain_ms) {
+            return;
+        }
+        let mut from_ms = booked_ms.max(until_ms.saturating_sub(HOURS_MAX * HOUR_MS));
+        while from_ms < until_ms {
+            let (hour, next_ms) = (from_ms / HOUR_MS, until_ms.min((from_ms / HOUR_MS + 1) * HOUR_MS));
+            for ((model, tenant, how), gpus) in &self.now {
+                let is_wanted = [None, Some(model.clone())]
+                    .iter()
+                    .any(|wanted| self.waiting.get(wanted).is_some_and(|count| *count > 0));
+                let key = (
+                    model.clone(),
+                    tenant.clone(),
+                    if *how == Use::Free && is_wanted {
+                        Use::Fragmented
+                    } else {
+                        *how
+                    },
+                );
+                *self.hours.entry(hour).or_default().entry(key).or_default() +=
+                    gpus * (next_ms - from_ms) as f64 / HOUR_MS as f64;
+            }
+            from_ms = next_ms;
+        }
+        while self
+            .hours
+            .first_key_value()
+            .is_some_and(|(hour, _)| hour + HOURS_MAX < until_ms / HOUR_MS)
+        {
+            self.hours.pop_first();
+        }
+        self.booked_ms = Some(until_ms);
+    }
+
+    fn set_gpus<'a>(&mut self, node: NodeId, devices: impl Iterator<Item = &'a Device>) {
+        self.on_node(node, |node| {
+            for gpu in devices.filter(|device| device.kind == DeviceKind::Gpu) {
+                node.gpus.entry(gpu.id).or_insert((gpu.model.clone(), true));
+            }
+        });
+    }
+
+    fn request(&mut self, requested: &LeaseRequested) {
+        let (tenant, models) = (requested.tenant.clone(), requested.request.models.clone());
+        let lease = Lease {
+            tenant,
+            waits: None,
+            models,
+            share: 1.0,
+            state: Use::Startup,
+            since_ms: 0,
+            has_run: false,
+            holds: Vec::new(),
+        };
+        self.leases.insert(requested.lease, lease);
+        self.change(requested.lease, |lease| lease.waits = Some(lease.models.clone()));
+    }
+
+    fn place<'a>(&mut self, lease: LeaseId, epoch: Epoch, allocations: impl Iterator<Item = &'a Allocation>) {
+        self.change(lease, |lease| {
+            lease.holds.extend(allocations.map(|part| (epoch, part.clone())));
+            (lease.waits, lease.state) = (None, if lease.has_run { Use::Failover } else { Use::Startup });
+        });
+    }
+
+    fn enter(&mut self, lease: LeaseId, state: Use, at_ms: u64) {
+        self.change(lease, |lease| {
+            (lease.state, lease.since_ms, lease.has_run) = (state, at_ms, lease.has_run || state == Use::Running)
+        });
+    }
+
+    /// Changes a lease, and counts its nodes and what it waits for anew.
+    fn change(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) {
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        let nodes_of = |lease: &Lease| {
+            lease
+                .holds
+                .iter()
+                .map(|(_, part)| part.node)
+                .collect::<std::collections::BTreeSet<_>>()
+        };
+        let (waited, before, (state, held)) = (lease.waits.clone(), nodes_of(lease), (lease.state, lease.holds.len()));
+        change(lease);
+        for (models, step) in [(&waited, -1), (&lease.waits, 1)]
+            .into_iter()
+            .filter_map(|(models, step)| Some((models.as_ref()?, step)))
+        {
+            for model in models
+                .iter()
+                .cloned()
+                .map(Some)
+                .chain(models.is_empty().then_some(None))
+            {
+                let count = self.waiting.entry(model).or_default();
+                *count = count.saturating_add_signed(step);
+            }
+        }
+        let after = nodes_of(lease);
+        // A large gang ends one node at a time.
+        let has_only_left = lease.state == state && lease.holds.len() + before.difference(&after).count() == held;
+        for node in before
+            .union(&after)
+            .filter(|node| !has_only_left || !after.contains(node))
+        {
+            self.on_node(*node, |known| {
+                known.leases.retain(|other| *other != id);
+                known.leases.extend(after.contains(node).then_some(id));
+            });
+        }
+    }
+
+    fn holders(&self, node: &Node, gpu: DeviceId) -> impl Iterator<Item = &Lease> {
+        let leases = node.leases.iter().filter_map(|lease| self.leases.get(lease));
+        leases.filter(move |lease| lease.holds.iter().any(|(_, part)| part.devices.contains(&gpu)))
+    }
+
+    /// Changes a node, and counts its GPUs anew.
+    fn on_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+        let mut node = self.nodes.remove(&id).unwrap_or_default();
+        change(&mut node);
+        let mut counted = Vec::new();
+        for (gpu, (model, is_healthy)) in &node.gpus {
+            let mut left: f64 = 1.0;
+            for lease in self.holders(&node, *gpu).filter(|_| !node.is_down) {
+                counted.push((
+                    (model.clone(), Some(lease.tenant.clone()), lease.state),
+                    lease.share.min(left),
+                ));
+                left -= lease.share.min(left);
+            }
+            let rest = match (node.is_down || !is_healthy, node.is_cordoned) {
+                (_, true) => Use::Cordoned,
+                (true, false) => Use::Unhealthy,
+                (false, false) => Use::Free,
+            };
+            counted.push(((model.clone(), None, rest), left));
+        }
+        for ((key, gpus), sign) in node
+            .counted
+            .iter()
+            .map(|one| (one, -1.0))
+            .chain(counted.iter().map(|one| (one, 1.0)))
+        {
+            *self.now.entry(key.clone()).or_default() += sign * gpus;
+        }
+        self.now.retain(|_, gpus| gpus.abs() > 1e-6);
+        self.nodes.insert(id, Node { counted, ..node });
+    }
+
+    /// Credits a reading to the leases that were running at its end. What they do not cover of its energy is nobody's.
+    fn measure(&mut self, node: NodeId, rollup: &Rollup, at_ms: u64) {
+        let Some((node, (model, _))) = self
+            .nodes
+            .get(&node)
+            .and_then(|node| Some((node, node.gpus.get(&rollup.device)?)))
+        else {
+            return;
+        };
+        let (span_ms, kwh) = (
+            rollup.span.0.max(1) as f64,
+            rollup.energy_mj.unwrap_or(0) as f64 / MILLIJOULES_PER_KWH,
+        );
+        let running: Vec<&Lease> = self
+            .holders(node, rollup.device)
+            .filter(|lease| lease.state == Use::Running)
+            .collect();
+        let (shares, mut left, mut found) = (running.iter().map(|lease| lease.share).sum::<f64>(), 1.0, Vec::new());
+        for lease in running {
+            let covered = lease.share * (at_ms.saturating_sub(lease.since_ms) as f64 / span_ms).min(1.0);
+            let mut add = |how, amount| found.push(((model.clone(), Some(lease.tenant.clone()), how), amount));
+            add(Use::Energy, kwh * covered);
+            left -= covered;
+            if let Some(permille) = rollup.utilisation_permille {
+                add(Use::Measured, covered * span_ms / HOUR_MS as f64);
+                add(
+                    Use::Busy,
+                    (f64::from(permille) / 1e3 * lease.share / shares).min(covered) * span_ms / HOUR_MS as f64,
+                );
+            }
+        }
+        found.push(((model.clone(), None, Use::Energy), kwh * left));
+        for (key, amount) in found {
+            *self.hours.entry(at_ms / HOUR_MS).or_default().entry(key).or_default() += amount;
+        }
+    }
+
+    pub(super) fn report(&self, since_ms: u64, complete: bool) -> Utilization {
+        let (mut total, mut models, mut tenants) = (
+            Sums::new(),
+            BTreeMap::<&Name, Sums>::new(),
+            BTreeMap::<&Name, Sums>::new(),
+        );
+        let hours = self.hours.range(since_ms / HOUR_MS..);
+        for ((model, tenant, how), amount) in hours.clone().flat_map(|(_, hour)| hour) {
+            let own = tenant.as_ref().map(|tenant| tenants.entry(tenant).or_default());
+            for sums in [&mut total, models.entry(model).or_default()].into_iter().chain(own) {
+                *sums.entry(*how).or_default() += amount;
+            }
+        }
+        let rows = |all: BTreeMap<&Name, Sums>| all.iter().map(|(name, sums)| row(name.as_str(), sums)).collect();
+        Utilization {
+            since_ms: hours.map(|(hour, _)| hour * HOUR_MS).next().unwrap_or(since_ms),
+            until_ms: self.booked_ms.unwrap_or(since_ms),
+            complete,
+            total: row("", &total),
+            models: rows(models),
+            tenants: rows(tenants),
+        }
+    }
+}
+
+type Sums = BTreeMap<Use, f64>;
+
+fn row(name: &str, sums: &Sums) -> UtilizationRow {
+    let of = |how| sums.get(&how).copied().unwrap_or(0.0).max(0.0);
+    // A reading at the start of the period reaches back before it.
+    let measured = of(Use::Measured).min(of(Use::Running));
+    let busy = of(Use::Busy).min(measured);
+    let hours = GpuHours {
+        busy,
+        idle_lease: measured - busy,
+        unmeasured: of(Use::Running) - measured,
+        startup: of(Use::Startup),
+        failover: of(Use::Failover),
+        fragmentation: of(Use::Fragmented),
+        unhealthy: of(Use::Unhealthy),
+        cordoned: of(Use::Cordoned),
+        no_demand: of(Use::Free),
+    };
+    let sum = |parts: usize| hours.parts()[..parts].iter().map(|(_, hours)| hours).sum();
+    UtilizationRow {
+        name: name.to_owned(),
+        total_hours: sum(9),
+        allocated_hours: sum(5),
+        hours,
+        energy_kwh: of(Use::Energy),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_gpu_hour_has_one_use() {
+        let (mut tally, node, [first, second]) = (Tally::default(), NodeId(1), [1, 2].map(LeaseId::from_index));
+        let (gpus, hour) = ([DeviceId([1; 16]), DeviceId([2; 16])], |hours: u64| hours * HOUR_MS);
+        tally.on_node(node, |node| {
+            node.gpus = gpus.map(|gpu| (gpu, ("h100".parse().unwrap(), true))).into()
+        });
+        let request = |tally: &mut Tally, id| {
+            let tenant = "blue".parse().unwrap();
+            let lease = Lease {
+                tenant,
+                waits: None,
+                models: Vec::new(),
+                share: 1.0,
+                state: Use::Startup,
+                since_ms: 0,
+                has_run: false,
+                holds: Vec::new(),
+            };
+            tally.leases.insert(id, lease);
+            tally.change(id, |lease| lease.waits = Some(Vec::new()));
+        };
+        tally.advance(0, 0);
+        request(&mut tally, first);
+        let part = serde_json::from_value(
+            json!({ "node": node, "rank": 0, "devices": [gpus[0]], "cpu_milli": 1, "memory_mib": 1 }),
+        )
+        .unwrap();
+        tally.place(first, Epoch(1), [&part].into_iter());
+        tally.advance(hour(1), 0);
+        tally.enter(first, Use::Running, hour(1));
+        request(&mut tally, second);
+        tally.advance(hour(5), 0);
+        let rollup = json!({ "device": gpus[0], "span": hour(4), "samples": 1, "utilisation_permille": 750, "energy_mj": 7_200_000_000_u64 });
+        tally.measure(node, &serde_json::from_value(rollup).unwrap(), hour(5));
+        tally.advance(hour(6), 0);
+        tally.enter(first, Use::Failover, hour(6));
+        tally.on_node(node, |node| node.is_cordoned = true);
+        tally.advance(hour(7), 0);
+        tally.on_node(node, |node| (node.is_down, node.is_cordoned) = (true, false));
+        tally.advance(hour(8), 0);
+
+        let report = tally.report(0, true);
+        assert_eq!(
+            report.total.hours.parts().map(|(_, hours)| hours),
+            [3.0, 1.0, 1.0, 1.0, 1.0, 5.0, 2.0, 1.0, 1.0]
+        );
+        assert_eq!(
+            (
+                report.total.total_hours,
+                report.tenants[0].total_hours,
+                report.tenants[0].energy_kwh
+            ),
+            (16.0, 7.0, 2.0)
+        );
+        assert_eq!(tally.report(hour(7) + 1, true).total.total_hours, 2.0);
+    }
+}

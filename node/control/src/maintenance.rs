@@ -1,0 +1,163 @@
+//! This node's part of rolling maintenance: its command, its reboot, and `holdfast doctor`.
+//!
+//! A durable marker records each stage before it begins, so that neither the command nor the reboot is repeated after a restart.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use holdfast_base::identity::data_dir::write_durably;
+use holdfast_base::text;
+use holdfast_consensus::Linearize;
+use holdfast_proto::command::by_node;
+use holdfast_proto::fleet::{FleetAction, StepPhase};
+use holdfast_proto::limits::TEXT_BYTES_MAX;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::process::Command;
+
+use crate::context::Shared;
+use crate::script;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The `[maintenance]` table of the node's configuration. Commands run in `sh`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    /// Runs once the node is drained.
+    pub command: Option<String>,
+    /// Runs after that; the node continues when its daemon has restarted.
+    pub reboot: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Stage {
+    Begun,
+    Finished(Option<String>),
+}
+
+/// What the task works with.
+pub struct Task {
+    /// The node.
+    pub shared: Shared,
+    /// Its commands.
+    pub config: Config,
+    /// The marker file.
+    pub marker: PathBuf,
+    /// The program and arguments of `holdfast --json doctor` for this node.
+    pub doctor: (PathBuf, Vec<OsString>),
+}
+
+impl Task {
+    /// Runs until it is dropped.
+    pub async fn run(self) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            // After a start, the applied state may be one from long ago.
+            if self.turn().is_none() || self.shared.replica.linearize().await.is_err() {
+                continue;
+            }
+            let Some((run, limit)) = self.turn() else { continue };
+            let marked = std::fs::read(&self.marker)
+                .ok()
+                .and_then(|bytes| serde_json::from_slice::<(u64, Stage)>(&bytes).ok());
+            let result = match marked.filter(|(number, _)| *number == run) {
+                None => self.perform(run, limit).await,
+                Some((_, Stage::Begun)) => self.check(limit).await,
+                Some((_, Stage::Finished(problem))) => problem.map_or(Ok(()), Err),
+            };
+            let problem = result.err().map(|why| {
+                let why = text::plain(&why);
+                why[..why.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
+            });
+            drop(self.mark(run, &Stage::Finished(problem.clone())));
+            let finish = FleetAction::Finish(self.shared.me, run, problem);
+            let outcome = self
+                .shared
+                .propose
+                .propose(by_node(self.shared.me, finish.into()))
+                .await;
+            tracing::debug!(?outcome, "maintenance report");
+        }
+    }
+
+    /// The run and its time limit, if it is this node's turn.
+    fn turn(&self) -> Option<(u64, Duration)> {
+        let state = (self.shared.state)();
+        let run = state.maintenance()?;
+        let is_turn = run
+            .steps
+            .iter()
+            .any(|step| step.node == self.shared.me && step.phase == StepPhase::Running);
+        is_turn.then(|| (run.run, Duration::from_millis(run.terms.timeout_ms)))
+    }
+
+    fn mark(&self, run: u64, stage: &Stage) -> Result<(), String> {
+        let text = serde_json::json!((run, stage)).to_string();
+        write_durably(&self.marker, text.as_bytes(), 0o600)
+            .map_err(|error| format!("cannot record the progress: {error}"))
+    }
+
+    async fn perform(&self, run: u64, limit: Duration) -> Result<(), String> {
+        let command = self.config.command.as_ref().ok_or("it has no maintenance command")?;
+        self.mark(run, &Stage::Begun)?;
+        for (name, script) in [("command", command)]
+            .into_iter()
+            .chain(self.config.reboot.iter().map(|script| ("reboot", script)))
+        {
+            tracing::info!(script, "maintenance: running");
+            let (failure, output) = script::run(script::shell(script), limit).await;
+            tracing::info!(?failure, output, "maintenance: {name} ended");
+            // A shutdown ends the command with a signal, and this process a moment later.
+            if failure.as_ref().is_some_and(|why| why.starts_with("signal")) {
+                tokio::time::sleep(30 * LOOK_EVERY).await;
+            }
+            if let Some(why) = failure {
+                let last = output
+                    .lines()
+                    .rfind(|line| !line.trim().is_empty())
+                    .map(|line| format!(": {line}"));
+                return Err(format!("the {name} failed ({why}){}", last.unwrap_or_default()));
+            }
+        }
+        if self.config.reboot.is_some() {
+            tokio::time::sleep(limit).await;
+            return Err("it did not restart".to_owned());
+        }
+        self.check(limit).await
+    }
+
+    async fn check(&self, limit: Duration) -> Result<(), String> {
+        let mut doctor = Command::new(&self.doctor.0);
+        doctor.args(&self.doctor.1);
+        let (Some(failure), output) = script::run(doctor, limit).await else {
+            // The next node goes down only once this one takes part again.
+            while !(self.shared.state)().nodes.get(&self.shared.me).is_some_and(|node| {
+                node.status == holdfast_proto::node::NodeStatus::Ready
+                    && node.inventory_by == Some(self.shared.incarnation)
+            }) {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+            return Ok(());
+        };
+        let report: Value = output
+            .lines()
+            .find_map(|line| serde_json::from_str(line).ok())
+            .unwrap_or_default();
+        let errors = report["checks"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|check| check["status"] == "error");
+        let details: Vec<&str> = errors.filter_map(|check| check["detail"].as_str()).collect();
+        Err(format!(
+            "doctor failed: {}",
+            if details.is_empty() {
+                failure
+            } else {
+                details.join("; ")
+            }
+        ))
+    }
+}

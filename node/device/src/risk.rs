@@ -1,0 +1,275 @@
+//! Scores a GPU by the trends in its readings. Pure.
+//!
+//! Each signal is averaged into twelve buckets at four time scales. A line is fitted with medians (Theil-Sen), so that bursts and gaps
+//! do not move it, and is projected at most four windows ahead.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use holdfast_proto::fleet::HORIZON;
+
+const HOUR_MS: f64 = 3_600_000.0;
+const BUCKET_MS: [u64; 4] = [5_000, 60_000, 600_000, 7_200_000];
+/// From this scale on, a level counts even if it does not rise, and so do signals that follow the load.
+const SLOW_SCALE: usize = 2;
+const BUCKETS: usize = 12;
+const BUCKETS_MIN: usize = 9;
+/// Kendall's tau from which a rise is a trend. Noise reaches it in about one of 10,000 full windows.
+const TREND_MIN: f64 = 0.75;
+/// A level is evidence from this fraction of the way to its limit.
+const NOTABLE: f64 = 0.25;
+/// Scores from here on are warnings.
+const WARNING_SCORE: f64 = 70.0;
+
+/// What is watched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Signal {
+    /// A counter of corrected ECC errors.
+    Ecc,
+    /// A counter of PCIe replays.
+    Pcie,
+    /// A counter of NVLink CRC errors.
+    NvLink,
+    /// A counter of the node's InfiniBand or other link errors.
+    Link,
+    /// Remapped memory rows.
+    Rows,
+    /// °C above its busy peers.
+    Heat,
+    /// Percent of clock below its busy peers.
+    Clock,
+    /// The coolant's °C.
+    Coolant,
+    /// Received optical power in dBm.
+    Optical,
+}
+
+impl Signal {
+    /// Its name, unit, normal value and limit.
+    fn describe(self) -> (&'static str, &'static str, f64, f64) {
+        match self {
+            Self::Ecc => ("corrected ECC errors", "per hour", 0.0, 1_000.0),
+            Self::Pcie => ("PCIe replays", "per hour", 0.0, 500.0),
+            Self::NvLink => ("NVLink errors", "per hour", 0.0, 6_000.0),
+            Self::Link => ("network link errors", "per hour", 0.0, 1_000.0),
+            Self::Rows => ("remapped rows", "rows", 0.0, 64.0),
+            Self::Heat => ("temperature above its peers", "°C", 5.0, 20.0),
+            Self::Clock => ("clock below its peers", "%", 5.0, 20.0),
+            Self::Coolant => ("coolant temperature", "°C", 35.0, 50.0),
+            Self::Optical => ("optical power", "dBm", -4.0, -10.0),
+        }
+    }
+
+    fn is_counter(self) -> bool {
+        self <= Self::Link
+    }
+}
+
+/// The means of consecutive buckets, each with its number.
+#[derive(Debug, Default)]
+struct Scale {
+    closed: VecDeque<(u64, f64)>,
+    /// The number, weighted sum and weight of the bucket that is filling.
+    open: (u64, f64, f64),
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
+}
+
+impl Scale {
+    fn add(&mut self, bucket: u64, value: f64, weight: f64) {
+        if bucket != self.open.0 {
+            let (number, sum, weight) = std::mem::replace(&mut self.open, (bucket, 0.0, 0.0));
+            self.closed.extend((weight > 0.0).then_some((number, sum / weight)));
+            self.closed.retain(|(number, _)| number + BUCKETS as u64 >= bucket);
+        }
+        self.open = (bucket, self.open.1 + value * weight, self.open.2 + weight);
+    }
+
+    /// Returns the level at `bucket`, the slope per bucket and Kendall's tau; `None` if too little is known or all is normal.
+    fn fit(&self, bucket: u64) -> Option<(f64, f64, f64)> {
+        let recent = self
+            .closed
+            .iter()
+            .filter(|(number, _)| number + BUCKETS as u64 + 1 >= bucket);
+        if recent.clone().count() < BUCKETS_MIN || recent.clone().all(|(_, value)| *value <= 0.0) {
+            return None;
+        }
+        let points: Vec<(f64, f64)> = recent
+            .map(|(number, value)| (*number as f64 + 0.5 - bucket as f64, *value))
+            .collect();
+        let pairs = points.iter().enumerate().flat_map(|(at, one)| {
+            points[..at]
+                .iter()
+                .map(move |other| (one.1 - other.1) / (one.0 - other.0))
+        });
+        let slopes: Vec<f64> = pairs.collect();
+        let tau = slopes
+            .iter()
+            .filter(|slope| **slope != 0.0)
+            .map(|slope| slope.signum())
+            .sum::<f64>()
+            / slopes.len() as f64;
+        let slope = if tau >= TREND_MIN { median(slopes) } else { 0.0 };
+        Some((
+            median(points.iter().map(|(time, value)| value - slope * time).collect()),
+            slope,
+            tau,
+        ))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Series {
+    /// Values are fractions of the way from normal to the limit.
+    scales: [Scale; 4],
+    /// A counter's last reading.
+    last: Option<(u64, f64)>,
+}
+
+/// One reason for a score.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// From 0 to 100.
+    pub score: u8,
+    /// The limit is crossed, or will be within the horizon.
+    pub warns: bool,
+    /// In words.
+    pub text: String,
+}
+
+/// One GPU's recent readings.
+#[derive(Debug, Default)]
+pub struct History(BTreeMap<Signal, Series>);
+
+impl History {
+    /// Takes a reading. One that is unknown is simply not passed.
+    pub fn add(&mut self, now_ms: u64, signal: Signal, reading: f64) {
+        let (series, (.., normal, limit)) = (self.0.entry(signal).or_default(), signal.describe());
+        let (value, weight) = match series.last.replace((now_ms, reading)) {
+            _ if !signal.is_counter() => (reading, 1.0),
+            // A counter that falls was reset.
+            Some((then_ms, before)) if then_ms < now_ms && before <= reading => {
+                let hours = (now_ms - then_ms) as f64 / HOUR_MS;
+                ((reading - before) / hours, hours)
+            }
+            _ => return,
+        };
+        for (scale, bucket_ms) in series.scales.iter_mut().zip(BUCKET_MS) {
+            scale.add(now_ms / bucket_ms, (value - normal) / (limit - normal), weight);
+        }
+    }
+
+    /// Returns each signal's gravest finding, gravest first.
+    pub fn findings(&self, now_ms: u64) -> Vec<Finding> {
+        let of_signal = |(signal, series): (&Signal, &Series)| {
+            let scales = (0..BUCKET_MS.len()).filter(|scale| *scale >= SLOW_SCALE || *signal < Signal::Link);
+            let findings =
+                scales.filter_map(|scale| judge(*signal, scale, series.scales[scale].fit(now_ms / BUCKET_MS[scale])?));
+            findings.max_by_key(|finding| finding.score)
+        };
+        let mut all: Vec<Finding> = self.0.iter().filter_map(of_signal).collect();
+        all.sort_by_key(|finding| std::cmp::Reverse(finding.score));
+        all
+    }
+}
+
+fn judge(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64)) -> Option<Finding> {
+    let ((name, unit, normal, limit), bucket_hours) = (signal.describe(), BUCKET_MS[scale] as f64 / HOUR_MS);
+    if scale < SLOW_SCALE && tau < TREND_MIN {
+        return None;
+    }
+    let full_horizon = HORIZON.0 as f64 / HOUR_MS;
+    let hours = if level >= 1.0 {
+        0.0
+    } else {
+        (1.0 - level) / slope * bucket_hours
+    };
+    let warns = hours <= full_horizon.min(4.0 * BUCKETS as f64 * bucket_hours);
+    let (score, outlook) = match warns {
+        true if level >= 1.0 => (100.0, format!("past the limit of {limit}")),
+        true => (
+            100.0 - (100.0 - WARNING_SCORE) * hours / full_horizon,
+            format!("on course for the limit of {limit} in {} h", hours.ceil()),
+        ),
+        false if level >= NOTABLE && scale >= SLOW_SCALE => {
+            (level * (WARNING_SCORE - 10.0), format!("against a limit of {limit}"))
+        }
+        false => return None,
+    };
+    let text = format!("{name}: {:.0} {unit}, {outlook}", normal + level * (limit - normal));
+    Some(Finding {
+        score: score as u8,
+        warns,
+        text,
+    })
+}
+
+/// Returns how far a busy GPU is behind its busy peers of the same model; each is given as (°C, MHz). Two peers are too few to judge by.
+pub fn behind_peers(own: (f64, f64), peers: &[(f64, f64)]) -> Option<[(Signal, f64); 2]> {
+    let usual = |pick: fn(&(f64, f64)) -> f64| (peers.len() >= 3).then(|| median(peers.iter().map(pick).collect()));
+    let (heat, clock) = (
+        usual(|peer| peer.0)?,
+        usual(|peer| peer.1).filter(|clock| *clock > 0.0)?,
+    );
+    Some([
+        (Signal::Heat, own.0 - heat),
+        (Signal::Clock, 100.0 * (1.0 - own.1 / clock)),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Feeds a reading each minute, and returns the first warning with its hour.
+    fn first_warning(signal: Signal, hours: u64, mut reading: impl FnMut(f64) -> Option<f64>) -> Option<(u64, String)> {
+        let mut history = History::default();
+        (0..hours * 60).find_map(|minute| {
+            reading(minute as f64 / 60.0)
+                .into_iter()
+                .for_each(|value| history.add(minute * 60_000, signal, value));
+            let warning = history
+                .findings(minute * 60_000)
+                .into_iter()
+                .find(|finding| finding.warns)?;
+            Some((minute / 60, warning.text))
+        })
+    }
+
+    #[test]
+    fn a_trend_warns_two_days_before_its_limit() {
+        // The rate grows by 10 an hour, and so reaches 1,000 in hour 100.
+        let (hour, text) = first_warning(Signal::Ecc, 100, |hour| Some(5.0 * hour * hour)).unwrap_or_default();
+        assert!(
+            (52..=54).contains(&hour) && text.contains("on course for the limit of 1000 in 4"),
+            "{hour}: {text}"
+        );
+        let fading = first_warning(Signal::Optical, 100, |hour| Some(-2.0 - 0.08 * hour));
+        assert!(matches!(fading, Some((52..=54, _))), "{fading:?}");
+    }
+
+    #[test]
+    fn bursts_resets_gaps_and_steady_rates_do_not_warn() {
+        assert_eq!(
+            first_warning(Signal::Ecc, 100, |hour| Some((hour / 7.0).floor() * 50_000.0)),
+            None
+        );
+        assert_eq!(first_warning(Signal::Pcie, 100, |hour| Some(hour % 30.0 * 300.0)), None);
+        assert_eq!(
+            first_warning(Signal::Coolant, 100, |hour| (hour % 10.0 < 1.0).then_some(hour)),
+            None
+        );
+    }
+
+    #[test]
+    fn a_straggler_is_measured_against_the_median() {
+        let peers = [(70.0, 2_000.0), (72.0, 2_000.0), (99.0, 500.0)];
+        assert_eq!(
+            behind_peers((82.0, 1_500.0), &peers),
+            Some([(Signal::Heat, 10.0), (Signal::Clock, 25.0)])
+        );
+        assert_eq!(behind_peers((82.0, 1_500.0), &peers[..2]), None);
+    }
+}

@@ -1,0 +1,67 @@
+//! Proposes what is due in fleet health: the next step of maintenance, moves off GPUs at risk, and the release of idle leases.
+
+use holdfast_proto::command::Command;
+use holdfast_proto::fleet::FleetAction;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+
+use crate::cluster_view::Picture;
+use crate::limits::Limits;
+use crate::plan::find;
+use crate::{calendar, request};
+
+/// Time between two looks. A proposal has usually been applied by then, and one that is repeated is rejected.
+const LOOK_MS: u64 = 500;
+
+#[derive(Debug, Default)]
+pub(crate) struct Fleet {
+    next_ms: u64,
+}
+
+impl Fleet {
+    pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
+        if now_ms < self.next_ms {
+            return Vec::new();
+        }
+        self.next_ms = now_ms + LOOK_MS;
+        let mut actions = Vec::from_iter(state.maintenance_due(stamp).map(|_| FleetAction::Advance));
+        let (policy, mut picture) = (state.health_policy(), None);
+        let has_findings = |node: &&_| {
+            state
+                .health_of(**node)
+                .is_some_and(|health| !health.idle.is_empty() || !health.risks.is_empty())
+        };
+        let nodes = state
+            .nodes
+            .keys()
+            .filter(|_| policy.migrate || policy.idle_release_ms.is_some())
+            .filter(has_findings);
+        let leases: std::collections::BTreeSet<_> = nodes.flat_map(|node| state.leases_on(*node)).collect();
+        for lease in leases.iter().filter_map(|lease| state.leases.get(lease)) {
+            if state.is_idle_too_long(lease, stamp) {
+                actions.push(FleetAction::ReleaseIdle(lease.id()));
+            } else if state.evacuates(lease).is_some()
+                && hold_safe_place(
+                    state,
+                    picture.get_or_insert_with(|| calendar::beside(state, stamp)),
+                    lease,
+                )
+            {
+                actions.push(FleetAction::Evacuate(lease.id(), lease.epoch));
+            }
+        }
+        actions.into_iter().map(Command::from).collect()
+    }
+}
+
+/// Whether there is a place without a GPU at risk. It is then held in the picture, so that no two leases count on it.
+fn hold_safe_place(state: &State, picture: &mut Picture, lease: &Lease) -> bool {
+    let mut ask = request::of(state, lease);
+    // A reservation's lease has no other GPUs to go to.
+    if state.claim_of(lease.id()).is_some() || Limits::default().narrow(state, lease, &mut ask).is_err() {
+        return false;
+    }
+    let found = find(picture, None, &ask).filter(|plan| !ask.is_risky(plan));
+    found.map(|plan| picture.grant(ask.lease, ask.milli, &plan)).is_some()
+}

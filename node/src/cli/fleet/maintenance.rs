@@ -1,0 +1,160 @@
+//! `holdfast maintenance`: starts, follows and stops a rolling update of nodes.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, value_parser};
+use holdfast_base::duration;
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::fleet::{MaintenanceOrder, MaintenanceView};
+use holdfast_client::{Client, ClientError};
+use holdfast_proto::fleet::StepPhase;
+use holdfast_proto::time::Span;
+use reqwest::Method;
+
+use crate::cli::console::Console;
+use crate::cli::error::{CliError, code};
+use crate::cli::interrupt::interrupted;
+use crate::cli::render;
+
+const PATH: &str = "/v1/maintenance";
+const POLL_EVERY: Duration = Duration::from_millis(500);
+
+/// What to do with maintenance.
+#[derive(Debug, Subcommand)]
+pub enum MaintenanceCommand {
+    /// Run the [maintenance] command of each node's configuration, and follow the progress.
+    ///
+    /// Stops at the first failure, and then exits with 65.
+    Start(StartArgs),
+    /// Show the current or the last run.
+    #[command(alias = "show")]
+    Status,
+    /// Start on no further node; commands that are running finish.
+    #[command(alias = "cancel")]
+    Stop,
+}
+
+/// Which nodes, and how many at a time.
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    /// Nodes in order [default: all, learners first and the leader last].
+    nodes: Vec<String>,
+    /// Take the nodes that the last run has not finished.
+    #[arg(long, conflicts_with = "nodes")]
+    resume: bool,
+    /// Nodes at a time; voters only as far as the quorum can spare them.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_024))]
+    parallel: u32,
+    /// How long a lease that cannot move yet may stay on a draining node.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration::parse)]
+    deadline: Span,
+    /// How long a node's command, reboot and check may take.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration::parse)]
+    timeout: Span,
+    /// Return once it has started.
+    #[arg(long, short)]
+    detach: bool,
+}
+
+pub(super) async fn maintenance(
+    command: MaintenanceCommand,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<u8, CliError> {
+    match command {
+        MaintenanceCommand::Status => {}
+        MaintenanceCommand::Stop => {
+            client
+                .command::<Applied>(Method::DELETE, PATH, &serde_json::json!({}))
+                .await?;
+        }
+        MaintenanceCommand::Start(mut args) => {
+            if args.resume {
+                let last: MaintenanceView = client.get(PATH).await?.body;
+                args.nodes = last
+                    .nodes
+                    .iter()
+                    .filter(|node| node.phase != StepPhase::Done)
+                    .map(|node| node.node.to_string())
+                    .collect();
+                if args.nodes.is_empty() {
+                    return Err(CliError::Usage("no node is left from the last run".to_owned()));
+                }
+            }
+            let order = MaintenanceOrder {
+                nodes: args.nodes,
+                parallel: args.parallel,
+                deadline_ms: args.deadline.0,
+                timeout_ms: args.timeout.0,
+            };
+            client.command::<Applied>(Method::POST, PATH, &order).await?;
+            if !args.detach {
+                return follow(client, console).await;
+            }
+        }
+    }
+    console
+        .show(&client.get::<MaintenanceView>(PATH).await?.body, words)
+        .map(|()| code::DONE)
+}
+
+async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
+    let (mut interrupts, mut shown) = (Interrupts::listen(), Vec::new());
+    loop {
+        match client.get::<MaintenanceView>(PATH).await.map(|response| response.body) {
+            Ok(view) if view.status != "running" => {
+                return console.show(&view, words).map(|()| {
+                    if view.status == "done" {
+                        code::DONE
+                    } else {
+                        code::REFUSED
+                    }
+                });
+            }
+            Ok(view) => {
+                for node in view
+                    .nodes
+                    .iter()
+                    .filter(|node| node.phase != StepPhase::Waiting && !shown.contains(*node))
+                {
+                    console.tell(&format!("{}: {}", node.label, render::word(&node.phase)));
+                }
+                shown = view.nodes;
+            }
+            // The node that this command talks to has its turn too.
+            Err(ClientError::Unreachable { .. }) => {}
+            Err(error) if error.problem().is_some_and(|problem| problem.status >= 500) => {}
+            Err(error) => return Err(error.into()),
+        }
+        if let Ok(exit_code) = tokio::time::timeout(POLL_EVERY, interrupts.next()).await {
+            return Err(interrupted(
+                exit_code,
+                "maintenance continues; see `holdfast maintenance status` and `stop`",
+            ));
+        }
+    }
+}
+
+fn words(console: &Console<'_>, view: &MaintenanceView) -> String {
+    if view.nodes.is_empty() {
+        return "No maintenance has been run.".to_owned();
+    }
+    let rows = view.nodes.iter().map(|node| {
+        vec![
+            node.label.clone(),
+            render::word(&node.phase),
+            render::when(node.since_ms, &console.zone),
+        ]
+    });
+    let reason = view
+        .reason
+        .as_ref()
+        .map(|why| format!(": {}", render::plain(why)))
+        .unwrap_or_default();
+    format!(
+        "{}{reason}\n{}",
+        view.status,
+        render::table(console.width, &["NODE", "PHASE", "SINCE"], rows)
+    )
+}

@@ -1,0 +1,130 @@
+//! Queries over fleet health, and what is due. The scheduler and the rules ask the same questions, so that they agree.
+
+use holdfast_proto::fields::Entity;
+use holdfast_proto::fleet::{HealthPolicy, LONG_LEASE, Maintenance, MaintenanceStep, NodeHealth, Risk, StepPhase};
+use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::State;
+use super::state::Lease;
+
+impl State {
+    /// Returns what the cluster does about risks and idle leases.
+    #[must_use]
+    pub fn health_policy(&self) -> HealthPolicy {
+        self.fields_of(&Entity::Cluster)
+            .health_policy
+            .as_deref()
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Returns a node's findings.
+    #[must_use]
+    pub fn health_of(&self, node: NodeId) -> Option<&NodeHealth> {
+        self.fields_of(&Entity::Node(node)).health.as_deref()
+    }
+
+    /// Returns a GPU's risk, if its score is above 0.
+    #[must_use]
+    pub fn risk_of(&self, device: DeviceId) -> Option<&Risk> {
+        self.health_of(self.devices.get(&device)?.node)?
+            .risks
+            .iter()
+            .find(|risk| risk.device == device)
+    }
+
+    /// Whether a lease should keep off a GPU: the lease is long, and the GPU has a warning.
+    #[must_use]
+    pub fn avoids(&self, lease: &Lease, device: DeviceId) -> bool {
+        lease.duration >= LONG_LEASE && self.risk_of(device).is_some_and(|risk| risk.warned.is_some())
+    }
+
+    /// Returns the GPU that the policy moves a lease off, if there is one.
+    #[must_use]
+    pub fn evacuates(&self, lease: &Lease) -> Option<DeviceId> {
+        let can_move =
+            self.health_policy().migrate && lease.status == LeaseStatus::Active && !lease.checkpoints.is_empty();
+        let placement = lease
+            .placement
+            .as_ref()
+            .filter(|placement| can_move && !placement.given_up)?;
+        let mut devices = placement.members.iter().flat_map(|member| &member.allocation.devices);
+        devices.find(|device| self.avoids(lease, **device)).copied()
+    }
+
+    /// Whether a lease is running, and every one of its nodes reports it idle.
+    #[must_use]
+    pub fn is_idle(&self, lease: &Lease) -> bool {
+        let reports = |node| {
+            self.health_of(node)
+                .is_some_and(|health| health.idle.contains(&lease.id()))
+        };
+        self.health_policy().idle_warn_ms.is_some() && lease.status == LeaseStatus::Active && lease.nodes().all(reports)
+    }
+
+    /// Returns when a lease was warned that it is idle, unless it has worked or restarted since.
+    #[must_use]
+    pub fn idle_warned(&self, lease: &Lease) -> Option<Timestamp> {
+        self.lease_fields(lease.id())
+            .idle_warned
+            .filter(|warned| *warned >= lease.since && warned.0 > 0)
+    }
+
+    /// Whether the policy releases a lease now.
+    #[must_use]
+    pub fn is_idle_too_long(&self, lease: &Lease, now: Timestamp) -> bool {
+        let times = self.idle_warned(lease).zip(self.health_policy().idle_release_ms);
+        times.is_some_and(|(warned, wait_ms)| now.since(warned) >= Span(wait_ms)) && self.is_idle(lease)
+    }
+
+    /// Returns the current or the last maintenance run.
+    #[must_use]
+    pub fn maintenance(&self) -> Option<&Maintenance> {
+        self.fields_of(&Entity::Cluster).maintenance.as_deref()
+    }
+
+    /// Whether the voters that are up and not under maintenance are a quorum without this node.
+    fn can_spare(&self, run: &Maintenance, node: NodeId) -> bool {
+        let is_up = |voter: &&NodeId| {
+            let is_busy = run.steps.iter().any(|step| step.node == **voter && step.is_busy());
+            **voter != node && !is_busy && self.status_of(**voter) == NodeStatus::Ready
+        };
+        let voters = &self.cluster.voters;
+        !voters.contains(&node) || voters.iter().filter(is_up).count() * 2 > voters.len()
+    }
+
+    /// Returns the next change that is due in the maintenance run: a step's position, and its new phase or why it fails.
+    #[must_use]
+    pub fn maintenance_due(&self, now: Timestamp) -> Option<(usize, Result<StepPhase, &'static str>)> {
+        let run = self.maintenance()?;
+        let has_room = run.stopped.is_none()
+            && run.steps.iter().filter(|step| step.is_busy()).count() < run.terms.parallel as usize;
+        let due =
+            |step: &MaintenanceStep| {
+                let (status, drain) = (self.status_of(step.node), self.drains.get(&step.node));
+                let may_go = || status == NodeStatus::Ready && self.can_spare(run, step.node);
+                match step.phase {
+                    StepPhase::Done | StepPhase::Failed => None,
+                    _ if status == NodeStatus::Removed => Some(Ok(StepPhase::Done)),
+                    StepPhase::Waiting => (has_room && may_go()).then_some(Ok(StepPhase::Draining)),
+                    _ if drain.is_none() => Some(Err("it was uncordoned")),
+                    StepPhase::Draining if run.stopped.is_some() => Some(Ok(StepPhase::Waiting)),
+                    StepPhase::Draining if status == NodeStatus::Lost => Some(Err("it was lost")),
+                    StepPhase::Draining => (drain.is_some_and(|drain| drain.drained.is_some()) && may_go())
+                        .then_some(Ok(StepPhase::Running)),
+                    StepPhase::Running => (now.since(step.since) >= Span(run.terms.timeout_ms))
+                        .then_some(Err("it did not finish in time")),
+                }
+            };
+        // A failure is noticed before another node is begun.
+        let all = run
+            .steps
+            .iter()
+            .enumerate()
+            .filter_map(|(at, step)| Some((at, due(step)?)));
+        all.min_by_key(|(_, change)| (change.is_ok(), *change == Ok(StepPhase::Draining)))
+    }
+}
