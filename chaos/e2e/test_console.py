@@ -122,7 +122,9 @@ def test_a_recipe_fills_the_launch_form(page):
     sign_in_as(page, "member")
     page.get_by_role("navigation").get_by_role("link", name="Launch").click()
     page.get_by_role("combobox", name="Recipe").select_option("lammps")
-    expect(page.get_by_text(re.compile(r"^holdfast lease 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))).to_be_visible()
+    expect(
+        page.get_by_text(re.compile(r"^holdfast lease 2xh100 .*--nodes 2 .*--mpi .*mpirun lmp", re.S))
+    ).to_be_visible()
     expect(page.get_by_text("Would start now")).to_be_visible()
     assert inspect(page, "recipe") == []
 
@@ -242,6 +244,21 @@ def test_a_service_shows_its_requests_and_is_scaled(page, cluster):
     expect(page.get_by_role("row", name=f"{MARKUP} 1 0 0")).to_be_visible(timeout=60_000)
     assert inspect(page, "service") == []
     cluster.ok("service", "delete", "web")
+
+
+def test_an_operator_sees_gpu_risks_and_utilization(page, cluster):
+    gpu = cluster.json("gpus")["gpus"][0]["id"]
+    token = cluster.token("operator")
+    cluster.http("POST", f"/v1/gpus/{gpu}/grade", {"grade": "suspect", "reason": MARKUP}, token=token)
+    sign_in(page, token)
+    page.get_by_role("navigation").get_by_role("link", name="Health").click()
+    expect(page.get_by_role("table", name="Risks")).to_contain_text(MARKUP)
+    findings = inspect(page, "health")
+    cluster.ok("node", "clear-gpu", gpu)
+    expect(page.get_by_text("No GPU shows a sign of a fault")).to_be_visible()
+    page.get_by_role("link", name="GPU utilization").click()
+    expect(page.get_by_role("table", name="By model")).to_contain_text("h100")
+    assert findings + inspect(page, "utilization") == []
 
 
 def test_an_operator_cordons_a_node_and_sees_the_quorum_go_and_return(page, cluster):

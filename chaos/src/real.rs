@@ -14,6 +14,7 @@ pub mod profile;
 pub mod rig;
 pub mod volume;
 pub mod work;
+mod zone;
 
 use std::fs;
 use std::path::{Path, PathBuf};

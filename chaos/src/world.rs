@@ -10,6 +10,7 @@ mod checkpoints;
 pub mod clock;
 pub mod cluster;
 mod devices;
+mod fleet;
 pub mod gates;
 mod gateway;
 mod heal;
@@ -31,6 +32,7 @@ pub mod supervisors;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_proto::fleet::{FleetAction, HealthPolicy, MaintenanceTerms};
 use holdfast_storage::types::Peer;
 
 use self::cluster::Cluster;
@@ -75,6 +77,10 @@ impl Default for Options {
         }
     }
 }
+
+/// Worlds with learners, and how many they have.
+const LEARNERS_PER_1000: u64 = 250;
+const LEARNERS: u8 = 2;
 
 /// How long the nodes of a new cluster may take to become voters.
 const FOUND_MS: u64 = 30_000;
@@ -178,7 +184,11 @@ struct Ended {
 }
 
 async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
-    let cluster = Cluster::new(options.replicas, plan.spares(), judge, options.mutant);
+    // A mutant's trap counts on the places of its voters.
+    let has_learners = options.mutant.is_none() && runtime::stream("learners", &[]).chance(LEARNERS_PER_1000);
+    let learners = if has_learners { LEARNERS } else { 0 };
+    let cluster =
+        Cluster::new(options.replicas, plan.spares() + learners, judge, options.mutant).with_learners(learners);
     // Slow ones do harm only under a leader whose clock is right, and the first one to lead soon loses its power.
     let right = runtime::stream("right-clock", &[]).between(1, options.replicas.into());
     for machine in cluster.machines.iter() {
@@ -205,7 +215,11 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
             people::subscriber(cluster.clone(), number, speed_ms),
         );
     }
-    inject::run(cluster.clone(), plan).await;
+    let beside = futures_util::future::join(
+        crash_learners(&cluster, options.span_ms),
+        operate(&cluster, options.span_ms),
+    );
+    futures_util::future::join(inject::run(cluster.clone(), plan), beside).await;
     cluster.heal();
     // What comes after a violation tells nothing more, and takes most of the time.
     let sound = cluster.judge.violations() == 0;
@@ -239,6 +253,41 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     ended
 }
 
+/// Plans name the places of voters only, so each learner is struck here, once.
+async fn crash_learners(cluster: &Cluster, span_ms: u64) {
+    let mut draws = runtime::stream("learner-faults", &[]);
+    for place in (0..cluster.machines.len()).filter(|place| cluster.is_learner(cluster.machines[*place].id)) {
+        runtime::sleep(Duration::from_millis(draws.below(span_ms / u64::from(LEARNERS)))).await;
+        cluster.crash(place, draws.chance(500), draws.between(50, 7_000));
+    }
+}
+
+/// Sets the health policy and starts maintenance, in the worlds that have them.
+async fn operate(cluster: &Cluster, span_ms: u64) {
+    let mut draws = runtime::stream("maintenance", &[]);
+    let policy = HealthPolicy {
+        migrate: true,
+        idle_warn_ms: Some(1_000),
+        idle_release_ms: Some(1_000),
+    };
+    let terms = MaintenanceTerms {
+        parallel: draws.between(1, 3) as u32,
+        deadline_ms: draws.below(1_000),
+        timeout_ms: 5_000,
+    };
+    let actions = [FleetAction::Policy(policy), FleetAction::Start(cluster.nodes(), terms)];
+    for action in actions.into_iter().filter(|_| setup::has_fleet_health()) {
+        runtime::sleep(Duration::from_millis(draws.below(span_ms / 3))).await;
+        let envelope = cluster
+            .leader()
+            .map(|leader| setup::of_operator(cluster.machines[leader].id, action.into()));
+        if let Some(envelope) = envelope {
+            // Whatever comes of it is seen in the state.
+            let _ = runtime::timeout(Duration::from_secs(1), people::propose_there(cluster, &envelope)).await;
+        }
+    }
+}
+
 /// Starts all machines and makes one cluster of them, as operators do: the first node begins alone, the others join
 /// it, and the product's own membership duty makes voters of them. With `waits_for_work` they also take work then.
 pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
@@ -263,7 +312,12 @@ pub(crate) async fn found(cluster: &Cluster, waits_for_work: bool) {
         let state = first.state();
         let ready = state.nodes.values().filter(|node| !waits_for_work || node.takes_work());
         let members = cluster.members().count();
-        state.cluster.voters.len() == members && ready.count() == members
+        state.cluster.voters.len()
+            == cluster
+                .members()
+                .filter(|machine| !cluster.is_learner(machine.id))
+                .count()
+            && ready.count() == members
     };
     while !joined() {
         if runtime::true_now_ns() > give_up_ns {

@@ -36,6 +36,9 @@ pub struct RealArgs {
     /// Number of faults to inject.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     runs: u64,
+    /// Nodes of the zone-loss profile [default: 30].
+    #[arg(long, value_parser = clap::value_parser!(u16).range(3..=1_000))]
+    nodes: Option<u16>,
     /// Random seed for fault targets and durations.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -76,7 +79,13 @@ pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
             println!("{line}");
         }
     };
-    let outcome = until_stopped(|stop| run(&options, stop, tell))?;
+    let outcome = match (options.profile, args.nodes) {
+        (Profile::ZoneLoss, nodes) => {
+            until_stopped(|stop| super::zone::run(&options, nodes.unwrap_or(30), stop, tell))?
+        }
+        (_, None) => until_stopped(|stop| run(&options, stop, tell))?,
+        (_, Some(_)) => return Err("--nodes applies only to --profile zone-loss".into()),
+    };
     Ok(outcome.map_or(Verdict::Void, |outcome| sum_up(&outcome)))
 }
 

@@ -97,7 +97,9 @@ impl Outcome {
             Verdict::Violation
         } else if self.undecided > 0 {
             Verdict::Undecided
-        } else if self.runs == 0 || self.counts.acknowledged < ACKNOWLEDGED_MIN * self.runs {
+        } else if self.runs == 0
+            || (self.profile != Profile::ZoneLoss && self.counts.acknowledged < ACKNOWLEDGED_MIN * self.runs)
+        {
             Verdict::Void
         } else {
             Verdict::Pass

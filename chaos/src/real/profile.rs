@@ -36,6 +36,8 @@ pub enum Profile {
     PowerLoss,
     /// Fail all writes and syncs on a node's disk; the node must stop itself.
     DiskError,
+    /// Kill every node of the leader's zone in a cluster of --nodes; its leases must run elsewhere within 30 s.
+    ZoneLoss,
 }
 
 /// What is done to a node.
@@ -114,7 +116,7 @@ impl Profile {
         let (blow, span_ms) = match self {
             Self::LeaderKill => (Blow::KillDaemon, 0),
             // Long enough for some nodes to be declared lost, so that their work moves.
-            Self::NodeKill => (Blow::KillNode, doubling(&mut draws, 1_000, 4)),
+            Self::NodeKill | Self::ZoneLoss => (Blow::KillNode, doubling(&mut draws, 1_000, 4)),
             Self::Pause => {
                 // The shorter of two, because one long pause takes the time of a hundred short ones.
                 let span_ms = doubling(&mut draws, 100, 10).min(doubling(&mut draws, 100, 10));

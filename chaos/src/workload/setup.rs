@@ -104,6 +104,11 @@ pub(crate) fn has_services() -> bool {
     runtime::stream("services", &[]).chance(SERVICES_PER_1000)
 }
 
+/// Whether this world has GPU risks, idle leases and maintenance.
+pub(crate) fn has_fleet_health() -> bool {
+    runtime::stream("fleet-health", &[]).chance(250)
+}
+
 /// The cards of a node: those that the product simulates.
 pub fn cards(node: NodeId, devices: u16) -> SimDevices {
     let spec = format!("{devices}xh100");

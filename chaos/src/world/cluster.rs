@@ -127,6 +127,7 @@ pub struct Cluster {
     /// The bug that is planted in each replica.
     pub mutant: Option<Mutant>,
     duties: Duties,
+    learners: usize,
     quiet: Arc<AtomicBool>,
     closed: Arc<AtomicBool>,
     /// A copy of the log is in doubt, and no other may be.
@@ -139,6 +140,25 @@ impl Cluster {
     pub fn new(replicas: u8, spares: u8, judge: Judge, mutant: Option<Mutant>) -> Self {
         let duties = |cluster: &Self, place: usize, live: &Live| Some(node::start(cluster, place, live));
         Self::with_duties(replicas, spares, judge, mutant, Arc::new(duties))
+    }
+
+    /// Makes the last spares members that never vote.
+    pub(super) fn with_learners(mut self, learners: u8) -> Self {
+        self.learners = learners.into();
+        self.machines
+            .iter()
+            .rev()
+            .take(self.learners)
+            .for_each(|machine| machine.state().part = Part::Member);
+        self
+    }
+
+    pub(super) fn is_learner(&self, node: NodeId) -> bool {
+        self.machines
+            .iter()
+            .rev()
+            .take(self.learners)
+            .any(|machine| machine.id == node)
     }
 
     /// The same, with other duties.
@@ -179,6 +199,7 @@ impl Cluster {
             gates,
             mutant,
             duties,
+            learners: 0,
             quiet: Arc::default(),
             closed: Arc::default(),
             in_doubt: Arc::default(),

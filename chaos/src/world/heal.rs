@@ -13,6 +13,7 @@ use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
+use holdfast_proto::fleet::FleetAction;
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, LeaseKind, LeaseStatus};
 use holdfast_proto::limits::{LEASE_DEVICES_MAX, NODE_QUIET_MS_MAX};
@@ -109,10 +110,17 @@ pub(super) async fn give_back(cluster: &Cluster) {
         if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
             return Err(format!("service {service} is not gone"));
         }
+        if state.maintenance().is_some_and(|run| run.is_active()) {
+            return Err("maintenance has not ended".to_owned());
+        }
         let mut nodes = state.nodes.values().filter(|node| node.status != NodeStatus::Removed);
         let idle = nodes.find(|node| !node.takes_work());
         let sick = state.devices.values().find(|slot| is_sick(slot));
-        let members: BTreeSet<NodeId> = cluster.nodes().into_iter().collect();
+        let members: BTreeSet<NodeId> = cluster
+            .nodes()
+            .into_iter()
+            .filter(|node| !cluster.is_learner(*node))
+            .collect();
         let voters: BTreeSet<NodeId> = state.cluster.voters.iter().copied().collect();
         if voters != members {
             return Err(format!("{voters:?} vote, and {members:?} are there"));
@@ -230,7 +238,17 @@ fn owed(state: &State) -> Vec<Command> {
         tenant,
         quota: setup::QUOTA,
     });
-    open.chain(delete).chain(release).chain(quota).chain(reopen).collect()
+    let stop = state
+        .maintenance()
+        .filter(|run| run.stopped.is_none() && run.is_active())
+        .map(|_| FleetAction::Stop.into());
+    stop.into_iter()
+        .chain(open)
+        .chain(delete)
+        .chain(release)
+        .chain(quota)
+        .chain(reopen)
+        .collect()
 }
 
 fn repaired(state: &State) -> impl Iterator<Item = Command> {

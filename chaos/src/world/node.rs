@@ -170,12 +170,21 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
     };
     runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
     devices::start(machine, incarnation, live, &propose);
+    start_stand_ins(node, (host, life), live, &propose);
+    schedule(node, host, live, propose);
+    running
+}
+
+/// Starts the parts that the world draws rather than runs.
+fn start_stand_ins(node: NodeId, (host, life): (Host, u32), live: &Live, propose: &Arc<dyn Propose>) {
     if setup::has_services() {
         let draws = runtime::stream("gateway", &[node.0, life.into()]);
         runtime::spawn_on(host, super::gateway::run(node, live.clone(), propose.clone(), draws));
     }
-    schedule(node, host, live, propose);
-    running
+    if setup::has_fleet_health() {
+        let draws = runtime::stream("fleet", &[node.0, life.into()]);
+        runtime::spawn_on(host, super::fleet::run(node, live.clone(), propose.clone(), draws));
+    }
 }
 
 /// Starts what only the leader does, once there is a cluster.

@@ -12,6 +12,7 @@ use holdfast_consensus::{Outcome, Propose};
 use holdfast_net::{Class, Refusal, Service, Transport};
 use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::id::{Cursor, NodeId};
+use holdfast_proto::node::NodeRole;
 use holdfast_proto::rejection::Rejection;
 use serde::{Deserialize, Serialize};
 
@@ -269,7 +270,18 @@ async fn put(transport: &impl Transport, node: NodeId, asked: &Asked) -> Option<
 
 /// Proposes the first commands of the cluster through its first node, again and again until each has an outcome.
 pub async fn propose_setup(cluster: &Cluster) {
-    for envelope in setup::commands(&cluster.nodes()) {
+    for mut envelope in setup::commands(&cluster.nodes()) {
+        let is_for_learner = |token| {
+            cluster
+                .nodes()
+                .into_iter()
+                .any(|node| cluster.is_learner(node) && setup::join_token(node).0 == token)
+        };
+        match &mut envelope.command {
+            Command::CreateJoinToken { token, role, .. } if is_for_learner(*token) => *role = NodeRole::Worker,
+            Command::AdmitNode { spec, .. } if cluster.is_learner(spec.node) => spec.role = NodeRole::Worker,
+            _ => {}
+        }
         while !propose_there(cluster, &envelope).await {
             runtime::sleep(Duration::from_millis(50)).await;
         }

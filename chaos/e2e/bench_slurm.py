@@ -1,0 +1,111 @@
+"""Compares Holdfast with Debian's Slurm on one node with 64 GPUs, and prints JSON. Needs root and slurm-wlm.
+
+usage: HOLDFAST=target/release/holdfast python3 chaos/e2e/bench_slurm.py [JOBS]
+
+Each job is submitted by one CLI call, takes one GPU, and writes the time. Slurm runs with the scheduler settings
+of its high-throughput guide and again with those for the lowest latency.
+"""
+
+import json
+import os
+import stat
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from pathlib import Path
+
+from cluster import HOST, Arg, Cluster, wait
+
+GPUS = 64
+REPEATS = 21
+# The guide's settings hold a lone job back for 20 s, so fewer are timed.
+LATENCY_SECONDS_MAX = 40
+SUBMITTERS = 4
+SCHEDULERS = {
+    "slurm_guide": "batch_sched_delay=20,bf_continue,bf_interval=300,bf_resolution=600,bf_yield_interval=1000000,"
+    "partition_job_depth=500,sched_max_job_start=200,sched_min_interval=2000000",
+    "slurm_eager": "batch_sched_delay=0,sched_min_interval=0,sched_interval=1,default_queue_depth=1000",
+}
+Submit = Callable[[str], object]
+
+
+def measure(submit: Submit, directory: Path, jobs: int) -> dict[str, float]:
+    directory.mkdir()
+    latencies: list[float] = []
+    for number in range(REPEATS):
+        if sum(latencies) > LATENCY_SECONDS_MAX * 1000:
+            break
+        file, began = directory / f"single{number}", time.time_ns()
+        submit(f"date +%s%N >{file}.tmp; mv {file}.tmp {file}")
+        wait(file.exists, "a job")
+        latencies.append((int(file.read_text()) - began) / 1e6)
+    log, began = directory / "many", time.time_ns()
+    log.touch()
+    with ThreadPoolExecutor(SUBMITTERS) as pool:
+        list(pool.map(submit, [f"date +%s%N >>{log}"] * jobs))
+    wait(lambda: len(log.read_text().split()) == jobs, "all jobs", 1800)
+    took = (max(map(int, log.read_text().split())) - began) / 1e9
+    return {"submit_to_running_p50_ms": round(statistics.median(latencies), 1), "jobs_s": round(took, 1)}
+
+
+@contextmanager
+def slurm(cluster: Cluster, name: str) -> Iterator[Submit]:
+    root = cluster.root / f"{name}-state"
+    for part in ("state", "spool", "dev"):
+        (root / part).mkdir(parents=True)
+    for index in range(GPUS):
+        os.mknod(root / "dev" / f"gpu{index}", stat.S_IFCHR, os.makedev(1, 3))
+    (root / "gres.conf").write_text(f"Name=gpu File={root}/dev/gpu[0-{GPUS - 1}]\n")
+    (root / "key").write_bytes(os.urandom(128))
+    (root / "key").chmod(0o600)
+    settings = f"""ClusterName=bench SlurmctldHost=localhost({HOST}) SlurmUser=root AuthInfo=socket={root}/munge
+        SlurmctldPort={next(cluster.ports)} SlurmdPort={next(cluster.ports)} GresTypes=gpu
+        CommunicationParameters=NoInAddrAny,NoCtldInAddrAny SlurmdParameters=config_overrides
+        StateSaveLocation={root}/state SlurmdSpoolDir={root}/spool
+        SlurmctldPidFile={root}/controller.pid SlurmdPidFile={root}/node.pid
+        ProctrackType=proctrack/pgid TaskPlugin=task/none SelectType=select/cons_tres MpiDefault=none
+        JobAcctGatherType=jobacct_gather/none JobCompType=jobcomp/none MinJobAge=10
+        SlurmctldDebug=error SlurmdDebug=error SchedulerParameters={SCHEDULERS[name]}""".split()
+    node = f"NodeName=localhost NodeAddr={HOST} CPUs={GPUS} Gres=gpu:{GPUS}"
+    (root / "slurm.conf").write_text("\n".join([*settings, node, "PartitionName=all Nodes=ALL Default=YES", ""]))
+    env = {**os.environ, "SLURM_CONF": str(root / "slurm.conf")}
+
+    def call(*args: Arg) -> str:
+        return subprocess.run(list(map(str, args)), env=env, capture_output=True, text=True, check=True).stdout
+
+    with ExitStack() as stack:
+        files = [f"--{flag}={root / file}" for flag, file in [("socket", "munge"), ("key-file", "key")]]
+        files += [f"--{flag}-file={root / flag}" for flag in ("pid", "seed")]
+        for daemon in (["munged", "-F", "-f", *files], ["slurmctld", "-D"], ["slurmd", "-D", "-N", "localhost"]):
+            process = stack.enter_context(subprocess.Popen(daemon, env=env, stdout=sys.stderr))
+            stack.callback(process.terminate)
+            wait((root / "munge").exists, "munged")
+        wait(lambda: "idle" in call("sinfo", "-h"), "Slurm's node")
+        yield lambda script: call("sbatch", "--gres=gpu:1", "-o", os.devnull, "--wrap", script)
+        wait(lambda: not call("squeue", "-h"), "Slurm's jobs to end")
+
+
+def main() -> None:
+    jobs, figures = int(sys.argv[1]) if len(sys.argv) > 1 else 1000, {}
+    with redirect_stdout(sys.stderr), Cluster() as cluster:
+        config = cluster.root / "holdfast.toml"
+        config.write_text("devices = { cpu_milli = 64000, memory_mib = 512000 }")
+        node = cluster.add("--simulate", f"{GPUS}xh100", "--config", config)
+        figures["holdfast"] = measure(cluster.lease, cluster.root / "holdfast", jobs)
+        node.stop()
+        for name in SCHEDULERS:
+            with slurm(cluster, name) as submit:
+                figures[name] = measure(submit, cluster.root / name, jobs)
+    ratios = {
+        key: round(min(figures[name][key] for name in SCHEDULERS) / ours, 1)
+        for key, ours in figures["holdfast"].items()
+    }
+    print(json.dumps({"jobs": jobs, **figures, "ratio_to_the_faster_slurm": ratios}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,230 @@
+//! The `zone-loss` profile: many real nodes, of which a whole zone loses its power at once.
+//!
+//! Before each loss the leader alone is paused, which must evict nobody. `failover_s` is the time until the zone's last lease runs again.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use holdfast_base::env::OsClock;
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::ClusterView;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseList, LeaseOrder, LeaseView};
+use holdfast_tools::large;
+use holdfast_tools::local::LocalCluster;
+use reqwest::Method;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::sync::watch;
+
+use super::outcome::{Outcome, Seconds};
+use super::rig::RigError;
+use super::{LEASE_MS, Options, RealError, keep_logs, work};
+use crate::check::Checkers;
+
+const FAILOVER_MAX: Duration = Duration::from_secs(30);
+/// Longer than a node may be silent before it is lost.
+const PAUSE: Duration = Duration::from_secs(8);
+const WITHIN: Duration = Duration::from_secs(300);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+struct Fleet {
+    cluster: LocalCluster,
+    client: Client,
+    beats: PathBuf,
+}
+
+pub(super) async fn run(
+    options: &Options,
+    nodes: u16,
+    stop: watch::Receiver<bool>,
+    tell: impl Fn(String),
+) -> Result<Outcome, RealError> {
+    let cluster = large::start(&options.program, nodes).await.map_err(RigError::from)?;
+    let (client, beats) = (
+        cluster.client().map_err(RealError::Unready)?,
+        cluster.path().join("beats"),
+    );
+    std::fs::create_dir(&beats)?;
+    let (mut fleet, mut checkers, mut took_ns) =
+        (Fleet { cluster, client, beats }, Checkers::of(Vec::new()), Vec::new());
+    while (took_ns.len() as u64) < options.runs && !*stop.borrow() && checkers.violations().is_empty() {
+        let leases = fleet.fill(options).await?;
+        let paused = fleet.pause_leader().await?;
+        let after = fleet.leases().await?;
+        let has_stayed = |lease: &LeaseView| after.iter().any(|now| (now.id, now.epoch) == (lease.id, lease.epoch));
+        for moved in leases
+            .iter()
+            .filter(|lease| lease.members[0].label != paused && !has_stayed(lease))
+        {
+            checkers.violate(
+                "leader-alone",
+                format!("{} moved while only {paused}, the leader, was paused", moved.id),
+            );
+        }
+        let (zone, lost, ns) = fleet.lose_zone().await?;
+        tell(format!(
+            "{:4}  zone {zone}: {lost} leases ran again after {:.2} s",
+            took_ns.len() + 1,
+            ns as f64 / 1e9
+        ));
+        if Duration::from_nanos(ns) > FAILOVER_MAX {
+            checkers.violate(
+                "heals",
+                format!("the leases of zone {zone} took longer than {FAILOVER_MAX:?}"),
+            );
+        }
+        took_ns.push(ns);
+        fleet.restore(&zone).await?;
+    }
+    let starts = work::runs(&fleet.beats)?;
+    let doubles = work::doubles(&starts);
+    doubles
+        .iter()
+        .for_each(|double| checkers.violate("one-run", double.clone()));
+    if let Some(folder) = options.keep.as_deref().filter(|_| !checkers.violations().is_empty()) {
+        keep_logs(fleet.cluster.path(), folder)?;
+    }
+    Ok(Outcome {
+        double_runs: doubles.len(),
+        failover_s: Seconds::of(took_ns.iter().copied()),
+        starts: starts.len(),
+        ..Outcome::new(
+            options.profile,
+            took_ns.len() as u64,
+            &[],
+            Default::default(),
+            &checkers,
+        )
+    })
+}
+
+impl Fleet {
+    async fn leases(&self) -> Result<Vec<LeaseView>, RealError> {
+        Ok(self.client.get::<LeaseList>("/v1/leases?limit=1000").await?.body.leases)
+    }
+
+    async fn leader(&self) -> Result<usize, RealError> {
+        let leader = self.client.get::<ClusterView>("/v1/cluster").await?.body.leader;
+        leader
+            .and_then(|leader| self.cluster.index_of(&leader.to_string()))
+            .ok_or_else(|| RealError::Unready("no leader".to_owned()))
+    }
+
+    /// Waits until each of these leases has shown a sign of life in a start that began after `after_ns`. Returns the latest such start.
+    async fn running(&self, leases: &BTreeSet<String>, after_ns: u64) -> Result<u64, RealError> {
+        let waiting = async {
+            loop {
+                let runs = work::runs(&self.beats)?;
+                let first = |lease: &String| {
+                    runs.iter()
+                        .find(|run| run.lease == *lease && run.first_ns > after_ns)
+                        .map(|run| run.first_ns)
+                };
+                if let Some(starts) = leases.iter().map(first).collect::<Option<Vec<_>>>() {
+                    return Ok(starts.into_iter().max().unwrap_or(after_ns));
+                }
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        tokio::time::timeout(WITHIN, waiting)
+            .await
+            .map_err(|_| RealError::Unready(format!("leases do not run after {WITHIN:?}")))?
+    }
+
+    /// Leases half of the nodes, spread over the zones.
+    async fn fill(&self, options: &Options) -> Result<Vec<LeaseView>, RealError> {
+        let (command, mut ids) = (
+            [
+                options.work.display().to_string(),
+                "beat".to_owned(),
+                self.beats.display().to_string(),
+            ],
+            BTreeSet::new(),
+        );
+        for node in self.cluster.nodes().iter().take(self.cluster.nodes().len().div_ceil(2)) {
+            let mut order = LeaseOrder {
+                single_node: true,
+                ..LeaseOrder::new(large::GPUS, LEASE_MS, command.to_vec())
+            };
+            order
+                .prefer_zones
+                .extend(node.spec.zone.parse().ok().map(|zone| (zone, 1)));
+            ids.insert(
+                self.client
+                    .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
+                    .await?
+                    .body
+                    .lease
+                    .to_string(),
+            );
+        }
+        self.running(&ids, 0).await?;
+        self.leases().await
+    }
+
+    /// Returns its name.
+    async fn pause_leader(&self) -> Result<String, RealError> {
+        let leader = &self.cluster.nodes()[self.leader().await?];
+        let pid = leader.pid().and_then(Pid::from_raw).ok_or_else(|| RigError::Gone {
+            label: leader.spec.label.clone(),
+        })?;
+        kill_process(pid, Signal::STOP).map_err(std::io::Error::from)?;
+        tokio::time::sleep(PAUSE).await;
+        kill_process(pid, Signal::CONT).map_err(std::io::Error::from)?;
+        large::ready(&self.cluster).await.map_err(RigError::from)?;
+        Ok(leader.spec.label.clone())
+    }
+
+    fn places(&self, zone: &str) -> Vec<usize> {
+        (0..self.cluster.nodes().len())
+            .filter(|place| self.cluster.nodes()[*place].spec.zone == zone)
+            .collect()
+    }
+
+    /// Returns the zone, its number of leases, and the time until the last of them ran again.
+    async fn lose_zone(&mut self) -> Result<(String, usize, u64), RealError> {
+        let zone = self.cluster.nodes()[self.leader().await?].spec.zone.clone();
+        let leases = self
+            .leases()
+            .await?
+            .into_iter()
+            .filter(|lease| lease.members.iter().any(|member| member.zone == zone));
+        let (lost, places): (BTreeSet<_>, _) = (leases.map(|lease| lease.id.to_string()).collect(), self.places(&zone));
+        let struck_ns = OsClock.boot_ns();
+        // All daemons first, because finding a node's workloads takes a while.
+        for pid in places
+            .iter()
+            .filter_map(|place| Pid::from_raw(self.cluster.nodes()[*place].pid()?))
+        {
+            kill_process(pid, Signal::KILL).map_err(std::io::Error::from)?;
+        }
+        for place in places {
+            self.cluster.kill_all(place).await;
+        }
+        Ok((zone, lost.len(), self.running(&lost, struck_ns).await? - struck_ns))
+    }
+
+    /// Brings the zone back and releases every lease.
+    async fn restore(&mut self, zone: &str) -> Result<(), RealError> {
+        for place in self.places(zone) {
+            self.cluster.restart(place).await.map_err(RigError::from)?;
+        }
+        large::ready(&self.cluster).await.map_err(RigError::from)?;
+        let leases = self.leases().await?;
+        for lease in &leases {
+            self.cluster
+                .json(&["release", &lease.id.to_string()])
+                .await
+                .map_err(RigError::from)?;
+        }
+        let emptied = async {
+            while !self.leases().await?.is_empty() {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+            Ok(())
+        };
+        tokio::time::timeout(WITHIN, emptied)
+            .await
+            .map_err(|_| RealError::Unready("released leases do not end".to_owned()))?
+    }
+}

@@ -1,0 +1,65 @@
+//! Stands in for a node's health watch and its maintenance commands, with drawn findings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_consensus::Propose;
+use holdfast_proto::command::by_node;
+use holdfast_proto::fleet::{FleetAction, NodeHealth, Risk, StepPhase};
+use holdfast_proto::id::NodeId;
+use holdfast_proto::version;
+
+use super::assembly::Live;
+use crate::random::Stream;
+use crate::runtime;
+
+const LOOK_EVERY: Duration = Duration::from_millis(400);
+
+pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut draws: Stream) {
+    loop {
+        runtime::sleep(LOOK_EVERY).await;
+        let state = live.source.state();
+        let running = state.maintenance().filter(|run| {
+            run.steps
+                .iter()
+                .any(|step| step.node == node && step.phase == StepPhase::Running)
+        });
+        let action = match running {
+            Some(run) => FleetAction::Finish(
+                node,
+                run.run,
+                draws.chance(100).then(|| "the command failed".to_owned()),
+            ),
+            None if state.cluster.level >= version::FLEET_HEALTH
+                && (state.health_of(node).is_none() || draws.chance(150)) =>
+            {
+                let risk = |device| Risk {
+                    device,
+                    score: 90,
+                    warned: Some(state.applied.stamp),
+                    evidence: vec!["drawn".to_owned()],
+                };
+                let risks = state
+                    .devices_of(node)
+                    .filter(|_| draws.chance(200))
+                    .map(|slot| risk(slot.device.id))
+                    .collect();
+                let idle = state
+                    .leases_on(node)
+                    .into_iter()
+                    .filter(|_| draws.chance(300))
+                    .collect();
+                FleetAction::Report(
+                    node,
+                    NodeHealth {
+                        risks,
+                        idle,
+                        maintainable: true,
+                    },
+                )
+            }
+            None => continue,
+        };
+        propose.propose(by_node(node, action.into())).await;
+    }
+}
