@@ -50,9 +50,10 @@ def test_a_job_leaves_a_degrading_gpu_before_it_fails():
         token = cluster.token("metrics")
         assert "holdfast_risk_warnings 1" in cluster.http("GET", "/metrics", token=token)[1]
 
+        wait(lambda: cluster.json("utilization")["total"]["hours"]["busy"] > 0, "a reading, which comes once a minute")
         report = cluster.json("utilization")
         hours = report["total"]["hours"]
-        assert report["complete"] and hours["busy"] > 0 and hours["failover"] > 0 and hours["no_demand"] > 0
+        assert report["complete"] and hours["failover"] > 0 and hours["no_demand"] > 0
         assert report["total"]["energy_kwh"] > 0 and [row["name"] for row in report["tenants"]] == ["default"]
         print(cluster.ok("health"), cluster.ok("utilization"), cluster.ok("why", lease))
 
