@@ -249,15 +249,16 @@ def test_a_service_shows_its_requests_and_is_scaled(page, cluster):
 def test_an_operator_sees_gpu_risks_and_utilization(page, cluster):
     gpu = cluster.json("gpus")["gpus"][0]["id"]
     token = cluster.token("operator")
-    cluster.http("POST", f"/v1/gpus/{gpu}/grade", {"grade": "suspect", "reason": MARKUP}, token=token)
+    order = {"grade": "quarantined", "reason": MARKUP}
+    assert cluster.http("POST", f"/v1/gpus/{gpu}/grade", order, token=token)[0] == 200
     sign_in(page, token)
     page.get_by_role("navigation").get_by_role("link", name="Health").click()
-    expect(page.get_by_role("table", name="Risks")).to_contain_text(MARKUP)
+    expect(page.get_by_role("region", name="Risks")).to_contain_text(MARKUP)
     findings = inspect(page, "health")
     cluster.ok("node", "clear-gpu", gpu)
     expect(page.get_by_text("No GPU shows a sign of a fault")).to_be_visible()
     page.get_by_role("link", name="GPU utilization").click()
-    expect(page.get_by_role("table", name="By model")).to_contain_text("h100")
+    expect(page.get_by_role("region", name="By model")).to_contain_text("h100")
     assert findings + inspect(page, "utilization") == []
 
 
