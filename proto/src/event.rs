@@ -35,7 +35,7 @@ use crate::tenant::{AccessToken, JoinToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
 #[doc(hidden)]
 pub use crate::topic::*;
-use crate::version::{BILLING, FLEETS, JOBS, SIGN_IN};
+use crate::version::{FLEETS, JOBS};
 use crate::version::{of_event_tag, of_rejection};
 use crate::webhook::Webhook;
 use crate::workload::{Checkpoint, Workload};
@@ -956,10 +956,7 @@ impl Event {
         match self {
             Self::RequestRefused { rejection } => of_rejection(rejection.code()),
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Metrics => FLEETS,
-            Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= SIGN_IN) => SIGN_IN,
-            Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= BILLING) => BILLING,
-            Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= FLEETS) => FLEETS,
-            Self::FieldsSet(set) if set.fields.present().any(|(_, version)| version >= JOBS) => JOBS,
+            Self::FieldsSet(set) if set.fields.version() >= JOBS => set.fields.version(),
             Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,
             event => of_event_tag(event.tag()),
         }

@@ -120,6 +120,16 @@ fields! {
     maintenance: Box<Maintenance> = version::FLEET_HEALTH;
 }
 
+impl Fields {
+    /// The cluster version that knows everything that is set.
+    pub(crate) fn version(&self) -> u32 {
+        let versions = self.present().map(|(_, version)| version);
+        versions
+            .chain(self.job.as_deref().map(Job::level))
+            .fold(version::FIELDS, u32::max)
+    }
+}
+
 /// What a set of fields belongs to.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -209,6 +219,20 @@ mod tests {
         assert!(decode::<Fields>(1, &encode(1, &newer.to_owned())).is_err());
         let event = format!(r#"{{"entity":{{"lease":"lease-4"}},"fields":{newer}}}"#);
         assert_eq!(decode::<FieldsSet>(1, &encode(1, &event)).unwrap().fields, two_nodes());
+    }
+
+    #[test]
+    fn a_reader_needs_the_version_of_the_newest_field() {
+        for (fields, needed) in [
+            (r#"{"nodes":2}"#, version::FIELDS),
+            (r#"{"nodes":2,"job":{}}"#, version::JOBS),
+            (r#"{"job":{"mpi":true}}"#, version::RECIPES),
+            (r#"{"idle_warned":1}"#, version::FLEET_HEALTH),
+        ] {
+            let (entity, fields) = (Entity::Cluster, serde_json::from_str(fields).unwrap());
+            let event = crate::event::Event::FieldsSet(FieldsSet { entity, fields }.into());
+            assert_eq!(event.reader_version(), needed);
+        }
     }
 
     #[test]
