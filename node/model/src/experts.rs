@@ -4,80 +4,15 @@
 //! over the highest, averaged over the layers.
 
 mod layer;
+mod loads;
 
 use serde::{Deserialize, Serialize};
 
 use self::layer::Layer;
-use crate::{LineError, sheet};
+pub use self::loads::Loads;
 
-/// Limits far above any published model, which keep planning quick.
-const LAYERS_MAX: usize = 1_024;
+/// Far above any published model; it keeps planning quick.
 const SLOTS_MAX: usize = 8_192;
-
-/// Tokens routed to each expert, a row for each layer.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Loads(Vec<Vec<f64>>);
-
-impl Loads {
-    /// Reads CSV. A header, and a first column that it calls `layer` or leaves unnamed, are skipped.
-    pub fn parse(bytes: &[u8]) -> Result<Self, LineError> {
-        let number = |cell: &String| cell.trim().parse::<f64>().ok();
-        let rows = sheet::rows(&sheet::decode(bytes, true)?.0, |cells| {
-            cells.len() > 1 && cells[1..].iter().all(|cell| number(cell).is_some())
-        })?;
-        // pandas and NumPy users get the columns' numbers as a header.
-        let is_counting = |cells: &[String]| {
-            cells.len() > 2
-                && cells
-                    .iter()
-                    .zip(0..)
-                    .all(|(cell, at)| number(cell) == Some(f64::from(at)))
-        };
-        let is_text = |cells: &[String]| cells.iter().all(|cell| number(cell).is_none());
-        let is_header = |cells: &[String]| {
-            is_text(cells) || is_counting(cells) || (is_text(&cells[..1]) && is_counting(&cells[1..]))
-        };
-        let first = rows.iter().position(|(_, cells)| !is_header(cells));
-        let first = first.ok_or_else(|| LineError::new(1, "expected a row of token counts for each layer"))?;
-        let corner = rows[..first]
-            .last()
-            .filter(|(_, header)| header.len() > 1)
-            .map(|(_, header)| header[0].trim().to_lowercase());
-        let skipped = usize::from(corner.is_some_and(|corner| corner.is_empty() || corner.starts_with("layer")));
-        let experts = rows[first].1.len() - skipped;
-        let read = |((line, cells), layer): (&sheet::Row, usize)| {
-            let load = |(cell, expert): (&String, usize)| {
-                let valid = number(cell).filter(|load| (0.0..=1e18).contains(load));
-                valid.ok_or_else(|| format!("expert {expert}: expected a count from 0 to 1e18"))
-            };
-            match cells.len() - skipped {
-                _ if layer >= LAYERS_MAX => Err(format!("more than {LAYERS_MAX} layers")),
-                found if !(2..=SLOTS_MAX).contains(&found) => {
-                    Err(format!("expected 2 to {SLOTS_MAX} experts, found {found}"))
-                }
-                found if found != experts => Err(format!("{found} experts, but the first layer has {experts}")),
-                _ => cells[skipped..].iter().zip(0..).map(load).collect(),
-            }
-            .map_err(|what| LineError::new(*line, what))
-        };
-        rows[first..]
-            .iter()
-            .zip(0..)
-            .map(read)
-            .collect::<Result<_, _>>()
-            .map(Self)
-    }
-
-    /// The number of layers.
-    pub fn layers(&self) -> usize {
-        self.0.len()
-    }
-
-    /// The experts in each layer.
-    pub fn experts(&self) -> usize {
-        self.0[0].len()
-    }
-}
 
 /// What experts are placed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -179,11 +114,14 @@ impl Plan {
                 loads.layers()
             ));
         }
-        if slots == 0 || !slots.is_multiple_of(self.gpus) || lost.iter().any(|gpu| *gpu >= self.gpus) {
+        let gpus = self.gpus;
+        if slots == 0 || !slots.is_multiple_of(gpus) {
             return Err(format!(
-                "the old plan's {slots} slots must divide among its {} GPUs, which are numbered from 0",
-                self.gpus
+                "the old plan's {slots} slots do not divide evenly among its {gpus} GPUs"
             ));
+        }
+        if let Some(gpu) = lost.iter().find(|gpu| **gpu >= gpus) {
+            return Err(format!("the old plan has no GPU {gpu}; its GPUs are 0 to {}", gpus - 1));
         }
         let (mut layers, mut moved) = (Vec::new(), 0);
         for (row, loads) in map.iter().zip(&loads.0) {

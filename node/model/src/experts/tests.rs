@@ -128,6 +128,10 @@ fn loads_are_read_as_tools_write_them() {
         "Routing counts\nlayer\te0\te1\te2\n3\t5\t0\t2.5\n4\t1\t1\t1000\n",
         ",0,1,2\n0,5,0,2.5\n1,1,1,1000\n",
         "0,1,2\n5, 0, 2.5\n1, 1, 1000\n",
+        "5;0;2,5\n1;1;1.000\n",
+        "5,0,2.5\n1,1,\"1,000\"\n",
+        "5,0,2.5\n1,1,1\u{202f}000\n",
+        "layer,0,1,2,Total\n0,5,0,2.5,7.5\n1,1,1,1000,1002\nTotal,6,1,1002.5,1009.5\n",
     ] {
         assert_eq!(
             Loads::parse(text.as_bytes()),
@@ -135,7 +139,11 @@ fn loads_are_read_as_tools_write_them() {
             "{text}"
         );
     }
+    let grouped = Loads::parse(b"\"1,200\",\"2,300\"\n50,60");
+    assert_eq!(grouped, Ok(Loads(vec![vec![1_200.0, 2_300.0], vec![50.0, 60.0]])));
+    assert_eq!(Loads::parse(b"0.125,1.250"), Ok(Loads(vec![vec![0.125, 1.25]])));
     for (text, line) in [
+        ("layer,expert,tokens\n0,0,5\n0,1,7", 1),
         ("", 1),
         ("1,2\n1,2,3", 2),
         ("1,2\n\n1,-2", 3),

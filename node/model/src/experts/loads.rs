@@ -1,0 +1,127 @@
+//! Reads routing counts from CSV.
+
+use super::SLOTS_MAX;
+use crate::{LineError, sheet};
+
+const LAYERS_MAX: usize = 1_024;
+/// What spreadsheets put between groups of thousands.
+const SEPARATORS: [char; 7] = [',', '.', ' ', '\'', '’', '\u{a0}', '\u{202f}'];
+/// Labels of a last column or row that adds up the others.
+const TOTALS: [&str; 4] = ["total", "totals", "sum", "grand total"];
+
+/// Tokens routed to each expert, a row for each layer.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Loads(pub(super) Vec<Vec<f64>>);
+
+fn is_number(cell: &str) -> bool {
+    cell.trim().replace(SEPARATORS, "").parse::<f64>().is_ok()
+}
+
+fn is_total(cell: &str) -> bool {
+    TOTALS.contains(&&*cell.trim().to_lowercase())
+}
+
+/// pandas and NumPy users get the columns' numbers as a header.
+fn is_counting(cells: &[String]) -> bool {
+    cells.len() > 2
+        && cells
+            .iter()
+            .zip(0..)
+            .all(|(cell, at)| cell.trim().parse() == Ok(f64::from(at)))
+}
+
+fn is_header(cells: &[String]) -> bool {
+    let is_text = |cells: &[String]| !cells.iter().any(|cell| is_number(cell));
+    let cells = cells
+        .split_last()
+        .filter(|(last, _)| is_total(last))
+        .map_or(cells, |(_, rest)| rest);
+    is_text(cells) || is_counting(cells) || (is_text(&cells[..1]) && is_counting(&cells[1..]))
+}
+
+/// Whether every cell with this separator has it between groups of thousands. Otherwise, it may be a decimal mark.
+fn groups_thousands(rows: &[sheet::Row], separator: char) -> bool {
+    let cells = rows.iter().flat_map(|(_, cells)| cells).map(|cell| cell.trim());
+    cells
+        .filter(|cell| is_number(cell))
+        .filter_map(|cell| cell.split_once(separator))
+        .all(|(first, rest)| {
+            let mut groups = rest.split(separator);
+            let is_digits = |group: &str| group.bytes().all(|byte| byte.is_ascii_digit());
+            let digits = |group: &str| group.find(['.', ',']).unwrap_or(group.len());
+            (1..=3).contains(&first.len())
+                && is_digits(first)
+                && !first.starts_with('0')
+                && groups.all(|group| digits(group) == 3 && is_digits(&group[..3]))
+        })
+}
+
+impl Loads {
+    /// Reads CSV. A header, a first column that it calls `layer` or leaves unnamed, and totals are skipped.
+    pub fn parse(bytes: &[u8]) -> Result<Self, LineError> {
+        let mut rows = sheet::rows(&sheet::decode(bytes, true)?.0, |cells| {
+            cells.len() > 1 && cells[1..].iter().all(|cell| is_number(cell))
+        })?;
+        let wrong_shape = |line| LineError::new(line, "expected a row for each layer and a column for each expert");
+        rows.pop_if(|(_, cells)| is_total(&cells[0]));
+        let first = rows.iter().position(|(_, cells)| !is_header(cells));
+        let (above, rows) = rows.split_at(first.ok_or_else(|| wrong_shape(1))?);
+        let (line, header) = above
+            .last()
+            .filter(|(_, header)| header.len() > 1)
+            .cloned()
+            .unwrap_or_default();
+        let names: Vec<String> = header.iter().map(|name| name.trim().to_lowercase()).collect();
+        // A row for each expert would otherwise pass as a layer of two experts.
+        if names
+            .iter()
+            .any(|name| ["expert", "expert_id", "expert id"].contains(&&**name))
+        {
+            return Err(wrong_shape(line));
+        }
+        let labels = usize::from(
+            names
+                .first()
+                .is_some_and(|name| name.is_empty() || name.starts_with("layer")),
+        );
+        let totals = usize::from(names.last().is_some_and(|name| is_total(name)));
+        let grouping: Vec<char> = SEPARATORS
+            .into_iter()
+            .filter(|one| groups_thousands(rows, *one))
+            .collect();
+        let load = |(cell, expert): (&String, usize)| {
+            let load = cell.trim().replace(&grouping[..], "").replace(',', ".").parse().ok();
+            let valid = load.filter(|load| (0.0..=1e18).contains(load));
+            valid.ok_or_else(|| {
+                format!(
+                    "expert {expert}: expected a count from 0 to 1e18, found {:?}",
+                    &cell[..cell.floor_char_boundary(40)]
+                )
+            })
+        };
+        let count = |cells: &[String]| cells.len().saturating_sub(labels + totals);
+        let experts = count(&rows[0].1);
+        let read = |((line, cells), layer): (&sheet::Row, usize)| {
+            match count(cells) {
+                _ if layer >= LAYERS_MAX => Err(format!("more than {LAYERS_MAX} layers")),
+                found if !(2..=SLOTS_MAX).contains(&found) => {
+                    Err(format!("expected 2 to {SLOTS_MAX} experts, found {found}"))
+                }
+                found if found != experts => Err(format!("{found} experts, but the first layer has {experts}")),
+                _ => cells[labels..].iter().zip(0..experts).map(load).collect(),
+            }
+            .map_err(|what| LineError::new(*line, what))
+        };
+        rows.iter().zip(0..).map(read).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// The number of layers.
+    pub fn layers(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The experts in each layer.
+    pub fn experts(&self) -> usize {
+        self.0[0].len()
+    }
+}
