@@ -35,6 +35,16 @@ def test_fit_uses_the_clusters_gpus_and_prices(cluster):
     assert (best["gpu"], best["gpus"], best["free"], best["micros_per_hour"]) == ("l4", 1, 3, 330_000)
 
 
+def test_sizing_keeps_to_fractions_and_constraints(cluster):
+    half = cluster.json("fit", MODEL, "--gpus", "1xh100:50%")["configurations"][0]
+    assert half["micros_per_hour"] == 1_450_000 and " 1xh100:50% " in half["command"]
+    assert "--ep needs a mixture-of-experts model" in cluster.cli("fit", MODEL, "--ep").stderr
+    (cluster.root / "two.jsonl").write_text('{"text": "a"}\n{"text": "b"}\n')
+    command = ["finetune", MODEL, "two.jsonl", "--dry-run"]
+    assert cluster.json(*command, "--gpu-memory", "60GB")["order"]["models"] == ["h100"]
+    assert cluster.cli(*command, "--zone", "nowhere").returncode == 65
+
+
 def test_bad_data_is_rejected_before_any_lease(cluster):
     (cluster.root / "bad.jsonl").write_text('{"text": "a"}\n{"prompt": "b", "completion": ""}\n')
     result = cluster.cli("finetune", MODEL, "bad.jsonl", "-y")

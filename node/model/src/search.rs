@@ -18,6 +18,20 @@ pub struct Fixed {
     pub ep: bool,
 }
 
+impl Fixed {
+    /// Rejects what suits the model on no number of GPUs.
+    pub fn check(self, model: &Architecture, task: Task) -> Result<(), String> {
+        let (tp, pp, ep) = (self.tp.unwrap_or(1), self.pp.unwrap_or(1), self.ep);
+        Layout {
+            tp,
+            pp,
+            ep,
+            ..Layout::SINGLE
+        }
+        .check(model, task)
+    }
+}
+
 /// A workload and one kind of node.
 #[derive(Debug, Clone, Copy)]
 pub struct Search<'a> {

@@ -13,7 +13,7 @@ use super::console::Console;
 use super::error::{CliError, code};
 use super::fit::fraction;
 use super::lease::{self, LeaseArgs, Run};
-use super::model::market::Market;
+use super::model::market::{Choice, Market};
 use super::model::{self, Model, Weights};
 use super::upload::Upload;
 use super::{copy, recipe, render, resource};
@@ -51,7 +51,7 @@ pub struct FinetuneArgs {
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u32).range(1..=512))]
     lora_rank: u32,
     /// Fraction of the examples, at most 500, that is held back to measure the loss [default: 0.1].
-    #[arg(long, value_name = "FRACTION", value_parser = fraction)]
+    #[arg(long, value_name = "FRACTION", value_parser = holdout)]
     holdout: Option<f64>,
     /// Validate and size, but lease nothing.
     #[arg(long)]
@@ -106,7 +106,6 @@ impl FinetuneArgs {
             ));
         }
         if !lease.detach
-            && !self.dry_run
             && self
                 .out
                 .read_dir()
@@ -121,13 +120,14 @@ impl FinetuneArgs {
     }
 
     /// Chooses the GPUs, and gives the lease the recipe.
-    fn plan(
+    async fn plan(
         &mut self,
         found: &Model,
         name: String,
-        market: &Market,
+        client: &Client,
         console: &mut Console<'_>,
     ) -> Result<(), CliError> {
+        let market = Market::of_cluster(resource::offers(self.lease.shape.place.tenant.as_ref(), client).await?);
         let task = if self.method.eq_ignore_ascii_case("qlora") {
             Task::Qlora
         } else {
@@ -141,30 +141,14 @@ impl FinetuneArgs {
         };
         let asked = Some(&self.lease.shape.place.devices)
             .filter(|devices| devices.models.first().is_none_or(|model| model.as_str() != AUTO));
-        let choices = market.choices(
-            &found.architecture,
-            (
-                workload,
-                Fixed {
-                    cp: Some(1),
-                    ..Fixed::default()
-                },
-            ),
-            asked,
-        )?;
-        let is_whole = |case: Case<'_>| {
-            Case {
-                layout: Layout::SINGLE,
-                ..case
-            }
-            .estimate()
-            .verdict
-                != Verdict::No
+        let fixed = Fixed {
+            cp: Some(1),
+            ..Fixed::default()
         };
+        let mut choices = market.choices(&found.architecture, (workload, fixed), asked)?;
         let is_one_node = self.lease.shape.nodes.is_none_or(|nodes| nodes == 1);
-        let choice = choices
-            .iter()
-            .find(|choice| is_whole(choice.case) || (choice.nodes() == 1 && is_one_node));
+        choices.retain(|choice| is_whole(choice.case) || (choice.nodes() == 1 && is_one_node));
+        let choice = Choice::first_allowed(choices, &self.lease, client).await?;
         let choice = choice.ok_or_else(|| {
             CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit --task lora`".to_owned())
         })?;
@@ -196,6 +180,17 @@ impl FinetuneArgs {
     }
 }
 
+/// Whether one GPU holds the whole model.
+fn is_whole(mut case: Case<'_>) -> bool {
+    case.layout = Layout::SINGLE;
+    case.estimate().verdict != Verdict::No
+}
+
+fn holdout(text: &str) -> Result<f64, String> {
+    let valid = fraction(text).ok().filter(|part| *part <= 0.5);
+    valid.ok_or_else(|| "expected a fraction above 0 and up to 0.5, such as 0.1 or 10%".to_owned())
+}
+
 pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) -> Result<u8, CliError> {
     args.check()?;
     let (data, found) = (args.read_data(console)?, Model::find(&args.model, console).await?);
@@ -203,8 +198,7 @@ pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) 
         return Err(CliError::Usage("MODEL is an adapter; name its base model".to_owned()));
     }
     let ((name, mut files), client) = (found.for_workload()?, &console.client()?);
-    let market = Market::of_cluster(resource::offers(args.lease.shape.place.tenant.as_ref(), client).await?);
-    args.plan(&found, name, &market, console)?;
+    args.plan(&found, name, client, console).await?;
     if args.dry_run {
         let order = args.lease.order(console)?;
         return console

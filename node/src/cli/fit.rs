@@ -130,6 +130,8 @@ pub struct FitArgs {
 struct Configuration {
     gpus: u32,
     gpu: Name,
+    #[serde(skip)]
+    devices: String,
     nodes: u32,
     #[serde(flatten)]
     layout: Layout,
@@ -242,7 +244,7 @@ fn notes(model: &Architecture, workload: &Workload, first: Option<&Choice<'_>>, 
 }
 
 fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
-    let (case, gpus) = (choice.case, format!("{}x{}", choice.gpus(), choice.stock.model));
+    let (case, gpus) = (choice.case, choice.devices());
     let (workload, layout, usual) = (
         case.workload,
         case.layout,
@@ -295,13 +297,14 @@ fn configuration(model: &str, choice: &Choice<'_>) -> Configuration {
             )
         }
         _ => format!(
-            "holdfast run {gpus} --nodes {} --for 4h --image pytorch --checkpoints -- torchrun train.py",
+            "holdfast run {gpus} --nodes {} --for 4h --image pytorch --checkpoints -- torchrun YOUR_SCRIPT",
             choice.nodes()
         ),
     };
     Configuration {
         gpus: choice.gpus(),
         gpu: choice.stock.model.clone(),
+        devices: gpus,
         nodes: choice.nodes(),
         layout,
         estimate: case.estimate(),
@@ -385,7 +388,7 @@ fn row(report: &Report, one: &Configuration) -> Vec<String> {
         one.estimate.usable_bytes,
     ];
     let mut cells = vec![
-        format!("{}x{}", one.gpus, one.gpu),
+        one.devices.clone(),
         sizes.join(" "),
         render::word(&one.estimate.verdict),
     ];

@@ -71,7 +71,7 @@ pub struct PlaceArgs {
 }
 
 /// What is wanted, where, and in which order.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct ShapeArgs {
     /// Resources and placement constraints.
     #[command(flatten)]

@@ -1,7 +1,9 @@
 //! The GPUs that a model is sized for: the cluster's, or else the catalog's.
 
 use holdfast_base::gpus::Devices;
+use holdfast_client::Client;
 use holdfast_client::wire::offer::OfferList;
+use holdfast_client::wire::preview::Preview;
 use holdfast_device::catalog::{self, Fabric, GpuModel};
 use holdfast_model::architecture::Architecture;
 use holdfast_model::search::{Fixed, Search};
@@ -11,9 +13,12 @@ use holdfast_proto::limits::LEASE_DEVICES_MAX;
 
 use crate::cli::error::CliError;
 use crate::cli::lease::LeaseArgs;
+use crate::cli::shape::ShapeArgs;
 
 /// Without a cluster to ask.
 const NODE_GPUS: u32 = 8;
+/// Short, so that a preview is rejected for its shape alone.
+const PREVIEW_MS: u64 = 60_000;
 
 /// One GPU model.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +27,7 @@ pub(in crate::cli) struct Stock {
     pub(in crate::cli) gpu: Gpu,
     pub(in crate::cli) node_gpus: u32,
     total: u32,
+    share_milli: Option<u16>,
     pub(in crate::cli) free: Option<u32>,
     pub(in crate::cli) micros_per_hour: Option<u64>,
     pub(in crate::cli) is_simulated: bool,
@@ -54,6 +60,7 @@ impl Stock {
             } else {
                 NODE_GPUS
             },
+            share_milli: None,
             free: None,
             micros_per_hour: Some(model.micros_per_hour),
             is_simulated: false,
@@ -113,6 +120,15 @@ impl Choice<'_> {
         self.case.layout.gpus()
     }
 
+    /// As `lease` takes it.
+    pub(in crate::cli) fn devices(&self) -> String {
+        let share = self
+            .stock
+            .share_milli
+            .map(|milli| format!(":{}%", f64::from(milli) / 10.0));
+        format!("{}x{}{}", self.gpus(), self.stock.model, share.unwrap_or_default())
+    }
+
     pub(in crate::cli) fn nodes(&self) -> u32 {
         self.gpus().div_ceil(self.stock.node_gpus)
     }
@@ -123,18 +139,41 @@ impl Choice<'_> {
             .map(|micros| micros.saturating_mul(self.gpus().into()))
     }
 
+    fn shaped(&self, mut shape: ShapeArgs) -> ShapeArgs {
+        let devices = &mut shape.place.devices;
+        (devices.count, devices.models) = (self.gpus(), vec![self.stock.model.clone()]);
+        shape.nodes = shape.nodes.or(Some(self.nodes()));
+        shape
+    }
+
+    /// Returns the first choice that the lease's other constraints allow. If they allow none, the error is that of the first.
+    pub(in crate::cli) async fn first_allowed(
+        choices: Vec<Self>,
+        lease: &LeaseArgs,
+        client: &Client,
+    ) -> Result<Option<Self>, CliError> {
+        let mut rejection = None;
+        for choice in choices {
+            let preview = async {
+                let order = choice
+                    .shaped(lease.shape.clone())
+                    .order(PREVIEW_MS, vec!["true".to_owned()])?;
+                Ok::<_, CliError>(client.ask::<Preview>("/v1/previews", &order).await?)
+            };
+            match preview.await {
+                Ok(_) => return Ok(Some(choice)),
+                Err(error) => rejection = rejection.or(Some(error)),
+            }
+        }
+        rejection.map_or(Ok(None), Err)
+    }
+
     /// Makes a lease ask for this, unless it cannot fit. Returns a line for the user.
     pub(in crate::cli) fn apply(&self, lease: &mut LeaseArgs) -> Result<String, CliError> {
         let estimate = self.case.estimate();
         let (needed, usable) = (estimate.memory.total() / GIB, estimate.usable_bytes as f64 / GIB);
-        let line = format!(
-            "{}x{}: needs {needed:.1} of {usable:.1} GiB on each GPU",
-            self.gpus(),
-            self.stock.model
-        );
-        let devices = &mut lease.shape.place.devices;
-        (devices.count, devices.models) = (self.gpus(), vec![self.stock.model.clone()]);
-        lease.shape.nodes = lease.shape.nodes.or(Some(self.nodes()));
+        let line = format!("{}: needs {needed:.1} of {usable:.1} GiB on each GPU", self.devices());
+        lease.shape = self.shaped(lease.shape.clone());
         match estimate.verdict {
             Verdict::Fits => Ok(line),
             Verdict::Borderline => Ok(format!("warning: {line}, which is borderline")),
@@ -176,6 +215,7 @@ impl Market {
             } else {
                 offer.node_gpus
             },
+            share_milli: None,
             free: Some(offer.free),
             micros_per_hour: offer.on_demand_micros,
             is_simulated: offer.simulated,
@@ -213,8 +253,10 @@ impl Market {
             names => names.iter().map(find).collect::<Result<Vec<_>, _>>()?,
         };
         for stock in &mut stocks {
-            stock.gpu.memory_mib =
-                (u64::from(stock.gpu.memory_mib) * u64::from(devices.share_milli.unwrap_or(1_000)) / 1_000) as u32;
+            let share = |whole: u64| whole.saturating_mul(devices.share_milli.unwrap_or(1_000).into()) / 1_000;
+            stock.gpu.memory_mib = share(stock.gpu.memory_mib.into()) as u32;
+            stock.micros_per_hour = stock.micros_per_hour.map(share);
+            stock.share_milli = devices.share_milli;
         }
         Ok(stocks)
     }
@@ -234,6 +276,7 @@ impl Market {
             node_gpus: stock.node_gpus,
             fixed,
         };
+        fixed.check(model, workload.task).map_err(CliError::Usage)?;
         let mut choices = Vec::new();
         match devices {
             Some(Devices { most: Some(_), .. }) => {

@@ -10,7 +10,7 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::fit::EngineArgs;
 use crate::cli::lease::LeaseArgs;
-use crate::cli::model::market::Market;
+use crate::cli::model::market::{Choice, Market};
 use crate::cli::model::{self, Model};
 use crate::cli::upload::Upload;
 use crate::cli::{recipe, render, resource};
@@ -57,8 +57,8 @@ pub(super) async fn prepare(
         plan,
         Some(&lease.shape.place.devices).filter(|_| wanted.has_gpus),
     )?;
-    let choice = choices
-        .first()
+    let choice = Choice::first_allowed(choices, lease, client)
+        .await?
         .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit`".to_owned()))?;
     console.tell(&choice.apply(lease)?);
     let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
