@@ -348,6 +348,14 @@ def test_a_process_that_has_taken_the_port_gets_no_request(service):
         assert shown["ready"] == 0
 
 
+def test_scaling_below_a_schedule_blocks_no_other_update(service):
+    service.create("--instances=0-2", "--schedule=mon 08:00-08:01=2", mode="--detach")
+    service.ok("scale", "0")
+    service.ok("update", "--env=A=b", "--detach")
+    assert service.show()["instance"]["environment"] == {"A": "b"}
+    assert "a schedule keeps 2 instances" in service.cli("update", "--instances=0-1").stderr
+
+
 def test_an_update_does_not_inherit_from_a_revision_that_was_given_up(service):
     service.create(command=["sh", "-c", 'test -z "$BAD" && exec "$@"', "sh", *ENGINE])
     service.until(lambda shown: shown["stable_revision"] == 1)

@@ -220,6 +220,8 @@ impl DeployArgs {
             .schedules
             .iter()
             .find(|schedule| schedule.instances > settings.instances_max)
+            // `service scale` may have gone below a schedule, which must not block other changes.
+            .filter(|_| !self.schedule.is_empty() || self.scaling.instances.is_some())
         {
             let most = above.instances;
             return Err(CliError::Usage(format!(
