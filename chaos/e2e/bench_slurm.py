@@ -62,12 +62,14 @@ def slurm(cluster: Cluster, name: str) -> Iterator[Submit]:
     (root / "gres.conf").write_text(f"Name=gpu File={root}/dev/gpu[0-{GPUS - 1}]\n")
     (root / "key").write_bytes(os.urandom(128))
     (root / "key").chmod(0o600)
+    # Without CR_CPU, each job takes all of the node's memory, and they run one at a time.
     settings = f"""ClusterName=bench SlurmctldHost=localhost({HOST}) SlurmUser=root AuthInfo=socket={root}/munge
         SlurmctldPort={next(cluster.ports)} SlurmdPort={next(cluster.ports)} GresTypes=gpu
         CommunicationParameters=NoInAddrAny,NoCtldInAddrAny SlurmdParameters=config_overrides
         StateSaveLocation={root}/state SlurmdSpoolDir={root}/spool
         SlurmctldPidFile={root}/controller.pid SlurmdPidFile={root}/node.pid
-        ProctrackType=proctrack/pgid TaskPlugin=task/none SelectType=select/cons_tres MpiDefault=none
+        ProctrackType=proctrack/pgid TaskPlugin=task/none MpiDefault=none
+        SelectType=select/cons_tres SelectTypeParameters=CR_CPU
         JobAcctGatherType=jobacct_gather/none JobCompType=jobcomp/none MinJobAge=10
         SlurmctldDebug=error SlurmdDebug=error SchedulerParameters={SCHEDULERS[name]}""".split()
     node = f"NodeName=localhost NodeAddr={HOST} CPUs={GPUS} Gres=gpu:{GPUS}"
