@@ -70,6 +70,9 @@ def test_an_idle_lease_is_warned_and_then_released():
         rollups = wait(lambda: cluster.ok("--json", "events", "--type", "rollup-reported"), "a rollup")
         assert json.loads(rollups.splitlines()[0])["data"]["rollups"][0]["coolant_decic"] == 415
         assert cluster.json("health")["gpus"][0]["score"] == 0
+        metrics = cluster.http("GET", "/metrics", token=cluster.token("metrics"))[1]
+        assert 'sensor="coolant_c"} 41.5' in metrics and 'sensor="optical_rx_dbm"' not in metrics
+        assert "its GPUs stayed idle, so it is released" in cluster.ok("why", warnings(cluster)[0]["lease"])
 
 
 @pytest.fixture

@@ -52,7 +52,7 @@ RELATIONAL = re.compile(
     "|either `lease` or `month`|^(amount|currency|bytes of the (reference|address)|number of the tenant's .*) is "
     "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
     "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
-    "|time_zone`"
+    "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
 )
 
 

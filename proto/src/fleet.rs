@@ -50,8 +50,10 @@ pub struct HealthPolicy {
     /// Move checkpointed leases off GPUs that have a warning.
     pub migrate: bool,
     /// Warn about a lease whose GPUs have been idle this long, in milliseconds.
+    #[cfg_attr(feature = "schema", schema(minimum = 1000, maximum = 2_592_000_000u64))]
     pub idle_warn_ms: Option<u64>,
     /// Release it if they are still idle this long after the warning.
+    #[cfg_attr(feature = "schema", schema(minimum = 1000, maximum = 2_592_000_000u64))]
     pub idle_release_ms: Option<u64>,
 }
 

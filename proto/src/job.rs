@@ -57,6 +57,7 @@ pub struct Job {
     pub mpi: bool,
     /// A file in the working directory, with which the leased FPGAs are programmed before the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schema(min_length = 1))]
     pub bitstream: Option<String>,
 }
 

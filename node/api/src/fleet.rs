@@ -135,6 +135,7 @@ fn maintenance_view(state: &Machine) -> MaintenanceView {
             .map(|node| node.spec.label.to_string())
             .unwrap_or_default(),
         phase: step.phase,
+        waits_for: state.maintenance_waits_for(run, step).map(str::to_owned),
         since_ms: step.since.0,
     });
     MaintenanceView {

@@ -14,7 +14,7 @@ use holdfast_client::wire::lease::{
     LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
 };
 use holdfast_proto::command::Command;
-use holdfast_proto::event::Event;
+use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Cursor, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::DEVICE_MILLI;
@@ -233,8 +233,14 @@ pub async fn history(
         .as_ref()
         .and_then(|shown| shown.progress.clone())
         .filter(|text| !text.is_empty());
-    let cause = |event: &Event| match (event, &progress) {
-        (Event::LeaseEnded { .. }, Some(text)) => format!("; last report: {text}"),
+    let idle = records.iter().rev().find_map(|record| match &record.event {
+        Event::HealthWarned(warning) => Some((record.cursor.index, &warning.text)),
+        _ => None,
+    });
+    let cause = |record: &EventRecord| match (&record.event, &progress, idle) {
+        // So is the warning in the entry that releases an idle lease.
+        (Event::LeaseEnding { .. }, _, Some((index, text))) if index == record.cursor.index => format!("; {text}"),
+        (Event::LeaseEnded { .. }, Some(text), _) => format!("; last report: {text}"),
         _ => String::new(),
     };
     let members = shown.map(|shown| shown.members).unwrap_or_default();
@@ -248,7 +254,7 @@ pub async fn history(
             text: notice::end_sentence(&record.event, stopped)
                 .unwrap_or_else(|| sentence(&record.event, &name, &currency))
                 + &memory_advice(&record.event, &members)
-                + &cause(&record.event),
+                + &cause(record),
             event: present(
                 &reading.state,
                 redacted(record, Some(&caller)).as_ref().unwrap_or(record),

@@ -19,6 +19,7 @@ const TREND_MIN: f64 = 0.75;
 const NOTABLE: f64 = 0.25;
 /// Scores from here on are warnings.
 const WARNING_SCORE: f64 = 70.0;
+const EVIDENCE_SCORE_MAX: f64 = 60.0;
 
 /// What is watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -164,9 +165,8 @@ impl History {
     /// Returns each signal's gravest finding, gravest first.
     pub fn findings(&self, now_ms: u64) -> Vec<Finding> {
         let of_signal = |(signal, series): (&Signal, &Series)| {
-            let scales = (0..BUCKET_MS.len()).filter(|scale| *scale >= SLOW_SCALE || *signal < Signal::Link);
-            let findings =
-                scales.filter_map(|scale| judge(*signal, scale, series.scales[scale].fit(now_ms / BUCKET_MS[scale])?));
+            let findings = (0..BUCKET_MS.len())
+                .filter_map(|scale| judge(*signal, scale, series.scales[scale].fit(now_ms / BUCKET_MS[scale])?));
             findings.max_by_key(|finding| finding.score)
         };
         let mut all: Vec<Finding> = self.0.iter().filter_map(of_signal).collect();
@@ -177,8 +177,14 @@ impl History {
 
 fn judge(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64)) -> Option<Finding> {
     let ((name, unit, normal, limit), bucket_hours) = (signal.describe(), BUCKET_MS[scale] as f64 / HOUR_MS);
-    if scale < SLOW_SCALE && tau < TREND_MIN {
-        return None;
+    let reading = format!("{name}: {:.0} {unit}", normal + level * (limit - normal));
+    // Minutes past the limit may be a burst or a change of load: evidence, but no reason to move a lease.
+    if scale < SLOW_SCALE && (tau < TREND_MIN || signal >= Signal::Link) {
+        return (level >= 1.0).then(|| Finding {
+            score: EVIDENCE_SCORE_MAX as u8,
+            warns: false,
+            text: format!("{reading} in the last minutes, past the limit of {limit}"),
+        });
     }
     let full_horizon = HORIZON.0 as f64 / HOUR_MS;
     let hours = if level >= 1.0 {
@@ -194,11 +200,11 @@ fn judge(signal: Signal, scale: usize, (level, slope, tau): (f64, f64, f64)) -> 
             format!("on course for the limit of {limit} in {} h", hours.ceil()),
         ),
         false if level >= NOTABLE && scale >= SLOW_SCALE => {
-            (level * (WARNING_SCORE - 10.0), format!("against a limit of {limit}"))
+            (level * EVIDENCE_SCORE_MAX, format!("against a limit of {limit}"))
         }
         false => return None,
     };
-    let text = format!("{name}: {:.0} {unit}, {outlook}", normal + level * (limit - normal));
+    let text = format!("{reading}, {outlook}");
     Some(Finding {
         score: score as u8,
         warns,
@@ -261,6 +267,24 @@ mod tests {
             first_warning(Signal::Coolant, 100, |hour| (hour % 10.0 < 1.0).then_some(hour)),
             None
         );
+    }
+
+    #[test]
+    fn a_steady_reading_past_its_limit_is_evidence_within_a_minute_and_warns_within_two_hours() {
+        for (signal, reading) in [(Signal::Coolant, [58.0, 0.0]), (Signal::Ecc, [0.0, 10.0])] {
+            let mut history = History::default();
+            let mut finding_after = |seconds: std::ops::Range<u64>| {
+                for second in seconds.clone().step_by(5) {
+                    history.add(second * 1_000, signal, reading[0] + reading[1] * second as f64);
+                }
+                history
+                    .findings(seconds.end * 1_000)
+                    .first()
+                    .map(|finding| (finding.score, finding.warns))
+            };
+            assert_eq!(finding_after(0..60), Some((60, false)));
+            assert_eq!(finding_after(60..7_200), Some((100, true)));
+        }
     }
 
     #[test]

@@ -75,9 +75,9 @@ type Series<T> = (&'static str, Kind, &'static str, fn(&T) -> u64);
 #[rustfmt::skip]
 const OF_GATEWAY: [Series<(Totals, u32, u32)>; 6] = [
     ("holdfast_gateway_requests_total", Kind::Counter, "Requests to a service through this gateway.", |(totals, ..)| totals.counts.requests),
-    ("holdfast_gateway_errors_total", Kind::Counter, "Those that got 429 or 5xx, or were cut off.", |(totals, ..)| totals.counts.errors),
-    ("holdfast_gateway_input_tokens_total", Kind::Counter, "Their prompt tokens.", |(totals, ..)| totals.counts.input_tokens),
-    ("holdfast_gateway_output_tokens_total", Kind::Counter, "Their generated tokens.", |(totals, ..)| totals.counts.output_tokens),
+    ("holdfast_gateway_errors_total", Kind::Counter, "Requests that got 429 or 5xx, or were cut off.", |(totals, ..)| totals.counts.errors),
+    ("holdfast_gateway_input_tokens_total", Kind::Counter, "Prompt tokens of the requests to a service.", |(totals, ..)| totals.counts.input_tokens),
+    ("holdfast_gateway_output_tokens_total", Kind::Counter, "Tokens generated for the requests to a service.", |(totals, ..)| totals.counts.output_tokens),
     ("holdfast_gateway_open_requests", Kind::Gauge, "Requests that are being served or wait.", |(_, open, _)| u64::from(*open)),
     ("holdfast_gateway_waiting_requests", Kind::Gauge, "Requests that wait for an instance.", |(.., waiting)| u64::from(*waiting)),
 ];
@@ -86,9 +86,9 @@ const OF_GATEWAY: [Series<(Totals, u32, u32)>; 6] = [
 const OF_SERVICE: [Series<[u64; 5]>; 5] = [
     ("holdfast_service_instances_desired", Kind::Gauge, "Instances that a service should have.", |figures| figures[0]),
     ("holdfast_service_instances_ready", Kind::Gauge, "Instances that get requests.", |figures| figures[1]),
-    ("holdfast_service_halted", Kind::Gauge, "1 if its last revision was given up.", |figures| figures[2]),
-    ("holdfast_service_cost_micros", Kind::Gauge, "What its instances have cost, in micro-units of the currency.", |figures| figures[3]),
-    ("holdfast_service_cost_micros_per_hour", Kind::Gauge, "What they cost per hour now.", |figures| figures[4]),
+    ("holdfast_service_halted", Kind::Gauge, "1 if the last revision of a service was abandoned.", |figures| figures[2]),
+    ("holdfast_service_cost_micros", Kind::Gauge, "What the instances of a service have cost, in micro-units of the currency.", |figures| figures[3]),
+    ("holdfast_service_cost_micros_per_hour", Kind::Gauge, "What the instances of a service cost per hour now.", |figures| figures[4]),
 ];
 
 fn write_families<T>(text: &mut Exposition, families: &[Series<T>], rows: &[(&ServiceName, T)]) {

@@ -96,6 +96,20 @@ impl State {
         !voters.contains(&node) || voters.iter().filter(is_up).count() * 2 > voters.len()
     }
 
+    /// Says what keeps a node from its next phase, unless that is only its turn.
+    #[must_use]
+    pub fn maintenance_waits_for(&self, run: &Maintenance, step: &MaintenanceStep) -> Option<&'static str> {
+        let is_drained = self.drains.get(&step.node).is_some_and(|drain| drain.drained.is_some());
+        match step.phase {
+            StepPhase::Running => Some("its command, its restart if it has `reboot`, and doctor"),
+            _ if run.stopped.is_some() => None,
+            StepPhase::Done | StepPhase::Failed => None,
+            _ if self.status_of(step.node) != NodeStatus::Ready => Some("the node to be reachable"),
+            StepPhase::Draining if !is_drained => Some("its leases to leave"),
+            _ => (!self.can_spare(run, step.node)).then_some("other voters, to keep the quorum"),
+        }
+    }
+
     /// Returns the next change that is due in the maintenance run: a step's position, and its new phase or why it fails.
     #[must_use]
     pub fn maintenance_due(&self, now: Timestamp) -> Option<(usize, Result<StepPhase, &'static str>)> {

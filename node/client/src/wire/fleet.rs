@@ -119,6 +119,7 @@ pub struct MaintenanceOrder {
     #[schema(minimum = 1, maximum = 1024)]
     pub parallel: u32,
     /// How long a lease without checkpoints may stay on a draining node.
+    #[schema(maximum = 604_800_000)]
     pub deadline_ms: u64,
     /// How long a node's command, reboot and check may take.
     #[schema(minimum = 1000, maximum = 86_400_000)]
@@ -145,6 +146,8 @@ pub struct MaintenanceNode {
     pub label: String,
     /// Where it is.
     pub phase: StepPhase,
+    /// What the run waits for on this node.
+    pub waits_for: Option<String>,
     /// Since when.
     pub since_ms: u64,
 }

@@ -73,6 +73,7 @@ function Maintenance({ reason, nodes }: Schemas["MaintenanceView"]): JSX.Element
           { title: t("Node"), cell: ({ node, label }) => <a href={link(`/nodes/${node}`)}>{label}</a> },
           { title: t("Status"), cell: ({ phase }) => <Badge tone={TONES[phase] ?? "plain"}>{word(phase)}</Badge> },
           { title: t("Since"), cell: ({ since_ms }) => time(since_ms) },
+          { title: t("Waiting for"), cell: ({ waits_for }) => waits_for, minor: true },
         ]}
       />
     </>

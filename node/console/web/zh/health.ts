@@ -2,6 +2,7 @@ export const health = {
   "at risk": "有风险",
   Risks: "风险",
   "No GPU shows a sign of a fault. Most failures give no warning.": "没有 GPU 出现故障迹象。多数故障没有预兆。",
+  "Waiting for": "正在等待",
   Score: "评分",
   off: "关",
   on: "开",

@@ -177,6 +177,23 @@ impl Telemetry {
         }
         write_faults(&cards, hostname, out);
         write_grades(&cards, hostname, out);
+        out.family(
+            "holdfast_sensor_reading",
+            Kind::Gauge,
+            "Newest reading of each sensor of this node that has one.",
+        );
+        let ambient = &self.ambient;
+        let readings = [
+            ("coolant_c", ambient.coolant_c),
+            ("optical_rx_dbm", ambient.optical_dbm),
+            ("link_errors", ambient.link_errors),
+        ];
+        for (sensor, value) in readings
+            .into_iter()
+            .filter_map(|(sensor, value)| Some((sensor, value?)))
+        {
+            out.sample(&[("Hostname", hostname), ("sensor", sensor)], value);
+        }
     }
 }
 

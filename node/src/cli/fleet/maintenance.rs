@@ -113,12 +113,18 @@ async fn follow(client: &Client, console: &mut Console<'_>) -> Result<u8, CliErr
                 });
             }
             Ok(view) => {
-                for node in view
+                let is_stalled = view
                     .nodes
                     .iter()
-                    .filter(|node| node.phase != StepPhase::Waiting && !shown.contains(*node))
-                {
-                    console.tell(&format!("{}: {}", node.label, render::word(&node.phase)));
+                    .all(|node| matches!(node.phase, StepPhase::Waiting | StepPhase::Done));
+                for node in view.nodes.iter().filter(|node| !shown.contains(*node)) {
+                    match (node.phase, &node.waits_for) {
+                        (StepPhase::Waiting, Some(what)) if is_stalled => {
+                            console.tell(&format!("{}: waiting for {what}", node.label))
+                        }
+                        (StepPhase::Waiting, _) => {}
+                        (phase, _) => console.tell(&format!("{}: {}", node.label, render::word(&phase))),
+                    }
                 }
                 shown = view.nodes;
             }
@@ -145,16 +151,12 @@ fn words(console: &Console<'_>, view: &MaintenanceView) -> String {
             node.label.clone(),
             render::word(&node.phase),
             render::when(node.since_ms, &console.zone),
+            node.waits_for.clone().unwrap_or_default(),
         ]
     });
-    let reason = view
-        .reason
-        .as_ref()
-        .map(|why| format!(": {}", render::plain(why)))
-        .unwrap_or_default();
     format!(
-        "{}{reason}\n{}",
-        view.status,
-        render::table(console.width, &["NODE", "PHASE", "SINCE"], rows)
+        "{}\n{}",
+        render::plain(view.reason.as_ref().unwrap_or(&view.status)),
+        render::table(console.width, &["NODE", "PHASE", "SINCE", "WAITING FOR"], rows)
     )
 }

@@ -59,11 +59,11 @@ fn set_policy(draft: &mut Draft, policy: HealthPolicy) -> Result<(), Rejection> 
     for ms in policy.idle_warn_ms.into_iter().chain(policy.idle_release_ms) {
         shape::within("idle time", Span(ms), Span::seconds(1)..=Span::seconds(30 * 86_400))?;
     }
-    if let (None, Some(ms)) = (policy.idle_warn_ms, policy.idle_release_ms) {
+    if policy.idle_warn_ms.is_none() && policy.idle_release_ms.is_some() {
         return Err(shape::out_of_range(
-            "time until an idle lease is released",
-            Span(ms),
-            "absent without a time until its warning",
+            "the idle warning",
+            "off",
+            "set before idle leases can be released",
         ));
     }
     let mut changed = Fields::default();

@@ -51,9 +51,9 @@ pub(super) fn start(draft: &mut Draft, nodes: &[NodeId], terms: &MaintenanceTerm
         let (label, voters) = (draft.node(node)?.spec.label.clone(), &draft.state().cluster.voters);
         if !draft.state().health_of(node).is_some_and(|health| health.maintainable) {
             return Err(shape::out_of_range(
-                "node",
-                label,
-                "one whose configuration has a maintenance command",
+                &format!("the maintenance command of {label}"),
+                "missing",
+                "set in the node's configuration",
             ));
         }
         if voters.contains(&node) && voters.len() < VOTERS_MIN {
