@@ -22,7 +22,6 @@ def cluster():
         config = cluster.root / "holdfast.toml"
         config.write_text("gateway.port = 0\ndevices = { cpu_milli = 8000, memory_mib = 64000 }")
         cluster.add_voters("--simulate", "1xh100,1xl4", "--config", config)
-        wait(lambda: cluster.json("cluster", "status")["machine_level"] >= 16, "the cluster version")
         yield cluster
 
 

@@ -21,7 +21,6 @@ def start(cluster, count, config, *flags):
         own = [*(flags if index == 0 else []), "--config", file]
         cluster.add("--simulate", "1xh100", *own).serve_flags = own
     wait(lambda: sum(node["voter"] for node in cluster.view().values()) >= min(count, 3), "the voters")
-    wait(lambda: cluster.json("cluster", "status")["machine_level"] >= 17, "the cluster version")
 
 
 def warnings(cluster):

@@ -41,7 +41,6 @@ def cluster():
         cluster.add_voters("--simulate", "8xh100", "--config", config)
         for node in cluster.nodes:
             node.serve_flags = ["--config", config]
-        wait(lambda: cluster.json("cluster", "status")["machine_level"] >= 15, "the cluster version")
         cluster.trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity" / "ca.crt")
         yield cluster
 

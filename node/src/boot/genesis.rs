@@ -15,6 +15,7 @@ use holdfast_proto::node::{NodeRole, NodeSpec};
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::{AccessToken, Principal, Quota, Role};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::LATEST;
 use holdfast_storage::types::Peer;
 use tokio::sync::watch;
 
@@ -25,6 +26,8 @@ use crate::cli::daemon::{DaemonError, Serving};
 const DEFAULT_TENANT: &str = "default";
 /// Longest wait for a new node to be part of the cluster: it may have a snapshot to fetch.
 const MEMBER_WITHIN: Duration = Duration::from_secs(120);
+/// Longest wait for a new cluster to reach the latest version. It takes one entry for each version.
+const VERSION_WITHIN: Duration = Duration::from_secs(10);
 
 /// Makes the cluster: one voter, and the first entry with its identity, its prices and the operator's token.
 pub(super) async fn found_cluster(parts: &Shared, beginning: &Beginning) -> Result<Bearer, DaemonError> {
@@ -157,6 +160,15 @@ pub(super) async fn wait_member(
         reason: format!("cannot add the node to the cluster: {why}"),
         exit_code: 70,
     })
+}
+
+/// Waits until a new cluster has the latest version, so that the next command of a script is not rejected as too new.
+pub(super) async fn wait_latest_version(parts: &Shared) {
+    let mut applied = parts.source.applied();
+    let raised = async { while (parts.state)().cluster.level < LATEST && applied.changed().await.is_some() {} };
+    if tokio::time::timeout(VERSION_WITHIN, raised).await.is_err() {
+        tracing::warn!("the cluster is not at version {LATEST} yet");
+    }
 }
 
 /// What the command tells about the node that now serves. A founder also makes the first join token.

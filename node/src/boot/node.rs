@@ -115,6 +115,9 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
     };
     genesis::wait_member(&shared, &beginning, &mut stopped).await?;
     let devices = running.devices.announce(&config).await;
+    if beginning.founds && !config.node.hold_upgrade {
+        genesis::wait_latest_version(&shared).await;
+    }
     let serving = genesis::serving(&shared, &beginning, operator, devices).await?;
     match ready(&serving) {
         Ok(()) => beginning.operator_delivered(),

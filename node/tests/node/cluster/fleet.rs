@@ -35,6 +35,8 @@ async fn token(cluster: &LocalCluster, flags: &[&str]) -> String {
 async fn one_token_joins_its_number_of_machines_and_a_join_can_be_repeated() {
     let _slot = cluster_slot().await;
     let cluster = cluster(1).await;
+    let status = cluster.json(&["cluster", "status"]).await.unwrap();
+    assert_eq!(status["machine_level"], holdfast_proto::version::LATEST);
     let token = token(&cluster, &["--role", "worker", "--uses", "2"]).await;
     let flags = ["--zone", "北京", "--label", "cuda=12.4", "--label", "机房=北京"];
     let (mut one, mut two) = (

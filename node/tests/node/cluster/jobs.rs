@@ -1,18 +1,6 @@
 //! What a training job finds when it starts: rendezvous variables, limits and unbuffered output.
 
-use holdfast_proto::version::LATEST;
-
 use super::*;
-
-/// A cluster that has reached this build's cluster version.
-async fn upgraded(nodes: usize) -> LocalCluster {
-    let cluster = cluster(nodes).await;
-    until(&cluster, &["cluster", "status"], |status| {
-        (status["machine_level"] == LATEST).then_some(())
-    })
-    .await;
-    cluster
-}
 
 async fn job(cluster: &LocalCluster, flags: &str, command: &[&str]) -> Output {
     let flags: Vec<&str> = flags.split(' ').collect();
@@ -35,7 +23,7 @@ async fn logged(cluster: &LocalCluster, lease: &str, wanted: &str) {
 #[tokio::test]
 async fn every_node_of_a_job_gets_the_same_rendezvous_and_its_own_rank() {
     let _slot = cluster_slot().await;
-    let cluster = upgraded(2).await;
+    let cluster = cluster(2).await;
     let print = "echo \"=$NODE_RANK/$PET_NODE_RANK $PET_NNODES $PET_NPROC_PER_NODE $MASTER_ADDR:$MASTER_PORT $PET_MASTER_ADDR:$PET_MASTER_PORT\"";
     let printed = text(&job(&cluster, "2xany --nodes 2", &["sh", "-c", print]).await.stdout);
     let port = printed.trim().rsplit(':').next().unwrap().parse::<u16>().unwrap();
@@ -92,7 +80,7 @@ print('loss', 0.5); time.sleep(600)";
 #[tokio::test]
 async fn without_flags_a_lease_may_use_its_gpus_share_of_the_node() {
     let _slot = cluster_slot().await;
-    let cluster = upgraded(1).await;
+    let cluster = cluster(1).await;
     let node = &cluster.json(&["nodes"]).await.unwrap()["nodes"][0];
     let (cpu, memory) = (
         node["cpu_milli"].as_u64().unwrap(),

@@ -17,10 +17,6 @@ async fn mixed() -> LocalCluster {
         (list["nodes"][0]["devices_free"] == 4).then_some(())
     })
     .await;
-    until(&cluster, &["cluster", "status"], |status| {
-        (status["machine_level"] == holdfast_proto::version::LATEST).then_some(())
-    })
-    .await;
     cluster
 }
 

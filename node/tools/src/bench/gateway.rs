@@ -129,17 +129,6 @@ struct Way {
 pub(super) async fn measure(program: &Path, flags: &GatewayFlags) -> Result<Value, BenchError> {
     let cluster = LocalCluster::start(program, &three_zones()).await?;
     ready(&cluster).await?;
-    let has_services = |status: &Value| {
-        (status["machine_level"].as_u64() >= Some(holdfast_proto::version::SERVICES.into())).then_some(())
-    };
-    until(
-        &cluster,
-        &["cluster", "status"],
-        "the cluster version",
-        WITHIN,
-        has_services,
-    )
-    .await?;
     let program = program.to_string_lossy();
     let create = "service create bench 1xa100 --max-concurrency 10000 --no-upload --wait --yes --".split(' ');
     cluster
