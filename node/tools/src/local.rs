@@ -26,7 +26,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use self::lab::{Cut, Lab, LabError};
-use self::processes::{adopt_orphans, end_cluster, in_own_session, send, signal};
+use self::processes::{adopt_orphans, end_cluster, send, signal};
 
 /// Longest wait for a node to say that it is ready; generous, because test machines are crowded.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -298,9 +298,7 @@ impl LocalCluster {
     /// A `holdfast` command against this cluster: through any node that runs, with the operator's credentials.
     #[must_use]
     pub fn command<I: AsRef<OsStr>>(&self, arguments: &[I]) -> Command {
-        let mut command = self.prepared(Command::new(&self.program), arguments);
-        command.process_group(0);
-        command
+        self.prepared(Command::new(&self.program), arguments)
     }
 
     fn prepared<I: AsRef<OsStr>>(&self, mut command: Command, arguments: &[I]) -> Command {
@@ -312,7 +310,7 @@ impl LocalCluster {
         if let Some(addresses) = self.addresses() {
             command.env("HOLDFAST_ADDRESS", addresses);
         }
-        command.kill_on_drop(true);
+        command.process_group(0).kill_on_drop(true);
         command
     }
 
@@ -484,7 +482,7 @@ impl LocalCluster {
             .open(&log_path)
             .map_err(os("open a node's log"))?;
         let mut command = match &self.lab {
-            None => self.prepared(Command::new(&self.program), arguments),
+            None => self.command(arguments),
             Some(lab) => {
                 let [enter, network] = lab.enter(place);
                 let mut inner = vec![network, self.program.to_string_lossy().into_owned()];
@@ -492,7 +490,7 @@ impl LocalCluster {
                 self.prepared(Command::new(enter), &inner)
             }
         };
-        in_own_session(&mut command)
+        command
             .arg("--json")
             .arg("--data")
             .arg(data)

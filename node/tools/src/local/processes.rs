@@ -13,18 +13,11 @@ use holdfast_executor::cgroup::spec::GroupChoice;
 use holdfast_executor::launch_config::Outfit;
 use holdfast_executor::{cgroup, procfs};
 use rustix::process::Signal;
-use tokio::process::Command;
 
 /// Makes this process the parent of whatever is orphaned below it.
 pub(super) fn adopt_orphans() {
     // Refused only by kernels before 3.4; then orphans go to init, and only the daemons are found.
     let _ = rustix::process::set_child_subreaper(rustix::process::Pid::from_raw(1));
-}
-
-/// Linux divides CPU time between sessions first. In one session, all daemons together would get as much as one workload.
-pub(super) fn in_own_session(command: &mut Command) -> &mut Command {
-    // SAFETY: `setsid` is async-signal-safe, and nothing is allocated.
-    unsafe { command.pre_exec(|| Ok(rustix::process::setsid().map(drop)?)) }
 }
 
 pub(super) fn signal(pid: i32) {
