@@ -81,17 +81,16 @@ pub(super) async fn measure(program: &Path, flags: &ClusterFlags) -> Result<Valu
     took_us.sort_unstable();
 
     let gpus = (u32::from(flags.nodes) * large::GPUS).min(holdfast_proto::limits::LEASE_DEVICES_MAX);
-    let late = |_| BenchError::Void(format!("the gang was not running after {GANG_WITHIN:?}"));
-    let gang_us = tokio::time::timeout(GANG_WITHIN, gang(&client, gpus))
-        .await
-        .map_err(late)??;
-    let last: ClusterView = client.get("/v1/cluster").await?.body;
+    // A machine that is too slow for the gang has still measured the rest.
+    let gang_us = tokio::time::timeout(GANG_WITHIN, gang(&client, gpus)).await.ok();
+    let gang_s = gang_us.transpose()?.map(|us| ms(us / 1_000));
+    let last = client.get::<ClusterView>("/v1/cluster").await.ok();
     let resident = all.iter().copied().map(resident_mib).max();
     cluster.stop().await;
     Ok(json!({
         "nodes": flags.nodes, "gpus": gpus, "idle_leader_percent": idle_leader, "idle_all_percent": idle_all,
-        "leader_cpu_ms_per_write": ms(write_us), "write_p50_ms": ms(percentile(&took_us, 500)), "gang_s": ms(gang_us / 1_000),
-        "resident_mib_max": resident, "elections": last.term - first.term,
+        "leader_cpu_ms_per_write": ms(write_us), "write_p50_ms": ms(percentile(&took_us, 500)), "gang_s": gang_s,
+        "resident_mib_max": resident, "elections": last.map(|last| last.body.term - first.term),
     }))
 }
 
