@@ -21,6 +21,10 @@ fn is_total(cell: &str) -> bool {
     TOTALS.contains(&&*cell.trim().to_lowercase())
 }
 
+fn is_layer(name: &str) -> bool {
+    name.trim().to_lowercase().starts_with("layer")
+}
+
 /// pandas and NumPy users get the columns' numbers as a header.
 fn is_counting(cells: &[String]) -> bool {
     cells.len() > 2
@@ -67,7 +71,9 @@ impl Loads {
         let first = rows.iter().position(|(_, cells)| !is_header(cells));
         let (above, rows) = rows.split_at(first.ok_or_else(|| wrong_shape(1))?);
         let (line, header) = above
-            .last()
+            .iter()
+            .rfind(|(_, header)| header.len() > 1 && header.iter().any(|name| is_layer(name)))
+            .or(above.last())
             .filter(|(_, header)| header.len() > 1)
             .cloned()
             .unwrap_or_default();
@@ -79,11 +85,10 @@ impl Loads {
         {
             return Err(wrong_shape(line));
         }
-        let labels = usize::from(
-            names
-                .first()
-                .is_some_and(|name| name.is_empty() || name.starts_with("layer")),
-        );
+        if names.iter().skip(1).any(|name| is_layer(name)) {
+            return Err(LineError::new(line, "only the first column may name the layer"));
+        }
+        let labels = usize::from(names.first().is_some_and(|name| name.is_empty() || is_layer(name)));
         let totals = usize::from(names.last().is_some_and(|name| is_total(name)));
         let grouping: Vec<char> = SEPARATORS
             .into_iter()
@@ -123,5 +128,18 @@ impl Loads {
     /// The experts in each layer.
     pub fn experts(&self) -> usize {
         self.0[0].len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn layer_numbers_are_never_read_as_loads() {
+        let with_units = Loads::parse(b"layer,a,b\nnumber,tokens,tokens\n7,30,40\n").unwrap();
+        assert_eq!(with_units.0, [[30.0, 40.0]]);
+        let error = Loads::parse(b"a,b,layer\n30,40,7\n").unwrap_err();
+        assert!(error.to_string().contains("only the first column"), "{error}");
     }
 }
