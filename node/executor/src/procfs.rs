@@ -5,12 +5,13 @@
 //! a boot id, or it is held as a pidfd, before anything is done to it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use procfs::net::TcpState;
-use procfs::process::{FDTarget, Process, all_processes};
+use procfs::process::{FDTarget, Process};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The fields of `/proc/PID/stat` that this crate reads.
@@ -43,7 +44,7 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
 pub fn command_line(pid: i32) -> Vec<u8> {
     // `Process::cmdline` would fail on arguments that are not UTF-8.
     let mut line = Vec::new();
-    if let Ok(file) = Process::new(pid).and_then(|process| process.open_relative("cmdline")) {
+    if let Ok(file) = fs::File::open(format!("/proc/{pid}/cmdline")) {
         drop(file.take(4096).read_to_end(&mut line));
     }
     line
@@ -73,10 +74,9 @@ pub(crate) fn listen_on(pids: impl IntoIterator<Item = i32>, port: u16) -> bool 
 
 /// The pids that `/proc` shows.
 pub fn pids() -> io::Result<impl Iterator<Item = i32>> {
-    Ok(all_processes()
-        .map_err(io::Error::other)?
-        .flatten()
-        .map(|process| process.pid))
+    // `all_processes` would open each process's directory, which doubles the cost of a scan.
+    let entries = fs::read_dir("/proc")?.flatten();
+    Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
 }
 
 /// Every process that `/proc` shows, in order of pid.
