@@ -41,8 +41,9 @@ const TRY_WAIT: Duration = Duration::from_secs(5);
 const NAMED_WAIT: Duration = Duration::from_millis(500);
 /// Why a leader's own proposal is not answered in time.
 const NO_QUORUM: &str = "leader cannot reach a quorum";
-/// How often a missing leader is looked for.
-const LOOK_AGAIN: Duration = Duration::from_millis(25);
+/// The backoff between two tries doubles from the first value to the second, so that an overloaded leader can recover.
+const BACKOFF_MIN: Duration = Duration::from_millis(25);
+const BACKOFF_MAX: Duration = Duration::from_millis(400);
 
 /// Judges, on the leader, a node's command that only this leader's memory can judge. The error says what is wrong with it.
 pub type Gate = Arc<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
@@ -226,10 +227,11 @@ where
         }
         let give_up = self.clock.boot_ms() + PATIENCE_MS;
         let mut reason = String::from("no leader is known");
-        let mut named = None;
+        let (mut named, mut backoff) = (None, BACKOFF_MIN);
         loop {
+            let seen = self.leadership();
             let wait = if named.is_some() { NAMED_WAIT } else { TRY_WAIT };
-            let (tried, said) = match named.take().or(self.leadership().leader) {
+            let (tried, said) = match named.take().or(seen.leader) {
                 Some(leader) if leader == self.me => self.propose_here(envelope.clone(), bytes.len(), give_up).await,
                 Some(leader) => self.propose_there(leader, bytes.clone(), wait).await,
                 None => (Tried::Elsewhere(None), None),
@@ -250,7 +252,15 @@ where
             if self.clock.boot_ms() >= give_up {
                 return Outcome::Unknown { reason };
             }
-            RT::sleep(LOOK_AGAIN).await;
+            backoff = self.back_off(seen, backoff).await;
+        }
+    }
+
+    /// Waits for `backoff`, or until leadership is no longer as `seen`. Returns the next backoff.
+    async fn back_off(&self, seen: Leadership, backoff: Duration) -> Duration {
+        match RT::timeout(backoff, self.changed(seen)).await {
+            Ok(_) => BACKOFF_MIN,
+            Err(_) => (2 * backoff).min(BACKOFF_MAX),
         }
     }
 
@@ -312,8 +322,10 @@ where
     async fn read_index(&self) -> Result<u64, ReadError> {
         let give_up = self.clock.boot_ms() + PATIENCE_MS;
         let mut reason = String::from("no leader is known");
+        let mut backoff = BACKOFF_MIN;
         loop {
-            match self.leadership().leader {
+            let seen = self.leadership();
+            match seen.leader {
                 Some(leader) if leader == self.me => match self.confirm().await {
                     Ok(confirmed) => return Ok(confirmed.index),
                     Err(error) => reason = error.reason,
@@ -328,7 +340,7 @@ where
             if self.clock.boot_ms() >= give_up {
                 return Err(ReadError { reason });
             }
-            RT::sleep(LOOK_AGAIN).await;
+            backoff = self.back_off(seen, backoff).await;
         }
     }
 

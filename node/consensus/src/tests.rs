@@ -419,6 +419,19 @@ async fn a_leader_that_is_cut_off_gives_no_fresh_read_and_proposes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_command_for_an_unreachable_leader_is_retried_with_backoff() {
+    // The second of two nodes is a learner, which never forgets its leader.
+    let cluster = Cluster::of(2, |_| {}).await;
+    cluster.insist(2, "before").await;
+    cluster.wires.cut(NodeId(1));
+    let calls = || cluster.wires.calls(NodeId(2), Class::Control);
+    let before = calls();
+    assert!(matches!(cluster.propose(2, "lost").await, Outcome::Unknown { .. }));
+    // Ten seconds hold 29 tries, and 400 without backoff.
+    assert!((2..=40).contains(&(calls() - before)), "{}", calls() - before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_flaps_does_not_unseat_the_leader() {
     let cluster = Cluster::of(3, |_| {}).await;
     cluster.until_voters(&[1, 2, 3]).await;

@@ -23,6 +23,7 @@ struct Inner {
     nodes: BTreeMap<NodeId, Arc<Router>>,
     cut: BTreeSet<NodeId>,
     pre_votes: usize,
+    calls: BTreeMap<(NodeId, Class), usize>,
     opened: BTreeMap<Class, usize>,
     slow: BTreeSet<Class>,
 }
@@ -59,6 +60,10 @@ impl Wires {
 
     pub(super) fn pre_votes(&self) -> usize {
         self.0.lock().unwrap().pre_votes
+    }
+
+    pub(super) fn calls(&self, from: NodeId, class: Class) -> usize {
+        self.0.lock().unwrap().calls.get(&(from, class)).copied().unwrap_or(0)
     }
 
     pub(super) fn opened(&self, class: Class) -> usize {
@@ -98,6 +103,7 @@ impl Transport for Wire {
     fn call(&self, to: NodeId, class: Class, request: Bytes) -> BoxFuture<'static, Result<Bytes, NetError>> {
         let (wires, me) = (self.wires.clone(), self.me);
         Box::pin(async move {
+            *wires.0.lock().unwrap().calls.entry((me, class)).or_default() += 1;
             if frame::open(&request).is_ok_and(|(got, _)| got == kind::PRE_VOTE) {
                 wires.0.lock().unwrap().pre_votes += 1;
             }
