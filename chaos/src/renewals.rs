@@ -277,6 +277,7 @@ async fn ask(shared: Arc<Shared>, cluster: Cluster, node: NodeId, first: Duratio
             generation,
             status,
         };
+        asker.set_nodes(held(&shared.nodes).len() as u64);
         let mut outputs = asker.applied(Applied {
             index: u64::MAX,
             standing: Some(standing),

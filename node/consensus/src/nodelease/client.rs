@@ -19,6 +19,11 @@ const QUESTIONS_MAX: usize = 128;
 const RENEWALS_MAX: usize = 64;
 /// Shortest time between two questions that a hint about the leader sets off, so that two confused voters cannot make a node spin.
 const HINT_GAP_MS: u64 = 20;
+/// Each node of the cluster adds this to the time between two retries, up to the renewal period. Otherwise a slow leader of
+/// many nodes would get several times its usual load, and never catch up.
+const RETRY_GAP_EACH_MS: u64 = 4;
+/// A voter that responds without renewing may be cut off from the leader, so one in this many retries goes to the next voter.
+const RETRIES_PER_VOTER: u32 = 8;
 
 /// What an asker is born with.
 #[derive(Debug, Clone)]
@@ -117,6 +122,12 @@ pub struct Asker {
     asked_count: u64,
     voters: Vec<NodeId>,
     leader: Option<NodeId>,
+    /// The time between two retries that the size of the cluster calls for.
+    retry_gap_ms: u64,
+    /// A voter that has shown a sign of life since the last retry.
+    responsive: Option<NodeId>,
+    /// Retries since the last renewal.
+    retries: u32,
     /// Whose turn it is among the voters when the leader does not answer.
     turn: usize,
     questions: BTreeMap<Nonce, Question>,
@@ -163,6 +174,9 @@ impl Asker {
             asked_count: 0,
             voters,
             leader: None,
+            retry_gap_ms: 0,
+            responsive: None,
+            retries: 0,
             turn: 0,
             questions: BTreeMap::new(),
             round_ms: None,
@@ -184,8 +198,22 @@ impl Asker {
 
     /// The voters and the leader as this node's replica or a refusal names them. Without a leader the node asks more often.
     pub fn cluster(&mut self, voters: Vec<NodeId>, leader: Option<NodeId>) {
+        // Retries are too far apart in a large cluster to wait for the next one.
+        if self.is_large() && !self.settled && leader.is_some() && leader != self.leader {
+            (self.sent_ms, self.next_ms, self.responsive) = (None, 0, leader);
+        }
         self.voters = voters;
         self.leader = leader;
+    }
+
+    /// Sets the number of nodes in the cluster, which paces retries.
+    #[doc(hidden)]
+    pub fn set_nodes(&mut self, nodes: u64) {
+        self.retry_gap_ms = (nodes * RETRY_GAP_EACH_MS).min(self.timing.renew_every_ms);
+    }
+
+    fn is_large(&self) -> bool {
+        self.retry_gap_ms > self.timing.reask_after_ms
     }
 
     /// The replica has applied more of the log.
@@ -257,6 +285,7 @@ impl Asker {
 
     /// A voter's reply came in. It may set off the next question at once.
     pub fn reply(&mut self, now_ms: u64, from: NodeId, reply: &Reply) -> Vec<Output> {
+        self.responsive = Some(from);
         match reply {
             Reply::Renewed(renewed) => {
                 let starved = !self.in_force(now_ms);
@@ -264,6 +293,7 @@ impl Asker {
                     return Vec::new();
                 }
                 self.leader = Some(from);
+                self.retries = 0;
                 // The leader counts silence until it hears that answers arrive here: it hears that at once.
                 if starved {
                     vec![self.ask(now_ms, from)]
@@ -450,7 +480,9 @@ impl Asker {
     }
 
     fn patience_ms(&self) -> u64 {
-        if self.leader.is_some() {
+        if self.is_large() {
+            self.retry_gap_ms
+        } else if self.leader.is_some() {
             self.timing.reask_after_ms
         } else {
             self.timing.leaderless_every_ms
@@ -468,17 +500,25 @@ impl Asker {
             self.next_ms = now_ms + self.timing.renew_every_ms;
             self.settled = false;
             let to = if silent {
-                self.next_voter()
+                self.retry_target()
             } else {
                 self.leader.unwrap_or_else(|| self.next_voter())
             };
             return Some(self.ask(now_ms, to));
         }
         if unanswered {
-            let to = self.next_voter();
+            let to = self.retry_target();
             return Some(self.ask(now_ms, to));
         }
         None
+    }
+
+    /// In a large cluster, retries stay with a voter that responds: each change of voter costs a TLS handshake.
+    fn retry_target(&mut self) -> NodeId {
+        self.retries = (self.retries + 1) % RETRIES_PER_VOTER;
+        let stays = self.is_large() && self.retries != 0;
+        let responsive = self.responsive.take().filter(|_| stays);
+        responsive.unwrap_or_else(|| self.next_voter())
     }
 
     fn next_voter(&mut self) -> NodeId {

@@ -365,6 +365,11 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         // A learner answers nobody. Once it votes it takes its notes late, which only makes it wait longer.
         let leadership = ticks.then(|| self.surroundings.leadership());
         let mut core = self.lock();
+        if ticks {
+            let mut nodes = 0;
+            view.for_each_node(&mut |_| nodes += 1);
+            core.asker.set_nodes(nodes);
+        }
         if leadership.is_some_and(|known| known.leads || known.voters.contains(&self.node)) {
             core.answerer.applied(now.boot_ms, &*view);
             let outputs = core.answerer.tick(now, drained, &*view);

@@ -259,3 +259,65 @@ fn registration_and_return_are_repeated_until_the_state_shows_them() {
     });
     assert!(!asker.tick(2_100).contains(&needed[0]));
 }
+
+/// When and whom a node asks in its first two seconds, if node 8 leads and nobody responds.
+fn retries(nodes: u64, new_leader_ms: Option<u64>) -> Vec<(u64, u64)> {
+    let (mut asker, voters) = (standing_asker(Rules::ALL, false), vec![NodeId(7), NodeId(8), NodeId(9)]);
+    asker.set_nodes(nodes);
+    asker.cluster(voters.clone(), Some(NodeId(8)));
+    let ask = |now_ms| {
+        if Some(now_ms) == new_leader_ms {
+            asker.cluster(voters.clone(), Some(NodeId(7)));
+        }
+        let is_awake = asker.wake_ms(now_ms) == now_ms;
+        Some((now_ms, target_of(&asker.tick(now_ms))?.0)).inspect(|_| assert!(is_awake))
+    };
+    (0..=2_000).step_by(10).filter_map(ask).collect()
+}
+
+#[test]
+fn retries_in_a_large_cluster_are_no_more_frequent_than_renewals() {
+    assert_eq!(retries(37, None).len(), 14);
+    assert_eq!(retries(60, None).len(), 9);
+    for nodes in [125, 1_000] {
+        assert_eq!(
+            retries(nodes, None),
+            [(0, 8), (500, 8), (1_000, 8), (1_500, 9), (2_000, 7)]
+        );
+    }
+}
+
+#[test]
+fn a_node_of_a_large_cluster_asks_a_new_leader_at_once() {
+    assert_eq!(retries(125, Some(620))[..4], [(0, 8), (500, 8), (620, 7), (1_120, 7)]);
+}
+
+#[test]
+fn a_node_of_a_large_cluster_stays_with_a_leader_that_responds_late() {
+    let mut asker = standing_asker(Rules::ALL, false);
+    asker.set_nodes(125);
+    asker.cluster(vec![NodeId(7), NodeId(8), NodeId(9)], Some(NodeId(8)));
+    let mut pending = question_of(&asker.tick(0));
+    for now_ms in (500..5_000).step_by(500) {
+        let next = asker.tick(now_ms);
+        assert_eq!(target_of(&next), Some(NodeId(8)), "at {now_ms}");
+        let late = std::mem::replace(&mut pending, question_of(&next));
+        // The first response is confirmed at once; that request is left unanswered.
+        let confirmed = asker.reply(now_ms, NodeId(8), &yes(late, 5, Vec::new()));
+        assert_eq!(confirmed.len(), usize::from(now_ms == 500));
+    }
+}
+
+#[test]
+fn a_node_of_a_large_cluster_without_a_leader_changes_voter_rarely() {
+    let mut asker = standing_asker(Rules::ALL, false);
+    asker.set_nodes(125);
+    let ask = |round: u64| {
+        let outputs = asker.tick(500 * round);
+        let (to, nonce) = (target_of(&outputs).unwrap(), question_of(&outputs).nonce);
+        let refusal = Refusal::NotLeader { leader: None };
+        asker.reply(500 * round + 1, to, &Reply::Refused { nonce, refusal });
+        to.0
+    };
+    assert_eq!((0..24).map(ask).collect::<Vec<_>>(), [[8; 8], [9; 8], [7; 8]].concat());
+}

@@ -17,6 +17,8 @@ const VOTERS: usize = 3;
 const STEP_MS: u64 = 10;
 /// Longest leaderless time of one change: two split votes in a row.
 const GAP_MS: u64 = 1_600;
+/// QUIC's first probe timeout on such a network: a round trip, its variance and the peer's delay of acknowledgements.
+const RETRANSMIT_MS: u64 = 50;
 
 struct Healthy;
 
@@ -61,6 +63,8 @@ struct Wire {
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
     seed: u64,
+    /// A lost message is sent again after a timeout that doubles, as on a QUIC stream.
+    retransmits: bool,
 }
 
 impl Wire {
@@ -70,11 +74,16 @@ impl Wire {
     }
 
     fn send(&mut self, now_ms: u64, event: Event) {
-        if matches!(event, Event::RoundOver { .. }) || self.random(30) > 0 {
-            let at = now_ms + 1 + self.random(8);
-            self.count += 1;
-            self.events.insert((at, self.count), event);
+        let mut delay_ms = 0;
+        while !matches!(event, Event::RoundOver { .. }) && self.random(30) == 0 {
+            if !self.retransmits {
+                return;
+            }
+            delay_ms = 2 * delay_ms + RETRANSMIT_MS;
         }
+        let at = now_ms + delay_ms + 1 + self.random(8);
+        self.count += 1;
+        self.events.insert((at, self.count), event);
     }
 }
 
@@ -120,6 +129,7 @@ impl Run {
                 events: BTreeMap::new(),
                 count: 0,
                 seed,
+                retransmits: false,
             },
             given_up: Vec::new(),
             least_left_ms: u64::MAX,
@@ -257,7 +267,19 @@ impl Run {
 
 #[test]
 fn a_thousand_healthy_nodes_outlive_five_leader_changes() {
+    outlive_five_leader_changes(Run::new(20_261_130));
+}
+
+/// Paced retries are too rare to make up for lost messages, so they rely on the transport for that.
+#[test]
+fn a_thousand_nodes_with_paced_retries_outlive_five_leader_changes() {
     let mut run = Run::new(20_261_130);
+    run.wire.retransmits = true;
+    run.askers.iter_mut().for_each(|asker| asker.set_nodes(NODES));
+    outlive_five_leader_changes(run);
+}
+
+fn outlive_five_leader_changes(mut run: Run) {
     run.elect(0);
     run.advance(2_000);
     for change in 1..=5 {
