@@ -5,6 +5,7 @@
 //! becomes the reaper of everything below it, so that supervisors, which outlive their daemons on purpose, are found.
 
 pub mod lab;
+mod ports;
 mod processes;
 
 use std::ffi::OsStr;
@@ -221,7 +222,7 @@ impl LocalCluster {
             .map_or_else(|| "127.0.0.1".to_owned(), |lab| lab.address(place));
         let ports = ["--port", "--lease-port", "--bulk-port"]
             .into_iter()
-            .flat_map(|flag| [flag.to_owned(), "0".to_owned()]);
+            .flat_map(|flag| [flag.to_owned(), ports::free().to_string()]);
         arguments.extend(["--bind".to_owned(), host]);
         arguments.extend(spec.configured());
         arguments.extend(ports);
