@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use holdfast_storage::disk::memory::Faults;
+use openraft_rt::watch::WatchReceiver;
 
 use crate::check::Violation;
 use crate::runtime::{self, Host, Simulated};
@@ -54,6 +55,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(20);
 /// A machine that is down until it is started again.
 const DOWN_MS: u64 = 3_600_000;
+/// Entries after a snapshot: some, but too few for the next one to have begun.
+const AHEAD: std::ops::Range<u64> = 5..20;
 
 /// Runs one scenario under one seed.
 pub fn run(seed: u64, damage: Damage) -> Outcome {
@@ -198,6 +201,15 @@ async fn log_rolled_back(cluster: &Cluster) {
     let machine = &cluster.machines[place];
     let image = machine.disk.image();
     runtime::sleep(RUN).await;
+    // A snapshot that was taken a moment ago would make up for the whole log.
+    wait(cluster, "the log was ahead of the snapshot", || {
+        machine.live().is_some_and(|live| {
+            let metrics = live.replica.raft().metrics().borrow_watched().clone();
+            let ends = metrics.last_applied.zip(metrics.snapshot);
+            ends.is_some_and(|(applied, snapshot)| AHEAD.contains(&(applied.index - snapshot.index)))
+        })
+    })
+    .await;
     cluster.judge.expect_forgetting(machine.id);
     cluster.crash(place, true, DOWN_MS);
     let now = machine.disk.image();
