@@ -130,6 +130,8 @@ struct Leading {
     round_began_ms: Option<u64>,
     round_ended: bool,
     ticked_ms: Option<u64>,
+    /// When the last good tick was.
+    judged_ms: Option<u64>,
     ticks: u64,
 }
 
@@ -188,6 +190,7 @@ impl Answerer {
             round_began_ms: None,
             round_ended: false,
             ticked_ms: None,
+            judged_ms: None,
             ticks: 0,
         });
     }
@@ -288,6 +291,11 @@ impl Answerer {
         let good = !self.rules.good_ticks || (on_time && drained && ended);
         let mut outputs = Vec::new();
         if good && let Some(ready_ms) = leading.ready_ms {
+            let before_ms = leading.judged_ms.replace(now.boot_ms).unwrap_or(now.boot_ms);
+            // Every renewal ran out while there was no quorum, so each node needs its whole time again.
+            if now.boot_ms - before_ms > self.timing.node_ttl_ms {
+                self.memory.values_mut().for_each(|memory| memory.silent_ticks = 0);
+            }
             outputs.extend(self.judge(now.boot_ms, ready_ms, view));
         }
         // A tick counts only when a round ended in it, so once somebody is late each tick begins one. Before that a round
