@@ -32,7 +32,9 @@ def test_lammps_resumes_from_its_restart_file_and_syncs_with_a_bucket(tenant, tm
         cluster.node_of(lease, 1).power_off()
         assert cluster.reaches(lease, "ended")["exit_code"] == 0, cluster.ok("logs", lease)
         logs = cluster.ok("logs", lease)
-        first, resumed = map(int, re.findall(r"starting at step (\d+)", logs))
+        starts = re.findall(r"starting at step (\d+)", logs)
+        assert len(starts) == 2, cluster.ok("why", lease) + logs
+        first, resumed = map(int, starts)
         assert first == 0 < resumed < 20000
         assert f"on 2 procs for {20000 - resumed} steps" in logs
         assert b"timestep = 20000" in bucket.get("out/final.data")
