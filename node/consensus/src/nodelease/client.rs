@@ -212,6 +212,11 @@ impl Asker {
         self.retry_gap_ms = (nodes * RETRY_GAP_EACH_MS).min(self.timing.renew_every_ms);
     }
 
+    /// Reports whether this incarnation's registration has been applied.
+    pub(super) fn is_registered(&self) -> bool {
+        self.registered
+    }
+
     fn is_large(&self) -> bool {
         self.retry_gap_ms > self.timing.reask_after_ms
     }

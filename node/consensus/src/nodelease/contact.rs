@@ -7,10 +7,11 @@ use holdfast_proto::id::NodeId;
 /// One replica's evidence, on its boot clock. It outlives terms.
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
-    /// When another leader last renewed this node's lease.
+    /// When another leader last registered this daemon or renewed its lease.
     leader_ms: Option<u64>,
     /// Renewal requests received since then.
     nodes: BTreeMap<NodeId, u64>,
+    registered: bool,
 }
 
 impl Contacts {
@@ -24,6 +25,14 @@ impl Contacts {
     pub(super) fn renewed_elsewhere(&mut self, now_ms: u64) {
         self.leader_ms = Some(now_ms);
         self.nodes.clear();
+    }
+
+    /// This daemon is registered; only the first call counts. It may win an election before its first renewal, and then the
+    /// registration is its only contact with the old leader.
+    pub(super) fn registered(&mut self, now_ms: u64, leads: bool) {
+        if !std::mem::replace(&mut self.registered, true) && !leads {
+            self.leader_ms.get_or_insert(now_ms);
+        }
     }
 
     /// `None` if this daemon has heard neither the node nor another leader.

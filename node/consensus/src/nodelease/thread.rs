@@ -277,7 +277,7 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
     }
 
     /// Returns the cluster time at which a node last asked this replica for a renewal or, if that is later, at which another
-    /// leader last renewed this node.
+    /// leader last registered or renewed this node.
     pub fn last_heard(&self, node: NodeId) -> Option<Timestamp> {
         let heard_ms = self.lock().contacts.last_ms(node)?;
         let now = self.now();
@@ -378,6 +378,10 @@ impl<S: Surroundings, RT: AsyncRuntime> Keeper<S, RT> {
         let polled = core.answerer.poll(now.boot_ms);
         self.answerer_outputs(&mut core, polled.into_iter().collect());
         let mut outputs = core.asker.applied(self.surroundings.applied());
+        if core.asker.is_registered() {
+            let leads = core.answerer.is_ready();
+            core.contacts.registered(now.boot_ms, leads);
+        }
         outputs.extend(core.asker.tick(now.boot_ms));
         let wake = core.asker.wake_ms(now.boot_ms);
         let wake = core.answerer.wake_ms().map_or(wake, |other| wake.min(other));

@@ -139,6 +139,11 @@ struct Rig {
 }
 
 fn rig() -> Rig {
+    rig_with_cut(Vec::new())
+}
+
+/// The nodes in `cut` see the log but cannot renew.
+fn rig_with_cut(cut: Vec<NodeId>) -> Rig {
     let node = |id| NodeView {
         node: NodeId(id),
         incarnation: Some(Incarnation(1)),
@@ -152,7 +157,7 @@ fn rig() -> Rig {
         leader: Mutex::new(Some(NodeId(1))),
         duties: Mutex::new(Vec::new()),
         services: Mutex::new(BTreeMap::new()),
-        cut: Mutex::new(Vec::new()),
+        cut: Mutex::new(cut),
     });
     let (mut keepers, mut runtimes) = (Vec::new(), Vec::new());
     for id in 1..=NODES {
@@ -177,6 +182,8 @@ fn rig() -> Rig {
             clock: Arc::new(OsClock),
             entropy: Arc::new(OsEntropy),
         });
+        // The executor may be the first to see the registration.
+        assert_eq!(keeper.permit(), None);
         runtime.handle().spawn(task);
         cluster.services.lock().unwrap().insert(node, keeper.clone());
         keepers.push(keeper);
@@ -282,4 +289,22 @@ fn a_new_leader_is_found_and_a_false_name_is_refused() {
             .block_on(service.call(NodeId(3), Bytes::from_static(b"rubbish")))
             .is_err()
     );
+}
+
+#[test]
+fn a_node_that_leads_before_its_first_renewal_dates_the_old_leader_to_its_own_registration() {
+    let (old, new) = (NodeId(1), NodeId(2));
+    let rig = rig_with_cut(vec![new]);
+    until("a contact with the leader", || rig.keepers[1].last_heard(old).is_some());
+    assert_eq!(rig.keepers[1].deadline_ms(), None);
+    until("the leader's permit", || rig.keepers[0].permit().is_some());
+    assert_eq!(
+        rig.keepers[0].last_heard(new),
+        None,
+        "registering oneself is no contact"
+    );
+
+    *rig.cluster.leader.lock().unwrap() = Some(new);
+    until("the new leader's permit", || rig.keepers[1].permit().is_some());
+    assert!(rig.keepers[1].last_heard(old).is_some());
 }
