@@ -28,7 +28,8 @@ def test_lammps_resumes_from_its_restart_file_and_syncs_with_a_bucket(tenant, tm
         data = ["--input", f"{bucket.url}/melt/:.", "--output", f"results:{bucket.url}/out"]
         lease = tenant.ok("run", "-f", "lammps.toml", "--fp64", "-y", "--detach", *data).strip()
         cluster.prints(lease, "from the bucket", "starting at step 0")
-        wait(lambda: cluster.checkpoints(lease), "a restart file")
+        saved = wait(lambda: cluster.checkpoints(lease), "a restart file")[0]
+        assert saved["name"] == f"step-{saved['step']}.restart"
         cluster.node_of(lease, 1).power_off()
         assert cluster.reaches(lease, "ended")["exit_code"] == 0, cluster.ok("logs", lease)
         logs = cluster.ok("logs", lease)

@@ -233,6 +233,19 @@ fn a_progress_file_delays_nothing_for_long_but_restless_weights_are_reported() {
 }
 
 #[test]
+fn a_file_with_a_step_commits_while_later_ones_keep_coming() {
+    let mut job = Job::new(2);
+    let write_next = |step| {
+        job.write(&format!("0/step-{step}000.restart"));
+        job.after(2)
+    };
+    assert_eq!(
+        [1, 2, 3].map(write_next),
+        ["", "0/step-1000.restart", "0/step-1000.restart 0/step-2000.restart"]
+    );
+}
+
+#[test]
 fn shards_overwritten_in_place_are_never_mixed() {
     for (first, partial, rest) in [
         ("0/rank0.pt 1/rank1.pt", "0/rank0.pt", "1/rank1.pt"),
