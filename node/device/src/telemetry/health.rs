@@ -50,6 +50,8 @@ pub struct Watch {
     ecc_double: Option<u64>,
     /// The grade that this watch and the log last agreed on.
     agreed: Option<Grade>,
+    /// The grade of the last edge, until it is seen applied.
+    proposed: Option<Grade>,
 }
 
 impl Watch {
@@ -66,6 +68,7 @@ impl Watch {
             hot: 0,
             ecc_double: None,
             agreed: None,
+            proposed: None,
         }
     }
 
@@ -223,6 +226,10 @@ impl Watch {
 
     /// The change that the log should take in, if the applied grade differs from the verdict.
     pub fn wanted_edge(&mut self, now_ms: u64, device: DeviceId, applied: Grade) -> Option<HealthEdge> {
+        // The verdict may have changed while the last edge was being applied, but that grade is still this watch's own.
+        if self.proposed.take_if(|proposed| *proposed == applied).is_some() {
+            self.agreed = Some(applied);
+        }
         let (wanted, _) = self.verdict();
         if applied < wanted && self.agreed == Some(wanted) {
             // The log knew and was changed by someone else: an operator cleared the card. What is over is forgiven;
@@ -238,12 +245,14 @@ impl Watch {
         // Suspect is given by watches only, so a watch of a later daemon may lift it, once it has seen enough.
         let is_ours = self.agreed == Some(applied) || (applied == Grade::Suspect && self.is_steady(now_ms));
         let xid = self.worst().and_then(|trouble| trouble.xid);
-        (is_worse || is_ours).then_some(HealthEdge {
+        let edge = (is_worse || is_ours).then_some(HealthEdge {
             device,
             grade: wanted,
             xid,
             reason,
-        })
+        })?;
+        self.proposed = Some(wanted);
+        Some(edge)
     }
 
     fn forgive(&mut self) {

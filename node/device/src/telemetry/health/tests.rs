@@ -112,6 +112,16 @@ fn a_lost_card_is_missing_and_quarantined_when_it_is_back() {
 }
 
 #[test]
+fn a_gpu_that_returns_before_its_loss_is_seen_applied_is_quarantined() {
+    let mut ward = Ward::new();
+    ward.pass(5);
+    ward.act(Action::Lose);
+    assert_eq!(grades(&ward.pass(1)), [Grade::Missing]);
+    ward.act(Action::Mend);
+    assert_eq!(grades(&ward.pass(500)), [Grade::Quarantined]);
+}
+
+#[test]
 fn an_operator_clears_a_card_for_good_unless_the_fault_is_still_there() {
     let mut ward = Ward::new();
     ward.act(Action::Xid(119));
