@@ -1,16 +1,27 @@
 """Fills a cluster with the records that an upgrade must preserve."""
 
 import json
+import shutil
+import ssl
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPSConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
 from typing import Any
+from urllib.parse import urlsplit
 
-from cluster import HOST, Arg, Cluster, new_request_id, wait
+from cluster import HOST, TIMEOUT, Arg, Cluster, Node, new_request_id, wait
 
 ORDER = {"devices": 1, "models": ["h100"], "duration_ms": 60_000, "command": ["true"]}
+SECRET = "made-up sécret"
+TARIFF = """
+gpus.h100 = { on_demand = 3600, spot = 1200 }
+fees = { storage_per_gb_month = 0.10, transfer_per_gb = 0.02, minimum = "1s" }
+billing.seller = "Example GPUs Ltd"
+tax = { name = "VAT", rate = "8.875%" }
+"""
 
 
 @contextmanager
@@ -32,10 +43,11 @@ def webhook_receiver() -> Iterator[tuple[str, list[Any]]]:
             server.shutdown()
 
 
-def config_flags(cluster: Cluster) -> list[Arg]:
+def config_flags(cluster: Cluster, more: str = "") -> list[Arg]:
     """Returns node flags that allow loopback webhooks and make capacity independent of this machine."""
     path = cluster.root / "holdfast.toml"
-    path.write_text(f'webhooks.networks = ["{HOST}/32"]\ndevices = {{ cpu_milli = 64000, memory_mib = 512000 }}\n')
+    settings = f'webhooks.networks = ["{HOST}/32"]\ndevices = {{ cpu_milli = 64000, memory_mib = 512000 }}\n'
+    path.write_text(settings + more)
     return ["--config", path]
 
 
@@ -65,6 +77,81 @@ def populate(cluster: Cluster, tenant: str, webhook_url: str) -> None:
     reservation = cluster.json("reserve", "1xh100", *owner, "--from", "24h", "--for", "2h", "--yes")["reservation"]
     cluster.lease("true", *owner, "--reservation", reservation)
     cluster.ok("subscribe", f"{tenant}-invoices", "--type", "lease-charged", "--from", "start", "--once")
+
+
+def open_account(cluster: Cluster, tenant: str) -> None:
+    """Creates a trusted tenant with a payment, charges, a refund and a commitment. Needs cluster version 13."""
+    owner = ["--tenant", tenant]
+    tariff = cluster.root / "tariff.toml"
+    tariff.write_text(f'{TARIFF}discounts.{tenant} = "10%"\n')
+    cluster.ok("tenant", "set", tenant, "--trusted")
+    cluster.ok("tenant", "address", tenant, r"Müller & Co\n1 High Street")
+    cluster.ok("tariff", "apply", tariff)
+    cluster.ok("credit", "add", tenant, 50_000, "--reference", f"{tenant}-wire", "--note", "first payment")
+    cluster.ok("credit", "charge", tenant, "12.50", "--reference", f"{tenant}-support")
+    leases = [cluster.lease("sleep 1", *owner, "--plan", plan) for plan in ("on-demand", "spot")]
+    for lease in leases:
+        cluster.reaches(lease, "ended")
+    cluster.ok("credit", "refund", tenant, "0.25", "--lease", leases[0], "--reference", f"{tenant}-refund")
+    cluster.ok("price", "set", "h100", "2.90")
+    cluster.ok("reserve", "1xh100", *owner, "--months", 12, "--name", "commitment", "--yes")
+    cluster.ok("credit", "limit", tenant, "prepaid")
+    cluster.ok("budget", "set", tenant, 40_000, "--stop")
+
+
+def write_project(cluster: Cluster) -> Path:
+    """Creates a directory to upload. Each file named `large` spans two chunks."""
+    project = cluster.root / "project"
+    for name in ("result", "shard0", "shard1"):
+        (project / name / "nested").mkdir(parents=True)
+        (project / name / "large").write_text(f"{name}\n" * 40_000)
+        (project / name / "nested" / "größe.txt").write_text(f"small file of {name}\n")
+    (project / "result" / "empty").touch()
+    (project / "result" / "link").symlink_to("large")
+    (project / "result" / "nested" / "größe.txt").chmod(0o755)
+    shutil.copy(Path(__file__).with_name("engine.py"), project)
+    return project
+
+
+def run_project(cluster: Cluster, tenant: str, project: Path) -> str:
+    """Runs a gang to its end, with an upload, a secret, an output and a checkpoint of two shards. Returns its lease."""
+    owner = ["--tenant", tenant]
+    cluster.ok("secret", "set", "API_TOKEN", SECRET, *owner)
+    script = """echo "rank $HOLDFAST_RANK has ${#API_TOKEN} bytes"; echo warning >&2; cp -a result out
+    step=$HOLDFAST_CHECKPOINT_DIR/step_7; mkdir $step; cp -r shard$HOLDFAST_RANK $step
+    holdfast checkpoint commit $step; sleep 3; echo done"""
+    flags = ["--nodes", "2", "--checkpoints", "--keep-checkpoints", "30d", "--retries", "2", "--output", "out"]
+    flags += ["--secret", "API_TOKEN", "--name", "gang", "--for", "1h", "--yes"]
+    cluster.ok("run", "2xh100", *owner, *flags, "--", "sh", "-c", script, cwd=project)
+    return str(cluster.reaches("gang", "ended")["id"])
+
+
+def create_service(cluster: Cluster, tenant: str, project: Path, instances: int) -> str:
+    """Starts the service `chat` from an upload, with a revoked key and a valid one. Returns the valid one."""
+    service = ["chat", "--tenant", tenant]
+    flags: list[Arg] = ["--instances", instances, "--health", "/health", "--env", "VERSION=1", "--yes", "--wait"]
+    cluster.ok("service", "create", *service, "1xh100", *flags, "--", "python3", "engine.py", cwd=project)
+    revoked, key = (cluster.ok("service", "key", "create", *service).strip() for _ in range(2))
+    cluster.ok("service", "key", "revoke", *service, revoked)
+    return key
+
+
+def gateway_url(cluster: Cluster, tenant: str, node: Node) -> str:
+    """Returns the URL of the service `chat` at one node's gateway."""
+    return str(cluster.json("service", "show", "chat", "--tenant", tenant, "--address", node.address)["url"])
+
+
+def call_service(cluster: Cluster, url: str, key: str) -> Any:
+    """Sends a GET request through a gateway, and returns the instance's description of it."""
+    trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity" / "ca.crt")
+    target = urlsplit(url)
+    with closing(HTTPSConnection(target.netloc, context=trust, timeout=TIMEOUT)) as connection:
+        connection.request("GET", f"{target.path}/v1/chat", headers={"authorization": f"Bearer {key}"})
+        response = connection.getresponse()
+        body = response.read()
+    if response.status != 200:
+        raise RuntimeError(f"{url} returned {response.status}: {body!r}")
+    return json.loads(body)
 
 
 def reject_requests(cluster: Cluster, tenant: str, token: str) -> list[tuple[dict[str, Any], Any]]:
@@ -100,5 +187,9 @@ def reject_requests(cluster: Cluster, tenant: str, token: str) -> list[tuple[dic
 
 
 def released_cluster(binary: Path) -> Cluster:
-    """Returns a cluster whose workloads find `binary` on PATH, which keeps machine paths out of the log."""
-    return Cluster(binary, {"PATH": f"{binary.parent}:/usr/bin:/bin"})
+    """Returns a cluster that runs a copy of `binary` on its PATH, which keeps this machine's paths out of its data."""
+    cluster = Cluster(binary)
+    (cluster.root / "bin").mkdir()
+    cluster.binary = Path(shutil.copy(binary, cluster.root / "bin" / "holdfast"))
+    cluster.env["PATH"] = f"{cluster.root}/bin:/usr/bin:/bin"
+    return cluster

@@ -1,23 +1,41 @@
-"""Rolls a busy three-node cluster from the last release to this build."""
+"""Rolls a busy three-node cluster from each release to this build."""
 
 import json
 import os
 import re
-from contextlib import suppress
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import Event
 
 import pytest
 
+import scenario
 from cluster import wait
 from scenario import config_flags, populate, reject_requests, released_cluster, webhook_receiver
 
-OLD = Path(os.environ["HOLDFAST_RELEASED"])
+OLD = Path(os.environ["CACHE"], "release-5746a61", "holdfast")
+LATEST = Path(os.environ["CACHE"], "release-07fe530", "holdfast")
 NEW = Path(os.environ["HOLDFAST"])
 READS = [
     *["nodes", "gpus", "leases", "leases --ended", "queue", "reservations", "subscriptions", "events"],
     *["webhook list", "tenant list", "token list", "price list", "cluster status", "cluster state"],
     "plan 1xh100 --for 1h",
 ]
+LATEST_READS = [
+    *READS,
+    *["balance", "invoices", "usage", "tariff show", "service list", "secret list --tenant blue", "health"],
+    *["invoice --tenant blue", "service show chat --tenant blue", "checkpoints gang"],
+]
+# Each rank commits its shard of every step up to the number in the file $TARGET. After a restart it prints its shards.
+TRAINER = """cd "$HOLDFAST_CHECKPOINT_DIR"
+[ $HOLDFAST_EPOCH = 1 ] || exec echo rank $HOLDFAST_RANK found $(cat step_$(cat $TARGET)/*) with $API_TOKEN
+for step in $(seq 1000); do
+    until [ $step -le $(cat $TARGET) ]; do sleep 0.2; done
+    mkdir step_$step; echo $HOLDFAST_RANK@$step >step_$step/shard$HOLDFAST_RANK
+    holdfast checkpoint commit step_$step || exit
+done"""
 
 
 def version(cluster):
@@ -67,9 +85,9 @@ def assert_replicas_agree(cluster):
     assert len({backup["state_hash"] for backup in backups}) == 1, backups
 
 
-def assert_readable(cluster, lease, output):
+def assert_readable(cluster, lease, output, old=OLD):
     """Both CLIs read a lease through every node."""
-    for binary in (OLD, NEW):
+    for binary in (old, NEW):
         for node in cluster.nodes:
             via = {"binary": binary, "env": {"HOLDFAST_ADDRESS": node.address}}
             assert output in cluster.ok("logs", lease, **via)
@@ -78,16 +96,16 @@ def assert_readable(cluster, lease, output):
             assert cluster.json("bill", lease, **via)["lease"] == lease
 
 
-def assert_clis_work(cluster):
-    for binary in (OLD, NEW):
+def assert_clis_work(cluster, old=OLD, reads=READS):
+    for binary in (old, NEW):
         # n0 is upgraded first and n2 last, so a mixed cluster is driven through both versions.
         for node in (cluster.nodes[0], cluster.nodes[2]):
             via = ["--address", node.address]
             result = cluster.run("echo héllo; exit 7", "--zone", "b", *via, binary=binary)
             assert (result.returncode, result.stdout) == (7, "héllo\n"), result.stderr
-            for command in READS:
+            for command in reads:
                 assert cluster.ok(*command.split(), *via, binary=binary)
-        assert_readable(cluster, cluster.json("leases", "--ended")["leases"][0]["id"], "héllo")
+        assert_readable(cluster, cluster.json("leases", "--ended")["leases"][0]["id"], "héllo", old)
 
 
 def has_tcp_socket(pid):
@@ -133,7 +151,7 @@ def save_and_forget(cluster):
     return lease
 
 
-def test_rolling_upgrade(cluster, webhook):
+def test_rolling_upgrade_from_5746a61(cluster, webhook):
     token = cluster.token("operator")
     old_version = version(cluster)
     done = cluster.root / "done"
@@ -198,4 +216,118 @@ def test_rolling_upgrade(cluster, webhook):
     wait(lambda: follows_over_quic(cluster, OLD), "the old CLI to read events over QUIC")
     endings = set(event_ids(cluster, "--type", "lease-ended"))
     wait(lambda: endings <= {event["id"] for event in webhook[1]}, "webhook deliveries")
+    assert_replicas_agree(cluster)
+
+
+@pytest.fixture
+def latest(webhook):
+    with released_cluster(LATEST) as cluster:
+        cluster.add_voters("--simulate", "8xh100", *config_flags(cluster))
+        wait(lambda: supported_versions(cluster) == {version(cluster)}, "the release's cluster version")
+        scenario.open_account(cluster, "blue")
+        populate(cluster, "blue", webhook[0])
+        cluster.ok("tenant", "set", "blue", "--devices", 16)
+        cluster.ok("tenant", "limit", "blue", "--model", "h100=15")
+        yield cluster
+
+
+@contextmanager
+def requests_through(cluster, nodes, key):
+    """Calls the service through these nodes' gateways, and fails if any request does."""
+    responses, stop = [], Event()
+
+    def client(url):
+        while not stop.is_set():
+            responses.append(scenario.call_service(cluster, url, key))
+            time.sleep(0.02)
+
+    with ThreadPoolExecutor(2 * len(nodes)) as pool:
+        urls = [scenario.gateway_url(cluster, "blue", node) for node in nodes]
+        clients = [pool.submit(client, url) for url in urls * 2]
+
+        def reaches_all_instances():
+            for done in filter(lambda client: client.done(), clients):
+                done.result()
+            return len({response["lease"] for response in responses}) == 3
+
+        try:
+            wait(reaches_all_instances, "a response from each instance")
+            yield
+            responses.clear()
+            wait(reaches_all_instances, "another response from each instance")
+        finally:
+            stop.set()
+        for done in clients:
+            done.result()
+
+
+def instances(cluster):
+    shown = cluster.json("service", "show", "chat", "--tenant", "blue")
+    return {(instance["lease"], instance["node"], instance["status"]) for instance in shown["instances"]}
+
+
+def test_rolling_upgrade_from_07fe530(latest, webhook):
+    cluster, token, old_version = latest, latest.token("operator"), version(latest)
+    # Some of these leases ended before the webhook was added.
+    earlier_endings = set(event_ids(cluster, "--type", "lease-ended"))
+    project = scenario.write_project(cluster)
+    finished = scenario.run_project(cluster, "blue", project)
+    key = scenario.create_service(cluster, "blue", project, instances=3)
+    serving = instances(cluster)
+    assert {(node, status) for _, node, status in serving} == {(node.name, "ready") for node in cluster.nodes}
+
+    def train_until(step):
+        (cluster.root / "draft").write_text(str(step))
+        (cluster.root / "draft").replace(cluster.root / "target")
+
+    def committed(step):
+        return cluster.json("show", gang)["checkpoint_step"] == step
+
+    train_until(step := 1)
+    flags = ["--tenant", "blue", "--secret", "API_TOKEN", "--env", f"TARGET={cluster.root}/target"]
+    gang = cluster.lease(TRAINER, "--checkpoints", "--nodes", 3, *flags, gpus="3xh100")
+    wait(lambda: committed(step), "the first checkpoint")
+    # The finished gang still pays for storage, so only its GPU time is final.
+    gpu_time = cluster.json("bill", finished)["lines"]
+    ended = [lease["id"] for lease in cluster.json("leases", "--ended")["leases"]]
+    bills = [cluster.json("bill", lease) for lease in ended if lease != finished]
+    rejected = reject_requests(cluster, "blue", token)
+
+    # Until the last node is upgraded, any node can be rolled back.
+    n0, n1, n2 = cluster.nodes
+    for node, binary in [(n0, NEW), (n0, LATEST), (n0, NEW), (n1, NEW), (n2, NEW)]:
+        assert version(cluster) == old_version
+        # A restart cuts the connections to the node's own gateway, so clients use the others meanwhile.
+        with requests_through(cluster, [other for other in cluster.nodes if other is not node], key):
+            train_until(step := step + 5)
+            restart(cluster, node, binary, token)
+            wait(lambda step=step: committed(step), f"checkpoint {step}")
+        with requests_through(cluster, [node], key):
+            rejected += reject_requests(cluster, "blue", token)
+        assert_clis_work(cluster, LATEST, LATEST_READS)
+        assert_replicas_agree(cluster)
+    wait(lambda: supported_versions(cluster) == {version(cluster)}, "the new cluster version")
+
+    # Nothing was restarted, and nothing that the release recorded has changed.
+    assert instances(cluster) == serving
+    shown = cluster.json("show", gang)
+    assert (shown["status"], shown["epoch"], shown["failover"]["retries_used"]) == ("active", 1, 0)
+    for request, response in rejected:
+        assert json.loads(cluster.http(**request, token=token)[1]) == response, request
+    assert [cluster.json("bill", bill["lease"]) for bill in bills] == bills
+    assert cluster.json("bill", finished)["lines"] == gpu_time
+
+    # This build reads the release's checkpoint and upload, and decrypts its secret.
+    cluster.ok("checkpoint", "download", finished, "download", binary=NEW)
+    for shard in ("shard0", "shard1"):
+        assert (cluster.root / "download/step_7" / shard / "large").read_text() == (
+            project / shard / "large"
+        ).read_text()
+    cluster.ok("migrate", gang, binary=NEW)
+    cluster.prints(gang, *(f"rank {rank} found 0@{step} 1@{step} 2@{step} with {scenario.SECRET}" for rank in range(3)))
+    cluster.ok("service", "update", "chat", "--tenant", "blue", "--env", "VERSION=2", "--wait", binary=NEW)
+    assert scenario.call_service(cluster, scenario.gateway_url(cluster, "blue", n0), key)["version"] == "2"
+
+    endings = set(event_ids(cluster, "--type", "lease-ended")) - earlier_endings
+    wait(lambda: endings and endings <= {event["id"] for event in webhook[1]}, "webhook deliveries")
     assert_replicas_agree(cluster)

@@ -1,8 +1,10 @@
 # shellcheck shell=bash
-# A rolling upgrade from the last release, and each version's CLI against the other's cluster.
+# A rolling upgrade from each release, and each version's CLI against the other's cluster.
 
 # shellcheck source=chaos/e2e/lib/release.sh
 source chaos/e2e/lib/release.sh
-need_release
+for commit in "${releases[@]}"; do
+    need_release "$commit"
+done
 need_venv upgrade pytest
-pytest chaos/e2e/test_upgrade.py
+pytest --durations=0 chaos/e2e/test_upgrade.py
