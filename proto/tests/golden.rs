@@ -11,8 +11,12 @@ mod billing;
 mod commands;
 #[path = "samples/events.rs"]
 mod events;
+#[path = "samples/probe.rs"]
+mod probe;
 #[path = "samples/service.rs"]
 mod service;
+#[path = "samples/stored_json.rs"]
+mod stored_json;
 #[path = "samples/values.rs"]
 mod values;
 
