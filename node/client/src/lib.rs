@@ -13,6 +13,7 @@ pub mod event;
 pub mod history;
 pub mod invitation;
 pub mod lane;
+mod lease;
 pub mod stream;
 pub mod wire;
 

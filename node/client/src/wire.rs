@@ -3,6 +3,8 @@
 //! Owns the types that `holdfast_api` serves and [`crate`] reads, so that the two cannot disagree; the served OpenAPI document
 //! is made from them. Times are milliseconds of UTC since 1970, money is micro-units of the tariff's currency. The one rule: fields are
 //! added, never changed or removed, and a field that is not known is refused in requests and ignored in answers.
+//!
+//! The Rust types of requests are frozen. Their new fields go into [`options`].
 
 pub mod account;
 pub mod audit;
@@ -19,6 +21,7 @@ pub mod lease;
 pub mod log;
 pub mod node;
 pub mod offer;
+pub mod options;
 pub mod page;
 pub mod preview;
 pub mod pricing;
@@ -48,3 +51,6 @@ pub const AGE_MS: &str = "holdfast-age-ms";
 pub const NODES: &str = "holdfast-nodes";
 /// Header that marks a request passed on by a node, which is not passed on again.
 pub const FORWARDED: &str = "holdfast-forwarded";
+
+#[cfg(test)]
+mod tests;

@@ -266,6 +266,13 @@ impl LeaseOrder {
     }
 }
 
+/// One device and every default. The cluster rejects it until `duration_ms` and `command` are set.
+impl Default for LeaseOrder {
+    fn default() -> Self {
+        Self::new(1, 0, Vec::new())
+    }
+}
+
 /// A lease that now exists and waits for its devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaseAccepted {

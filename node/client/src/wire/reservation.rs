@@ -86,6 +86,13 @@ pub struct ReservationOrder {
     pub prefer_zones: BTreeMap<Name, u16>,
 }
 
+/// One device, from now on. The cluster rejects it until `duration_ms` or `months` is set.
+impl Default for ReservationOrder {
+    fn default() -> Self {
+        Self::of(LeaseOrder::default(), None)
+    }
+}
+
 impl ReservationOrder {
     /// The reservation of what a lease of this shape would have.
     pub fn of(shape: LeaseOrder, from_ms: Option<u64>) -> Self {

@@ -139,7 +139,7 @@ pub struct TokenList {
 }
 
 /// What a tenant may hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TenantOrder {
     /// Most devices in all its live leases together; `null` for any number. When it is left out, what the tenant may hold

@@ -1,0 +1,22 @@
+//! Typed requests for leases.
+
+use reqwest::Method;
+
+use crate::wire::lease::{LeaseAccepted, LeaseOrder};
+use crate::wire::options::{LeaseOptions, WithOptions};
+use crate::{Answer, Client, ClientError};
+
+impl Client {
+    /// Submits a lease, which is queued until GPUs are available.
+    ///
+    /// # Errors
+    /// Any [`ClientError`].
+    pub async fn create_lease(
+        &self,
+        order: &LeaseOrder,
+        options: &LeaseOptions,
+    ) -> Result<Answer<LeaseAccepted>, ClientError> {
+        let request = WithOptions::new(order, options);
+        self.command(Method::POST, "/v1/leases", &request).await
+    }
+}

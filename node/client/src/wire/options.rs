@@ -1,0 +1,136 @@
+//! Options that were added after the request types were frozen.
+//!
+//! Callers construct a request type by naming its fields, so it cannot gain one. New options are members of a non-exhaustive
+//! type instead, which [`WithOptions`] puts into the same JSON object as the request's own members.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use holdfast_proto::fields::Fields;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use utoipa::ToSchema;
+
+use super::lease::LeaseOrder;
+
+/// Declares a type of options. `name: Type => field;` is stored as that member of [`Fields`]; `name: Type;` is for the API to read.
+macro_rules! options {
+    ($(#[$doc:meta])* $visibility:vis struct $options:ident {
+        $($(#[$meta:meta])* $name:ident: $kind:ty $(=> $field:ident)?;)*
+    }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
+        #[non_exhaustive]
+        $visibility struct $options {
+            $($(#[$meta])* #[serde(skip_serializing_if = "Option::is_none")] $visibility $name: Option<$kind>,)*
+        }
+
+        #[allow(unused_mut, unused_variables, reason = "the type may have no members")]
+        impl Options for $options {
+            fn fields(&self) -> Fields {
+                let mut fields = Fields::default();
+                $($(fields.$field.clone_from(&self.$name);)?)*
+                fields
+            }
+
+            fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error> {
+                $(if name == stringify!($name) {
+                    if self.$name.is_some() {
+                        return Err(serde::de::Error::duplicate_field(stringify!($name)));
+                    }
+                    self.$name = map.next_value()?;
+                    return Ok(true);
+                })*
+                Ok(false)
+            }
+        }
+    };
+}
+
+options! {
+    /// The options of a lease that [`LeaseOrder`] lacks. Start from the default, which sets none, and assign members.
+    pub struct LeaseOptions {
+    }
+}
+
+/// The body of `POST /v1/leases`, `/v1/quotes` and `/v1/previews`.
+pub type LeaseRequest = WithOptions<LeaseOrder, LeaseOptions>;
+
+/// What the API needs of a type of options.
+#[doc(hidden)]
+pub trait Options: Default {
+    /// Returns the optional fields that the command carries.
+    fn fields(&self) -> Fields;
+
+    /// Reads the map's next value if `name` is an option, and returns whether it is.
+    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<bool, A::Error>;
+}
+
+/// A frozen request and its options, as one JSON object.
+///
+/// Unset options are omitted. A node that does not know an option therefore rejects only the requests that set it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct WithOptions<R, O> {
+    /// The request.
+    #[serde(flatten)]
+    pub order: R,
+    /// Its options.
+    #[serde(flatten)]
+    pub options: O,
+}
+
+impl<R, O> WithOptions<R, O> {
+    /// Combines a request and its options.
+    pub fn new(order: R, options: O) -> Self {
+        Self { order, options }
+    }
+}
+
+// By hand, because `flatten` would accept unknown members and lose the position of an error.
+impl<'de, R: Deserialize<'de>, O: Options> Deserialize<'de> for WithOptions<R, O> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(RequestVisitor(PhantomData))
+    }
+}
+
+struct RequestVisitor<R, O>(PhantomData<(R, O)>);
+
+impl<'de, R: Deserialize<'de>, O: Options> Visitor<'de> for RequestVisitor<R, O> {
+    type Value = WithOptions<R, O>;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("a JSON object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
+        let mut options = O::default();
+        let order = R::deserialize(MapAccessDeserializer::new(WithoutOptions(map, &mut options)))?;
+        Ok(WithOptions { order, options })
+    }
+}
+
+/// A map that diverts the options, and yields the other members.
+struct WithoutOptions<'a, A, O>(A, &'a mut O);
+
+impl<'de, A: MapAccess<'de>, O: Options> MapAccess<'de> for WithoutOptions<'_, A, O> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
+        let Self(map, options) = self;
+        while let Some(name) = map.next_key::<String>()? {
+            if !options.read(&name, map)? {
+                return seed.deserialize(name.into_deserializer()).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.0.next_value_seed(seed)
+    }
+}
+
+#[cfg(test)]
+mod tests;
