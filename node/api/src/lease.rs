@@ -13,6 +13,7 @@ use holdfast_client::wire::event::{HistoryLine, LeaseHistory};
 use holdfast_client::wire::lease::{
     LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
 };
+use holdfast_client::wire::options::{LeaseRequest, Options};
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{Cursor, LeaseId};
@@ -51,10 +52,19 @@ const HISTORY_MAX: usize = 10_000;
     params(("Holdfast-Request-Id" = Option<String>, Header, description = "Idempotency key; a retry does not create a second lease")),
     responses((status = 201, description = "Lease created", body = LeaseAccepted)))]
 pub async fn create(
+    api: State<Api>,
+    caller: Caller,
+    request: Named,
+    order: Resolved<LeaseOrder>,
+) -> Result<Response, Failure> {
+    create_with_options(api, caller, request, order.with_default_options()).await
+}
+
+pub(crate) async fn create_with_options(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Resolved(mut order): Resolved<LeaseOrder>,
+    Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     crate::image::admit(&api, &tenant, &mut order).await?;
@@ -66,8 +76,9 @@ pub async fn create(
     }
     let (wanted, limits) = (resources(order.clone()), conditions(&order));
     powered(&api.parts().committed.state(), &wanted, &limits)?;
-    let shares = shares(&order, api.parts().committed.state().cluster.level);
-    let done = issue(&api, &caller, request, command(order, tenant).with_fields(shares))
+    let mut fields = shares(&order, api.parts().committed.state().cluster.level);
+    fields.merge(&options.fields());
+    let done = issue(&api, &caller, request, command(order, tenant).with_fields(fields))
         .await
         .map_err(|failure| limited(&api.parts().committed.state(), &wanted, &limits, failure))?;
     // The id is the log index of the request, also when an earlier copy of it was the one that took effect.

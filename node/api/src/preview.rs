@@ -6,6 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::options::{LeaseRequest, Options};
 use holdfast_client::wire::preview::{Preview, PreviewMember, Removed};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
@@ -30,19 +31,30 @@ use crate::read::{Reading, off_runtime};
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Placement preview", body = Preview)))]
 pub async fn preview(
+    api: State<Api>,
+    caller: Caller,
+    reading: Reading,
+    order: Resolved<LeaseOrder>,
+) -> Result<Response, Failure> {
+    preview_with_options(api, caller, reading, order.with_default_options()).await
+}
+
+pub(crate) async fn preview_with_options(
     State(api): State<Api>,
     caller: Caller,
     reading: Reading,
-    Resolved(mut order): Resolved<LeaseOrder>,
+    Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     claim(&reading.state, &tenant, &mut order, reading.now);
     let (plan, priority) = (billed_plan(&reading.state, order.plan), order.priority);
     let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
     let (wanted, conditions) = (resources(order.clone()), conditions(&order));
-    let fields = fields(&order);
+    let mut fields = fields(&order);
+    fields.merge(&options.fields());
     powered(&reading.state, &wanted, &conditions)?;
-    rehearse(&api, &caller, &reading.state, command(order, tenant.clone()))
+    let command = command(order, tenant.clone()).with_fields(options.fields());
+    rehearse(&api, &caller, &reading.state, command)
         .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
     let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
     let preview = told(&reading.state, explanation);

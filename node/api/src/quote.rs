@@ -14,6 +14,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::conditioned;
 use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
+use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::pricing::Fees;
 use holdfast_proto::billing::money::{round, signed, tax};
 use holdfast_proto::condition::{Condition, claimed, milli, only};
@@ -51,10 +52,14 @@ const LABELS_TOLD_MAX: usize = 16;
 /// Prices an order. Nothing is reserved by it.
 #[utoipa::path(post, path = "/v1/quotes", tag = "leases", request_body = LeaseOrder,
     responses((status = 200, description = "What it would cost", body = Quote)))]
-pub async fn quote(
+pub async fn quote(api: State<Api>, caller: Caller, order: Resolved<LeaseOrder>) -> Result<Response, Failure> {
+    quote_with_options(api, caller, order.with_default_options()).await
+}
+
+pub(crate) async fn quote_with_options(
     State(api): State<Api>,
     caller: Caller,
-    Resolved(mut order): Resolved<LeaseOrder>,
+    Resolved(LeaseRequest { mut order, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.take())?;
     let reading = fresh(&api).await?;

@@ -173,7 +173,7 @@ fn job_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn cluster_routes() -> Vec<Route> {
     vec![
-        route::<lease::__path_create, _, _>(Needs::Leases, lease::create),
+        route::<lease::__path_create, _, _>(Needs::Leases, lease::create_with_options),
         route::<lease::__path_list, _, _>(Needs::Reads, lease::list),
         route::<lease::__path_show, _, _>(Needs::Reads, lease::show),
         route::<lease::__path_release, _, _>(Needs::Leases, lease::release),
@@ -188,8 +188,8 @@ fn cluster_routes() -> Vec<Route> {
         route::<log::__path_logs, _, _>(Needs::Reads, log::logs),
         route::<bill::__path_bill, _, _>(Needs::Reads, bill::bill),
         route::<queue::__path_page, _, _>(Needs::Reads, queue::page),
-        route::<quote::__path_quote, _, _>(Needs::Leases, quote::quote),
-        route::<preview::__path_preview, _, _>(Needs::Leases, preview::preview),
+        route::<quote::__path_quote, _, _>(Needs::Leases, quote::quote_with_options),
+        route::<preview::__path_preview, _, _>(Needs::Leases, preview::preview_with_options),
         route::<preview::__path_of_lease, _, _>(Needs::Reads, preview::of_lease),
         route::<reservation::__path_create, _, _>(Needs::Leases, reservation::create),
         route::<reservation::__path_quote, _, _>(Needs::Leases, reservation::quote),

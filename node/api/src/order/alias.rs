@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use axum::extract::{FromRequest, Request};
 use holdfast_client::wire::cluster::TariffView;
 use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::options::WithOptions;
 use holdfast_client::wire::pricing::{ComparisonOrder, PricingOrder};
 use holdfast_client::wire::reservation::ReservationOrder;
 use holdfast_client::wire::service::{ServiceOrder, ServiceUpdate};
@@ -38,9 +39,25 @@ impl<T: DeserializeOwned + NamesModels> FromRequest<Api> for Resolved<T> {
     type Rejection = Failure;
 
     async fn from_request(request: Request, api: &Api) -> Result<Self, Failure> {
-        let Posted(mut body) = Posted::<T>::from_request(request, api).await?;
+        let Posted(body) = Posted::<T>::from_request(request, api).await?;
+        Ok(Self::new(api, body))
+    }
+}
+
+impl<T: NamesModels> Resolved<T> {
+    pub(crate) fn new(api: &Api, mut body: T) -> Self {
         body.resolve(&api.parts().committed.state());
-        Ok(Self(body))
+        Self(body)
+    }
+
+    pub(crate) fn with_default_options<O: Default>(self) -> Resolved<WithOptions<T, O>> {
+        Resolved(WithOptions::new(self.0, O::default()))
+    }
+}
+
+impl<R: NamesModels, O> NamesModels for WithOptions<R, O> {
+    fn resolve(&mut self, state: &Machine) {
+        self.order.resolve(state);
     }
 }
 

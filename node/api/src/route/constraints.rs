@@ -1,6 +1,7 @@
 //! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
 
 use holdfast_client::wire::account::NoticeView;
+use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::billing::money::WHOLE_PPM;
@@ -243,6 +244,7 @@ pub(super) fn apply(schemas: &mut Value) {
     // `TokenRequest` adds it beside the order.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
         json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });
+    add_lease_options(schemas);
     // `LeaseWithNotice` and `TenantWithStatus` add them beside the views.
     register::<NoticeView>(schemas);
     schemas["LeaseView"]["properties"]["notice"] = named("NoticeView");
@@ -257,6 +259,20 @@ pub(super) fn apply(schemas: &mut Value) {
                 refine(schema, &keywords);
             }
         }
+    }
+}
+
+/// `LeaseRequest` adds the options beside the order. A service's instance takes none.
+fn add_lease_options(schemas: &mut Value) {
+    let options = register::<LeaseOptions>(schemas).clone();
+    for (name, schema) in options["properties"].as_object().into_iter().flatten() {
+        schemas["LeaseOrder"]["properties"][name] = schema.clone();
+        for service in ["ServiceOrder", "ServiceUpdate"] {
+            schemas[service]["properties"]["instance"]["properties"][name] = json!(false);
+        }
+    }
+    if let Some(schemas) = schemas.as_object_mut() {
+        schemas.remove(LeaseOptions::name().as_ref());
     }
 }
 
