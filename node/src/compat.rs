@@ -16,6 +16,47 @@ pub mod api {
     pub use holdfast_api::read::past;
     pub use holdfast_api::route::openapi;
     pub use holdfast_api::{backend as seam, middleware as edge, *};
+
+    // Ten handlers have another signature in `holdfast_api`. A named import shadows the glob.
+    pub mod cluster {
+        pub use holdfast_api::cluster::*;
+        pub use holdfast_api::compat::{cluster_status as status, set_tariff};
+    }
+
+    pub mod lease {
+        pub use holdfast_api::compat::create_lease as create;
+        pub use holdfast_api::lease::*;
+    }
+
+    pub mod preview {
+        pub use holdfast_api::compat::preview_lease as preview;
+        pub use holdfast_api::preview::*;
+    }
+
+    pub mod quote {
+        pub use holdfast_api::compat::quote_lease as quote;
+        pub use holdfast_api::quote::*;
+    }
+
+    pub mod reservation {
+        pub use holdfast_api::compat::{create_reservation as create, quote_reservation as quote};
+        pub use holdfast_api::reservation::*;
+    }
+
+    pub mod tenant {
+        pub use holdfast_api::compat::limit_tenant as limit;
+        pub use holdfast_api::tenant::*;
+    }
+
+    pub mod token {
+        pub use holdfast_api::compat::create_token as create;
+        pub use holdfast_api::token::*;
+    }
+
+    pub mod webhook {
+        pub use holdfast_api::compat::rotate_webhook as rotate;
+        pub use holdfast_api::webhook::*;
+    }
 }
 
 #[doc(hidden)]
@@ -80,3 +121,6 @@ pub mod webhook {
     pub use holdfast_api::delivery::{egress as reach, lifecycle as course, *};
     pub use holdfast_api::dispatcher as deliver;
 }
+
+#[cfg(test)]
+mod tests;

@@ -27,15 +27,19 @@ use crate::read::Reading;
     params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Cluster status", body = ClusterStatus)))]
 pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) -> Result<Response, Failure> {
-    let is_operator = caller.role == Role::Operator;
-    Ok(reading.answer(&ClusterStatus {
-        cluster: view(&api, &reading.state).await,
-        warnings: too_few_nodes(&reading.state)
-            .or_else(|| no_spare_voter(&reading.state))
-            .into_iter()
-            .collect(),
-        backup: api.backups.view().filter(|_| is_operator),
-    }))
+    let mut status = public_status(&api, &reading.state).await;
+    status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
+    Ok(reading.answer(&status))
+}
+
+/// The part of the status that any token may read.
+pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
+    let warning = too_few_nodes(state).or_else(|| no_spare_voter(state));
+    ClusterStatus {
+        cluster: view(api, state).await,
+        warnings: warning.into_iter().collect(),
+        backup: None,
+    }
 }
 
 /// The fewest voters that survive the loss of one.

@@ -17,6 +17,8 @@ pub mod body;
 mod checkpoint;
 pub mod cluster;
 pub mod command;
+#[doc(hidden)]
+pub mod compat;
 mod connect;
 pub mod delivery;
 pub mod dispatcher;

@@ -132,7 +132,7 @@ const OVERLAP_DEFAULT: Span = Span::seconds(86_400);
 /// The query of a rotation.
 #[derive(Debug, serde::Deserialize)]
 pub struct Rotation {
-    overlap_ms: Option<u64>,
+    pub(crate) overlap_ms: Option<u64>,
 }
 
 /// Rotates a webhook's signing secret, keeping its position, filter and backlog.
