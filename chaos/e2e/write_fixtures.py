@@ -1,64 +1,178 @@
-"""Writes the archives that node/src/boot/storage/tests.rs opens.
+"""Writes the archives that node/src/boot/storage/tests/data_directory.rs opens. Needs libfaketime and npm.
 
-Each holds a data directory without its keys, a backup, and the API responses at the backup's log index.
+Each holds one node's data directory and, beside its files, a `backup`, the uploaded `project`, the CLI's `config`
+directory, and `expected.json` with the API responses at the backup's log index. All keys and tokens belong to a
+temporary cluster that is deleted at the end.
 """
 
 import argparse
 import json
+import re
+import shutil
+import signal
 import subprocess
+import tomllib
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from urllib import request
+from urllib.parse import urlencode
 
-from cluster import Cluster, Node, wait
-from scenario import config_flags, populate, reject_requests, released_cluster, webhook_receiver
+import scenario
+from cluster import Arg, Cluster, wait
+from identity_provider import IdentityProvider, Person
 
-COLLECTIONS = ["state", "tariff", "tokens", "queue", "reservations", "subscriptions", "webhooks"]
+TENANT = "blue"
+COLLECTIONS = [
+    *["state", "tariff", "pricing", "tokens", "queue", "reservations", "subscriptions", "webhooks", "tenants"],
+    *["accounts", "invoices", "usage", "sla", "services", "health", "maintenance", "nodes", "leases"],
+]
 # These describe the running daemon and are not stored.
 VOLATILE = {"leader", "term", "leader_heard_ms_ago", "served_by", "drills", "disk"}
+# The lock, sockets, and the space and inodes that a node sets aside for a full disk.
+NOT_ARCHIVED = ["lock", "*.sock", "reserve", "reserve-inodes"]
+SETTINGS = 'gateway.port = 0\nstorage.segment_mib = 8\nmaintenance.command = "true"\n'
 
 
-def capture(cluster: Cluster, token: str) -> dict[str, Any] | None:
+def fake_clock(at: datetime) -> dict[str, str]:
+    return {
+        "LD_PRELOAD": str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))),
+        "FAKETIME": f"-{int((datetime.now(UTC) - at).total_seconds())}",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+    }
+
+
+def close_month(cluster: Cluster, flags: list[Arg]) -> str:
+    """Starts three voters in the last month, bills the tenant, and restarts them today. Returns that month."""
+    start = datetime.now(UTC).replace(day=1, hour=0, minute=0) - timedelta(days=1)
+    faked = fake_clock(start)
+    cluster.env |= faked
+    cluster.add_voters("--simulate", "4xh100", "--label", "cooling=liquid", *flags)
+    wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version with billing")
+    scenario.open_account(cluster, TENANT)
+    for node in cluster.nodes:
+        node.stop()
+    for name in faked:
+        del cluster.env[name]
+    for node in cluster.nodes:
+        node.serve_flags = flags
+        node.start()
+    wait(lambda: '"is_final":true' in cluster.cli("--json", "invoices").stdout, "the month to close")
+    wait(lambda: all(node["status"] == "ready" for node in cluster.view().values()), "all nodes")
+    return f"{start:%Y-%m}"
+
+
+def sign_in(cluster: Cluster) -> None:
+    """Saves the contexts `invited` and `sso`, each of which then creates a token of its own."""
+    invitation = cluster.json("token", "create", "--role", "tenant", "--tenant", TENANT)["invitation"]
+    cluster.ok("login", invitation, "--context", "invited")
+    login = cluster.spawn("login", cluster.ok("login", "--print-invitation").strip(), "--context", "sso")
+    login.expect("confirm the code")
+    browser = request.build_opener(request.ProxyHandler({}), request.HTTPCookieProcessor())
+    page = browser.open(re.findall(r"http://\S+", login.output())[0])
+    for _ in ("code", "confirmation", "name"):
+        fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', page.read().decode()))
+        page = browser.open(page.url, urlencode(fields | {"login": "member"}).encode())
+    login.expect("signed in as")
+    login.process.wait()
+    for context in ("invited", "sso"):
+        cluster.ok("token", "create", "--role", "read-only", "--context", context)
+    cluster.ok("context", "use", "default")
+
+
+def fill(cluster: Cluster, webhook_url: str) -> dict[str, Any]:
+    """Runs the rest of the scenario. Returns what the test cannot find in the data directory."""
+    cluster.ok("maintenance", "start", "n0")
+    cluster.ok("health", "policy", "--migrate", "--idle-warn", "30m", "--idle-release", "1h")
+    # With two nodes left to hold replicas, n0 gets a copy of every shard.
+    cluster.ok("node", "drain", "n2", "-m", "fan")
+    project = scenario.write_project(cluster)
+    gang = scenario.run_project(cluster, TENANT, project)
+    key = scenario.create_service(cluster, TENANT, project, instances=1)
+    scenario.call_service(cluster, scenario.gateway_url(cluster, TENANT, cluster.nodes[0]), key)
+    scenario.populate(cluster, TENANT, webhook_url)
+    webhook_secret = cluster.json("webhook", "rotate", f"{TENANT}-hook")["secret"]
+    scenario.reject_requests(cluster, TENANT, operator_token(cluster))
+    sign_in(cluster)
+    cluster.ok("tenant", "set", "研发部")
+    cluster.ok("image", "set", "base", "registry.example.com/team/base:1", "--cuda", "12.4")
+    cluster.token("worker", "--uses", 5)
+    cluster.ok(
+        "tariff", "apply", cluster.root / "tariff.toml", "--effective", f"{datetime.now(UTC) + timedelta(90):%F}"
+    )
+    wait(lambda: cluster.ok("events", "--type", "service-metered", "--json").strip(), "the request to be metered")
+    wait(lambda: cluster.ok("events", "--type", "rollup-reported", "--json").strip(), "a telemetry rollup")
+    keys = {"service_key": key, "secret": scenario.SECRET, "webhook_secret": webhook_secret}
+    return {"gang": gang, "logs": read_logs(cluster, gang), **keys}
+
+
+def config_directory(cluster: Cluster) -> Path:
+    return cluster.root / ".config" / "holdfast"
+
+
+def operator_token(cluster: Cluster) -> str:
+    return str(tomllib.loads((config_directory(cluster) / "credentials.toml").read_text())["token"])
+
+
+def request_paths(month: str, gang: str, leases: list[str]) -> list[str]:
+    owner = f"tenant={TENANT}"
+    paths = [*COLLECTIONS, "leases?ended=true", f"usage?month={month}", f"sla?month={month}", f"secrets?{owner}"]
+    paths += [f"invoices/{month}?{owner}&explain=true", f"invoices/current?{owner}&explain=true"]
+    paths += [f"tenants/{TENANT}/account", f"services/chat?{owner}", f"leases/{gang}", f"leases/{gang}/checkpoints"]
+    return paths + [f"leases/{lease}/bill?explain=true" for lease in leases]
+
+
+def capture(cluster: Cluster, month: str, gang: str) -> dict[str, Any] | None:
     """Takes a backup and reads the API. Returns None if the log advanced meanwhile."""
 
     def get(path: str) -> Any:
-        status, text = cluster.http("GET", path, token=token)
+        status, text = cluster.http("GET", f"/v1/{path}", token=operator_token(cluster))
         if status != 200:
-            return None
+            raise RuntimeError(f"{path} returned {status}: {text}")
         return json.loads(text, object_pairs_hook=lambda pairs: {k: v for k, v in pairs if k not in VOLATILE})
 
     file = cluster.nodes[0].data / "backup"
     file.unlink(missing_ok=True)
     backup = cluster.json("cluster", "backup", file)
     index = backup["index"]
-    paths = [f"/v1/{name}?at={index}" for name in COLLECTIONS]
-    paths += [f"/v1/leases/{lease['id']}/bill?at={index}" for lease in get("/v1/state")["leases"]]
-    paths += ["/v1/events?from=start&limit=1000&consistency=stale"]
-    responses = {path: get(path) for path in paths}
-    if get("/v1/cluster")["applied"] != index or not all(responses.values()):
+    paths = request_paths(month, gang, [lease["id"] for lease in get("state")["leases"]])
+    # `at` makes a response independent of the clock.
+    paths = [f"{path}{'&' if '?' in path else '?'}at={index}" for path in paths]
+    paths += [f"events?from=start&limit=1000&consistency=stale&version={get('cluster')['machine_level']}"]
+    responses = {f"/v1/{path}": get(path) for path in paths}
+    if get("cluster")["applied"] != index:
         return None
-    for webhook in responses[f"/v1/webhooks?at={index}"]["webhooks"]:
-        # Derived from the CA key, which is not archived.
-        del webhook["status"]
     return {"index": index, "state_hash": backup["state_hash"], "responses": responses}
 
 
-def write(cluster: Cluster, tenant: str, webhook_url: str, archive: Path) -> None:
-    """Adds a second node, runs the scenario and archives the first node."""
-    cluster.add("--simulate", "4xh100", "--label", "cooling=liquid", *config_flags(cluster))
-    token = cluster.token("operator")
-    populate(cluster, tenant, webhook_url)
-    reject_requests(cluster, tenant, token)
-    cluster.ok("cordon", "n1", "--reason", "fan")
-    expected = wait(lambda: capture(cluster, token), "an idle log")
-    for node in cluster.nodes:
-        node.stop()
-    data = cluster.nodes[0].data
-    (data / "expected.json").write_text(json.dumps(expected, indent=1))
-    for segment in data.glob("*/*.seg"):
-        # Segments are preallocated and mostly zeros.
-        subprocess.run(["fallocate", "--dig-holes", segment], check=True)
-    members = ["node.toml", "raft", "events", "snapshots", "backup", "expected.json"]
-    subprocess.run(["tar", "--sparse", "--owner=0", "--group=0", "-czf", archive, "-C", data, *members], check=True)
+def read_logs(cluster: Cluster, gang: str) -> dict[str, str]:
+    """Returns the logs of the gang's rank on n0 by request path: all, standard error, and the last line by its time."""
+    shown = cluster.json("show", gang)
+    rank = [member["label"] for member in shown["members"]].index("n0")
+    since = datetime.fromtimestamp(shown["since_ms"] / 1000 - 2, UTC)
+    queries = ["", "&stream=stderr", f"&since={since:%FT%T.%fZ}"]
+    paths = [f"/v1/leases/{gang}/logs?rank={rank}{query}" for query in queries]
+    return {path: cluster.http("GET", path, token=operator_token(cluster))[1] for path in paths}
+
+
+def archive(cluster: Cluster, month: str, known: dict[str, Any], file: Path) -> None:
+    """Kills n0's daemon at an idle moment and archives its data directory."""
+    node = cluster.nodes[0]
+    expected = wait(lambda: capture(cluster, month, known["gang"]), "an idle log")
+    node.stop(signal.SIGKILL)
+    staged = cluster.root / file.name
+    shutil.copytree(node.data, staged, symlinks=True, ignore=shutil.ignore_patterns(*NOT_ARCHIVED))
+    shutil.copytree(cluster.root / "project", staged / "project", symlinks=True)
+    shutil.copytree(config_directory(cluster), staged / "config")
+    (staged / "expected.json").write_text(json.dumps(expected | known | {"month": month}, indent=1))
+    for record in staged.glob("executor/*/supervisor.json"):
+        # The cgroup in which this script runs is this machine's.
+        record.write_text(re.sub(r'(/sys/fs/cgroup/[^/"]+)/[^"]+(/holdfast-)', r"\1\2", record.read_text()))
+    for sparse in [*staged.glob("*/*.seg"), staged / "index" / "db"]:
+        # These are preallocated and mostly zeros.
+        subprocess.run(["fallocate", "--dig-holes", sparse], check=True)
+    tar = ["tar", "--sparse", "--sort=name", "--numeric-owner", "--owner=0", "--group=0"]
+    subprocess.run([*tar, "-czf", file, "-C", staged, *sorted(path.name for path in staged.iterdir())], check=True)
 
 
 def main() -> None:
@@ -67,16 +181,25 @@ def main() -> None:
     parser.add_argument("directory", type=Path, help="where to write the archives")
     args = parser.parse_args()
     args.directory.mkdir(parents=True, exist_ok=True)
-    binary = args.binary.resolve()
-    with webhook_receiver() as (url, _), released_cluster(binary) as first, released_cluster(binary) as second:
-        backup = first.add("--simulate", "4xh100", *config_flags(first)).data / "backup"
-        write(first, "blue", url, args.directory / "log.tar.gz")
+    with (
+        scenario.webhook_receiver() as (url, _),
+        IdentityProvider({"member": Person(["blue-team"])}) as provider,
+        scenario.released_cluster(args.binary.resolve()) as cluster,
+    ):
+        rule = {"group": "blue-team", "role": "tenant", "tenant": TENANT, "project": "vision"}
+        month = close_month(cluster, scenario.config_flags(cluster, SETTINGS + provider.config([rule])))
+        known = fill(cluster, url)
+        archive(cluster, month, known, args.directory / "log.tar.gz")
 
-        # A restore is the only way to get a snapshot without waiting six hours or writing 400,000 entries.
-        node = Node(second, "n0", {})
-        second.nodes.append(node)
-        node.start("cluster", "restore", backup, "--name", node.name, "--simulate", "4xh100", *config_flags(second))
-        write(second, "green", url, args.directory / "snapshot.tar.gz")
+        # A node writes a snapshot only after six hours or 400,000 entries. A recovery writes one at once and, unlike a
+        # restore, keeps the nodes, their checkpoints and the maintenance run.
+        survivor, *others = cluster.nodes
+        for node in others:
+            node.stop(signal.SIGKILL)
+        cluster.ok("cluster", "recover", "--yes", "--data", survivor.data)
+        survivor.start()
+        cluster.ok("credit", "add", TENANT, 1, "--reference", "after-the-snapshot")
+        archive(cluster, month, known, args.directory / "snapshot.tar.gz")
 
 
 if __name__ == "__main__":

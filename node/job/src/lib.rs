@@ -38,6 +38,8 @@ mod upload;
 pub mod voter;
 
 pub use context::{Config, Parts};
+#[doc(hidden)]
+pub use secret::open_secret;
 pub use service::Jobs;
 pub use upload::stored_as;
 

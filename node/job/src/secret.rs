@@ -107,6 +107,12 @@ impl Keys {
     }
 }
 
+/// Decrypts one secret with the CA key in a data directory, for the tests of released data.
+#[doc(hidden)]
+pub fn open_secret(data: &Path, tenant: &TenantId, name: &str, sealed: &Sealed) -> Result<String, JobError> {
+    Keys::load(data)?.open(tenant, name, sealed)
+}
+
 /// The secrets that a job's nodes need: those that it names, and the credentials for its image and its buckets.
 pub(crate) fn needed<'a>(state: &State, tenant: &TenantId, job: &'a Job) -> Vec<&'a str> {
     let registry = job

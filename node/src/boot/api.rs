@@ -19,6 +19,7 @@ use holdfast_base::env::Clock;
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_base::identity::Identity;
 use holdfast_base::identity::ca::Authority;
+use holdfast_base::identity::data_dir::DataFolder;
 use holdfast_base::join::{JoinAnswer, JoinRequest, Peer};
 use holdfast_client::wire::log::Stream;
 use holdfast_consensus::{Outcome, Propose};
@@ -133,14 +134,9 @@ fn build(
             events: storage.events.clone(),
             snapshots: storage.snapshots.clone(),
         }),
-        logs: Arc::new(LogsHere {
-            folder: beginning.folder.part("executor"),
-            me: shared.me,
-            state: shared.state.clone(),
-            stream: None,
-        }),
+        logs: Arc::new(LogsHere::new(&beginning.folder, shared.me, shared.state.clone())),
         admit: Arc::new(AdmitHere::new(beginning, shared)),
-        signing: Arc::new(AuthorityHere::of(beginning)),
+        signing: Arc::new(AuthorityHere::new(&beginning.folder, identity.clone())),
         outlet: Arc::new(HttpOutlet::new(Reach {
             networks: config.webhooks.networks.clone(),
         })),
@@ -170,7 +166,7 @@ fn kill() {
 
 /// Output of the work that ran on this node.
 #[derive(Clone)]
-struct LogsHere {
+pub(super) struct LogsHere {
     folder: PathBuf,
     me: NodeId,
     state: ReadState,
@@ -179,6 +175,15 @@ struct LogsHere {
 }
 
 impl LogsHere {
+    pub(super) fn new(data: &DataFolder, me: NodeId, state: ReadState) -> Self {
+        Self {
+            folder: data.part("executor"),
+            me,
+            state,
+            stream: None,
+        }
+    }
+
     /// The folders of all starts of one placement, oldest first.
     fn folders(&self, lease: LeaseId, epoch: Epoch) -> Vec<PathBuf> {
         let mut found: Vec<(RunKey, PathBuf)> = Vec::new();
@@ -291,16 +296,16 @@ impl Logs for LogsHere {
 }
 
 /// The cluster's authority, on nodes that hold its key: a voter is given it some time after its start.
-struct AuthorityHere {
+pub(super) struct AuthorityHere {
     identity_folder: PathBuf,
     identity: Arc<Identity>,
 }
 
 impl AuthorityHere {
-    fn of(beginning: &Beginning) -> Self {
+    pub(super) fn new(data: &DataFolder, identity: Arc<Identity>) -> Self {
         Self {
-            identity_folder: beginning.folder.part("identity"),
-            identity: beginning.identity.clone(),
+            identity_folder: data.part("identity"),
+            identity,
         }
     }
 
@@ -336,7 +341,7 @@ impl AdmitHere {
     fn new(beginning: &Beginning, shared: &Shared) -> Self {
         Self {
             me: shared.me,
-            authority: AuthorityHere::of(beginning),
+            authority: AuthorityHere::new(&beginning.folder, beginning.identity.clone()),
             identity: beginning.identity.clone(),
             state: shared.state.clone(),
             propose: shared.propose.clone(),

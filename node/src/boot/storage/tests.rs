@@ -2,6 +2,11 @@
 //!
 //! `chaos/e2e/write_fixtures.py` writes the archives. A failure here means that an upgrade would change stored data or
 //! halt a replica: fix the code, not the archive.
+//!
+//! The archives of 5746a61 hold only replicated data. Later ones hold a whole [`data_directory`].
+
+mod data_directory;
+mod offline;
 
 use std::fs;
 use std::path::Path;
@@ -104,8 +109,16 @@ async fn check(archive: &str) {
     assert_eq!(replay(data.path(), expected.index).await.1, stored_events);
 }
 
-/// Loads the snapshot, if there is one, and applies the Raft log through `index`, as a starting node does.
+/// Returns the state after entry `index`, and the events up to it.
 async fn replay(data: &Path, index: u64) -> (State, Vec<Arc<EventRecord>>) {
+    let source = open(data, index).await.source();
+    let mut events = source.events(source.events_floor(), 1_000).unwrap();
+    events.retain(|event| event.cursor.index <= index);
+    (State::clone(&source.state()), events)
+}
+
+/// Loads the snapshot, if there is one, and applies the Raft log through `index`, as a starting node does.
+async fn open(data: &Path, index: u64) -> Adapter<TokioRuntime> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let log = raft_log::Opened::open(disk.clone(), &data.join("raft"), raft_log::Options::default()).unwrap();
     let (mut log, thread) = log.start_thread::<TokioRuntime>(None).unwrap();
@@ -124,11 +137,7 @@ async fn replay(data: &Path, index: u64) -> (State, Vec<Arc<EventRecord>>) {
     adapter.apply(futures_util::stream::iter(entries)).await.unwrap();
     drop(log);
     thread.join();
-
-    let source = adapter.source();
-    let mut events = source.events(source.events_floor(), 1_000).unwrap();
-    events.retain(|event| event.cursor.index <= index);
-    (State::clone(&source.state()), events)
+    adapter
 }
 
 #[tokio::test]
