@@ -58,3 +58,22 @@ impl Record {
             .map_err(Error::at(&path))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use holdfast_storage::disk::RealDisk;
+
+    use super::*;
+
+    /// `load` takes a record that it cannot decode for an empty one, so nothing else would notice a changed format.
+    #[test]
+    fn a_released_record_loads() {
+        let run = tempfile::tempdir().unwrap();
+        let text = r#"{"restored":{"a":[1,"Written"],"b":[2,{"Shared":3}],"c":[4,"Own"]},"committed":{"d":5}}"#;
+        std::fs::write(run.path().join("checkpoints.json"), text).unwrap();
+        assert_eq!(
+            serde_json::to_string(&Record::load(&RealDisk, run.path())).unwrap(),
+            text
+        );
+    }
+}

@@ -161,3 +161,22 @@ impl Task {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that is upgraded by its maintenance command reads the previous release's marker. If it could not, it would
+    /// run the command again.
+    #[test]
+    fn released_markers_decode() {
+        let decode = |text| serde_json::from_str::<(u64, Stage)>(text).ok();
+        assert!(matches!(decode(r#"[77,"Begun"]"#), Some((77, Stage::Begun))));
+        assert!(matches!(
+            decode(r#"[77,{"Finished":null}]"#),
+            Some((77, Stage::Finished(None)))
+        ));
+        let failed = decode(r#"[77,{"Finished":"doctor failed"}]"#);
+        assert!(matches!(failed, Some((77, Stage::Finished(Some(why)))) if why == "doctor failed"));
+    }
+}

@@ -91,3 +91,18 @@ impl Store {
         Ok(roots)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A claim whose name cannot be parsed protects nothing.
+    #[test]
+    fn a_released_name_parses() {
+        let name = format!("lease-87_1_93_2_{}_40.claim", "ab".repeat(32));
+        let claim = Claim::parse(&name).unwrap();
+        assert_eq!((claim.lease.index, claim.rank, claim.root.bytes), (87, 1, 40));
+        assert_eq!((claim.round.since, claim.round.number), (93, 2));
+        assert_eq!(claim.name(), name);
+    }
+}
