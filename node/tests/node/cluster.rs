@@ -4,6 +4,7 @@
 
 mod doctor;
 mod edges;
+mod example;
 mod fleet;
 mod jobs;
 mod leaders;
