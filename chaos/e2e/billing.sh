@@ -12,4 +12,5 @@ if ! python3 -c 'import sys; sys.exit(sys.version_info[:2] != (3, 12))'; then
     PATH=$prefix/bin:$PATH
 fi
 need_venv billing pytest==9.2.0 focus-validator==2.2.1 'pyarrow<21'
+tools_ready
 pytest -rs --durations=5 chaos/e2e/test_billing*.py

@@ -6,4 +6,5 @@ need_apt runc slirp4netns skopeo umoci busybox-static apache2-utils openssh-clie
 need_programs docker-registry openssh-server
 need_conda weed seaweedfs
 need_venv containers pytest boto3
+tools_ready
 pytest -rs --durations=5 chaos/e2e/test_{run,sandbox,images,buckets,backups}.py

@@ -2,4 +2,5 @@
 # The NVML path on the fake library, checked against NVIDIA's header, its Python bindings and nvidia-smi captures.
 
 need_venv nvml pytest nvidia-ml-py nvidia-nvml-dev-cu12 prometheus-client
+tools_ready
 pytest -rs chaos/e2e/test_nvml.py

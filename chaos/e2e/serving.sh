@@ -11,4 +11,5 @@ if [[ ! -f $model ]]; then
     python chaos/e2e/to_gguf.py "$weights" "$model.partial"
     mv "$model.partial" "$model"
 fi
+tools_ready
 MODEL=$model pytest -rs --durations=5 chaos/e2e/test_serving.py
