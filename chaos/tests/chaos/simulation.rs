@@ -1,4 +1,4 @@
-//! Two hundred seeds, twenty of them twice: what the product promises holds under faults, and one seed is one run. And what sweeps have found.
+//! The first seeds, a tenth of them twice: what the product promises holds under faults, and one seed is one run. And what sweeps have found.
 
 use std::path::Path;
 
@@ -8,11 +8,16 @@ use holdfast_chaos::mutant::Mutant;
 use holdfast_chaos::report::{Report, Verdict};
 use holdfast_chaos::world::{self, Options};
 
-/// The first seed, and how many follow.
-const SEEDS: std::ops::Range<u64> = 1..201;
+/// Seeds that run unless `HOLDFAST_SEEDS` is set. CI runs 200.
+const SEEDS_DEFAULT: u64 = 20;
 
-/// Seeds up to this one run twice to check determinism. `chaos/nightly.sh` compares many more, across processes.
-const REPEATED_MAX: u64 = 20;
+fn seeds() -> u64 {
+    let Ok(text) = std::env::var("HOLDFAST_SEEDS") else {
+        return SEEDS_DEFAULT;
+    };
+    let seeds = text.trim().parse().ok().filter(|seeds| *seeds >= 5);
+    seeds.unwrap_or_else(|| panic!("HOLDFAST_SEEDS must be a number of at least 5, not {text:?}"))
+}
 
 fn passes(report: &Report) {
     let why = || format!("{}\n{report}", report.failure());
@@ -26,12 +31,13 @@ fn passes(report: &Report) {
 }
 
 fn fifth(part: u64) {
-    let options = Options::default();
-    for seed in SEEDS.filter(|seed| seed % 5 == part) {
+    let (options, seeds) = (Options::default(), seeds());
+    for seed in (1..=seeds).filter(|seed| seed % 5 == part) {
         let report = world::run(seed, &options);
         println!("{report}");
         passes(&report);
-        if seed > REPEATED_MAX {
+        // A repeat checks determinism. `chaos/nightly.sh` compares many more, across processes.
+        if seed > seeds.div_ceil(10) {
             continue;
         }
         let again = world::run(seed, &options);
