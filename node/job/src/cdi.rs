@@ -192,11 +192,10 @@ devices:
         assert_eq!(edits.hooks.len(), 1);
     }
 
+    #[holdfast_test_macros::needs_data]
     #[test]
     fn the_spec_that_nvidia_ctk_writes_is_understood() {
-        let Some(directory) = holdfast_base::testing::data("hardware/cdi") else {
-            return;
-        };
+        let directory = holdfast_base::testing::data_path("hardware/cdi");
         let (specs, mut edits) = (Specs::load(&[directory]), Edits::default());
         assert!(specs.add("0", &mut edits));
         assert!(

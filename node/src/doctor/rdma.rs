@@ -83,11 +83,10 @@ mod tests {
         }
     }
 
+    #[holdfast_test_macros::needs_data]
     #[test]
     fn captures_of_real_hosts() {
-        let Some(captures) = holdfast_base::testing::data("hardware/infiniband") else {
-            return;
-        };
+        let captures = holdfast_base::testing::data_path("hardware/infiniband");
         let capture = |name| check_tree(&fs::read_to_string(captures.join(name)).unwrap());
 
         let h100 = capture("h100-sysfs.txt");

@@ -581,11 +581,10 @@ async fn the_demo_interrupted_at_any_moment_leaves_nothing_behind() {
     }
 }
 
+#[holdfast_test_macros::needs_data]
 #[tokio::test]
 async fn a_real_trace_is_leased_billed_and_told_by_the_events_alone() {
-    let Some(pods) = holdfast_base::testing::data("openb/openb_pod_list_default.csv") else {
-        return;
-    };
+    let pods = holdfast_base::testing::data_path("openb/openb_pod_list_default.csv");
     let _slot = cluster_slot().await;
     let mut command = tokio::process::Command::new(program());
     let output = command

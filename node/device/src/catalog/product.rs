@@ -136,11 +136,10 @@ mod tests {
         assert!(model_of(&"ab ".repeat(100), 0).is_valid());
     }
 
+    #[holdfast_test_macros::needs_data]
     #[test]
     fn the_drivers_products_share_a_model_only_if_they_are_the_same_gpu() {
-        let Some(data) = holdfast_base::testing::data("hardware/names/product-names.tsv") else {
-            return;
-        };
+        let data = holdfast_base::testing::data_path("hardware/names/product-names.tsv");
         let table = std::fs::read_to_string(data).unwrap();
         let mut products = BTreeMap::<Name, BTreeSet<String>>::new();
         for (product, _) in table.lines().skip(1).map(|row| row.split_once('\t').unwrap()) {

@@ -66,11 +66,10 @@ mod tests {
         assert_eq!(all.len(), count);
     }
 
+    #[holdfast_test_macros::needs_data]
     #[test]
     fn classes_follow_the_actions_in_nvidias_catalog() -> Result<(), Box<dyn std::error::Error>> {
-        let Some(data) = holdfast_base::testing::data("hardware/xid/catalog.csv") else {
-            return Ok(());
-        };
+        let data = holdfast_base::testing::data_path("hardware/xid/catalog.csv");
         let catalog = std::fs::read_to_string(data)?;
         assert!(catalog.lines().count() > 170);
         for row in catalog.lines().skip(1) {

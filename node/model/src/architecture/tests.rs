@@ -4,14 +4,14 @@ use serde_json::json;
 use super::*;
 
 /// A published config from the public data, with some values replaced.
-pub(crate) fn published(name: &str, changes: Value) -> Option<Architecture> {
-    let path = holdfast_base::testing::data(&format!("hardware/model-configs/{name}_config.json"))?;
+pub(crate) fn published(name: &str, changes: Value) -> Architecture {
+    let path = holdfast_base::testing::data_path(&format!("hardware/model-configs/{name}_config.json"));
     let mut config: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     config
         .as_object_mut()
         .unwrap()
         .extend(changes.as_object().unwrap().clone());
-    Some(Architecture::parse(&config).unwrap())
+    Architecture::parse(&config).unwrap()
 }
 
 /// The shape of Llama 3.1 8B.
@@ -20,6 +20,7 @@ pub(crate) fn llama() -> Value {
         "num_key_value_heads": 8, "vocab_size": 128256, "max_position_embeddings": 131072 })
 }
 
+#[holdfast_test_macros::needs_data]
 #[test]
 fn parameter_counts_match_the_model_cards() {
     for (name, total, active) in [
@@ -34,9 +35,7 @@ fn parameter_counts_match_the_model_cards() {
         // And this one both the embedding and the output layer out of its 40B.
         ("zai-org--GLM-5", 744.0, 41.9),
     ] {
-        let Some(model) = published(name, json!({})) else {
-            return;
-        };
+        let model = published(name, json!({}));
         for (ours, theirs) in [(model.total(), total), (model.active(), active)] {
             assert!(
                 (ours / 1e9 / theirs - 1.0).abs() < 0.005,

@@ -1,9 +1,9 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 
-fn published(name: &str) -> Option<Loads> {
-    let path = holdfast_base::testing::data(&format!("eplb/loads_{name}.csv"))?;
-    Some(Loads::parse(&std::fs::read(path).unwrap()).unwrap())
+fn published(name: &str) -> Loads {
+    let path = holdfast_base::testing::data_path(&format!("eplb/loads_{name}.csv"));
+    Loads::parse(&std::fs::read(path).unwrap()).unwrap()
 }
 
 fn flat(gpus: usize, redundant: usize) -> Topology {
@@ -40,17 +40,15 @@ fn balance(plan: &Plan, loads: &Loads) -> f64 {
     mean
 }
 
+#[holdfast_test_macros::needs_data]
 #[test]
 fn plans_are_as_balanced_as_eplbs() {
-    let Some(path) = holdfast_base::testing::data("eplb/eplb_results.csv") else {
-        return;
-    };
+    let path = holdfast_base::testing::data_path("eplb/eplb_results.csv");
     let mut known = std::collections::BTreeMap::new();
     for row in csv::Reader::from_path(path).unwrap().records().map(Result::unwrap) {
         let loads = known
             .entry(format!("{}_zipf{}", &row[0], &row[4]))
             .or_insert_with_key(|name| published(name));
-        let Some(loads) = loads else { continue };
         let [gpus, nodes, redundant] = [5, 6, 8].map(|at| row[at].parse().unwrap());
         let groups = if &row[10] == "hier" { 8 } else { 1 };
         let plan = Plan::new(
@@ -71,9 +69,10 @@ fn plans_are_as_balanced_as_eplbs() {
     }
 }
 
+#[holdfast_test_macros::needs_data]
 #[test]
 fn drift_is_followed_with_few_moves() {
-    let Some(loads) = published("glm5_zipf0.9") else { return };
+    let loads = published("glm5_zipf0.9");
     // A tenth of the load follows the same curve over other experts: another layer's.
     let mix = |(ours, other): (&Vec<f64>, &Vec<f64>)| {
         ours.iter()

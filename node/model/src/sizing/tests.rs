@@ -24,7 +24,7 @@ fn gpu(name: &str) -> Gpu {
 }
 
 /// Models without a config in the data are their siblings with the sizes from their model cards.
-fn model(name: &str) -> Option<Architecture> {
+fn model(name: &str) -> Architecture {
     let (moe, same) = ("Qwen--Qwen3-235B-A22B", json!({}));
     let (file, changes) = match name {
         "llama3.1-8b" => ("meta-llama--Meta-Llama-3.1-8B", same),
@@ -54,14 +54,13 @@ fn model(name: &str) -> Option<Architecture> {
     published(file, changes)
 }
 
+#[holdfast_test_macros::needs_data]
 #[test]
 fn reported_inference_cases_are_judged_as_they_turned_out() {
-    let Some(path) = holdfast_base::testing::data("sizing/fit_truth.csv") else {
-        return;
-    };
+    let path = holdfast_base::testing::data_path("sizing/fit_truth.csv");
     let mut others = Vec::new();
     for row in csv::Reader::from_path(path).unwrap().records().map(Result::unwrap) {
-        let (model, number) = (model(&row[1]).unwrap(), |at: usize| row[at].parse::<u32>().unwrap());
+        let (model, number) = (model(&row[1]), |at: usize| row[at].parse::<u32>().unwrap());
         let workload = Workload {
             quant: Quant::from_str(&row[2], false).unwrap(),
             kv_dtype: if number(7) == 1 { KvDtype::Fp8 } else { KvDtype::Bf16 },
@@ -99,6 +98,7 @@ fn reported_inference_cases_are_judged_as_they_turned_out() {
     );
 }
 
+#[holdfast_test_macros::needs_data]
 #[test]
 fn reported_training_cases_are_judged_as_they_turned_out() {
     for (name, gpus, on, task, optimizer, context, verdict) in [
@@ -148,7 +148,7 @@ fn reported_training_cases_are_judged_as_they_turned_out() {
             Verdict::Fits,
         ),
     ] {
-        let Some(model) = &model(name) else { return };
+        let model = &model(name);
         let workload = Workload {
             optimizer,
             context,
@@ -198,9 +198,10 @@ fn the_kv_cache_splits_no_further_than_its_heads_unless_the_context_is_split() {
     assert!(per_token(3, 1).is_err() && per_token(8, 2).is_err());
 }
 
+#[holdfast_test_macros::needs_data]
 #[test]
 fn a_million_tokens_of_latent_attention_need_context_parallelism() {
-    let Some(model) = &model("glm-5") else { return };
+    let model = &model("glm-5");
     let workload = Workload {
         quant: Quant::Fp8,
         kv_dtype: KvDtype::Fp8,

@@ -1,20 +1,14 @@
-//! The replay over the recorded trace, when it is at hand, and over a small one of our own.
+//! The replay over the recorded trace, and over a small one of our own.
 
 #![allow(clippy::unwrap_used)]
-
-use std::path::PathBuf;
 
 use super::arrival::{endless, orders};
 use super::*;
 
-/// The folder of recorded data; a clone of the project has none.
-fn openb() -> Option<PathBuf> {
-    holdfast_base::testing::data("openb")
-}
-
+#[holdfast_test_macros::needs_data]
 #[test]
 fn the_recorded_trace_is_packed_as_well_as_is_claimed() {
-    let Some(folder) = openb() else { return };
+    let folder = holdfast_base::testing::data_path("openb");
     let mut inventory = Inventory::read(&folder.join("openb_node_list_gpu_node.csv")).unwrap();
     assert_eq!((inventory.nodes.len(), inventory.milli()), (1_213, 6_212_000));
     for (list, least, fgd) in [("default", 95.6, 95.23), ("gpuspec33", 92.5, 87.84)] {

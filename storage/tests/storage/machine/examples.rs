@@ -175,11 +175,11 @@ fn ties() -> i64 {
     total(&run(desk, 3, HOUR))
 }
 
-#[test]
-fn the_examples_hold_to_the_cent() {
+/// Each example's name, the cents that the state machine charged, and the right amount.
+fn examples() -> Vec<(&'static str, i64, i64)> {
     let simple =
         |month, day, at, prices, devices, seconds| total(&run(desk(month, day, at, prices, ""), devices, seconds));
-    let examples = [
+    vec![
         ("B01", total(&run(h100(""), 1, HOUR)), 295),
         ("B02", total(&run(h100(""), 1, 37)), 5),
         ("B03", never_started(), 0),
@@ -200,15 +200,22 @@ fn the_examples_hold_to_the_cent() {
         ("B18", commitment(true), 1_036_040),
         ("B20", sla_credit(), -169_920),
         ("B23", ties(), 2),
-    ];
-    assert_eq!(
-        examples.map(|(id, got, _)| (id, got)),
-        examples.map(|(id, _, cents)| (id, cents))
-    );
-    let Some(data) = std::env::var_os("HOLDFAST_DATA") else {
-        return;
-    };
-    let table = std::fs::read_to_string(std::path::Path::new(&data).join("billing/examples.csv")).unwrap();
+    ]
+}
+
+#[test]
+fn the_examples_hold_to_the_cent() {
+    for (id, charged, cents) in examples() {
+        assert_eq!(charged, cents, "{id}");
+    }
+}
+
+#[holdfast_test_macros::needs_data]
+#[test]
+fn the_examples_match_their_table() {
+    let (examples, root) = (examples(), concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    let data = std::path::Path::new(root).join(std::env::var_os("HOLDFAST_DATA").unwrap());
+    let table = std::fs::read_to_string(data.join("billing/examples.csv")).unwrap();
     assert_eq!(table.lines().count(), examples.len() + 1);
     for (row, (id, cents, _)) in table.lines().skip(1).zip(examples) {
         let amounts = format!(",{cents},{}.{:02},", cents / 100, cents.abs() % 100);
