@@ -22,7 +22,7 @@ need_venv lint ruff==0.17.8 mypy==2.5.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13
 on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | xargs -0 sh -c "$1"' "$@"' sh; }
 
 # versus_etcd.sh predates this check.
-step on_files 'shellcheck -x' '*.sh' .ci/run deploy/debian ':!storage/benches/versus_etcd.sh'
+step on_files 'shellcheck -x' '*.sh' .ci/run .cargo/unoptimised-tests deploy/debian ':!storage/benches/versus_etcd.sh'
 step ruff format --check
 step ruff check
 step on_files 'mypy --strict' '*.py' ':!*/test_*.py' ':!*/conftest.py' ':!node/client/python' ':!deploy/recipes'
