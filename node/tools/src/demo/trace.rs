@@ -120,6 +120,8 @@ struct Outcome {
 struct Told {
     activated_ms: Option<u64>,
     charged_ms: u64,
+    /// Time since its activation in which the cluster had no leader, which is free.
+    leaderless_ms: u64,
     /// It was not heard, or moved: its time is not simply from its start to its end.
     was_disturbed: bool,
 }
@@ -131,7 +133,7 @@ impl Told {
         if self.was_disturbed {
             0
         } else {
-            ran_ms.abs_diff(self.charged_ms)
+            ran_ms.abs_diff(self.charged_ms + self.leaderless_ms)
         }
     }
 }
@@ -160,6 +162,12 @@ fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
             Some("allocation-ended") => held.retain(|_, holder| *holder != lease),
             Some("lease-activated") => of_lease.activated_ms = of_lease.activated_ms.or(Some(at_ms)),
             Some("lease-frozen" | "lease-migrating" | "attempt-ended") => of_lease.was_disturbed = true,
+            Some("silence-ended") => {
+                let leaderless_ms = at_ms.saturating_sub(body["since"].as_u64().unwrap_or(at_ms));
+                for active in told.values_mut().filter(|lease| lease.activated_ms.is_some()) {
+                    active.leaderless_ms += leaderless_ms;
+                }
+            }
             Some("lease-charged") => {
                 let number = |key: &str| body[key].as_u64().unwrap_or_default();
                 let span = Span(number("until") - number("from") - number("unpaid"));
@@ -308,6 +316,17 @@ mod tests {
             )
         };
         assert!(judge(&[started.clone(), at(3_000, charged.clone()), ended(3_000)]).is_ok());
+        let outage = at(9_000, json!({"type": "silence-ended", "since": 2_000}));
+        assert!(
+            judge(&[
+                started.clone(),
+                outage.clone(),
+                at(10_000, charged.clone()),
+                ended(10_000)
+            ])
+            .is_ok()
+        );
+        assert!(judge(&[started.clone(), outage, at(10_000, charged.clone()), ended(10_001)]).is_err());
         assert!(judge(&[started.clone(), at(3_000, charged), ended(3_001)]).is_err());
         assert!(judge(&[started.clone(), ended(3_000)]).is_err());
         assert!(judge(&[started, ended(1_000)]).is_ok(), "no time, no line");
