@@ -58,7 +58,8 @@ pub fn real(args: RealArgs) -> Result<Verdict, Box<dyn Error>> {
     let work = std::env::current_exe()?;
     let program = work.with_file_name("holdfast");
     if !program.exists() {
-        let built = "build it first (`cargo build --release`)";
+        let profile = if cfg!(debug_assertions) { "" } else { " --release" };
+        let built = format!("build it first (`cargo build{profile} --bin holdfast`)");
         return Err(format!(
             "`holdfast` not found next to this binary, at {}: {built}",
             program.display()

@@ -108,8 +108,9 @@ pub enum CliError {
     NotTaken(String),
     /// A program that belongs to this one is not here.
     #[error(
-        "cannot run {program}; build it with `cargo build --release --bin {program}`, or install it next \
-         to this binary or on PATH"
+        "cannot run {program}; build it with `cargo build{profile} --bin {program}`, or install it next \
+         to this binary or on PATH",
+        profile = if cfg!(debug_assertions) { "" } else { " --release" }
     )]
     Absent {
         /// The program.
