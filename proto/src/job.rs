@@ -1,6 +1,7 @@
 //! What a workload needs beyond its command: code, an image, secrets, data and volumes.
 //!
-//! Stored as optional fields (see [`crate::fields`]): append members only, and skip them while unset.
+//! Stored as optional fields (see [`crate::fields`]). Callers construct these types, so they gain no members: a new option is a
+//! field of its own.
 
 use serde::{Deserialize, Serialize};
 
