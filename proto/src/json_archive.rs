@@ -10,6 +10,17 @@ macro_rules! archive_as_json {
             use rkyv::rancor::{Fallible, Source};
             use rkyv::string::{ArchivedString, StringResolver};
 
+            // Not generic, so that serde's code is compiled here alone, and not again in every crate that reads a frame.
+            #[inline(never)]
+            fn write(value: &$name) -> serde_json::Result<String> {
+                serde_json::to_string(value)
+            }
+
+            #[inline(never)]
+            fn read(json: &str) -> serde_json::Result<$name> {
+                $parse(json)
+            }
+
             impl rkyv::Archive for $name {
                 type Archived = ArchivedString;
                 type Resolver = (String, StringResolver);
@@ -21,7 +32,7 @@ macro_rules! archive_as_json {
 
             impl<S: Fallible<Error: Source> + rkyv::ser::Writer + ?Sized> rkyv::Serialize<S> for $name {
                 fn serialize(&self, serializer: &mut S) -> Result<Self::Resolver, S::Error> {
-                    let json = serde_json::to_string(self).map_err(S::Error::new)?;
+                    let json = write(self).map_err(S::Error::new)?;
                     let resolver = ArchivedString::serialize_from_str(&json, serializer)?;
                     Ok((json, resolver))
                 }
@@ -29,7 +40,7 @@ macro_rules! archive_as_json {
 
             impl<D: Fallible<Error: Source> + ?Sized> rkyv::Deserialize<$name, D> for ArchivedString {
                 fn deserialize(&self, _: &mut D) -> Result<$name, D::Error> {
-                    $parse(self.as_str()).map_err(D::Error::new)
+                    read(self.as_str()).map_err(D::Error::new)
                 }
             }
         };
