@@ -280,7 +280,7 @@ fn nothing_unfinished_or_vague_ships() {
 #[test]
 fn every_shipped_file_says_what_it_owns() {
     let mut wrong = Vec::new();
-    for folder in ["proto/src", "storage/src", "node", "chaos/src"] {
+    for folder in ["proto/src", "storage/src", "node", "chaos/src", "chaos/simulator/src"] {
         for source in crate_sources(folder) {
             if !source.is_test() && !source.text.starts_with("//!") {
                 wrong.push(format!("{}: opens without //!", source.path));
@@ -294,7 +294,7 @@ fn every_shipped_file_says_what_it_owns() {
 fn files_stay_one_thing() {
     const LINES_MAX: usize = 600;
     let mut wrong = Vec::new();
-    for folder in ["storage/src", "node", "chaos/src"] {
+    for folder in ["storage/src", "node", "chaos/src", "chaos/simulator/src"] {
         for source in crate_sources(folder) {
             let lines = shipped(&source).lines().count();
             if lines > LINES_MAX && !source.is_test() {
