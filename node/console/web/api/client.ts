@@ -1,7 +1,7 @@
 // The typed client of the public API. The session is a cookie that scripts cannot read.
 import { signal } from "@preact/signals";
 import createClient from "openapi-fetch";
-import type { components, paths } from "./schema";
+import type { components, paths } from "../../schema";
 
 export type Schemas = components["schemas"];
 
