@@ -95,8 +95,12 @@ class Schemas:
             yield from (f"{place}.{name}: now required" for name in now["required"] if name not in was["required"])
             for keyword in (*LOWER_BOUNDS, *UPPER_BOUNDS):
                 sign = 1 if keyword in LOWER_BOUNDS else -1
-                if keyword in was and keyword in now and sign * now[keyword] > sign * was[keyword]:
-                    yield f"{place}: {keyword} tightened from {was[keyword]} to {now[keyword]}"
+                if keyword in now and (keyword not in was or sign * now[keyword] > sign * was[keyword]):
+                    yield f"{place}: {keyword} tightened from {was.get(keyword)} to {now[keyword]}"
+            if now.get("pattern") not in (None, was.get("pattern")):
+                yield f"{place}: pattern changed from {was.get('pattern')} to {now['pattern']}"
+            if now.get("additionalProperties") is False and was.get("additionalProperties") is not False:
+                yield f"{place}: unknown members are now rejected"
         else:
             optional = (name for name in was["required"] if name in now["properties"] and name not in now["required"])
             yield from (f"{place}.{name}: now optional" for name in optional)
@@ -147,5 +151,7 @@ def breaks(old: Json, new: Json) -> Iterator[str]:
         for status, response in was["responses"].items():
             if status in now["responses"]:
                 yield from responses.content(f"{route} response {status}", response, now["responses"][status])
+                for header in response.get("headers", {}).keys() - now["responses"][status].get("headers", {}).keys():
+                    yield f"{route} response {status}: header {header} removed"
             else:
                 yield f"{route} response {status}: removed"

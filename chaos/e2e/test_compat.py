@@ -163,7 +163,7 @@ OPENAPI = {
             "post": {
                 "parameters": [{"name": "dry", "in": "query", "schema": {"type": "boolean"}}],
                 "requestBody": body("Order"),
-                "responses": {"201": body("View")},
+                "responses": {"201": body("View") | {"headers": {"Location": {}}}},
             }
         }
     },
@@ -212,6 +212,10 @@ OPENAPI = {
         ("Order properties plan oneOf 0", None, "body.plan: can no longer be null"),
         ("Order properties devices type", "string", "body.devices: can no longer be integer"),
         ("Order properties devices maximum", 4, "maximum tightened"),
+        ("Order properties devices minimum", 1, "minimum tightened"),
+        ("Plan pattern", "^s", "body.plan: pattern changed"),
+        ("Order additionalProperties", False, "body: unknown members are now rejected"),
+        ("/leases post responses 201 headers", None, "response 201: header Location removed"),
         ("Order required", ["devices", "plan"], "body.plan: now required"),
         ("Plan enum", ["spot"], "body.plan: can no longer be reserved"),
         ("View properties id", None, "201.id: removed"),
