@@ -63,6 +63,8 @@ fn request_types_are_frozen() {
         token::TokenOrder::Join { role life_ms }
         token::TokenRequest { order uses }
         webhook::WebhookOrder { url subscription }
+        holdfast_base::join::JoinRequest { token secret public_key label zone role address }
+        proto::billing::policy::CommitmentTerm { months discount_ppm }
         proto::checkpoint::Chunk { digest bytes }
         proto::checkpoint::Shard { rank root bytes holders }
         proto::fleet::HealthPolicy { migrate idle_warn_ms idle_release_ms }
