@@ -19,6 +19,7 @@ use holdfast_proto::service::{
     ServiceName, ServiceScaled, ServiceStatusChanged,
 };
 use holdfast_proto::setting::Setting;
+use serde_json::Value;
 
 use crate::probe::Coverage;
 
@@ -113,4 +114,45 @@ fn a_member_without_a_sample_is_reported_at_any_depth() {
     for member in ["Fields.nodes", "Job.mpi", "Cause::funds"] {
         assert!(!is_missing(member), "{member}");
     }
+}
+
+/// Each number or string in a value, as its JSON pointer and its zero.
+fn scalars(value: &Value, pointer: &str) -> Vec<(String, Value)> {
+    let below = |key: String, value| scalars(value, &format!("{pointer}/{}", key.replace('/', "~1")));
+    match value {
+        Value::Number(_) => vec![(pointer.to_owned(), 0.into())],
+        Value::String(_) => vec![(pointer.to_owned(), "".into())],
+        Value::Array(items) => (0..)
+            .zip(items)
+            .flat_map(|(at, item)| below(format!("{at}"), item))
+            .collect(),
+        Value::Object(members) => members
+            .iter()
+            .flat_map(|(name, one)| below(name.clone(), one))
+            .collect(),
+        Value::Null | Value::Bool(_) => Vec::new(),
+    }
+}
+
+// Omitting it would reject what is stored with a zero. A new member that is omitted while unset must be an `Option`.
+#[test]
+fn a_zero_or_an_empty_string_is_never_omitted() {
+    let mut checked = 0;
+    for (name, json) in samples() {
+        let sample: Value = serde_json::from_str(json).unwrap();
+        for (pointer, zero) in scalars(&sample, "") {
+            let mut stored = sample.clone();
+            *stored.pointer_mut(&pointer).unwrap() = zero;
+            let text = stored.to_string();
+            let written = with_type!(name, T => {
+                serde_json::from_str::<T>(&text).map(|value| serde_json::to_string(&value).unwrap())
+            });
+            // Names and IDs cannot be empty.
+            let Ok(written) = written else { continue };
+            let written: Value = serde_json::from_str(&written).unwrap();
+            assert!(written.pointer(&pointer).is_some(), "{name} omits {pointer}: {text}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 200, "{checked}");
 }
