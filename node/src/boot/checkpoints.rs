@@ -1,12 +1,13 @@
 //! Connects the checkpoint engine with the transport, the RDMA fabric and the API.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use holdfast_api::backend::{Archive, Checkpoints};
+use holdfast_base::identity::data_dir::DataFolder;
 use holdfast_checkpoint::platform::Linux;
 use holdfast_checkpoint::runtime::Runtime;
 use holdfast_checkpoint::{Engine, Setup, rdma};
@@ -29,6 +30,11 @@ use super::bootstrap::Beginning;
 /// The protocol from before cluster version 10 has no backoff, so it keeps a cap.
 const OLDER_BYTES_PER_S: u64 = 1 << 30;
 
+/// The directory of the tenants' chunk stores.
+pub(super) fn chunk_stores(data: &DataFolder) -> PathBuf {
+    data.part("checkpoints").join("chunks")
+}
+
 /// Starts the engine, and the older protocol for upgrades.
 pub(super) fn start(
     shared: &Shared,
@@ -37,7 +43,7 @@ pub(super) fn start(
     router: &Router,
 ) -> Result<(Arc<Engine>, Starts), StoreError> {
     let directory = beginning.folder.part("checkpoints");
-    let store = Arc::new(Store::open(Arc::new(PrivateDisk), directory.clone())?);
+    let store = Arc::new(Store::open(Arc::new(PrivateDisk), directory)?);
     let (transport, clock) = (shared.transport.clone(), shared.clock.clone());
     let courier = Courier::<TokioRuntime>::new(
         shared.me,
@@ -72,7 +78,7 @@ pub(super) fn start(
         platform: Arc::new(Linux),
         verbs,
         runtime: Runtime::new::<TokioRuntime>(spawn.clone()),
-        stores: directory.join("chunks"),
+        stores: chunk_stores(&beginning.folder),
         runs: runs.to_owned(),
     });
     engine.protect_raft();

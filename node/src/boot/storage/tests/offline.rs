@@ -135,7 +135,7 @@ impl Offline {
             platform: Arc::new(Linux),
             verbs: None,
             runtime: Runtime::new::<TokioRuntime>(Arc::new(move |task| drop(runtime.spawn(task)))),
-            stores: self.data.part("checkpoints").join("chunks"),
+            stores: crate::boot::checkpoints::chunk_stores(&self.data),
             runs: self.data.part("executor"),
         })
     }
