@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The read-only gate: format, lints, documentation, tests (tidy checks among them). Fails on anything.
 # Changes nothing in the tree; its linters are installed into the cache of chaos/e2e.sh.
-# usage: deploy/verify.sh [--tests-ran]   (--tests-ran: the tests have just passed on this tree, do not repeat them)
+# usage: deploy/verify.sh [--tests-ran]   (--tests-ran: leave the tests to the caller)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -21,6 +21,15 @@ need_venv lint ruff==0.17.8 mypy==2.5.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13
 # on_files COMMAND PATHSPEC...: runs a command, given as one string, on the matching files that git does not ignore.
 on_files() { git ls-files -z --cached --others --exclude-standard -- "${@:2}" | xargs -0 sh -c "$1"' "$@"' sh; }
 
+features() { cargo tree --workspace --locked --edges "$1" --prefix none --format '{p} {f}' | sed 's/ (\*)$//' | sort -u; }
+# A dev-dependency that turns on a feature makes `cargo test` recompile what `cargo run` has built. Turn it on in chaos/Cargo.toml.
+tests_add_no_feature() {
+    local built tested
+    built=$(features normal,build) && tested=$(features normal,build,dev) || return
+    ! comm -23 <(echo "$built") <(echo "$tested") | grep .
+}
+
+step tests_add_no_feature
 # versus_etcd.sh predates this check.
 step on_files 'shellcheck -x' '*.sh' .ci/run .cargo/unoptimised-tests deploy/debian ':!storage/benches/versus_etcd.sh'
 step ruff format --check
@@ -32,5 +41,9 @@ step cargo fmt --all -- --check
 step cargo clippy --workspace --all-targets --locked -- -D warnings
 # Private items are documented too, so links to them hold.
 RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" step cargo doc --workspace --no-deps --locked --document-private-items
-[ "${1-}" = --tests-ran ] || step cargo test --workspace --locked
+if [[ ${1-} == --tests-ran ]]; then
+    echo "== linters passed"
+    exit
+fi
+step cargo test --workspace --locked
 echo "== all green"
