@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use holdfast_tools::bench::BenchFlags;
 use holdfast_tools::demo::DemoCommand;
@@ -64,4 +66,51 @@ fn the_reference_matches_the_help() {
         std::fs::read_to_string(path).unwrap() == page,
         "docs/cli.md is out of date; run this test with UPDATE_DOCS=1"
     );
+}
+
+/// Every command, flag and value at or below `path`, and whether the reference omits it.
+fn spellings(path: &str, command: &Command, found: &mut BTreeMap<String, bool>) {
+    for arg in command.get_arguments() {
+        let name = arg
+            .get_long()
+            .map_or_else(|| format!("<{}>", arg.get_id()), |long| format!("--{long}"));
+        found.insert(format!("{path} {name}"), arg.is_hide_set() || command.is_hide_set());
+        let long = arg
+            .get_all_aliases()
+            .into_iter()
+            .flatten()
+            .map(|alias| format!("--{alias}"));
+        let short = arg
+            .get_all_short_aliases()
+            .into_iter()
+            .flatten()
+            .map(|alias| format!("-{alias}"));
+        found.extend(long.chain(short).map(|alias| (format!("{path} {alias}"), true)));
+        for value in arg.get_possible_values() {
+            for (at, word) in value.get_name_and_aliases().enumerate() {
+                found.insert(format!("{path} {name} {word}"), at > 0 || value.is_hide_set());
+            }
+        }
+    }
+    for sub in command.get_subcommands() {
+        let name = format!("{path} {}", sub.get_name());
+        found.extend(sub.get_all_aliases().map(|alias| (format!("{path} {alias}"), true)));
+        spellings(&name, sub, found);
+        found.insert(name, sub.is_hide_set());
+    }
+}
+
+// `chaos/e2e.sh api` checks the spellings that the reference shows.
+#[test]
+fn aliases_and_hidden_flags_are_never_removed() {
+    let mut current = BTreeMap::new();
+    spellings("holdfast", &command(), &mut current);
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/help/hidden_spellings.txt");
+    let pinned = std::fs::read_to_string(path).unwrap();
+    let pinned: Vec<_> = pinned.lines().collect();
+    let removed: Vec<_> = pinned.iter().filter(|line| !current.contains_key(**line)).collect();
+    assert!(removed.is_empty(), "scripts may use {removed:#?}");
+    current.retain(|line, is_hidden| *is_hidden && !pinned.contains(&line.as_str()));
+    let new = Vec::from_iter(current.into_keys()).join("\n");
+    assert!(new.is_empty(), "append to hidden_spellings.txt:\n{new}");
 }
