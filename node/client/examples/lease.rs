@@ -1,8 +1,9 @@
 //! Runs a command on one GPU, prints the lease's events, and exits with the command's exit code.
 //!
-//! It uses the CLI's credentials: `cargo run -p holdfast-client --example lease -- nvidia-smi`
+//! It uses the CLI's credentials: `cargo run -p holdfast-client --example lease -- sleep 5`. `holdfast logs` prints the output.
 
 use std::error::Error;
+use std::ffi::OsString;
 use std::sync::Arc;
 
 use holdfast_base::env::{OsClock, OsEntropy};
@@ -15,9 +16,18 @@ use holdfast_proto::event::Event;
 use holdfast_proto::id::Cursor;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let command = std::env::args().skip(1).collect();
-    std::process::exit(run(command, &|name| std::env::var(name).ok()).await?)
+async fn main() {
+    let words: Result<Vec<_>, _> = std::env::args_os().skip(1).map(OsString::into_string).collect();
+    let outcome = match words {
+        Ok(command) if command.first().is_some_and(|program| !program.starts_with('-')) => {
+            run(command, &|name| std::env::var(name).ok()).await
+        }
+        _ => Err("usage: lease PROGRAM [ARGUMENT...], in UTF-8".into()),
+    };
+    std::process::exit(outcome.unwrap_or_else(|error| {
+        eprintln!("lease: {}", holdfast_base::error::chain(&*error));
+        1
+    }))
 }
 
 pub(crate) async fn run(command: Vec<String>, env: &dyn Fn(&str) -> Option<String>) -> Result<i32, Box<dyn Error>> {
