@@ -66,3 +66,19 @@ def test_a_wrong_key_is_reported_without_being_shown_and_keys_may_come_from_the_
         node.env |= {"AWS_ACCESS_KEY_ID": S3_KEY, "AWS_SECRET_ACCESS_KEY": S3_SECRET}
         node.start()
         assert bucket.get(wait(lambda: status(cluster)["last_file"], "a backup"))
+
+
+def test_a_restored_lease_whose_upload_is_gone_ends_without_retrying(tmp_path):
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project" / "job.sh").write_text("exec sleep 600")
+    with Cluster() as cluster:
+        cluster.add("--simulate", "1xh100")
+        run = ["run", "1xh100", "--for", "1h", "--yes", "--detach", "--", "sh", "job.sh"]
+        lease = cluster.ok(*run, cwd=tmp_path / "project").strip()
+        cluster.reaches(lease, "active")
+        cluster.ok("cluster", "backup", tmp_path / "backup")
+    with Cluster() as cluster:
+        cluster.nodes.append(Node(cluster, "restored", {}))
+        cluster.nodes[0].start("cluster", "restore", tmp_path / "backup", "--simulate", "1xh100")
+        assert cluster.reaches(lease, "ended")["exit_code"] == 126
+        assert "every replica of the upload is lost" in cluster.ok("why", lease)

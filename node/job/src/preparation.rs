@@ -22,6 +22,8 @@ pub(crate) struct Preparation<'a> {
     next_report_ms: Cell<u64>,
     /// The last check failed because this node's disk is full.
     pub(crate) is_disk_full: Cell<bool>,
+    /// It has failed in a way that no retry can change.
+    pub(crate) is_final: Cell<bool>,
 }
 
 impl<'a> Preparation<'a> {
@@ -33,6 +35,7 @@ impl<'a> Preparation<'a> {
             began_ms: parts.clock.boot_ms(),
             next_report_ms: Cell::new(0),
             is_disk_full: Cell::new(false),
+            is_final: Cell::new(false),
         }
     }
 

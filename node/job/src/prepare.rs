@@ -93,7 +93,7 @@ impl Wanted {
                 Err(error) if error.kind() == NODE_LACKS || (preparation.is_disk_full.get() && !self.first) => {
                     return Err(error);
                 }
-                Err(error) if patient && preparation.check(0).is_ok() => {
+                Err(error) if patient && !preparation.is_final.get() && preparation.check(0).is_ok() => {
                     preparation.progress(|| format!("Retrying: {error}"))
                 }
                 filled => break filled,

@@ -14,8 +14,9 @@ use holdfast_base::error::chain;
 use holdfast_checkpoint::bundle::Reader;
 use holdfast_client::wire::job::UploadStatus;
 use holdfast_proto::checkpoint::{Chunk, Shard};
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{NodeId, TenantId};
 use holdfast_proto::job::FileEntry;
+use holdfast_proto::node::NodeStatus;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::context::Parts;
@@ -128,10 +129,17 @@ pub(crate) fn read(
 /// Opens one of a lease's uploads at its current holders.
 fn open(preparation: &Preparation<'_>, tenant: &TenantId, upload: &Shard) -> io::Result<Reader> {
     let (parts, lease) = (preparation.parts, preparation.run.lease);
-    let known = (parts.state)()
+    let state = (parts.state)();
+    let known = state
         .checkpoints_of(lease)
         .and_then(|set| set.uploads.iter().find(|known| known.root == upload.root).cloned());
-    let shard = known.ok_or_else(|| io::Error::other("every replica of the upload is lost"))?;
+    // A backup names holders that are no nodes of the restored cluster.
+    let exists = |node: &NodeId| state.status_of(*node) != NodeStatus::Removed;
+    let Some(shard) = known.filter(|shard| shard.holders.iter().any(exists)) else {
+        preparation.is_final.set(true);
+        return Err(io::Error::other("every replica of the upload is lost; upload it again"));
+    };
+    drop(state);
     let bundle = parts.runtime.block_on(parts.engine.read_bundle(lease, tenant, shard));
     let bundle = bundle.map_err(|error| failed("cannot read the upload", &error))?;
     preparation
