@@ -103,6 +103,31 @@ def test_a_sandbox_has_no_privileges_and_only_its_own_gpus(tenant, rental, image
     assert Tenant(rental, f"{tenant.name}-other").run("id -u").strip() != uid
 
 
+SYSTEM_CALLS = """
+import ctypes, errno, os, socket, subprocess, threading
+libc = ctypes.CDLL(None, use_errno=True)
+def outcome(result):
+    return errno.errorcode[ctypes.get_errno()] if result < 0 else "ok"
+thread = threading.Thread(target=subprocess.check_call, args=[["true"]])
+thread.start()
+thread.join()
+GET_MEMPOLICY, FANOTIFY_INIT = {"x86_64": (239, 300), "aarch64": (236, 262)}[os.uname().machine]
+IO_URING_SETUP, CLONE3, PIDFD_GETFD, QUOTACTL_FD, FAN_REPORT_FID = 425, 435, 438, 443, 0x200
+print(outcome(libc.syscall(GET_MEMPOLICY, 0, 0, 0, 0, 0)).replace("ENOSYS", "ok"))
+print(outcome(libc.syscall(PIDFD_GETFD, os.pidfd_open(os.getpid()), 1, 0)))
+print(*(outcome(libc.syscall(number, 0, 0)) for number in (IO_URING_SETUP, CLONE3)))
+print(outcome(libc.syscall(FANOTIFY_INIT, FAN_REPORT_FID, 0)), outcome(libc.syscall(QUOTACTL_FD, -1, 0, 0, 0)))
+families = (socket.AF_INET, socket.AF_NETLINK, socket.AF_ALG, socket.AF_VSOCK, socket.AF_TIPC, socket.AF_CAN)
+print(*(outcome(libc.socket(family, socket.SOCK_DGRAM, 0)) for family in families))
+"""
+
+
+def test_only_listed_system_calls_work(tenant):
+    (tenant.project / "calls.py").write_text(SYSTEM_CALLS)
+    expected = ["ok", "ok", "ENOSYS ENOSYS", "EPERM EPERM", "ok ok EPERM EPERM EPERM EPERM"]
+    assert tenant.run("/usr/bin/python3 calls.py").splitlines() == expected
+
+
 def test_the_data_directory_and_homes_are_hidden():
     with Cluster() as cluster:
         # /tmp is private anyway.

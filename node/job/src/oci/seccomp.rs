@@ -1,31 +1,83 @@
-//! The system calls that a sandbox may not make.
+//! The system calls that a sandbox may make. Any other fails, so a call that a later kernel adds is closed until it is listed.
 //!
-//! Most privileged calls already fail for lack of capabilities. These are the ones that an ordinary user could use to gain a
-//! namespace, to reach state shared with the host, or to reach parts of the kernel with a record of privilege escalations.
+//! The list is that of a Docker container with default capabilities, for 64-bit programs, plus what GPU libraries need.
 
-use nix::libc::{AF_ALG, AF_VSOCK, CLONE_NEWUSER, ENOSYS, EPERM};
+use nix::libc::{self, ENOSYS, EPERM};
 use serde_json::{Value, json};
 
-const DENIED: &str = "acct add_key bpf delete_module finit_module fsconfig fsmount fsopen fspick init_module ioperm iopl \
-    kexec_file_load kexec_load keyctl mount mount_setattr move_mount open_by_handle_at open_tree perf_event_open pivot_root \
-    quotactl reboot request_key setns swapoff swapon syslog umount2 unshare userfaultfd";
+const FILES: &str = "access cachestat chdir chmod chown chroot close close_range copy_file_range creat dup dup2 dup3 \
+    faccessat faccessat2 fadvise64 fallocate fanotify_mark fchdir fchmod fchmodat fchmodat2 fchown fchownat fcntl fdatasync \
+    flock fstat fstatfs fsync ftruncate futimesat getcwd getdents getdents64 inotify_add_watch inotify_init inotify_init1 \
+    inotify_rm_watch ioctl lchown link linkat listmount lseek lstat mkdir mkdirat mknod mknodat name_to_handle_at newfstatat \
+    open openat openat2 readahead readlink readlinkat rename renameat renameat2 rmdir stat statfs statmount statx symlink \
+    symlinkat sync sync_file_range syncfs truncate umask unlink unlinkat utime utimensat utimes \
+    fgetxattr flistxattr fremovexattr fsetxattr getxattr getxattrat lgetxattr listxattr listxattrat llistxattr lremovexattr \
+    lsetxattr removexattr removexattrat setxattr setxattrat";
+const IO: &str = "epoll_create epoll_create1 epoll_ctl epoll_pwait epoll_pwait2 epoll_wait eventfd eventfd2 io_cancel \
+    io_destroy io_getevents io_pgetevents io_setup io_submit pipe pipe2 poll ppoll pread64 preadv preadv2 pselect6 pwrite64 \
+    pwritev pwritev2 read readv select sendfile splice tee vmsplice write writev";
+const SOCKETS: &str = "accept accept4 bind connect getpeername getsockname getsockopt listen recvfrom recvmmsg recvmsg \
+    sendmmsg sendmsg sendto setsockopt shutdown socketpair";
+const MEMORY: &str = "brk madvise map_shadow_stack membarrier memfd_create memfd_secret mincore mlock mlock2 mlockall mmap \
+    mprotect mremap mseal msync munlock munlockall munmap pkey_alloc pkey_free pkey_mprotect remap_file_pages";
+const PROCESSES: &str = "arch_prctl execve execveat exit exit_group fork get_robust_list get_thread_area getpgid getpgrp \
+    getpid getppid getrlimit getrusage getsid gettid landlock_add_rule landlock_create_ruleset landlock_restrict_self \
+    modify_ldt pidfd_open prctl prlimit64 process_mrelease process_vm_readv process_vm_writev ptrace restart_syscall rseq \
+    seccomp set_robust_list set_thread_area set_tid_address setpgid setrlimit setsid uretprobe vfork wait4 waitid";
+const SCHEDULING: &str = "futex futex_requeue futex_wait futex_waitv futex_wake getcpu getpriority ioprio_get ioprio_set \
+    sched_get_priority_max sched_get_priority_min sched_getaffinity sched_getattr sched_getparam sched_getscheduler \
+    sched_rr_get_interval sched_setaffinity sched_setattr sched_setparam sched_setscheduler sched_yield setpriority";
+const USERS: &str = "capget capset getegid geteuid getgid getgroups getresgid getresuid getuid setfsgid setfsuid setgid \
+    setgroups setregid setresgid setresuid setreuid setuid";
+const SIGNALS: &str = "kill pause pidfd_send_signal rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn \
+    rt_sigsuspend rt_sigtimedwait rt_tgsigqueueinfo sigaltstack signalfd signalfd4 tgkill tkill";
+const IPC: &str = "mq_getsetattr mq_notify mq_open mq_timedreceive mq_timedsend mq_unlink msgctl msgget msgrcv msgsnd semctl \
+    semget semop semtimedop shmat shmctl shmdt shmget";
+const SYSTEM: &str = "adjtimex alarm clock_adjtime clock_getres clock_gettime clock_nanosleep getitimer getrandom \
+    gettimeofday nanosleep setitimer sysinfo time timer_create timer_delete timer_getoverrun timer_gettime timer_settime \
+    timerfd_create timerfd_gettime timerfd_settime times uname";
+/// CUDA, NCCL and MPI place memory near a GPU, and PyTorch passes GPU memory between processes as descriptors.
+const GPU: &str = "get_mempolicy mbind migrate_pages move_pages set_mempolicy set_mempolicy_home_node pidfd_getfd kcmp";
 
 /// Reported as absent, so that libraries fall back. The flags of `clone3` are in memory, where a filter cannot see them.
 const ABSENT: [&str; 4] = ["clone3", "io_uring_enter", "io_uring_register", "io_uring_setup"];
 
+/// The other families are rarely used kernel code, or reach the hypervisor.
+const FAMILIES: [i32; 6] = [
+    libc::AF_UNIX,
+    libc::AF_INET,
+    libc::AF_INET6,
+    libc::AF_NETLINK,
+    libc::AF_PACKET,
+    libc::AF_IB,
+];
+/// The default, 32-bit, an old version number, both, no address randomisation for debuggers, and the query.
+const PERSONALITIES: [u32; 6] = [0, 0x8, 0x2_0000, 0x2_0008, 0x4_0000, u32::MAX];
+const NAMESPACES: i32 = libc::CLONE_NEWCGROUP
+    | libc::CLONE_NEWIPC
+    | libc::CLONE_NEWNET
+    | libc::CLONE_NEWNS
+    | libc::CLONE_NEWPID
+    | libc::CLONE_NEWUSER
+    | libc::CLONE_NEWUTS;
+
 pub(super) fn profile() -> Value {
-    let deny = |names: &[&str], errno: i32, args: Value| json!({ "names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": errno, "args": args });
-    let first_argument =
-        |mask: u32, value: i32| json!([{ "index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value }]);
-    // Only the native architecture is listed, so calls through another ABI kill the caller.
-    json!({
-        "defaultAction": "SCMP_ACT_ALLOW",
-        "syscalls": [
-            deny(&DENIED.split_whitespace().collect::<Vec<_>>(), EPERM, Value::Null),
-            deny(&ABSENT, ENOSYS, Value::Null),
-            deny(&["clone"], EPERM, first_argument(CLONE_NEWUSER.cast_unsigned(), CLONE_NEWUSER)),
-            deny(&["socket"], EPERM, first_argument(u32::MAX, AF_ALG)),
-            deny(&["socket"], EPERM, first_argument(u32::MAX, AF_VSOCK)),
-        ],
-    })
+    let groups = [
+        FILES, IO, SOCKETS, MEMORY, PROCESSES, SCHEDULING, USERS, SIGNALS, IPC, SYSTEM, GPU,
+    ];
+    let allowed: Vec<_> = groups.into_iter().flat_map(str::split_whitespace).collect();
+    let allow_if = |name: &str, mask: u32, first: u32| {
+        let argument = json!({ "index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": first });
+        json!({ "names": [name], "action": "SCMP_ACT_ALLOW", "args": [argument] })
+    };
+    let mut rules = vec![
+        json!({ "names": allowed, "action": "SCMP_ACT_ALLOW" }),
+        json!({ "names": ABSENT, "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS }),
+        allow_if("clone", NAMESPACES.cast_unsigned(), 0),
+    ];
+    rules.extend(FAMILIES.map(|family| allow_if("socket", u32::MAX, family.cast_unsigned())));
+    rules.extend(PERSONALITIES.map(|persona| allow_if("personality", u32::MAX, persona)));
+    // Only the native architecture is listed, so calls through another ABI kill the caller. runc skips names that it does not know,
+    // and reports calls that are newer than all of these as absent.
+    json!({ "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": EPERM, "syscalls": rules })
 }
