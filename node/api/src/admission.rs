@@ -8,8 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::StatusCode;
 use holdfast_client::wire::problem::code;
+use holdfast_proto::billing::account::{Cause, Status};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::TenantId;
+use holdfast_proto::rejection::Rejection;
+use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::RequestName;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -17,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::Api;
 use crate::middleware::busy;
 use crate::problem::Failure;
+use crate::read::fresh;
 
 /// One part in this many of the node's requests and streams is kept from tenants.
 const RESERVED_PART: usize = 8;
@@ -155,6 +159,23 @@ fn over_limit(party: &Party, limit: &str) -> Failure {
     };
     let detail = format!("{who} reached this node's limit of {limit}; retry later");
     Failure::new(StatusCode::TOO_MANY_REQUESTS, code::BUSY, detail)
+}
+
+/// Rejects a suspended or closed tenant before the node stores or fetches anything for it.
+pub(crate) async fn require_active(api: &Api, tenant: &TenantId) -> Result<(), Failure> {
+    let blocked = |state: &State| match state.books.account(tenant).status {
+        Status::Active => None,
+        Status::Suspended => Some(Cause::Suspended),
+        Status::Closed => Some(Cause::Closed),
+    };
+    if blocked(&api.parts.committed.state()).is_none() {
+        return Ok(());
+    }
+    // This replica may not have seen the account reopen yet.
+    blocked(&fresh(api).await?.state).map_or(Ok(()), |cause| {
+        let tenant = tenant.clone();
+        Err(Failure::refused(Rejection::AccountBlocked { tenant, cause }, None))
+    })
 }
 
 impl Api {

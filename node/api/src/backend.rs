@@ -304,12 +304,18 @@ pub enum JobError {
     /// The request cannot work as it is.
     #[error("{0}")]
     Invalid(String),
+    /// Its body cannot be read.
+    #[error("{0}")]
+    Malformed(String),
     /// There is no such file.
     #[error("{0}")]
     NotFound(String),
     /// A node, its disk or a registry has failed.
     #[error("{0}")]
     Unavailable(String),
+    /// The tenant's earlier requests must finish first.
+    #[error("{0}")]
+    Busy(String),
 }
 
 /// What jobs need beyond the log. The caller's permissions have been checked.

@@ -16,7 +16,9 @@ use holdfast_proto::setting::Setting;
 
 use self::catalog::Request;
 use crate::Api;
+use crate::admission::require_active;
 use crate::auth::Caller;
+use crate::backend::JobError;
 use crate::body::{Named, Posted};
 use crate::command::issue;
 use crate::order::{conditions, resources};
@@ -68,6 +70,7 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
     if order.job.image.is_none() && order.job.volumes.is_empty() {
         return Ok(());
     }
+    require_active(api, tenant).await?;
     let state = fresh(api).await?.state;
     let request = Request {
         state: &state,
@@ -105,7 +108,10 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
             .clone()
             .resolve(tenant.clone(), reference, image.variant.is_some())
             .await;
-        let (pinned, architectures) = resolved.map_err(|error| mismatch("image-unavailable", error.to_string()))?;
+        let (pinned, architectures) = resolved.map_err(|error| match error {
+            JobError::Busy(_) => error.into(),
+            _ => mismatch("image-unavailable", error.to_string()),
+        })?;
         (image.pinned, image.architectures) = (Some(pinned), architectures);
     }
     let built_for = format!("image {} is built for {}", image.name, image.architectures.join(", "));

@@ -148,6 +148,8 @@ impl From<JobError> for Failure {
     fn from(error: JobError) -> Self {
         let (status, code) = match error {
             JobError::Invalid(_) => (StatusCode::UNPROCESSABLE_ENTITY, "job-invalid"),
+            JobError::Malformed(detail) => return Self::bad_request(detail),
+            JobError::Busy(_) => (StatusCode::TOO_MANY_REQUESTS, code::BUSY),
             JobError::NotFound(_) => (StatusCode::NOT_FOUND, "file-unknown"),
             JobError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "job-unavailable"),
         };

@@ -12,7 +12,7 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version;
 
 use crate::Api;
-use crate::admission::Slot;
+use crate::admission::{Slot, require_active};
 use crate::auth::Caller;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
@@ -44,6 +44,7 @@ async fn read(
         return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
     }
     drop(state);
+    require_active(api, &tenant).await?;
     let slot = api.admit_upload(&caller.party()).await?;
     let body = axum::body::to_bytes(body, limit).await;
     let body = body.map_err(|_| too_large(format!("request body is truncated or exceeds {} MiB", limit >> 20)))?;

@@ -143,7 +143,7 @@ impl backend::Jobs for Jobs {
 
     fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()> {
         let store = move |parts: &Parts| parts.engine.write_bundle(&tenant)?.receive(&chunks);
-        Box::pin(async move { self.parts.blocking(store).await.map_err(upload::unavailable) })
+        Box::pin(async move { self.parts.blocking(store).await.map_err(upload::not_stored) })
     }
 
     fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8> {

@@ -33,8 +33,13 @@ type Replication = Shared<BoxFuture<'static, Result<Shard, JobError>>>;
 #[derive(Default)]
 pub(crate) struct Uploads(Mutex<BTreeMap<(TenantId, Chunk), Replication>>);
 
-pub(crate) fn unavailable(error: holdfast_checkpoint::Error) -> JobError {
-    JobError::Unavailable(format!("cannot store the upload: {}", chain(&error)))
+pub(crate) fn not_stored(error: holdfast_checkpoint::Error) -> JobError {
+    let text = format!("cannot store the upload: {}", chain(&error));
+    match error {
+        // The request is malformed, so a retry cannot help.
+        holdfast_checkpoint::Error::Tree(_) => JobError::Malformed(text),
+        _ => JobError::Unavailable(text),
+    }
 }
 
 impl Uploads {
@@ -48,7 +53,7 @@ impl Uploads {
         let stored = parts
             .blocking(move |parts| parts.engine.write_bundle(&owner)?.finish(&entries))
             .await;
-        let shard = match stored.map_err(unavailable)? {
+        let shard = match stored.map_err(not_stored)? {
             Ok(shard) => shard,
             Err(missing) => {
                 let room = parts.check_room(missing.iter().map(|chunk| u64::from(chunk.bytes)).sum());
@@ -58,7 +63,7 @@ impl Uploads {
         };
         let (key, engine) = ((tenant.clone(), shard.root), parts.engine.clone());
         let start = || {
-            let replication = async move { engine.replicate_bundle(None, &tenant, shard).await.map_err(unavailable) }
+            let replication = async move { engine.replicate_bundle(None, &tenant, shard).await.map_err(not_stored) }
                 .boxed()
                 .shared();
             parts.runtime.spawn(replication.clone());
