@@ -2,6 +2,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 
 use super::*;
 
+mod properties;
+
 /// An archive whose names have not been through the checks of `tar::Builder`.
 fn raw(entries: &[(&str, tar::EntryType, &str)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
