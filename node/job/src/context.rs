@@ -27,6 +27,8 @@ use tokio::runtime::Handle;
 pub struct Config {
     /// Disk space that one run may use; half of the disk when absent.
     pub scratch_mib: Option<u64>,
+    /// Disk space that one image may use while it is pulled, packed and unpacked together; half of the disk when absent.
+    pub image_mib: Option<u64>,
     /// Where CDI specs are; later directories win.
     pub cdi_directories: Vec<PathBuf>,
     /// Registries, as `host:port`, that any tenant may use without TLS verification.
@@ -39,6 +41,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             scratch_mib: None,
+            image_mib: None,
             cdi_directories: vec!["/etc/cdi".into(), "/var/run/cdi".into()],
             insecure_registries: Vec::new(),
             volumes: Vec::new(),

@@ -35,7 +35,7 @@ impl Board {
     }
 
     fn run(&self, parts: &Parts, script: &str, bitstream: Option<&Path>) -> io::Result<()> {
-        let mut command = tool::command("sh", &parts.data.join(DIRECTORY))?;
+        let mut command = tool::command(&tool::find("sh")?, &parts.data.join(DIRECTORY));
         command
             .args(["-c", script])
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));

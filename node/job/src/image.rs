@@ -1,5 +1,7 @@
 //! The node's cache of unpacked images: one directory per digest, shared read-only by all runs.
 
+mod staging;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -11,15 +13,21 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::image::Image;
 use serde_json::Value;
 
+use self::staging::Staging;
+use crate::confine::{self, Role};
 use crate::context::{IMAGES_DIR, USED_LINKS, size};
 use crate::preparation::Preparation;
 use crate::registry::{self, Registry};
 use crate::secret::Values;
-use crate::{lock, scratch, tool, upload};
+use crate::slots::Slots;
+use crate::{failed, lock, scratch, tool, upload};
 
 /// Images that a run is pulling now. Others wait for it.
 static PULLING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+/// Pulls that run at once.
+static PULLS: Slots = Slots::new(32, 4);
 const WAIT: Duration = Duration::from_millis(50);
+const ARCHIVE_FILE: &str = "image.tar";
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
 /// This machine's CPU architecture, as images name it.
@@ -54,6 +62,12 @@ pub(crate) fn ensure(
         .join(IMAGES_DIR)
         .join(&blake3::hash(source.unwrap_or_default().as_bytes()).to_hex()[..32]);
     scratch::claim(&directory, &parts.directory(preparation.run).join(USED_LINKS[0]))?;
+    // Before the claim on the image, so that a tenant's wait for its turn holds up no other tenant.
+    let waiting = || {
+        preparation.progress(|| format!("Waiting for other pulls before {}", image.name));
+        preparation.check(0)
+    };
+    let _turn = (!directory.exists()).then(|| PULLS.take(tenant, waiting)).transpose()?;
     while !lock(&PULLING).insert(directory.clone()) {
         preparation.check(0)?;
         preparation.progress(|| format!("Waiting for another lease's pull of {}", image.name));
@@ -88,19 +102,10 @@ fn pull(
     secrets: &Values,
     directory: &Path,
 ) -> io::Result<()> {
-    let parts = preparation.parts;
-    let staging = tempfile::Builder::new()
-        .prefix(".pull-")
-        .tempdir_in(parts.runs.join(IMAGES_DIR))?
-        .keep();
+    let staging = Staging::create(preparation)?;
     preparation.progress(|| format!("Pulling {}", image.name));
-    let pulled =
-        download(preparation, tenant, image, secrets, &staging).and_then(|()| unpack(preparation, image, &staging));
-    // Without this, a power loss could leave a complete-looking image with empty files.
-    let pulled = pulled.and_then(|()| Ok(rustix::fs::syncfs(File::open(&staging)?)?));
-    let pulled = pulled.and_then(|()| fs::rename(staging.join("unpacked"), directory));
-    scratch::discard(parts, &staging);
-    pulled
+    download(preparation, tenant, image, secrets, &staging)?;
+    staging.finish(&unpack(preparation, image, &staging)?, directory)
 }
 
 fn download(
@@ -108,38 +113,43 @@ fn download(
     tenant: &TenantId,
     image: &Image,
     secrets: &Values,
-    staging: &Path,
+    staging: &Staging<'_>,
 ) -> io::Result<()> {
     let parts = preparation.parts;
     let restricted = image.variant.is_none() && (parts.state)().sandbox_uid(tenant).is_some();
-    let registry = image
-        .pinned
-        .as_ref()
-        .map(|pinned| Registry::new(parts, pinned, secrets, restricted));
-    let registry = registry.transpose().map_err(io::Error::other)?;
-    let mut skopeo = match (&registry, &image.archive) {
-        (Some(registry), _) => registry.copy(staging)?,
+    let mut skopeo = match (&image.pinned, &image.archive) {
+        (Some(pinned), _) => {
+            let registry = Registry::new(parts, pinned, secrets, restricted).map_err(io::Error::other)?;
+            registry.copy(&staging.work)?
+        }
         (None, archive) => {
-            let file = staging.join("image.tar");
-            upload::fetch_file(
-                preparation,
-                tenant,
-                archive.as_ref().ok_or(io::ErrorKind::InvalidInput)?,
-                &file,
-            )?;
-            gunzip(preparation, &file)?;
-            registry::copy(staging, &[], &format!("{}:image.tar", archive_format(&file)?))?
+            // No program has run in the directory yet, so its paths are the daemon's own.
+            let file = staging.work.join(ARCHIVE_FILE);
+            let archive = archive.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
+            upload::fetch_file(preparation, tenant, archive, &file)?;
+            gunzip(staging, &file)?;
+            let source = format!("{}:{ARCHIVE_FILE}", archive_format(File::open(file)?)?);
+            let skopeo = confine::command(parts, Role::Convert, "skopeo", &staging.work)?;
+            registry::copy(skopeo, &[], &source)
         }
     };
     let watch = || {
-        preparation.progress(|| format!("Pulling {}: {} so far", image.name, size(scratch::usage(staging))));
-        preparation.check(0)
+        let done = || size(scratch::usage(&staging.work));
+        preparation.progress(|| format!("Pulling {}: {} so far", image.name, done()));
+        staging.check()
     };
-    tool::run(&mut skopeo, watch).map(drop)
+    tool::run(&mut skopeo, watch)?;
+    // umoci needs neither, and the archive would count towards the limit.
+    let spent = if image.pinned.is_some() {
+        registry::AUTH_FILE
+    } else {
+        ARCHIVE_FILE
+    };
+    fs::remove_file(staging.work.join(spent))
 }
 
 /// Decompresses an archive in place, if it is compressed: skopeo cannot read every `docker save | gzip`.
-fn gunzip(preparation: &Preparation<'_>, file: &Path) -> io::Result<()> {
+fn gunzip(staging: &Staging<'_>, file: &Path) -> io::Result<()> {
     const STEP_BYTES: u64 = 16 << 20;
     let mut compressed = BufReader::new(File::open(file)?);
     if !compressed.fill_buf()?.starts_with(&GZIP) {
@@ -148,40 +158,31 @@ fn gunzip(preparation: &Preparation<'_>, file: &Path) -> io::Result<()> {
     std::fs::remove_file(file)?;
     let (mut from, mut to) = (flate2::bufread::MultiGzDecoder::new(compressed), File::create(file)?);
     while io::copy(&mut from.by_ref().take(STEP_BYTES), &mut to)? > 0 {
-        preparation.check(STEP_BYTES)?;
+        staging.check()?;
     }
     Ok(())
 }
 
-/// Reads the headers of a tar archive, which may be compressed with gzip, and rejects a path with `..`.
-fn scan(file: &Path, mut each: impl FnMut(&Path, tar::EntryType) -> io::Result<()>) -> io::Result<()> {
-    let mut plain = BufReader::with_capacity(1 << 20, File::open(file)?);
-    let reader: Box<dyn Read> = match plain.fill_buf()?.starts_with(&GZIP) {
-        true => Box::new(flate2::bufread::MultiGzDecoder::new(plain)),
-        false => Box::new(plain),
-    };
-    crate::archive::members(reader, |entry| {
-        let entry = match entry {
-            // skopeo and umoci judge whether it is a valid archive at all.
-            Err(error) if error.kind() != io::ErrorKind::FileTooLarge => return Ok(()),
-            entry => entry?,
-        };
-        let path = entry.path()?;
-        if path.components().any(|part| part == Component::ParentDir) {
-            return Err(io::Error::other(format!(
-                "it contains the path {}, and `..` is not allowed",
-                path.display()
-            )));
-        }
-        each(&path, entry.header().entry_type())
-    })
+/// Rejects a path with `..`. Confinement makes one harmless; this gives the tenant a clear error.
+fn check_path(path: &Path) -> io::Result<()> {
+    match path.components().any(|part| part == Component::ParentDir) {
+        true => Err(io::Error::other(format!(
+            "it contains the path {}, and `..` is not allowed",
+            path.display()
+        ))),
+        false => Ok(()),
+    }
 }
 
-/// The skopeo transport for an uploaded archive.
-fn archive_format(file: &Path) -> io::Result<&'static str> {
+/// The skopeo transport for an uploaded archive, which must be readable to its end.
+fn archive_format(archive: impl Read) -> io::Result<&'static str> {
+    const UNKNOWN: &str = "it is neither an OCI archive nor the output of `docker save`";
     let (mut docker, mut oci, mut special) = (false, false, false);
-    scan(file, |path, kind| {
-        let path = path.strip_prefix(".").unwrap_or(path);
+    crate::archive::members(BufReader::with_capacity(1 << 20, archive), |member| {
+        let member = member.map_err(|error| failed(UNKNOWN, &error))?;
+        let (path, kind) = (member.path()?, member.header().entry_type());
+        check_path(&path)?;
+        let path = path.strip_prefix(".").unwrap_or(&path);
         docker |= path == "manifest.json";
         oci |= path == "oci-layout";
         special |= !kind.is_file() && !kind.is_dir();
@@ -189,54 +190,75 @@ fn archive_format(file: &Path) -> io::Result<&'static str> {
     })?;
     match (docker, oci) {
         (true, _) => Ok("docker-archive"),
-        // skopeo extracts this kind, and would follow its links.
         (_, true) if special => Err(io::Error::other(
             "an OCI archive may contain only files and directories",
         )),
         (_, true) => Ok("oci-archive"),
-        _ => Err(io::Error::other(
-            "it is neither an OCI archive nor the output of `docker save`",
-        )),
+        _ => Err(io::Error::other(UNKNOWN)),
     }
 }
 
-fn unpack(preparation: &Preparation<'_>, image: &Image, staging: &Path) -> io::Result<()> {
-    let layout = staging.join("layout");
+/// Whether only the host's administrator may set the extended attribute in a PAX header. umoci skips SELinux labels.
+fn is_privileged(key: &[u8]) -> bool {
+    let harmless = ["user.", "system.", "security.capability", "security.selinux"];
+    let name = key.strip_prefix(b"SCHILY.xattr.");
+    name.is_some_and(|name| !harmless.iter().any(|prefix| name.starts_with(prefix.as_bytes())))
+}
+
+/// Returns whether a layer has a privileged attribute. Rejects `..`, which umoci would silently drop from a path.
+fn check_layer(staging: &Staging<'_>, blob: &Path) -> io::Result<bool> {
+    let mut plain = BufReader::with_capacity(1 << 20, staging.open(blob)?);
+    let reader: Box<dyn Read> = match plain.fill_buf()?.starts_with(&GZIP) {
+        true => Box::new(flate2::bufread::MultiGzDecoder::new(plain)),
+        false => Box::new(plain),
+    };
+    let mut privileged = false;
+    crate::archive::members(staging.watch(reader), |member| {
+        let mut member = match member {
+            // umoci judges whether it is a valid layer, as Docker would.
+            Err(error) if error.kind() != io::ErrorKind::FileTooLarge => return staging.check(),
+            member => member?,
+        };
+        check_path(&member.path()?)?;
+        if member.header().entry_type().is_pax_global_extensions() {
+            return Ok(());
+        }
+        let mut headers = member.pax_extensions()?.into_iter().flatten().flatten();
+        privileged |= headers.any(|header| is_privileged(header.key_bytes()));
+        Ok(())
+    })?;
+    Ok(privileged)
+}
+
+/// Unpacks `layout` into `rootfs`, and returns the image's configuration.
+fn unpack(preparation: &Preparation<'_>, image: &Image, staging: &Staging<'_>) -> io::Result<Value> {
     let blob = |descriptor: &Value| {
         let digest = descriptor["digest"]
             .as_str()
             .and_then(|digest| digest.strip_prefix("sha256:"));
-        let digest = digest.filter(|digest| digest.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        io::Result::Ok(
-            layout
-                .join("blobs/sha256")
-                .join(digest.ok_or_else(|| io::Error::other("unsupported digest"))?),
-        )
+        let digest = digest.ok_or_else(|| io::Error::other("unsupported digest"))?;
+        io::Result::Ok(Path::new("layout/blobs/sha256").join(digest))
     };
-    let json = |file: &Path| io::Result::<Value>::Ok(serde_json::from_slice(&fs::read(file)?)?);
-    let manifest = json(&blob(&json(&layout.join("index.json"))?["manifests"][0])?)?;
-    let config = blob(&manifest["config"])?;
-    if let Some(other) = json(&config)?["architecture"]
-        .as_str()
-        .filter(|built| *built != architecture())
-    {
+    let index = staging.read_json("layout/index.json".as_ref())?;
+    let manifest = staging.read_json(&blob(&index["manifests"][0])?)?;
+    let config = staging.read_json(&blob(&manifest["config"])?)?;
+    if let Some(other) = config["architecture"].as_str().filter(|built| *built != architecture()) {
         return Err(io::Error::other(format!(
             "it is built for {other:.16}, but this node is {}",
             architecture()
         )));
     }
-    fs::create_dir(staging.join("unpacked"))?;
-    fs::copy(config, staging.join("unpacked/config.json"))?;
-    let watch = || {
+    let mut role = Role::Unpack;
+    for layer in manifest["layers"].as_array().into_iter().flatten() {
+        if check_layer(staging, &blob(layer)?)? {
+            role = Role::UnpackWithoutAttributes;
+        }
+    }
+    let mut umoci = confine::command(preparation.parts, role, "umoci", &staging.work)?;
+    umoci.args(["raw", "unpack", "--image", "layout:image", "rootfs"]);
+    tool::run(&mut umoci, || {
         preparation.progress(|| format!("Unpacking {}", image.name));
-        preparation.check(0)
-    };
-    let mut umoci = tool::command("umoci", staging)?;
-    tool::run(
-        umoci.args(["raw", "unpack", "--image", "layout:image", "unpacked/rootfs"]),
-        watch,
-    )?;
-    // umoci silently confines a path with `..`, which would run something other than what the image says.
-    let mut layers = manifest["layers"].as_array().into_iter().flatten();
-    layers.try_for_each(|layer| scan(&blob(layer)?, |_, _| Ok(())).and_then(|()| watch()))
+        staging.check()
+    })?;
+    Ok(config)
 }

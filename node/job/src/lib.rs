@@ -9,6 +9,7 @@
 //! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
 //!
 //! The daemon is root and tenants control their files, so every access to them goes through [`tree`], which follows no symlink.
+//! Programs that read their images run under [`confine`].
 //!
 //! The public items serve sibling crates and may change.
 
@@ -18,6 +19,7 @@ pub mod backup;
 pub mod boards;
 mod bucket;
 mod cdi;
+pub mod confine;
 mod context;
 mod files;
 mod fpga;
@@ -32,6 +34,7 @@ mod registry;
 mod scratch;
 mod secret;
 mod service;
+mod slots;
 mod tool;
 pub mod tree;
 mod upload;

@@ -19,6 +19,7 @@ use crate::context::{CACHES_DIR, Parts, USED_LINKS, printable};
 use crate::oci::{self, Bind, Plan};
 use crate::preparation::Preparation;
 use crate::secret::Values;
+use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
 use crate::{failed, fpga, image, mpi, scratch, upload, voter};
 
@@ -26,8 +27,6 @@ use crate::{failed, fpga, image, mpi, scratch, upload, voter};
 const FIRST_TRIES: u32 = 3;
 /// How long a restart keeps trying, so that a registry's outage does not end a long job.
 const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
-/// The kind of an error in this node's configuration.
-const NODE_LACKS: io::ErrorKind = io::ErrorKind::Unsupported;
 
 /// What the log says of a run, read once.
 pub(crate) struct Wanted {
@@ -135,8 +134,12 @@ impl Wanted {
             false => voter::reveal(parts, self.order.run.lease).map_err(io::Error::other)?,
         };
         let image = self.job.image.as_ref().map(|image| {
-            image::ensure(preparation, self.tenant(), image, &secrets)
-                .map_err(|error| failed(format!("cannot pull image {}", image.name), &error))
+            image::ensure(preparation, self.tenant(), image, &secrets).map_err(|error| {
+                io::Error::new(
+                    error.kind(),
+                    failed(format!("cannot pull image {}", image.name), &error),
+                )
+            })
         });
         let image = image.transpose()?;
         self.fill_workspace(preparation, &secrets)?;

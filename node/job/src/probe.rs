@@ -17,6 +17,7 @@ use holdfast_proto::host::{Containers, GpuDetails, HostReport};
 use tokio::sync::watch;
 
 use crate::cdi::{Edits, Specs};
+use crate::confine::{self, Role};
 use crate::context::{Parts, printable};
 use crate::oci::Plan;
 use crate::{image, scratch, tool};
@@ -55,6 +56,7 @@ pub(crate) async fn run(parts: Arc<Parts>, host: watch::Sender<HostReport>) {
 struct Passed {
     sandbox: bool,
     container: bool,
+    confinement: bool,
 }
 
 fn check(parts: &Parts, gpus: &[GpuDetails], passed: &mut Passed) -> Containers {
@@ -88,6 +90,13 @@ fn check(parts: &Parts, gpus: &[GpuDetails], passed: &mut Passed) -> Containers 
         }
     });
     passed.container |= images.is_ok();
+    let images = images.and_then(|()| match passed.confinement {
+        true => Ok(()),
+        false => {
+            confine::trial(parts, Role::Download, "skopeo").and_then(|()| confine::trial(parts, Role::Unpack, "umoci"))
+        }
+    });
+    passed.confinement |= images.is_ok();
     let problem = |result: io::Result<()>| result.err().map(|error| printable(&error.to_string()));
     let present = parts
         .config

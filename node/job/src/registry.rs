@@ -7,14 +7,25 @@ use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use holdfast_api::backend::JobError;
+use holdfast_proto::id::TenantId;
 use serde_json::{Value, json};
 
+use crate::confine::{self, Role};
 use crate::context::{IMAGES_DIR, Parts};
 use crate::secret::{REGISTRY_AUTH, Values};
+use crate::slots::Slots;
 use crate::tool;
 
 /// Time for each of the two requests that pin an image, so that both fit in a client's patience.
 const INSPECT_TIMEOUT: &str = "--command-timeout=6s";
+/// Time for a whole lookup, whatever skopeo does. A node that asks a voter waits a little longer.
+const LOOKUP_MS_MAX: u64 = 12_500;
+/// Lookups that run at once. Each is a process of some 50 MiB.
+static LOOKUPS: Slots = Slots::new(32, 8);
+/// How long a lookup waits for its turn. Clients retry after that.
+const LOOKUP_WAIT_MS: u64 = 2_000;
+/// The credentials, in skopeo's directory.
+pub(crate) const AUTH_FILE: &str = "auth.json";
 const DEFAULT_HOST: &str = "docker.io";
 
 /// `[host/]repository[:tag][@digest]`.
@@ -54,7 +65,10 @@ impl<'a> Reference<'a> {
 fn auth_file(secret: &str) -> Option<Value> {
     let secret = secret.trim_start_matches('\u{feff}').trim();
     if secret.starts_with('{') {
-        return Some(json!({ "auths": serde_json::from_str::<Value>(secret).ok()?.get("auths")?.as_object()? }));
+        return match serde_json::from_str::<Value>(secret).ok()?.get("auths") {
+            Some(auths) => Some(json!({ "auths": auths.as_object()? })),
+            None => Some(json!({ "auths": {} })),
+        };
     }
     let entry = |line: &str| {
         let (login, host) = line.trim().rsplit_once('@').filter(|(login, _)| login.contains(':'))?;
@@ -68,18 +82,32 @@ fn auth_file(secret: &str) -> Option<Value> {
     Some(json!({ "auths": auths? }))
 }
 
+/// Rejects a Docker configuration whose logins are all in credential helpers.
+pub(crate) fn check_secret(secret: &str) -> Result<(), JobError> {
+    let config: Value = serde_json::from_str(secret.trim_start_matches('\u{feff}')).unwrap_or_default();
+    let mut entries = config["auths"].as_object().into_iter().flat_map(|auths| auths.values());
+    let has_login = entries.any(|entry| entry["auth"].as_str().is_some_and(|auth| !auth.is_empty()));
+    match has_login || (config["credsStore"].is_null() && config["credHelpers"].is_null()) {
+        true => Ok(()),
+        false => Err(JobError::Invalid(format!(
+            "this Docker configuration holds no password, and nodes run no credential helper; set {REGISTRY_AUTH} to \
+             USER:PASSWORD@HOST"
+        ))),
+    }
+}
+
 /// One image in its registry. All calls block.
-pub(crate) struct Registry {
+pub(crate) struct Registry<'a> {
+    parts: &'a Parts,
     repository: String,
     version: String,
     verify_tls: bool,
-    /// Holds the credentials.
-    home: tempfile::TempDir,
+    auth: Value,
 }
 
-impl Registry {
+impl<'a> Registry<'a> {
     /// With `restricted`, the registry must be one that the egress policy permits.
-    pub(crate) fn new(parts: &Parts, text: &str, secrets: &Values, restricted: bool) -> Result<Self, JobError> {
+    pub(crate) fn new(parts: &'a Parts, text: &str, secrets: &Values, restricted: bool) -> Result<Self, JobError> {
         let invalid = |why: String| JobError::Invalid(format!("image {text:.200}: {why}"));
         let Reference {
             host,
@@ -108,30 +136,46 @@ impl Registry {
                 "secret {REGISTRY_AUTH} must be USER:PASSWORD@HOST or Docker's config.json"
             ))
         })?;
-        let home = tempfile::Builder::new()
-            .prefix(".login-")
-            .tempdir_in(parts.runs.join(IMAGES_DIR));
-        let home = home.and_then(|home| std::fs::write(home.path().join("auth.json"), auth.to_string()).map(|()| home));
         let is_loopback = name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         Ok(Self {
             repository: repository.to_owned(),
             version: version.to_owned(),
             verify_tls: !listed && !is_loopback,
-            home: home.map_err(|error| JobError::Unavailable(format!("cannot write to the node's disk: {error}")))?,
+            parts,
+            auth,
         })
     }
 
-    fn inspect(&self, version: &str, flags: &[&str]) -> Result<Vec<u8>, JobError> {
-        let mut skopeo =
-            tool::command("skopeo", self.home.path()).map_err(|error| JobError::Unavailable(error.to_string()))?;
+    /// skopeo with the network and the credentials, confined to `directory`, which must be empty.
+    fn skopeo(&self, directory: &Path) -> io::Result<Command> {
+        std::fs::write(directory.join(AUTH_FILE), self.auth.to_string())?;
+        confine::command(self.parts, Role::Download, "skopeo", directory)
+    }
+
+    fn inspect(
+        &self,
+        version: &str,
+        flags: &[&str],
+        in_time: impl Fn() -> io::Result<()>,
+    ) -> Result<Vec<u8>, JobError> {
+        let home = tempfile::Builder::new()
+            .prefix(".login-")
+            .tempdir_in(self.parts.runs.join(IMAGES_DIR))
+            .map_err(|error| JobError::Unavailable(format!("cannot write to the node's disk: {error}")))?;
+        let mut skopeo = self
+            .skopeo(home.path())
+            .map_err(|error| JobError::Unavailable(error.to_string()))?;
         skopeo
-            .args([INSPECT_TIMEOUT, "inspect", "--raw", "--authfile=auth.json"])
+            .args([INSPECT_TIMEOUT, "inspect", "--raw", "--authfile", AUTH_FILE])
             .args(flags);
         skopeo
             .arg(format!("--tls-verify={}", self.verify_tls))
             .arg(format!("docker://{}{version}", self.repository));
-        tool::run(&mut skopeo, || Ok(())).map_err(|error| {
+        tool::run(&mut skopeo, in_time).map_err(|error| {
             let text = error.to_string();
+            if error.kind() == tool::NODE_LACKS {
+                return JobError::Unavailable(text);
+            }
             let advice = match ["unauthorized", "denied"].iter().any(|word| text.contains(word)) {
                 true => format!("; a private image needs `holdfast secret set {REGISTRY_AUTH}`"),
                 false => String::new(),
@@ -148,17 +192,32 @@ impl Registry {
         })
     }
 
+    /// A check that fails once this much time has passed.
+    fn within(&self, ms: u64, why: &'static str) -> impl Fn() -> io::Result<()> {
+        let (clock, deadline_ms) = (&self.parts.clock, self.parts.clock.boot_ms() + ms);
+        move || match clock.boot_ms() < deadline_ms {
+            true => Ok(()),
+            false => Err(io::Error::other(why)),
+        }
+    }
+
     /// Returns the reference pinned by digest, and the CPU architectures that it exists for.
-    pub(crate) fn resolve(&self) -> Result<(String, Vec<String>), JobError> {
+    pub(crate) fn resolve(&self, tenant: &TenantId) -> Result<(String, Vec<String>), JobError> {
+        let in_time = self.within(LOOKUP_MS_MAX, "the registry did not respond in time");
+        let turn = LOOKUPS.take(
+            tenant,
+            self.within(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
+        );
+        let _turn = turn.map_err(|error| JobError::Busy(error.to_string()))?;
         let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
-        let manifest = self.inspect(&self.version, &[])?;
+        let manifest = self.inspect(&self.version, &[], &in_time)?;
         let digest = format!(
             "@sha256:{}",
             hex::encode(ring::digest::digest(&ring::digest::SHA256, &manifest))
         );
         let platforms = match parse(&manifest)["manifests"].as_array() {
             Some(index) => index.iter().map(|entry| entry["platform"].clone()).collect(),
-            None => vec![parse(&self.inspect(&digest, &["--config"])?)],
+            None => vec![parse(&self.inspect(&digest, &["--config"], &in_time)?)],
         };
         let linux = platforms.iter().filter(|platform| platform["os"] == "linux");
         let mut architectures: Vec<_> = linux
@@ -176,27 +235,21 @@ impl Registry {
         }
     }
 
-    /// A command that copies the image into the OCI layout `layout` in `directory`.
+    /// A command that copies the image into the OCI layout `layout` in `directory`, which must be empty.
     pub(crate) fn copy(&self, directory: &Path) -> io::Result<Command> {
         let flags = [
-            format!("--src-authfile={}", self.home.path().join("auth.json").display()),
+            format!("--src-authfile={AUTH_FILE}"),
             format!("--src-tls-verify={}", self.verify_tls),
         ];
-        copy(
-            directory,
-            &flags,
-            &format!("docker://{}{}", self.repository, self.version),
-        )
+        let source = format!("docker://{}{}", self.repository, self.version);
+        Ok(copy(self.skopeo(directory)?, &flags, &source))
     }
 }
 
-/// A command that copies an image from any source into the OCI layout `layout` in `directory`.
-pub(crate) fn copy(directory: &Path, flags: &[String], source: &str) -> io::Result<Command> {
-    let mut skopeo = tool::command("skopeo", directory)?;
+/// Makes a confined skopeo copy an image from any source into the OCI layout `layout` in its directory.
+pub(crate) fn copy(mut skopeo: Command, flags: &[String], source: &str) -> Command {
     skopeo
-        .arg("--tmpdir")
-        .arg(directory)
-        .args(["copy", "--quiet", "--remove-signatures"])
+        .args(["--tmpdir", confine::DIRECTORY, "copy", "--quiet", "--remove-signatures"])
         .args(flags);
     // umoci cannot read zstd.
     skopeo.args([
@@ -205,7 +258,7 @@ pub(crate) fn copy(directory: &Path, flags: &[String], source: &str) -> io::Resu
         source,
         "oci:layout:image",
     ]);
-    Ok(skopeo)
+    skopeo
 }
 
 #[cfg(test)]
@@ -244,5 +297,14 @@ mod tests {
             json!({ "auths": expected["auths"], "credsStore": "pass", "credHelpers": { "r.example": "ecr-login" } });
         assert_eq!(auth_file(&docker.to_string()).unwrap(), expected);
         assert_eq!(auth_file("just-a-token"), None);
+        assert!(check_secret(&docker.to_string()).is_ok() && check_secret("me:pass@r.example").is_ok());
+        for helpers_only in [
+            r#"{"credHelpers":{"r.example":"gcloud"}}"#,
+            r#"{"auths":{},"credsStore":"desktop"}"#,
+        ] {
+            assert!(check_secret(helpers_only).is_err());
+            // One that an earlier release stored must not block public images.
+            assert_eq!(auth_file(helpers_only), Some(json!({ "auths": {} })));
+        }
     }
 }

@@ -32,15 +32,15 @@ const MEASURE_EVERY_MS: u64 = 60_000;
 const LAST_RESORT_MS: u64 = 15_000;
 
 #[derive(Debug, Clone, Copy)]
-struct Disk {
+pub(crate) struct Disk {
     total: u64,
-    free: u64,
+    pub(crate) free: u64,
     /// While inodes are scarcer than blocks, each counts as this many bytes; otherwise 0.
     inode_bytes: u64,
 }
 
 impl Disk {
-    fn of(parts: &Parts) -> Self {
+    pub(crate) fn of(parts: &Parts) -> Self {
         let unknown = Self {
             total: u64::MAX,
             free: u64::MAX,
@@ -61,7 +61,7 @@ impl Disk {
     }
 
     /// What a directory takes of whichever runs out first.
-    fn usage(self, directory: &Path) -> u64 {
+    pub(crate) fn usage(self, directory: &Path) -> u64 {
         match self.inode_bytes {
             0 => usage(directory),
             each => usage(directory).max(du("--inodes", directory) * each),
@@ -70,10 +70,15 @@ impl Disk {
 
     /// The scratch limit of one run.
     fn limit(self, parts: &Parts) -> u64 {
-        parts
-            .config
-            .scratch_mib
-            .map_or(self.total / 2, |mib| mib.saturating_mul(1 << 20))
+        self.configured(parts.config.scratch_mib)
+    }
+
+    pub(crate) fn image_limit(self, parts: &Parts) -> u64 {
+        self.configured(parts.config.image_mib)
+    }
+
+    fn configured(self, mib: Option<u64>) -> u64 {
+        mib.map_or(self.total / 2, |mib| mib.saturating_mul(1 << 20))
     }
 
     /// Below 20 % free, or 20 GiB on a large disk, old files are evicted.

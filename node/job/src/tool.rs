@@ -1,5 +1,6 @@
 //! Finds and runs the programs that containers need.
 
+use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -17,6 +18,10 @@ const PASSED: [&str; 6] = [
 ];
 /// More than any manifest or image configuration.
 const OUTPUT_BYTES_MAX: u64 = 8 << 20;
+/// The kind of an error in this node's configuration.
+pub(crate) const NODE_LACKS: io::ErrorKind = io::ErrorKind::Unsupported;
+/// A wrapper's exit code when it cannot start its program. The dynamic loader's is 127.
+pub(crate) const EXIT_NOT_STARTED: i32 = 125;
 const POLL: Duration = Duration::from_millis(10);
 
 pub(crate) fn find(name: &str) -> io::Result<PathBuf> {
@@ -29,8 +34,8 @@ pub(crate) fn find(name: &str) -> io::Result<PathBuf> {
 }
 
 /// A command that works in `directory`, which is also its home.
-pub(crate) fn command(name: &str, directory: &Path) -> io::Result<Command> {
-    let mut command = Command::new(find(name)?);
+pub(crate) fn command(program: &Path, directory: &Path) -> Command {
+    let mut command = Command::new(program);
     command.env_clear().envs(
         PASSED
             .into_iter()
@@ -43,12 +48,12 @@ pub(crate) fn command(name: &str, directory: &Path) -> io::Result<Command> {
         .stdin(Stdio::null());
     // SAFETY: the closure makes one system call. The signal follows this thread, which waits for the child.
     unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?)) };
-    Ok(command)
+    command
 }
 
 /// Returns a command's standard output. It is killed as soon as `check` fails.
 pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<()>) -> io::Result<Vec<u8>> {
-    let memory = || rustix::fs::memfd_create("output", rustix::fs::MemfdFlags::CLOEXEC).map(std::fs::File::from);
+    let memory = || rustix::fs::memfd_create("output", rustix::fs::MemfdFlags::CLOEXEC).map(File::from);
     let (mut stdout, mut stderr) = (memory()?, memory()?);
     let mut child = command
         .stdout(stdout.try_clone()?)
@@ -59,7 +64,7 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        if let Err(error) = check() {
+        if let Err(error) = check().and_then(|()| bound(&stdout, &stderr)) {
             // The whole group, because a script has children.
             rustix::process::kill_process_group(
                 rustix::process::Pid::from_child(&child),
@@ -75,9 +80,31 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
     file.take(OUTPUT_BYTES_MAX).read_to_end(&mut output)?;
     match status.success() {
         true => Ok(output),
-        false => Err(io::Error::other(
-            last_message(&String::from_utf8_lossy(&output)).unwrap_or_else(|| status.to_string()),
-        )),
+        false => {
+            let did_not_start = matches!(status.code(), Some(EXIT_NOT_STARTED | 127));
+            let kind = if did_not_start {
+                NODE_LACKS
+            } else {
+                io::ErrorKind::Other
+            };
+            let message = last_message(&String::from_utf8_lossy(&output));
+            Err(io::Error::new(kind, message.unwrap_or_else(|| status.to_string())))
+        }
+    }
+}
+
+/// The streams are in memory, and a tenant's input can make a program write without end. Only the last error matters.
+fn bound(stdout: &File, mut stderr: &File) -> io::Result<()> {
+    if stderr.metadata()?.len() > OUTPUT_BYTES_MAX / 2 {
+        // The program shares the offset.
+        stderr.rewind().and_then(|()| stderr.set_len(0))?;
+    }
+    match stdout.metadata()?.len() > OUTPUT_BYTES_MAX {
+        true => Err(io::Error::other(format!(
+            "the output exceeds {} MiB",
+            OUTPUT_BYTES_MAX >> 20
+        ))),
+        false => Ok(()),
     }
 }
 
@@ -88,4 +115,34 @@ fn last_message(log: &str) -> Option<String> {
         .split_once(" msg=\"")
         .map_or(line, |(_, quoted)| quoted.trim_end().trim_end_matches('"'));
     Some(message.replace("\\\"", "\"").trim_matches([' ', '⨯']).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str) -> io::Result<Vec<u8>> {
+        run(
+            command("/bin/sh".as_ref(), "/".as_ref()).args(["-c", script]),
+            || Ok(()),
+        )
+    }
+
+    #[test]
+    fn endless_output_is_stopped_and_a_long_log_keeps_its_last_line() {
+        let error = shell("head -c 9000000 /dev/zero; exec sleep 600").unwrap_err();
+        assert_eq!(error.to_string(), "the output exceeds 8 MiB");
+        let emptied = "while [ -s /dev/stderr ]; do sleep 0.01; done";
+        let error = shell(&format!(
+            "head -c 4194305 /dev/zero >&2; {emptied}; echo last >&2; exit 1"
+        ))
+        .unwrap_err();
+        assert_eq!(error.to_string(), "last");
+    }
+
+    #[test]
+    fn a_program_that_cannot_start_is_the_nodes_fault() {
+        let kinds = ["exit 1", "exit 125", "exit 127"].map(|script| shell(script).unwrap_err().kind());
+        assert_eq!(kinds, [io::ErrorKind::Other, NODE_LACKS, NODE_LACKS]);
+    }
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::context::Parts;
 use crate::mpi::KEY_VARIABLE;
-use crate::registry::Registry;
+use crate::registry::{self, Registry};
 use crate::secret::{self, Keys, REGISTRY_AUTH, Values};
 
 /// The frame kind of these requests, in the control class.
@@ -45,6 +45,14 @@ pub(crate) enum Request {
     },
 }
 
+/// A voter's response. Earlier releases read the first two as a `Result`.
+#[derive(Serialize, Deserialize)]
+enum Response {
+    Ok(Value),
+    Err(String),
+    Busy(String),
+}
+
 /// Answers other nodes, once the node has started.
 #[derive(Default)]
 pub struct Server(pub(crate) OnceLock<Arc<Parts>>);
@@ -59,7 +67,9 @@ impl Service for Server {
             let (index, request) = parsed.ok_or_else(|| Refusal("malformed request".to_owned()))?;
             let result = match parts.blocking(move |parts| answer(parts, from, index, request)).await {
                 Err(JobError::Unavailable(why)) => return Err(Refusal(why)),
-                result => result.map_err(|error| error.to_string()),
+                Err(JobError::Busy(why)) => Response::Busy(why),
+                Err(error) => Response::Err(error.to_string()),
+                Ok(value) => Response::Ok(value),
             };
             Ok(json!(result).to_string().into())
         })
@@ -77,6 +87,9 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
     let state = (parts.state)();
     match request {
         Request::Seal { tenant, name, value } => {
+            if name == REGISTRY_AUTH {
+                registry::check_secret(&value)?;
+            }
             let mut nonce = [0; _];
             parts.entropy.fill(&mut nonce);
             Ok(json!(Keys::load(&parts.data)?.seal(&tenant, &name, value, nonce)))
@@ -105,7 +118,7 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             let restricted = !from_catalog && state.sandbox_uid(&tenant).is_some();
             let registry = Registry::new(parts, &reference, &open(parts, &state, &tenant, &names)?, restricted)?;
             drop(state);
-            Ok(json!(registry.resolve()?))
+            Ok(json!(registry.resolve(&tenant)?))
         }
     }
 }
@@ -139,10 +152,12 @@ pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Resu
         let call =
             async { tokio::time::timeout(ANSWER_WITHIN, parts.transport.call(voter, Class::Control, message)).await };
         result = match parts.runtime.block_on(call) {
-            Ok(Ok(response)) => serde_json::from_slice::<Result<Value, String>>(&response).map_or_else(
-                |error| Err(JobError::Unavailable(error.to_string())),
-                |result| result.map_err(JobError::Invalid),
-            ),
+            Ok(Ok(response)) => match serde_json::from_slice(&response) {
+                Ok(Response::Ok(value)) => Ok(value),
+                Ok(Response::Err(why)) => Err(JobError::Invalid(why)),
+                Ok(Response::Busy(why)) => Err(JobError::Busy(why)),
+                Err(error) => Err(JobError::Unavailable(error.to_string())),
+            },
             Ok(Err(error)) => Err(JobError::Unavailable(error.to_string())),
             Err(_) => Err(JobError::Unavailable(format!("node {voter} did not respond"))),
         };

@@ -1,0 +1,130 @@
+//! The directory in which an image is downloaded and unpacked, and its size limit.
+
+use std::cell::Cell;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use crate::context::{IMAGES_DIR, size};
+use crate::preparation::Preparation;
+use crate::scratch::{self, Disk};
+use crate::tree::Dir;
+
+/// More than any manifest or image configuration.
+const JSON_BYTES_MAX: u64 = 8 << 20;
+/// The directory is measured again after this part of the limit at the earliest.
+const STEPS: u64 = 32;
+/// And after this long at the latest, because deletions elsewhere on the disk hide its growth.
+const MEASURE_EVERY_MS: u64 = 10_000;
+
+/// It is discarded when this is dropped.
+pub(super) struct Staging<'a> {
+    preparation: &'a Preparation<'a>,
+    root: PathBuf,
+    /// What confined programs see. It may hold anything, so the daemon reads it only through [`Self::open`].
+    pub(super) work: PathBuf,
+    /// The directory cannot be over its limit while more than this is free.
+    safe_above: Cell<u64>,
+    next_ms: Cell<u64>,
+    /// Bytes that [`Self::watch`] has passed on.
+    scanned: Cell<u64>,
+}
+
+impl<'a> Staging<'a> {
+    pub(super) fn create(preparation: &'a Preparation<'a>) -> io::Result<Self> {
+        let images = preparation.parts.runs.join(IMAGES_DIR);
+        let root = tempfile::Builder::new().prefix(".pull-").tempdir_in(images)?.keep();
+        let staging = Self {
+            preparation,
+            work: root.join("work"),
+            root,
+            safe_above: Cell::new(u64::MAX),
+            next_ms: Cell::new(0),
+            scanned: Cell::new(0),
+        };
+        fs::create_dir(&staging.work).map(|()| staging)
+    }
+
+    /// Fails once the pull must stop.
+    pub(super) fn check(&self) -> io::Result<()> {
+        let parts = self.preparation.parts;
+        if Disk::of(parts).free <= self.safe_above.get() || parts.clock.boot_ms() >= self.next_ms.get() {
+            self.measure()?;
+        }
+        self.preparation.check(0)
+    }
+
+    fn measure(&self) -> io::Result<()> {
+        let parts = self.preparation.parts;
+        let disk = Disk::of(parts);
+        let step = self.left(disk.usage(&self.root))?.max(disk.image_limit(parts) / STEPS);
+        self.safe_above.set(disk.free.saturating_sub(step));
+        self.next_ms.set(parts.clock.boot_ms() + MEASURE_EVERY_MS);
+        Ok(())
+    }
+
+    /// What an image of this size leaves of the limit.
+    fn left(&self, used: u64) -> io::Result<u64> {
+        let parts = self.preparation.parts;
+        let limit = Disk::of(parts).image_limit(parts);
+        limit.checked_sub(used).ok_or_else(|| {
+            self.preparation.is_final.set(true);
+            let why = format!(
+                "its layers and files take more than {}, which is this node's limit for an image",
+                size(limit)
+            );
+            io::Error::new(io::ErrorKind::FileTooLarge, why)
+        })
+    }
+
+    /// Wraps a layer's content, which may decompress to any size, so that reading it ends at the limit or with the pull.
+    pub(super) fn watch(&self, content: impl Read) -> impl Read {
+        Watched(self, content)
+    }
+
+    /// Opens a regular file without following symlinks.
+    pub(super) fn open(&self, path: &Path) -> io::Result<File> {
+        Dir::open(&self.work, None)?.read(path)
+    }
+
+    pub(super) fn read_json(&self, path: &Path) -> io::Result<serde_json::Value> {
+        let file = io::BufReader::new(self.open(path)?.take(JSON_BYTES_MAX));
+        Ok(serde_json::from_reader(file)?)
+    }
+
+    /// Moves the unpacked `rootfs` and its configuration to `directory`. No confined program may still run.
+    pub(super) fn finish(&self, config: &serde_json::Value, directory: &Path) -> io::Result<()> {
+        self.measure()?;
+        // A symlink in its place would make any directory of the host the container's root.
+        Dir::open(&self.work, None)?.descend("rootfs".as_ref())?;
+        let image = self.root.join("image");
+        fs::create_dir(&image)?;
+        fs::rename(self.work.join("rootfs"), image.join("rootfs"))?;
+        fs::write(image.join("config.json"), config.to_string())?;
+        // Without this, a power loss could leave a complete-looking image with empty files.
+        rustix::fs::syncfs(File::open(&image)?)?;
+        fs::rename(image, directory)
+    }
+}
+
+impl Drop for Staging<'_> {
+    fn drop(&mut self) {
+        scratch::discard(self.preparation.parts, &self.root);
+    }
+}
+
+struct Watched<'a, 'b, R>(&'a Staging<'b>, R);
+
+impl<R: Read> Read for Watched<'_, '_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        const STEP_BYTES: u64 = 16 << 20;
+        let (staging, count) = (self.0, self.1.read(buffer)?);
+        let before = staging.scanned.get();
+        let after = before + count as u64;
+        staging.scanned.set(after);
+        if before / STEP_BYTES != after / STEP_BYTES {
+            staging.left(after).and_then(|_| staging.check())?;
+        }
+        Ok(count)
+    }
+}
