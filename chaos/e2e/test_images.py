@@ -51,6 +51,24 @@ def test_a_private_image_needs_the_tenants_own_credentials(tenant, rental, tmp_p
         assert rental.http("POST", "/v1/leases", forged, token=other.token)[0] == 422
 
 
+def test_credential_helpers_run_on_the_client(tenant, tmp_path):
+    user, password = LOGIN.split(":")
+    with services.registry(tmp_path, private=True) as registry:
+        reference = registry.push(build_image(tmp_path, "helped"), "team/helped:1")
+        config = json.dumps({"auths": {registry.address: {}, "other.example": {}}, "credsStore": "fake"})
+        rejected = tenant.cli("secret", "set", "REGISTRY_AUTH", config)
+        assert rejected.returncode and b"holds no password" in rejected.stderr
+
+        helper, login = tmp_path / "docker-credential-fake", json.dumps({"Username": user, "Secret": password})
+        helper.write_text(f"#!/bin/sh\n[ \"$1 $(cat)\" = 'get {registry.address}' ] && echo '{login}'\n")
+        helper.chmod(0o755)
+        tenant.env["PATH"] += f":{tmp_path}"
+        stored = tenant.cli("secret", "set", "REGISTRY_AUTH", config)
+        assert not stored.returncode and b"other.example: no login" in stored.stderr
+        assert password.encode() not in stored.stdout + stored.stderr
+        assert tenant.run("cat /marker", "--image", reference) == "helped"
+
+
 @pytest.mark.parametrize("kind", ["oci-archive", "docker-archive"])
 def test_an_archive_is_uploaded_and_run(tenant, tmp_path, kind):
     call("skopeo", "copy", "--quiet", f"oci:{build_image(tmp_path, kind)}", f"{kind}:{tmp_path}/app.tar")

@@ -1,5 +1,7 @@
 //! `holdfast secret`: sets, lists and removes a tenant's secrets.
 
+mod docker;
+
 use std::io::{self, Read};
 
 use clap::{Args, Subcommand};
@@ -104,6 +106,13 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
             let value = value
                 .filter(|value| *value != "-")
                 .map_or_else(|| read_value(name, console), |value| Ok(value.to_owned()))?;
+            let (value, notes) = match name {
+                docker::SECRET => docker::resolve_helpers(value),
+                _ => (value, Vec::new()),
+            };
+            for note in notes {
+                console.tell(&note.replace(char::is_control, " "));
+            }
             let done: Applied = client.command(Method::PUT, &path, &SecretOrder { value }).await?.body;
             console.show(&done, |_, _| format!("secret {name} set"))
         }
