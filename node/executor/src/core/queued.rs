@@ -39,7 +39,11 @@ impl<P: Processes> Core<P> {
         let actual = &self.actual;
         self.frozen_since.retain(|run, _| actual.get(run).is_some_and(frozen));
         for (run, _) in actual.iter().filter(|(_, actual)| frozen(actual)) {
-            self.frozen_since.entry(*run).or_insert(now_ms);
+            // `now_ms` was read before the freeze was observed, perhaps long before if the daemon stalled. The next one is later.
+            let since = self.frozen_since.entry(*run);
+            since
+                .and_modify(|since_ms| *since_ms = now_ms.min(*since_ms))
+                .or_insert(u64::MAX);
         }
         let mut notes = Vec::new();
         for (run, since_ms) in self.frozen_since.clone() {
@@ -47,7 +51,7 @@ impl<P: Processes> Core<P> {
                 continue;
             };
             // The reading must cover no moment before the time to drain was over.
-            let drained_ms = since_ms + DRAIN_MS + SAMPLE_PERIOD_MS;
+            let drained_ms = since_ms.saturating_add(DRAIN_MS + SAMPLE_PERIOD_MS);
             let mut devices = duty.work.allocation.devices.iter();
             if let Some(device) = devices.find(|device| computed_ms(**device).is_some_and(|at_ms| at_ms >= drained_ms))
             {

@@ -620,6 +620,11 @@ fn frozen_work_whose_kernels_do_not_drain_is_killed_unless_others_compute_on_its
             ended.unwrap().len()
         };
         assert_eq!(
+            look(0, Some(3_000)),
+            0,
+            "a stalled turn's time does not date the freeze"
+        );
+        assert_eq!(
             look(1_000, Some(900)),
             0,
             "what computed before the freeze says nothing"
