@@ -128,6 +128,13 @@ def test_an_image_with_extended_attributes_runs(tenant, tmp_path, name):
     assert tenant.run("cat /marked", "--image", with_layer(tmp_path, name, members)) == "content"
 
 
+def test_an_image_whose_own_attributes_cannot_be_kept_is_rejected(tenant, tmp_path):
+    headers = {f"SCHILY.xattr.{name}": "value" for name in ("user.note", "security.ima")}
+    archive = with_layer(tmp_path, "mixed", [("marked", b"", {"pax_headers": headers})])
+    code, error = tenant.fails(*run_args("true", "--image", archive))
+    assert code == 126 and "rebuild it without" in error
+
+
 def test_a_private_ca_may_be_a_symlink(work):
     certificates, ca = work.parent / "certificates", work.parent / "outside" / "ca.pem"
     certificates.mkdir()

@@ -198,21 +198,48 @@ fn archive_format(archive: impl Read) -> io::Result<&'static str> {
     }
 }
 
-/// Whether only the host's administrator may set the extended attribute in a PAX header. umoci skips SELinux labels.
-fn is_privileged(key: &[u8]) -> bool {
-    let harmless = ["user.", "system.", "security.capability", "security.selinux"];
-    let name = key.strip_prefix(b"SCHILY.xattr.");
-    name.is_some_and(|name| !harmless.iter().any(|prefix| name.starts_with(prefix.as_bytes())))
+/// The kinds of extended attributes in an image.
+#[derive(Default)]
+struct Attributes {
+    /// Only the host's administrator may set them, and only the host's kernel acts on them.
+    for_host: bool,
+    /// Users' attributes and ACLs.
+    for_workload: bool,
 }
 
-/// Returns whether a layer has a privileged attribute. Rejects `..`, which umoci would silently drop from a path.
-fn check_layer(staging: &Staging<'_>, blob: &Path) -> io::Result<bool> {
+impl Attributes {
+    fn add(&mut self, pax_key: &[u8]) {
+        let Some(name) = pax_key.strip_prefix(b"SCHILY.xattr.") else {
+            return;
+        };
+        let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
+        if among(&["user.", "system."]) {
+            self.for_workload = true;
+        // File capabilities have no effect on a nosuid root, and umoci skips the other two.
+        } else if !among(&["security.capability", "security.selinux", "trusted.overlay.opaque"]) {
+            self.for_host = true;
+        }
+    }
+
+    /// A confined umoci fails on the host's kind, and can leave out only all attributes or none.
+    fn role(&self) -> io::Result<Role> {
+        match (self.for_host, self.for_workload) {
+            (false, _) => Ok(Role::Unpack),
+            (true, false) => Ok(Role::UnpackWithoutAttributes),
+            (true, true) => Err(io::Error::other(
+                "it has both `user.*` attributes or ACLs and privileged ones such as `security.ima`; rebuild it without the latter",
+            )),
+        }
+    }
+}
+
+/// Collects a layer's attributes. Rejects `..`, which umoci would silently drop from a path.
+fn check_layer(staging: &Staging<'_>, blob: &Path, attributes: &mut Attributes) -> io::Result<()> {
     let mut plain = BufReader::with_capacity(1 << 20, staging.open(blob)?);
     let reader: Box<dyn Read> = match plain.fill_buf()?.starts_with(&GZIP) {
         true => Box::new(flate2::bufread::MultiGzDecoder::new(plain)),
         false => Box::new(plain),
     };
-    let mut privileged = false;
     crate::archive::members(staging.watch(reader), |member| {
         let mut member = match member {
             // umoci judges whether it is a valid layer, as Docker would.
@@ -223,11 +250,10 @@ fn check_layer(staging: &Staging<'_>, blob: &Path) -> io::Result<bool> {
         if member.header().entry_type().is_pax_global_extensions() {
             return Ok(());
         }
-        let mut headers = member.pax_extensions()?.into_iter().flatten().flatten();
-        privileged |= headers.any(|header| is_privileged(header.key_bytes()));
+        let headers = member.pax_extensions()?.into_iter().flatten().flatten();
+        headers.for_each(|header| attributes.add(header.key_bytes()));
         Ok(())
-    })?;
-    Ok(privileged)
+    })
 }
 
 /// Unpacks `layout` into `rootfs`, and returns the image's configuration.
@@ -248,13 +274,11 @@ fn unpack(preparation: &Preparation<'_>, image: &Image, staging: &Staging<'_>) -
             architecture()
         )));
     }
-    let mut role = Role::Unpack;
+    let mut attributes = Attributes::default();
     for layer in manifest["layers"].as_array().into_iter().flatten() {
-        if check_layer(staging, &blob(layer)?)? {
-            role = Role::UnpackWithoutAttributes;
-        }
+        check_layer(staging, &blob(layer)?, &mut attributes)?;
     }
-    let mut umoci = confine::command(preparation.parts, role, "umoci", &staging.work)?;
+    let mut umoci = confine::command(preparation.parts, attributes.role()?, "umoci", &staging.work)?;
     umoci.args(["raw", "unpack", "--image", "layout:image", "rootfs"]);
     tool::run(&mut umoci, || {
         preparation.progress(|| format!("Unpacking {}", image.name));
