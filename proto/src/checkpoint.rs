@@ -193,6 +193,8 @@ pub enum CheckpointChange {
         /// The files.
         shard: Shard,
     },
+    /// The owner deletes all that an ended lease has left: checkpoints, uploads and outputs; from [`crate::version::TENANCY`].
+    Purge,
 }
 
 archive_as_json!(CheckpointChange, json_archive::exact);

@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::billing::account::Notice;
+use crate::billing::account::{Cause, Notice};
 use crate::checkpoint::CheckpointSet;
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::host::HostReport;
@@ -118,14 +118,38 @@ fields! {
     health_policy: Box<HealthPolicy> = version::FLEET_HEALTH;
     /// Cluster: the current or the last maintenance run.
     maintenance: Box<Maintenance> = version::FLEET_HEALTH;
+    /// Lease: the program that replaces its image's `ENTRYPOINT` and `CMD`; empty if the command names the program.
+    entrypoint: String = version::TENANCY;
+    /// Lease: its command is the arguments of its image's `ENTRYPOINT`.
+    image_args: bool = version::TENANCY;
+    /// Lease: the CUDA version that its image requires of the driver, times ten.
+    cuda_min: u16 = version::TENANCY;
+    /// Lease: the nodes that had its image while the registry was unreachable. Its first start is on these; empty afterwards.
+    image_nodes: Vec<NodeId> = version::TENANCY;
+    /// Lease: the most that it pays for each GPU, in thousandths of the GPU's price, if its CPU or memory is the larger share.
+    billed_milli_max: u32 = version::TENANCY;
+    /// Lease: it has all GPUs of each of its nodes, because it is sandboxed and on their network.
+    whole_nodes: bool = version::TENANCY;
+    /// Lease: its nodes are joined by a private network.
+    private_network: bool = version::TENANCY;
+    /// Tenant: its storage quota.
+    storage_bytes_max: u64 = version::TENANCY;
+    /// Tenant: it may lease fractional GPUs.
+    fractions: bool = version::TENANCY;
+    /// Tenant: why its new leases wait; empty when they do not.
+    holds: Vec<Cause> = version::TENANCY;
+    /// Tenant, node, or the cluster for its operators: their requests up to this time were forgotten early, and count as too old.
+    requests_floor: Timestamp = version::TENANCY;
 }
 
 impl Fields {
     /// The cluster version that knows everything that is set.
     pub(crate) fn version(&self) -> u32 {
         let versions = self.present().map(|(_, version)| version);
+        let network = self.host.iter().flat_map(|host| &host.network_problem);
         versions
             .chain(self.job.as_deref().map(Job::level))
+            .chain(network.map(|_| version::TENANCY))
             .fold(version::FIELDS, u32::max)
     }
 }

@@ -36,6 +36,9 @@ pub struct HostReport {
     /// The URL of its gateway; from cluster version [`crate::version::SERVICES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
+    /// Why it cannot join or filter the network of a sandboxed gang; from cluster version [`crate::version::TENANCY`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_problem: Option<String>,
 }
 
 /// A node's support for sandboxes and images.

@@ -48,7 +48,7 @@ pub const REQUEST_MEMORY_MS: u64 = 24 * 3_600_000;
 /// How far ahead of the stamp a client's clock may be before its request is refused, 1 h.
 pub const REQUEST_AHEAD_MS_MAX: u64 = 3_600_000;
 
-/// Most request ids remembered at once; past it the oldest are forgotten early and count as too old.
+/// Most request ids remembered at once; past it, the oldest of whoever has the most are forgotten early and count as too old.
 pub const REQUESTS_REMEMBERED_MAX: usize = 1_000_000;
 
 /// How long a node may act on one renewal, counted from when it asked.
@@ -101,3 +101,12 @@ pub const NODE_LAUNCH_FAILURES_MAX: u32 = 3;
 
 /// Starts of one lease that may fail before any step was made; then the lease ends as failed.
 pub const LEASE_ATTEMPTS_MAX: u32 = 8;
+
+/// A sandboxed tenant's storage quota until an operator sets one, 4 TiB: three checkpoints of a 70B model, with room to spare.
+pub const STORAGE_BYTES_DEFAULT: u64 = 4 << 40;
+
+/// A storage quota of this size is none. It is the largest integer that every JSON reader keeps exact.
+pub const STORAGE_BYTES_MAX: u64 = (1 << 53) - 1;
+
+/// The host's uid of the first sandboxed tenant: above the ranges that `useradd` and systemd hand out, and below 2^31.
+pub const FIRST_SANDBOX_UID: u32 = 1_900_000_000;

@@ -122,7 +122,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
         Setting::Image { .. } => Allowed::Operator,
         Setting::Progress { .. } => Allowed::LeaseOwner,
-        Setting::SignIn { .. } => Allowed::Voter,
+        Setting::SignIn { .. } | Setting::Hold { .. } => Allowed::Voter,
         Setting::OwnToken(_) | Setting::RevokeOwn(_) => Allowed::Bearer,
         Setting::Fleet(FleetAction::Policy(_) | FleetAction::Start(..) | FleetAction::Stop) => Allowed::Operator,
         Setting::Fleet(FleetAction::Report(node, _) | FleetAction::Finish(node, ..)) => Allowed::Node(*node),
@@ -135,7 +135,9 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
 /// Whether only a member of the lease's placement or a holder of its checkpoints may say it, and no person.
 fn is_of_member(command: &Command) -> bool {
     match command.split().0 {
-        Command::ChangeCheckpoints { change, .. } => !matches!(**change, CheckpointChange::Delete { .. }),
+        Command::ChangeCheckpoints { change, .. } => {
+            !matches!(**change, CheckpointChange::Delete { .. } | CheckpointChange::Purge)
+        }
         Command::Set { setting } => matches!(**setting, Setting::Progress { .. }),
         base => matches!(
             base,

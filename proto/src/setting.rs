@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::billing::account::Cause;
 use crate::fleet::FleetAction;
 use crate::id::{Epoch, LeaseId, Name, TenantId, TokenId};
 use crate::image::Variant;
@@ -71,6 +72,13 @@ pub enum Setting {
     RevokeOwn(TokenId),
     /// A command about fleet health.
     Fleet(FleetAction),
+    /// The leader holds a tenant's new leases back, or lets them start again.
+    Hold {
+        /// The tenant.
+        tenant: TenantId,
+        /// Why; none lifts the hold.
+        causes: Vec<Cause>,
+    },
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -39,8 +39,10 @@ pub const SERVICES: u32 = 15;
 pub const RECIPES: u32 = 16;
 /// GPU risks, idle leases and rolling maintenance.
 pub const FLEET_HEALTH: u32 = 17;
+/// Prices by the largest share of a node, storage quotas, private networks for gangs, and the commands of images.
+pub const TENANCY: u32 = 18;
 /// The newest version that this build supports.
-pub const LATEST: u32 = FLEET_HEALTH;
+pub const LATEST: u32 = TENANCY;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

@@ -99,6 +99,10 @@ positional! {
         PriceCeiling,
         /// Its spot GPUs are needed by another lease or a reservation.
         Reclaimed,
+        /// The tenant stores more than its quota.
+        Storage,
+        /// The tenant's leases have held GPUs for too long without running.
+        Preparation,
     }
 }
 
@@ -111,6 +115,8 @@ impl std::fmt::Display for Cause {
             Self::Closed => "the tenant is closed",
             Self::PriceCeiling => "the spot price is above the lease's ceiling",
             Self::Reclaimed => "its spot GPUs are being reclaimed",
+            Self::Storage => "the tenant is over its storage quota; see `holdfast storage show`",
+            Self::Preparation => "the tenant has used up its unbilled time for pulling images and inputs",
         })
     }
 }

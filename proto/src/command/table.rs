@@ -9,7 +9,7 @@ use crate::lease::EndReason;
 use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
-use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN};
+use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN, TENANCY};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -111,7 +111,6 @@ impl Command {
     pub fn level(&self) -> u32 {
         let content = match self {
             Self::Extended(extended) => {
-                let fields = extended.fields.present().map(|(_, version)| version);
                 let containers = extended.fields.host.iter().flat_map(|host| &host.containers);
                 let volumes = containers.flat_map(|containers| &containers.volumes);
                 let names = volumes.flat_map(|volume| &volume.tenants).filter_map(of_json_name);
@@ -121,12 +120,9 @@ impl Command {
                     .iter()
                     .flat_map(|host| &host.gateway)
                     .map(|_| SERVICES);
-                let job = extended.fields.job.as_ref().map(|job| job.level());
-                fields
-                    .chain(names)
+                names
                     .chain(gateway)
-                    .chain(job)
-                    .chain([extended.base.level()])
+                    .chain([extended.fields.version(), extended.base.level()])
                     .max()
             }
             Self::Service { action, .. } => match &**action {
@@ -134,21 +130,24 @@ impl Command {
                 | ServiceAction::Update {
                     template: Some(template),
                     ..
-                } => template.fields.job.as_ref().map(|job| job.level()),
+                } => Some(template.fields.version()),
                 _ => None,
             },
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
             Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
             Self::DisplaceLease { cause, .. } => Some(cause.level()),
-            Self::ChangeCheckpoints { change, .. } => {
-                matches!(**change, CheckpointChange::Output { .. }).then_some(JOBS)
-            }
+            Self::ChangeCheckpoints { change, .. } => match **change {
+                CheckpointChange::Output { .. } => Some(JOBS),
+                CheckpointChange::Purge => Some(TENANCY),
+                _ => None,
+            },
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
             Self::Set { setting } => match &**setting {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
                 Setting::Fleet(_) => Some(FLEET_HEALTH),
+                Setting::Hold { .. } => Some(TENANCY),
                 Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),
             },
             _ => None,
