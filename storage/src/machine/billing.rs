@@ -10,6 +10,7 @@ pub mod import;
 mod journal;
 mod price;
 pub(super) mod review;
+pub(super) mod share;
 mod uptime;
 
 use std::ops::RangeInclusive;

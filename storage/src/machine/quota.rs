@@ -15,6 +15,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Limit;
 
+use super::billing::share::total;
 use super::calendar::Reserved;
 use super::state::{Lease, State};
 
@@ -113,12 +114,11 @@ impl State {
     /// [`Rejection::PriceUnknown`] when a model has neither.
     pub fn reserved_rate(&self, allocations: &[Allocation]) -> Result<u64, Rejection> {
         let price = |model: &ModelName, plan| self.price(self.cluster.tariff, model, plan);
-        let models = self.models_in(allocations.iter());
-        models.iter().try_fold(0_u64, |sum, (model, count)| {
-            let one = price(model, Plan::Reserved).or_else(|| price(model, Plan::OnDemand));
-            let one = one.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
-            Ok(sum.saturating_add(one.saturating_mul((*count).into())))
-        })
+        let parts = self.billed_reserved(allocations).into_iter().map(|(model, milli)| {
+            let one = price(&model, Plan::Reserved).or_else(|| price(&model, Plan::OnDemand));
+            Ok((one.ok_or(Rejection::PriceUnknown { model })?, milli))
+        });
+        parts.collect::<Result<Vec<_>, _>>().map(total)
     }
 
     /// Returns how many devices of a model a reservation has.
@@ -159,15 +159,9 @@ impl State {
     /// Returns what a lease would count for with these allocations.
     #[must_use]
     pub fn used_with(&self, lease: &Lease, allocations: &[Allocation]) -> Used {
-        let models = self.models_in(allocations.iter());
-        let (plan, tariff) = (lease.requested.terms.plan, lease.requested.tariff);
-        let price = |model: &ModelName| self.price(tariff, model, plan).unwrap_or(0);
-        let whole = models.iter().fold(0_u64, |sum, (model, count)| {
-            sum.saturating_add(price(model).saturating_mul((*count).into()))
-        });
         Used {
-            micros_per_hour: self.net_rate(tariff, &lease.requested.tenant, whole, self.milli_of(lease.id())),
-            models,
+            micros_per_hour: self.lease_rate(lease, allocations),
+            models: self.models_in(allocations.iter()),
         }
     }
 

@@ -464,7 +464,7 @@ fn accepts(request: &ResourceRequest, model: &ModelName) -> bool {
 }
 
 /// Returns how many devices a node's CPU and memory carry; `None` when its zone is not accepted.
-fn machine_bound(shape: &Shape, request: &ResourceRequest) -> Option<u64> {
+pub(super) fn machine_bound(shape: &Shape, request: &ResourceRequest) -> Option<u64> {
     if !request.zones.is_empty() && !request.zones.contains(&shape.zone) {
         return None;
     }

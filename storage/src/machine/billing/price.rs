@@ -14,6 +14,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
 
+use super::share::total;
 use crate::machine::calendar::Reserved;
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
@@ -105,15 +106,13 @@ impl State {
                     }),
                 });
             }
-            Some(months) => self
-                .models_in(allocations.iter())
-                .into_iter()
-                .try_fold(0_u64, |sum, (model, count)| {
-                    let one = self
-                        .commitment_price(&model, months)
-                        .ok_or(Rejection::PriceUnknown { model })?;
-                    Ok(sum.saturating_add(one.saturating_mul(count.into())))
-                })?,
+            Some(months) => {
+                let parts = self.billed_reserved(allocations).into_iter().map(|(model, milli)| {
+                    let one = self.commitment_price(&model, months);
+                    Ok((one.ok_or(Rejection::PriceUnknown { model })?, milli))
+                });
+                total(parts.collect::<Result<Vec<_>, _>>()?)
+            }
         };
         Ok(less(whole, self.current_policy().discount_of(tenant)))
     }
@@ -198,13 +197,24 @@ impl State {
     /// Returns why the tenant's account keeps a lease from being placed.
     #[must_use]
     pub fn account_hold(&self, lease: &Lease) -> Option<Cause> {
-        let requested = &lease.requested;
-        self.books.accounts.get(&requested.tenant)?;
-        self.blocked(
-            &requested.tenant,
-            requested.project.as_ref(),
-            self.claim_of(lease.id()).is_some(),
-        )
+        let (requested, is_free) = (&lease.requested, self.claim_of(lease.id()).is_some());
+        let blocked = self.blocked(&requested.tenant, requested.project.as_ref(), is_free);
+        blocked.or_else(|| {
+            // A lease that has run gets its GPUs back, and a service its instances.
+            let cause = *self
+                .holds_of(&requested.tenant)
+                .first()
+                .filter(|_| lease.expires.is_none())?;
+            let mut services = self.services_of(&requested.tenant);
+            let is_instance = services.any(|(_, service)| service.instances.contains_key(&lease.id()));
+            (cause != Cause::Storage || !is_instance).then_some(cause)
+        })
+    }
+
+    /// Returns why the leader holds a tenant's new leases back.
+    #[must_use]
+    pub fn holds_of(&self, tenant: &TenantId) -> &[Cause] {
+        self.tenant_fields(tenant).holds.as_deref().unwrap_or_default()
     }
 
     /// Returns the warning that a lease's current placement has been given; its cause is set.

@@ -265,7 +265,8 @@ pub(super) fn admit_lease(
             .filter_map(|model| state.price(tariff, &model, terms.plan))
             .max();
         let whole = dearest.unwrap_or(0).saturating_mul(create.request.devices_max.into());
-        let rate = state.net_rate(tariff, &create.tenant, whole, condition::milli(conditions));
+        let billed = state.billed_range(&create.request, conditions, None);
+        let rate = state.billed_rate(tariff, &create.tenant, whole, *billed.end());
         grace_micros = amount_micros(billed_grace(terms.grace), rate).unwrap_or(u64::MAX);
     }
     if let Some(cap) = terms.cap_micros.filter(|cap| *cap <= grace_micros) {

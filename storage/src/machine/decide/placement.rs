@@ -23,7 +23,7 @@ use super::super::state::{Lease, Node, Slot};
 use super::super::view::MachineLeft;
 use super::attempt::wrong_state;
 use super::checkpoint::roll_back;
-use super::fields::assign_master_port;
+use super::fields::{assign_master_port, assign_network, forget_image_nodes};
 use super::gang::Gang;
 use super::settle::release;
 use super::{account, shape};
@@ -59,7 +59,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
         return Err(Rejection::AccountBlocked { tenant, cause });
     }
     let slots = check(draft, &lease, allocations)?;
-    let micros_per_hour = rate(draft, &lease, &slots)?;
+    let micros_per_hour = rate(draft, &lease, &slots, allocations)?;
     limits(draft, &lease, &slots, micros_per_hour)?;
     let restore = restore_point(draft, &lease)?;
     if let Some(last) = &lease.placement {
@@ -81,6 +81,8 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     if let Some(first) = allocations.first() {
         assign_master_port(draft, id, first.node);
     }
+    assign_network(draft, &lease, allocations.len());
+    forget_image_nodes(draft, id);
     // Its grace period is held back from now on, and the next placement must see what that leaves.
     let tenant = &lease.requested.tenant;
     if draft.state().billed_grace(&lease) > Span(0) && draft.state().books.account(tenant).is_limited() {
@@ -269,7 +271,7 @@ fn check_share(draft: &Draft, lease: &Lease, slot: &Slot) -> Result<(), String> 
 }
 
 /// Returns what all devices together cost for an hour, by the tariff of the request. Those of a reservation are paid by it.
-fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>]) -> Result<u64, Rejection> {
+fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], allocations: &[Allocation]) -> Result<u64, Rejection> {
     if draft.state().claim_of(lease.id()).is_some() {
         return Ok(0);
     }
@@ -284,11 +286,8 @@ fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>]) -> Result<u64, Reject
         let unknown = Rejection::PriceUnknown { model: model.clone() };
         draft.state().price(lease.requested.tariff, model, plan).ok_or(unknown)
     };
-    let whole = slots
-        .iter()
-        .try_fold(0_u64, |sum, slot| Ok(sum.saturating_add(price(&slot.device.model)?)))?;
-    let (state, requested) = (draft.state(), &lease.requested);
-    Ok(state.net_rate(requested.tariff, &requested.tenant, whole, state.milli_of(lease.id())))
+    slots.iter().try_for_each(|slot| price(&slot.device.model).map(drop))?;
+    Ok(draft.state().lease_rate(lease, allocations))
 }
 
 /// Returns the newest saved state that a store which can be heard holds. Work that has saved its state does not start
