@@ -11,6 +11,7 @@ mod lease;
 mod node;
 mod outage;
 mod placement;
+mod request;
 mod reservation;
 mod service;
 mod subscription;
@@ -22,10 +23,9 @@ use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::FieldsSet;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
-use holdfast_proto::limits::{REQUEST_MEMORY_MS, REQUESTS_REMEMBERED_MAX};
 use holdfast_proto::time::Timestamp;
 
-use super::state::{Answer, Lease, Node, RequestName, State};
+use super::state::{Lease, Node, State};
 
 impl State {
     /// Folds one event.
@@ -145,49 +145,6 @@ impl State {
             let mut fields = self.fields_of(&set.entity).clone();
             fields.merge(&set.fields);
             self.fields.insert(set.entity.clone(), Arc::new(fields));
-        }
-    }
-
-    /// Remembers the answer to a client's request, and forgets what is older than a day.
-    fn remember(&mut self, record: &EventRecord) {
-        let Some(key) = record.request else { return };
-        let name = RequestName {
-            id: key.id,
-            principal: key.principal,
-        };
-        // The first event of an entry begins its answer.
-        if record.cursor.sub > 0
-            && let Some(answer) = self.requests.get_mut(&name)
-        {
-            answer.events += 1;
-            return;
-        }
-        let refused = match &record.event {
-            Event::RequestRefused { rejection } => Some(Box::new(rejection.clone())),
-            _ => None,
-        };
-        let answer = Answer {
-            index: record.cursor.index,
-            events: 1,
-            refused,
-        };
-        self.requests.insert(name, answer);
-        self.forget(record.at);
-    }
-
-    fn forget(&mut self, at: Timestamp) {
-        let floor_ms = at.0.saturating_sub(REQUEST_MEMORY_MS);
-        while let Some((&oldest, _)) = self.requests.first() {
-            let full = self.requests.len() > REQUESTS_REMEMBERED_MAX;
-            if oldest.id.client_ms >= floor_ms && !full {
-                return;
-            }
-            if full {
-                // What is forgotten early must count as too old, or a late copy of it would be executed again.
-                let floor = &mut self.cluster.requests_floor_ms;
-                *floor = (*floor).max(oldest.id.client_ms);
-            }
-            self.requests.remove(&oldest);
         }
     }
 

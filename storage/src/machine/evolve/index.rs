@@ -37,7 +37,7 @@ impl State {
     }
 
     /// Returns what a node offers, if it belongs to the cluster and has reported.
-    fn shape(&self, node: &Node) -> Option<Shape> {
+    pub(in super::super) fn shape(&self, node: &Node) -> Option<Shape> {
         let inventory = node.inventory.as_ref().filter(|_| node.status != NodeStatus::Removed)?;
         let mut devices: BTreeMap<ModelName, u32> = BTreeMap::new();
         let mut others = BTreeSet::new();
