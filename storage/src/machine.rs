@@ -26,6 +26,7 @@ pub mod service;
 mod share;
 pub mod state;
 pub mod subscribed;
+pub mod tenancy;
 mod token;
 pub mod view;
 
@@ -35,7 +36,7 @@ use draft::Draft;
 pub use encode::DecodeError;
 use holdfast_proto::command::Envelope;
 use holdfast_proto::event::{Event, EventRecord, RequestKey};
-use holdfast_proto::id::{LeaseId, RequestId};
+use holdfast_proto::id::LeaseId;
 use holdfast_proto::limits::{REQUEST_AHEAD_MS_MAX, REQUEST_MEMORY_MS};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
@@ -127,10 +128,11 @@ impl Machine {
         let since = std::mem::replace(&mut self.state.applied.stamp, at);
         let silence = self.end_silence(index, since, at);
         if let Some(id) = envelope.request {
-            if let Some(answer) = self.state.requests.get(&RequestName::of(&envelope.principal, id)) {
+            let name = RequestName::of(&envelope.principal, id);
+            if let Some(answer) = self.state.requests.get(&name) {
                 return self.repeat(answer, silence);
             }
-            if let Err(rejection) = self.in_time(id, at) {
+            if let Err(rejection) = self.in_time(name, at) {
                 // Not remembered: an old one stays too old for ever, and one from the future names no time to forget it.
                 return refused(index, rejection, silence);
             }
@@ -199,12 +201,11 @@ impl Machine {
     }
 
     /// Checks that the answer to a request would still be remembered if it had been given.
-    fn in_time(&self, id: RequestId, at: Timestamp) -> Result<(), Rejection> {
-        let oldest =
-            at.0.saturating_sub(REQUEST_MEMORY_MS)
-                .max(self.state.cluster.requests_floor_ms);
+    fn in_time(&self, RequestName { id, principal }: RequestName, at: Timestamp) -> Result<(), Rejection> {
+        let floor_ms = self.state.requests_floor_ms(principal);
+        let oldest = at.0.saturating_sub(REQUEST_MEMORY_MS).max(floor_ms);
         // A floor that rose early forgot requests up to and including it.
-        let forgotten = id.client_ms == oldest && oldest == self.state.cluster.requests_floor_ms && oldest > 0;
+        let forgotten = id.client_ms == oldest && oldest == floor_ms && oldest > 0;
         if id.client_ms < oldest || forgotten {
             return Err(Rejection::RequestTooOld {
                 memory: Span(REQUEST_MEMORY_MS),

@@ -85,8 +85,8 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::SetTenant { .. }
         | Command::SetLimits { .. }
         | Command::SetTariff(_) => tenant::decide(draft, command, fields),
-        Command::CreateLease(create) => lease::create(draft, project, create),
-        Command::CreateLeaseWith(create) => lease::create_with(draft, project, create),
+        Command::CreateLease(create) => lease::create(draft, project, create, fields),
+        Command::CreateLeaseWith(create) => lease::create_with(draft, project, create, fields),
         Command::ReserveDevices(_)
         | Command::ReserveDevicesWith(_)
         | Command::CancelReservation { .. }

@@ -6,7 +6,7 @@ use holdfast_proto::condition::{Condition, share_of};
 use holdfast_proto::device::Device;
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::host::{Fabric, GpuDetails, HostReport};
-use holdfast_proto::id::{DeviceId, LeaseId, NodeId, TokenId};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId, TenantId, TokenId};
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::{Allocation, master_port};
 use holdfast_proto::rejection::Rejection;
@@ -24,6 +24,12 @@ impl State {
     #[must_use]
     pub fn lease_fields(&self, lease: LeaseId) -> &Fields {
         self.fields_of(&Entity::Lease(lease))
+    }
+
+    /// Returns a tenant's optional fields.
+    #[must_use]
+    pub fn tenant_fields(&self, tenant: &TenantId) -> &Fields {
+        self.fields_of(&Entity::Tenant(tenant.clone()))
     }
 
     pub(super) fn has_entity(&self, entity: &Entity) -> bool {
@@ -103,6 +109,8 @@ impl State {
     }
 
     /// Returns an allocation with the CPU and memory limits to enforce, which may exceed what the scheduler reserved.
+    ///
+    /// A lease that reserved none is limited to its GPUs' share of the node.
     #[must_use]
     pub fn with_limits(&self, lease: LeaseId, allocation: &Allocation) -> Allocation {
         let mut limits = allocation.clone();
@@ -123,13 +131,16 @@ impl State {
         let own: u64 = own.map(weight).sum();
         let share = |total: u32| {
             let whole = u64::from(total).saturating_mul(own) / all.max(1);
-            u32::try_from(share_of(whole, self.milli_of(lease))).unwrap_or(total)
+            // A limit of zero would be no limit, unless the node itself states no amount.
+            u32::try_from(share_of(whole, self.milli_of(lease)))
+                .unwrap_or(total)
+                .max(total.min(1))
         };
         let fields = self.lease_fields(lease);
-        if fields.cpu_share == Some(true) {
+        if fields.cpu_share == Some(true) || limits.cpu_milli == 0 {
             limits.cpu_milli = limits.cpu_milli.max(share(inventory.cpu_milli));
         }
-        if fields.memory_share == Some(true) {
+        if fields.memory_share == Some(true) || limits.memory_mib == 0 {
             limits.memory_mib = limits.memory_mib.max(share(inventory.memory_mib));
         }
         limits

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use holdfast_proto::fields::Entity;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
-use holdfast_proto::image::Variant;
+use holdfast_proto::image::{Variant, Version, parse_version};
 use holdfast_proto::job::Job;
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::setting::Sealed;
@@ -21,6 +21,8 @@ pub struct HostNeeds<'a> {
     pub request: &'a ResourceRequest,
     /// Its image and volumes.
     pub job: Option<&'a Job>,
+    /// Its other options.
+    pub fields: &'a Fields,
 }
 
 /// Why a node cannot run a lease. The text continues "the node …".
@@ -38,6 +40,14 @@ pub enum Unfit {
     Variant,
     /// This volume is not on its allow-list for the tenant.
     Volume(String),
+    /// Its driver does not support this CUDA version, which the image requires.
+    Driver(u16),
+    /// It cannot isolate the network of a sandboxed gang, and why.
+    Network(String),
+    /// It has this many devices, and the lease needs whole nodes of another size.
+    Size(u32),
+    /// It lacks the image, whose registry was unreachable when the lease was requested.
+    Uncached,
 }
 
 impl fmt::Display for Unfit {
@@ -49,6 +59,14 @@ impl fmt::Display for Unfit {
             Self::Architecture(own) => write!(out, "is {own}, which the image does not support"),
             Self::Variant => write!(out, "has a GPU or driver that the image does not support"),
             Self::Volume(path) => write!(out, "does not share {path} with this tenant in this mode"),
+            Self::Driver(cuda) => write!(
+                out,
+                "has a driver without CUDA {}, which the image requires",
+                Version(*cuda)
+            ),
+            Self::Network(why) => write!(out, "cannot isolate a multi-node sandbox: {why}"),
+            Self::Size(devices) => write!(out, "has {devices} GPUs, and RDMA in a sandbox takes whole nodes"),
+            Self::Uncached => write!(out, "lacks the image, and its registry was unreachable at submission"),
         }
     }
 }
@@ -57,7 +75,7 @@ impl State {
     /// Returns the uid of a tenant's sandboxes, or `None` if the tenant is trusted.
     #[must_use]
     pub fn sandbox_uid(&self, tenant: &TenantId) -> Option<u32> {
-        let fields = self.fields_of(&Entity::Tenant(tenant.clone()));
+        let fields = self.tenant_fields(tenant);
         fields.uid.filter(|_| fields.sandboxed == Some(true))
     }
 
@@ -104,6 +122,7 @@ impl State {
             tenant: &lease.requested.tenant,
             request: &lease.requested.request,
             job: self.job_of(lease.id()),
+            fields: self.lease_fields(lease.id()),
         }
     }
 
@@ -134,6 +153,19 @@ impl State {
         {
             return Some(Unfit::Sandbox(why.clone()));
         }
+        let (request, fields) = (needs.request, needs.fields);
+        let may_span = request.devices_max > 1 && !request.single_node && fields.nodes != Some(1);
+        if let Some(why) = &host.network_problem
+            && (may_span || fields.rdma == Some(true))
+            && self.sandbox_uid(needs.tenant).is_some()
+        {
+            return Some(Unfit::Network(why.clone()));
+        }
+        if let (Some(true), Some(nodes)) = (fields.whole_nodes, fields.nodes)
+            && self.device_count(node).saturating_mul(nodes) != request.devices_min
+        {
+            return Some(Unfit::Size(self.device_count(node)));
+        }
         let mut volumes = needs.job.into_iter().flat_map(|job| &job.volumes);
         if let Some(volume) = volumes.find(|volume| containers.shares(needs.tenant, volume).is_none()) {
             return Some(Unfit::Volume(volume.source.clone()));
@@ -145,7 +177,21 @@ impl State {
         if !image.architectures.is_empty() && !image.architectures.contains(&containers.architecture) {
             return Some(Unfit::Architecture(containers.architecture.clone()));
         }
-        let (variant, models) = (image.variant.as_ref()?, &needs.request.models);
+        if fields
+            .image_nodes
+            .as_ref()
+            .is_some_and(|nodes| !nodes.is_empty() && !nodes.contains(&node))
+        {
+            return Some(Unfit::Uncached);
+        }
+        let supported = host.cuda_version.as_deref().and_then(parse_version);
+        if let Some(required) = fields
+            .cuda_min
+            .filter(|required| supported.is_some_and(|own| own < *required))
+        {
+            return Some(Unfit::Driver(required));
+        }
+        let (variant, models) = (image.variant.as_ref()?, &request.models);
         let devices = self
             .nodes
             .get(&node)?

@@ -58,6 +58,14 @@ pub(super) fn decide(
             change_holders(draft, lease, *root, *holder, None)
         }
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
+        (CheckpointChange::Purge, _) if owns(who, &set_of(draft, lease)?.tenant) => {
+            shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
+            set_of(draft, lease)?
+                .expires
+                .ok_or(Rejection::CheckpointsInUse { lease })?;
+            remove_all(draft, lease);
+            Ok(())
+        }
         (CheckpointChange::Expire, _) => match set_of(draft, lease)?.expires {
             Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
             None => Err(Rejection::CheckpointsInUse { lease }),

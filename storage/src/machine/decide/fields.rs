@@ -9,13 +9,14 @@ use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::lease::Plan;
-use holdfast_proto::limits::NODE_DEVICES_MAX;
+use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
 use holdfast_proto::placement::master_port;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
 use holdfast_proto::version;
 
 use super::super::draft::Draft;
+use super::super::state::Lease;
 use super::{checkpoint, job, shape};
 
 /// More than a cgroup has controllers.
@@ -38,7 +39,13 @@ const LEASE_FIELDS: &[&str] = &[
     "rdma",
     "job",
     "spot_ceiling_micros",
+    "entrypoint",
+    "image_args",
+    "cuda_min",
+    "image_nodes",
 ];
+
+const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
 
 /// Returns the entity that stores a command's fields, and the fields that the command accepts.
 fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'static str])> {
@@ -52,7 +59,7 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
         }
         Command::MarkNodeUnreachable { node, .. } => Some((Entity::Node(*node), &["last_heard"])),
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
-        Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), &["sandboxed"])),
+        Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), TENANT_FIELDS)),
         Command::CreateJoinToken { token, .. } => Some((Entity::Token(*token), &["uses"])),
         Command::RotateWebhook(asked) => Some((Entity::Webhook(asked.key.clone()), &["overlap"])),
         _ => None,
@@ -71,6 +78,11 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         let field = field.to_owned();
         return Err(Rejection::FieldUnexpected { field });
     }
+    shape::within(
+        "storage quota",
+        fields.storage_bytes_max.unwrap_or(0),
+        0..=STORAGE_BYTES_MAX,
+    )?;
     let (create, conditions) = match base {
         Command::CreateLease(create) => (&**create, &[][..]),
         Command::CreateLeaseWith(create) => (&create.lease, &create.conditions[..]),
@@ -89,6 +101,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;
     }
+    job::check_entrypoint(create, fields)?;
     if fields.rdma == Some(true) {
         draft.state().check_fabric(request, conditions)?;
     }
@@ -116,6 +129,7 @@ fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(
 
 fn check_host(host: &HostReport) -> Result<(), Rejection> {
     shape::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
+    shape::text("network", host.network_problem.as_deref().unwrap_or_default())?;
     if let Some(fabric) = &host.fabric {
         shape::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
         let ports = fabric.ports.iter().flat_map(|port| [&port.device, &port.link_layer]);
@@ -197,4 +211,28 @@ pub(super) fn assign_master_port(draft: &mut Draft, lease: LeaseId, leader: Node
         fields.master_port = candidates.find(|port| !taken.contains(port));
         set(draft, Entity::Lease(lease), fields);
     }
+}
+
+/// Gives a sandboxed gang a private network. The log decides it, so that all ranks agree while the cluster is upgraded.
+pub(super) fn assign_network(draft: &mut Draft, lease: &Lease, members: usize) {
+    let state = draft.state();
+    let stored = state.lease_fields(lease.id());
+    let is_private = members > 1 && stored.rdma != Some(true) && state.sandbox_uid(&lease.requested.tenant).is_some();
+    if draft.level() >= version::TENANCY && is_private != stored.private_network.unwrap_or(false) {
+        let mut fields = Fields::default();
+        fields.private_network = Some(is_private);
+        set(draft, Entity::Lease(lease.id()), fields);
+    }
+}
+
+/// Lets a lease that has been placed move to any node: its registry may be back by then.
+pub(super) fn forget_image_nodes(draft: &mut Draft, lease: LeaseId) {
+    let mut fields = Fields::default();
+    fields.image_nodes = draft
+        .state()
+        .lease_fields(lease)
+        .image_nodes
+        .as_ref()
+        .map(|_| Vec::new());
+    set(draft, Entity::Lease(lease), fields);
 }

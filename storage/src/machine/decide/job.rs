@@ -5,6 +5,7 @@ use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Epoch, LeaseId, Name, TenantId};
 use holdfast_proto::image::{CATALOG_MAX, VARIANTS_MAX, Variant};
 use holdfast_proto::job::{Job, PATHS_MAX, is_mount_point, relative_parts, split_url};
+use holdfast_proto::limits::FIRST_SANDBOX_UID;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX, Sealed, Setting, is_variable_name};
 use holdfast_proto::tenant::Principal;
@@ -16,9 +17,6 @@ use super::super::draft::Draft;
 use super::attempt::{in_epoch, wrong_state};
 use super::{checkpoint, fields, shape, token};
 
-/// Above the ranges that `useradd` and systemd give to users and containers, and below 2^31.
-const FIRST_UID: u32 = 1_900_000_000;
-
 /// Tenants are never removed, so the next number is unused.
 pub(super) fn next_uid(state: &State) -> u32 {
     let tenants = state
@@ -28,7 +26,7 @@ pub(super) fn next_uid(state: &State) -> u32 {
     tenants
         .filter_map(|fields| fields.uid)
         .max()
-        .map_or(FIRST_UID, |uid| uid.saturating_add(1))
+        .map_or(FIRST_SANDBOX_UID, |uid| uid.saturating_add(1))
 }
 
 fn require(valid: bool, field: &str, given: &str, allowed: &str) -> Result<(), Rejection> {
@@ -88,6 +86,30 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
         .try_for_each(|shard| checkpoint::check_holders(draft, shard))
 }
 
+/// Checks the options that need an image to run as Docker would.
+pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
+    let has_image = fields.job.as_ref().is_some_and(|job| job.image.is_some());
+    let image_args = fields.image_args == Some(true);
+    require(
+        has_image || !image_args,
+        "image_args",
+        "true",
+        "absent without an image",
+    )?;
+    let Some(program) = &fields.entrypoint else {
+        return Ok(());
+    };
+    require(has_image, "entrypoint", program, "absent without an image")?;
+    require(!image_args, "entrypoint", program, "absent with image_args")?;
+    let has_program = !(program.is_empty() && create.workload.command.is_empty());
+    require(
+        has_program && !program.contains('\0'),
+        "entrypoint",
+        program,
+        "a program, or empty before a command",
+    )
+}
+
 pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Result<(), Rejection> {
     shape::level(draft.state().cluster.level, version::JOBS, "this setting")?;
     let mut changed = Fields::default();
@@ -107,6 +129,13 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             shape::text("progress", text)?;
             changed.progress = Some(text.clone());
             Entity::Lease(*lease)
+        }
+        Setting::Hold { tenant, causes } => {
+            shape::level(draft.level(), version::TENANCY, "this setting")?;
+            draft.tenant(tenant)?;
+            shape::within("number of causes", causes.len(), 0..=2)?;
+            changed.holds = Some(causes.clone());
+            Entity::Tenant(tenant.clone())
         }
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked),

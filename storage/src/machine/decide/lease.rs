@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::billing::money::less;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
 use holdfast_proto::condition::{self, Condition};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, LeaseRequested};
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Fence, LeaseId, ProjectId, ReservationId};
 use holdfast_proto::lease::{EndReason, LeaseStatus, Plan};
+use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{CLAIM_LEVEL, LEVEL};
 use holdfast_proto::tenant::{Limit, Principal};
@@ -19,6 +20,7 @@ use holdfast_proto::workload::Checkpoint;
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::attempt::wrong_state;
+use super::fields::set;
 use super::settle::end;
 use super::{account, shape};
 
@@ -72,8 +74,13 @@ pub(super) fn goes_on(lease: &Lease) -> Result<(), Rejection> {
 }
 
 /// Decides a new lease. It starts pending: devices are granted later, by a placement.
-pub(super) fn create(draft: &mut Draft, project: Option<&ProjectId>, create: &CreateLease) -> Result<(), Rejection> {
-    request(draft, project, create, &[])
+pub(super) fn create(
+    draft: &mut Draft,
+    project: Option<&ProjectId>,
+    create: &CreateLease,
+    fields: &Fields,
+) -> Result<(), Rejection> {
+    request(draft, project, create, &[], fields)
 }
 
 /// Decides the request for a lease under conditions that are checked on their own already.
@@ -82,18 +89,20 @@ fn request(
     project: Option<&ProjectId>,
     create: &CreateLease,
     conditions: &[Condition],
+    fields: &Fields,
 ) -> Result<(), Rejection> {
     let billed = draft.level() >= version::BILLING;
     if billed && create.terms.plan == Plan::Reserved {
         // The discount belongs to reservations, which pay for the leases inside them.
         let mut on_demand = create.clone();
         on_demand.terms.plan = Plan::OnDemand;
-        return request(draft, project, &on_demand, conditions);
+        return request(draft, project, &on_demand, conditions, fields);
     }
     draft.tenant(&create.tenant)?;
     shape::request(draft.level(), &create.request)?;
     shape::terms(&create.terms)?;
-    shape::workload(&create.workload)?;
+    let has_image = fields.job.as_ref().is_some_and(|job| job.image.is_some());
+    shape::workload(&create.workload, has_image && draft.level() >= version::TENANCY)?;
     if let Some(label) = &create.label {
         shape::name(draft.level(), "label", label)?;
     }
@@ -104,9 +113,16 @@ fn request(
     quota(draft, create, conditions)?;
     models(draft, create)?;
     fits(draft, create, conditions)?;
+    let mut derived = Fields::default();
+    derived.nodes = draft
+        .state()
+        .check_tenancy(&create.tenant, &create.request, conditions, fields)?;
+    derived.whole_nodes = derived.nodes.map(|_| true);
+    let billed_milli = *draft.state().billed_range(&create.request, conditions, None).end();
+    derived.billed_milli_max = Some(billed_milli).filter(|billed| *billed > condition::milli(conditions).into());
     match condition::claimed(conditions) {
         Some(reservation) => claim(draft, create, reservation)?,
-        None => limits(draft, create, condition::milli(conditions))?,
+        None => limits(draft, create, billed_milli)?,
     }
     if billed {
         account::admit_lease(draft, project, create, conditions)?;
@@ -123,6 +139,7 @@ fn request(
         workload: create.workload.clone(),
         tariff: draft.state().cluster.tariff,
     })));
+    set(draft, Entity::Lease(LeaseId::from_index(draft.index())), derived);
     if draft.state().blocked(&create.tenant, project, false).is_some() {
         // Money may have come free since the last alert.
         account::review(draft, Some(&create.tenant));
@@ -135,13 +152,14 @@ pub(super) fn create_with(
     draft: &mut Draft,
     project: Option<&ProjectId>,
     asked: &CreateLeaseWith,
+    fields: &Fields,
 ) -> Result<(), Rejection> {
     shape::conditions(draft.state().cluster.level, &asked.lease.request, &asked.conditions)?;
     if let Some(late) = condition::start_by(&asked.conditions).filter(|at| *at <= draft.at()) {
         let allowed = format!("after {}", draft.at());
         return Err(shape::out_of_range("latest start", late, &allowed));
     }
-    request(draft, project, &asked.lease, &asked.conditions)?;
+    request(draft, project, &asked.lease, &asked.conditions, fields)?;
     draft.emit(Event::LeaseConditioned {
         lease: LeaseId::from_index(draft.index()),
         conditions: asked.conditions.clone(),
@@ -236,7 +254,7 @@ fn models(draft: &Draft, create: &CreateLease) -> Result<(), Rejection> {
 }
 
 /// Checks the tenant's limits: one accepted model must be left for all devices, and the least that they cost.
-fn limits(draft: &Draft, create: &CreateLease, milli: u16) -> Result<(), Rejection> {
+fn limits(draft: &Draft, create: &CreateLease, billed_milli: u32) -> Result<(), Rejection> {
     let (state, tenant, request) = (draft.state(), &create.tenant, &create.request);
     if state.limits_of(tenant).is_empty() {
         return Ok(());
@@ -254,8 +272,8 @@ fn limits(draft: &Draft, create: &CreateLease, milli: u16) -> Result<(), Rejecti
             left: most,
         });
     }
-    let listed = state.least_rate(request, create.terms.plan, state.cluster.tariff, milli);
-    let asked_micros = less(listed, state.current_policy().discount_of(tenant));
+    let whole = state.least_rate(request, create.terms.plan, state.cluster.tariff, DEVICE_MILLI);
+    let asked_micros = state.billed_rate(state.cluster.tariff, tenant, whole, billed_milli);
     match left.micros_per_hour.filter(|left| asked_micros > *left) {
         Some(left_micros) => Err(Rejection::SpendQuotaExceeded {
             tenant: tenant.clone(),

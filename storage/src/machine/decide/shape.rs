@@ -282,9 +282,13 @@ pub(super) fn duration(duration: Span) -> Result<(), Rejection> {
 }
 
 /// Checks what is to run: it must fit an argument list, and no word of it may end early at a NUL.
-pub(super) fn workload(workload: &Workload) -> Result<(), Rejection> {
+pub(super) fn workload(workload: &Workload, has_default_command: bool) -> Result<(), Rejection> {
     let words = workload.command.len() + workload.environment.len();
-    within("arguments and environment entries", words, 1..=WORKLOAD_WORDS_MAX)?;
+    within(
+        "arguments and environment entries",
+        words,
+        usize::from(!has_default_command)..=WORKLOAD_WORDS_MAX,
+    )?;
     let environment = workload
         .environment
         .iter()
@@ -296,7 +300,7 @@ pub(super) fn workload(workload: &Workload) -> Result<(), Rejection> {
         .chain(environment)
         .sum();
     within("bytes of arguments and environment", bytes, 0..=WORKLOAD_BYTES_MAX)?;
-    if workload.command.first().is_none_or(String::is_empty) {
+    if workload.command.first().map_or(!has_default_command, String::is_empty) {
         return Err(out_of_range("command", "empty", "a program and its arguments"));
     }
     for word in &workload.command {

@@ -71,6 +71,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         "delete" => CheckpointChange::Delete {
             id: words.number("id").ok(),
         },
+        "purge" => CheckpointChange::Purge,
         "expire" => CheckpointChange::Expire,
         other => return Err(format!("unknown change `{other}`")),
     };

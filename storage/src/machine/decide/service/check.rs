@@ -143,8 +143,8 @@ pub(super) fn request(draft: &mut Draft, project: Option<&ProjectId>, command: &
     fields::check(draft, command)?;
     let (base, extra) = command.split();
     match base {
-        Command::CreateLease(create) => lease::create(draft, project, create)?,
-        Command::CreateLeaseWith(create) => lease::create_with(draft, project, create)?,
+        Command::CreateLease(create) => lease::create(draft, project, create, extra)?,
+        Command::CreateLeaseWith(create) => lease::create_with(draft, project, create, extra)?,
         _ => unreachable!("a template makes lease requests only"),
     }
     fields::store(draft, base, extra);

@@ -1,0 +1,147 @@
+//! What a tenant may take of shared nodes: fractional GPUs, the host's network and storage.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::condition::{self, Condition};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{NodeId, TenantId};
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::limits::{DEVICE_MILLI, STORAGE_BYTES_DEFAULT, STORAGE_BYTES_MAX};
+use holdfast_proto::node::{NodeRole, NodeStatus};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version;
+
+use super::State;
+
+/// The replicated files of a tenant, in bytes. Replicas, and content that several leases share, count once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stored {
+    /// Code and image archives.
+    pub uploads: u64,
+    /// Outputs.
+    pub outputs: u64,
+    /// Checkpoints.
+    pub checkpoints: u64,
+}
+
+impl Stored {
+    /// Returns the sum.
+    #[must_use]
+    pub fn total(self) -> u64 {
+        self.uploads
+            .saturating_add(self.outputs)
+            .saturating_add(self.checkpoints)
+    }
+}
+
+fn out_of_range(field: &str, given: String, allowed: String) -> Rejection {
+    let field = field.to_owned();
+    Rejection::OutOfRange { field, given, allowed }
+}
+
+impl State {
+    /// Whether a tenant may lease fractional GPUs.
+    #[must_use]
+    pub fn allows_fractions(&self, tenant: &TenantId) -> bool {
+        self.tenant_fields(tenant).fractions != Some(false)
+    }
+
+    /// Returns a tenant's storage quota in bytes; `None` if it has none.
+    #[must_use]
+    pub fn storage_quota(&self, tenant: &TenantId) -> Option<u64> {
+        let default = self.sandbox_uid(tenant).map(|_| STORAGE_BYTES_DEFAULT);
+        let quota = self.tenant_fields(tenant).storage_bytes_max.or(default);
+        quota.filter(|bytes| *bytes < STORAGE_BYTES_MAX)
+    }
+
+    /// Returns what the chosen tenants store. It looks at every lease that has files.
+    #[must_use]
+    pub fn stored(&self, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<&TenantId, Stored> {
+        let (mut stored, mut seen) = (BTreeMap::<_, Stored>::new(), BTreeSet::new());
+        for (_, set) in self.checkpoint_sets().filter(|(_, set)| of(&set.tenant)) {
+            let own = stored.entry(&set.tenant).or_default();
+            let checkpoints = set.list.iter().map(|checkpoint| &checkpoint.shards);
+            let kinds = [
+                (&mut own.uploads, vec![&set.uploads]),
+                (&mut own.outputs, vec![&set.outputs]),
+                (&mut own.checkpoints, checkpoints.collect()),
+            ];
+            for (bytes, lists) in kinds {
+                let new = lists
+                    .into_iter()
+                    .flatten()
+                    .filter(|shard| seen.insert((&set.tenant, shard.root)));
+                *bytes = new.fold(*bytes, |sum, shard| sum.saturating_add(shard.bytes));
+            }
+        }
+        stored
+    }
+
+    /// Returns what one tenant stores.
+    #[must_use]
+    pub fn stored_by(&self, tenant: &TenantId) -> Stored {
+        self.stored(&|owner| owner == tenant).remove(tenant).unwrap_or_default()
+    }
+
+    /// Whether a node may become a voter. Other nodes take its word for a caller's rights, but never a worker's.
+    #[must_use]
+    pub fn may_vote(&self, node: NodeId) -> bool {
+        let present = self.nodes.get(&node).filter(|node| node.status != NodeStatus::Removed);
+        present.is_some_and(|node| node.spec.role != NodeRole::Worker)
+    }
+
+    /// Returns how many devices a node has, whatever their health.
+    pub(super) fn device_count(&self, node: NodeId) -> u32 {
+        let count = self.nodes.get(&node).map_or(0, |node| node.devices.len());
+        u32::try_from(count).unwrap_or(u32::MAX)
+    }
+
+    /// Checks a new request against what its tenant may share. Returns the number of nodes if it must have them whole.
+    ///
+    /// # Errors
+    /// When it asks for a forbidden fraction, or for RDMA in a sandbox on part of a node.
+    pub fn check_tenancy(
+        &self,
+        tenant: &TenantId,
+        request: &ResourceRequest,
+        conditions: &[Condition],
+        fields: &Fields,
+    ) -> Result<Option<u32>, Rejection> {
+        let (milli, devices) = (condition::milli(conditions), request.devices_min);
+        if milli < DEVICE_MILLI && !self.allows_fractions(tenant) {
+            let allowed = format!("absent: tenant {tenant} may lease only whole GPUs");
+            return Err(out_of_range("fraction of a GPU", format!("{milli}/1000"), allowed));
+        }
+        if self.cluster.level < version::TENANCY || fields.rdma != Some(true) || self.sandbox_uid(tenant).is_none() {
+            return Ok(None);
+        }
+        // For each fabric and node size, the nodes whose devices the request could have all.
+        let mut sizes: BTreeMap<(u32, usize), u32> = BTreeMap::new();
+        for (fabric, nodes) in self.fabrics().into_iter().enumerate() {
+            for node in nodes {
+                let size = self.device_count(node);
+                if size > 0 && self.most_on(&[node], request, conditions) == size {
+                    *sizes.entry((size, fabric)).or_default() += 1;
+                }
+            }
+        }
+        let is_fixed = milli == DEVICE_MILLI && devices == request.devices_max;
+        let counts = sizes.iter().rev().filter_map(|(&(size, _), available)| {
+            Some(devices / size).filter(|nodes| is_fixed && nodes * size == devices && nodes <= available)
+        });
+        let mut counts = counts.filter(|nodes| fields.nodes.is_none_or(|asked| asked == *nodes));
+        counts
+            .find(|nodes| *nodes == 1 || !request.single_node)
+            .map(Some)
+            .ok_or_else(|| {
+                let sizes: BTreeSet<_> = sizes.keys().map(|(size, _)| size.to_string()).collect();
+                let sizes = match sizes.is_empty() {
+                    true => "none fits this request".to_owned(),
+                    false => format!("they have {} GPUs each", Vec::from_iter(sizes).join(" or ")),
+                };
+                let allowed = format!("a fixed number of whole nodes, which RDMA needs in a sandbox; {sizes}");
+                out_of_range("devices", devices.to_string(), allowed)
+            })
+    }
+}
