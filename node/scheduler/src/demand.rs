@@ -44,6 +44,7 @@ impl<'a> Demand<'a> {
             tenant,
             request: ask.request,
             job: fields.job.as_deref(),
+            fields,
         };
         let describe = |(node, why)| Some((node, format!("{} {why}", state.nodes.get(&node)?.spec.label)));
         let unfit = state.unfit_nodes(needs).into_iter().filter_map(describe).collect();

@@ -87,7 +87,10 @@ pub fn extended_order(
     let claim = claimed(conditions);
     let limited = match claim {
         Some(_) => None,
-        None => limits::order(state, tenant, plan, &mut ask).err(),
+        None => {
+            let billed = state.billed_range(request, conditions, None);
+            limits::order(state, tenant, plan, *billed.end(), &mut ask).err()
+        }
     };
     let until = state.applied.stamp.plus(Span(START_MS)).plus(length);
     let mut ahead = state.queue(state.applied.stamp, before);

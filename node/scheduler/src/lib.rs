@@ -21,6 +21,7 @@ mod fit;
 mod fleet;
 pub mod forecast;
 pub mod gang;
+mod holds;
 mod limits;
 pub mod pack;
 pub mod packing;
@@ -136,6 +137,7 @@ pub struct Scheduler {
     bookings: Bookings,
     elastic: Elastic,
     retention: Retention,
+    holds: holds::Holds,
     billing: Billing,
     services: Services,
     fleet: fleet::Fleet,
@@ -167,6 +169,7 @@ impl Scheduler {
         commands.extend(self.bookings.step(now_ms, stamp, state));
         commands.extend(self.elastic.step(now_ms, stamp, state));
         commands.extend(self.retention.step(now_ms, stamp, state));
+        commands.extend(self.holds.step(now_ms, state));
         commands.extend(self.services.step(now_ms, stamp, state));
         commands.extend(self.fleet.step(now_ms, stamp, state));
         if self.planned != Some(state.applied.index) {

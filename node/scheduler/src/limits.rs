@@ -32,7 +32,8 @@ impl Limits {
         }
         let used = self.used.entry(tenant.clone()).or_insert_with(|| state.used_by(tenant));
         let left = state.left(tenant, used, Some(lease));
-        narrow(state, tenant, &left, (requested.terms.plan, requested.tariff), ask)
+        let terms = (requested.terms.plan, requested.tariff, state.billed_milli_max(lease));
+        narrow(state, tenant, &left, terms, ask)
     }
 
     /// Counts what a plan grants.
@@ -45,25 +46,31 @@ impl Limits {
 }
 
 /// Narrows what an order may get to what its tenant's limits leave.
-pub(crate) fn order(state: &State, tenant: &TenantId, plan: Plan, ask: &mut Ask<'_>) -> Result<(), Reason> {
+pub(crate) fn order(
+    state: &State,
+    tenant: &TenantId,
+    plan: Plan,
+    billed_milli: u32,
+    ask: &mut Ask<'_>,
+) -> Result<(), Reason> {
     if state.limits_of(tenant).is_empty() {
         return Ok(());
     }
     let left = state.left(tenant, &state.used_by(tenant), None);
-    narrow(state, tenant, &left, (plan, state.cluster.tariff), ask)
+    narrow(state, tenant, &left, (plan, state.cluster.tariff, billed_milli), ask)
 }
 
 fn narrow(
     state: &State,
     tenant: &TenantId,
     left: &Left,
-    (plan, tariff): (Plan, u32),
+    (plan, tariff, billed_milli): (Plan, u32, u32),
     ask: &mut Ask<'_>,
 ) -> Result<(), Reason> {
     let least = ask.request.devices_min;
     let rate = |model: &ModelName, devices: u32| {
         let price = state.price(tariff, model, plan).unwrap_or(0);
-        state.net_rate(tariff, tenant, price.saturating_mul(devices.into()), ask.milli)
+        state.billed_rate(tariff, tenant, price.saturating_mul(devices.into()), billed_milli)
     };
     let may = |model: &ModelName, devices: u32| devices <= left.of(model) && left.pays(rate(model, devices));
     let models: Vec<ModelName> = ask.models.iter().filter(|model| may(model, least)).cloned().collect();
