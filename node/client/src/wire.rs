@@ -34,6 +34,7 @@ pub mod reservation;
 pub mod service;
 pub mod session;
 pub mod state;
+pub mod storage;
 pub mod subscription;
 pub mod telemetry;
 pub mod token;

@@ -7,8 +7,15 @@ use holdfast_proto::fleet::StepPhase;
 pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
     let fields = &set.fields;
     match &set.entity {
-        Entity::Tenant(tenant) if fields.sandboxed == Some(true) => format!("tenant {tenant} is sandboxed"),
-        Entity::Tenant(tenant) => format!("tenant {tenant} is trusted"),
+        Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
+            Some(cause) => format!("new leases of {tenant} wait: {cause}"),
+            None => format!("new leases of {tenant} may start again"),
+        },
+        Entity::Tenant(tenant) => match fields.sandboxed {
+            Some(true) => format!("tenant {tenant} is sandboxed"),
+            Some(false) => format!("tenant {tenant} is trusted"),
+            None => format!("the limits of tenant {tenant} were changed"),
+        },
         Entity::Secret(tenant, name) if fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty()) => {
             format!("secret {name} of {tenant} was removed")
         }
@@ -40,6 +47,13 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
                 node.unwrap_or_default()
             )
         }
+        _ if let Some(milli) = fields.billed_milli_max => {
+            format!(
+                "its CPU or memory is billed as up to {} GPUs for each GPU",
+                f64::from(milli) / 1e3
+            )
+        }
+        _ if fields.private_network == Some(true) => "its nodes share a private network".to_owned(),
         _ if let Some(warned) = fields.idle_warned => {
             format!("the lease is {}", if warned.0 == 0 { "busy again" } else { "idle" })
         }

@@ -135,7 +135,7 @@ pub struct LeaseOrder {
     /// Time between SIGTERM and SIGKILL at a stop.
     #[serde(default = "default_grace")]
     pub grace_ms: u64,
-    /// Program and arguments.
+    /// Program and arguments. With an image it may be empty, which runs the image's `ENTRYPOINT` and `CMD`.
     pub command: Vec<String>,
     /// Extra environment.
     #[serde(default)]
@@ -466,6 +466,30 @@ pub struct Offer {
     /// The duration, grace period and minimum charge at that rate, not capped.
     #[serde(default)]
     pub most_micros: u64,
+    /// Present if the lease's CPU or memory is a larger share of a node than its GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub billed_share: Option<BilledShare>,
+}
+
+/// What each leased GPU is billed as, in thousandths of a GPU, when CPU or memory is the lease's largest share of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BilledShare {
+    /// On the nodes where it is least.
+    pub milli: u32,
+    /// On the nodes where it is most.
+    pub most_milli: u32,
+}
+
+impl BilledShare {
+    /// `None` if a request for `milli` thousandths of each GPU is billed for just that.
+    #[doc(hidden)]
+    pub fn of(billed: &std::ops::RangeInclusive<u32>, milli: u16) -> Option<Self> {
+        (*billed.end() > milli.into()).then_some(Self {
+            milli: *billed.start(),
+            most_milli: *billed.end(),
+        })
+    }
 }
 
 /// A line that the work wrote.

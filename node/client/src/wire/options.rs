@@ -13,6 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
 use super::lease::LeaseOrder;
+use super::pricing::ComparisonOrder;
+use super::token::TenantOrder;
 
 /// Declares a type of options. `name: Type => field;` is stored as that member of [`Fields`]; `name: Type;` is for the API to read.
 macro_rules! options {
@@ -51,8 +53,39 @@ macro_rules! options {
 options! {
     /// The options of a lease that [`LeaseOrder`] lacks. Start from the default, which sets none, and assign members.
     pub struct LeaseOptions {
+        /// Runs this program in place of the image's `ENTRYPOINT`, with `command` as its arguments; if it is empty, runs `command`.
+        /// Either runs as the image's `USER` in its `WORKDIR`.
+        entrypoint: String => entrypoint;
+        /// Passes `command` to the image's `ENTRYPOINT`, in place of its `CMD`.
+        image_args: bool => image_args;
     }
 }
+
+options! {
+    /// The options of a tenant that [`TenantOrder`] lacks. What is left out stays as it is.
+    pub struct TenantOptions {
+        /// Its storage quota in bytes; 9007199254740991 for none. By default a sandboxed tenant has 4 TiB, and a trusted one none.
+        storage_bytes_max: u64 => storage_bytes_max;
+        /// It may lease fractional GPUs, which is the default.
+        fractions: bool => fractions;
+    }
+}
+
+options! {
+    /// The options of a comparison that [`ComparisonOrder`] lacks.
+    pub struct ComparisonOptions {
+        /// CPU for each GPU, in thousandths of a core.
+        cpu_milli_per_device: u32;
+        /// Host memory for each GPU, in MiB.
+        memory_mib_per_device: u32;
+    }
+}
+
+/// The body of `PUT /v1/tenants/{tenant}`.
+pub type TenantRequest = WithOptions<TenantOrder, TenantOptions>;
+
+/// The body of `POST /v1/quotes/compare`.
+pub type ComparisonRequest = WithOptions<ComparisonOrder, ComparisonOptions>;
 
 /// The body of `POST /v1/leases`, `/v1/quotes` and `/v1/previews`.
 pub type LeaseRequest = WithOptions<LeaseOrder, LeaseOptions>;

@@ -175,6 +175,9 @@ pub struct PlanCost {
     pub tax_micros: u64,
     /// The rounded lines and the tax, as on an invoice.
     pub total_micros: u64,
-    /// The same if a floating spot price rises to the on-demand price.
+    /// The same if a floating spot price rises to the on-demand price, and on the nodes where CPU and memory cost most.
     pub most_micros: u64,
+    /// Present if CPU or memory is a larger share of a node than the GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub billed_share: Option<super::lease::BilledShare>,
 }

@@ -221,6 +221,12 @@ pub struct TenantView {
     /// What they come to: those that wait count with the least that they can cost.
     #[serde(default)]
     pub micros_per_hour: u64,
+    /// Its storage quota in bytes; absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_bytes_max: Option<u64>,
+    /// Whether it may lease fractional GPUs; absent from older nodes, where it may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fractions: Option<bool>,
 }
 
 /// A list of tenants.
