@@ -4,7 +4,10 @@
 //! told more than "not valid" when the secret that it shows is right, and no text repeats any part of a secret.
 
 pub(crate) mod cookie;
+#[doc(hidden)]
+pub mod grant;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Request, State};
@@ -61,6 +64,15 @@ pub struct Caller {
 }
 
 impl Caller {
+    fn of(access: &Access) -> Self {
+        Self {
+            token: access.token.token,
+            role: access.token.role,
+            tenant: access.token.tenant.clone(),
+            project: access.token.project.clone(),
+        }
+    }
+
     /// The bearer, as a command names it.
     pub fn principal(&self) -> Principal {
         Principal::Bearer {
@@ -144,8 +156,10 @@ pub async fn require(
     };
     if needs != Needs::Nothing {
         cookie::promote(&api, &mut request)?;
-        let bearer = shown(request.headers())?;
-        let caller = identify(&api, &bearer).await?;
+        let caller = match grant::take(&api, &request) {
+            Some(token) => grant::caller(&api, token?).await?,
+            None => identify(&api, &shown(request.headers())?).await?,
+        };
         caller.check(needs)?;
         if let Some(stranger) = request.extensions().get::<Stranger>() {
             stranger.is_known();
@@ -181,20 +195,21 @@ fn missing() -> Failure {
     Failure::new(StatusCode::UNAUTHORIZED, code::TOKEN_MISSING, detail)
 }
 
-/// Finds who the token speaks for. A token that this replica does not know yet is looked up again in fresh state, so that a token
-/// works on every node as soon as the answer that made it was given.
+/// Finds who the token speaks for.
 pub(crate) async fn identify(api: &Api, bearer: &Bearer) -> Result<Caller, Failure> {
+    let now = Timestamp(api.parts().clock.wall_ms());
+    judge(&*state_with(api, bearer.id).await, bearer, now)
+}
+
+/// A token that this replica does not know yet is looked up again in fresh state, so that a token works on every node as soon as
+/// the answer that made it was given.
+async fn state_with(api: &Api, token: TokenId) -> Arc<Machine> {
     let parts = api.parts();
-    let now = Timestamp(parts.clock.wall_ms());
-    let state = parts.committed.state();
-    if state.access_tokens.contains_key(&bearer.id) {
-        return judge(&state, bearer, now);
+    if !parts.committed.state().access_tokens.contains_key(&token) {
+        // Without a leader, this replica's state is the best there is.
+        let _ = tokio::time::timeout(parts.limits.propose_timeout, parts.linearize.linearize()).await;
     }
-    let fresh = tokio::time::timeout(parts.limits.propose_timeout, parts.linearize.linearize()).await;
-    if let Ok(Ok(_)) = fresh {
-        return judge(&parts.committed.state(), bearer, now);
-    }
-    judge(&state, bearer, now)
+    parts.committed.state()
 }
 
 /// Judges a token against a state. An unknown token takes as long as a wrong secret and is told the same.
@@ -224,12 +239,7 @@ pub fn judge(state: &Machine, bearer: &Bearer, now: Timestamp) -> Result<Caller,
         );
         return refuse("token-expired", detail);
     }
-    Ok(Caller {
-        token: bearer.id,
-        role: access.token.role,
-        tenant: access.token.tenant.clone(),
-        project: access.token.project.clone(),
-    })
+    Ok(Caller::of(access))
 }
 
 /// How long a bearer's token still holds; `None` when it was revoked, has expired, or allows something else by now.

@@ -75,7 +75,7 @@ pub(crate) async fn connect(
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
     let slot = api.admit_stream(&caller.party())?;
     if node != api.parts().node {
-        return proxy(api, caller, node, request, slot).await;
+        return proxy(api, caller, node, lease, request, slot).await;
     }
     let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
     let upgrade = upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
@@ -88,10 +88,17 @@ pub(crate) async fn connect(
     }))
 }
 
-/// Splices the client's connection to the workload's node, which checks the token itself.
-async fn proxy(api: Api, caller: Caller, node: NodeId, mut request: Request, slot: Slot) -> Result<Response, Failure> {
+/// Splices the client's connection to the workload's node, which checks the caller's rights itself.
+async fn proxy(
+    api: Api,
+    caller: Caller,
+    node: NodeId,
+    lease: LeaseId,
+    mut request: Request,
+    slot: Slot,
+) -> Result<Response, Failure> {
     let (client, (head, _)) = (hyper::upgrade::on(&mut request), request.into_parts());
-    let peer = relay(&api, node, &head.uri, &head.headers).await?;
+    let peer = relay(&api, node, lease, &head.uri, &head.headers).await?;
     let mut response = peer.status().into_response();
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
         response

@@ -46,7 +46,7 @@ pub(crate) async fn download(
     let from_node = async {
         match node_of(caller.lease(&state, &id)?, query.rank)? {
             node if node == api.parts().node => Ok(api.jobs()?.clone().scratch(lease, query.path.clone()).await?),
-            node => Ok(relay(&api, node, &uri, &headers)
+            node => Ok(relay(&api, node, lease, &uri, &headers)
                 .await?
                 .bytes_stream()
                 .map_err(std::io::Error::other)

@@ -1,7 +1,7 @@
 //! Asks another node for what only it has.
 //!
-//! The caller's own token travels along, over TLS that is checked against the cluster's authority, so that the other node judges the
-//! caller's rights by itself. The one rule: a request that was passed on once is not passed on again.
+//! The request travels over TLS that is checked against the cluster's CA, with a grant in place of the caller's token. The other node
+//! judges the caller's rights by itself. The one rule: a request that was passed on once is not passed on again.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use reqwest::RequestBuilder;
 use rustls::ClientConfig;
 
 use crate::Api;
+use crate::auth::grant;
 use crate::problem::Failure;
 
 /// Time to connect to another node.
@@ -105,6 +106,7 @@ pub(crate) fn node_of(lease: &Lease, rank: u32) -> Result<NodeId, Failure> {
 pub(crate) async fn relay(
     api: &Api,
     node: NodeId,
+    lease: LeaseId,
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<reqwest::Response, Failure> {
@@ -125,13 +127,10 @@ pub(crate) async fn relay(
         .parts()
         .peers
         .get(format!("https://{}{path}", known.ok_or_else(unreachable)?.spec.address));
-    for name in [
-        AUTHORIZATION,
-        CONNECTION,
-        UPGRADE,
-        SEC_WEBSOCKET_KEY,
-        SEC_WEBSOCKET_VERSION,
-    ] {
+    let authorization = headers.get(AUTHORIZATION).ok_or_else(unreachable)?;
+    let grant = grant::exchange(api, authorization, node, lease).await;
+    request = request.header(AUTHORIZATION, grant.ok_or_else(unreachable)?);
+    for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION] {
         if let Some(value) = headers.get(&name) {
             request = request.header(name, value);
         }

@@ -19,6 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::Api;
+use crate::auth::grant;
 
 /// Frame kind of requests and responses. Their payload is JSON, so that members can be added.
 pub const KIND: u16 = frame::kind::NODE + 0xb0;
@@ -230,7 +231,13 @@ impl Responder {
 }
 
 impl Service for Responder {
-    fn call(self: Arc<Self>, _: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+    fn call(self: Arc<Self>, from: NodeId, request: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
+        if let (Some(api), Some(message)) = (self.0.get().cloned(), decode(&request)) {
+            return Box::pin(async move {
+                let secret = grant::respond(&api, from, message).await;
+                secret.map(Bytes::from).ok_or_else(|| Refusal("no grant".to_owned()))
+            });
+        }
         let respond = move || {
             let api = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;
             let request = decode(&request).ok_or_else(|| Refusal("malformed request".to_owned()))?;

@@ -440,7 +440,8 @@ impl Follow {
         let query = format!("{}{more}{stream}", request.url().query()?);
         request.url_mut().set_query(Some(&query));
         if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+            let grant = crate::auth::grant::exchange(&self.api, authorization, node, self.lease).await?;
+            request.headers_mut().insert(AUTHORIZATION, grant);
         }
         let answered = timeout(ANSWER_WITHIN, parts.peers.execute(request)).await.ok()?;
         answered.and_then(reqwest::Response::error_for_status).ok()
