@@ -2,10 +2,11 @@
 //!
 //! Certificates last a year, and a new one is due after half of it. Nodes let each other in whatever the date, so a node or a whole
 //! cluster that was off for longer renews like any other, and needs no hand. The rule: a node is given a certificate only for the key
-//! that it has proven on its connection.
+//! that it has proven on its connection, and for the host that the log records for it.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeRole;
 use holdfast_storage::machine::State;
+use holdfast_storage::source::ReadState;
 use rustls::pki_types::CertificateDer;
 
 use crate::context::Shared;
@@ -61,6 +63,8 @@ pub struct Signer {
     folder: PathBuf,
     host: String,
     clock: Arc<dyn Clock>,
+    /// Set once the node has started.
+    state: OnceLock<ReadState>,
 }
 
 impl Signer {
@@ -71,12 +75,14 @@ impl Signer {
             folder,
             host,
             clock,
+            state: OnceLock::new(),
         })
     }
 
     /// Renews this node's own certificate whenever that is due, until the node ends.
     pub fn start(self: Arc<Self>, shared: &Shared) {
         let (me, state, transport) = (shared.me, shared.state.clone(), shared.transport.clone());
+        self.state.get_or_init(|| state.clone());
         tokio::spawn(async move {
             loop {
                 match self.identity.is_renewal_due(self.clock.wall_ms()) {
@@ -138,9 +144,38 @@ impl Signer {
             tracing::warn!(%from, "rejected a request to sign another node's key");
             return Err(Refusal("a node may request a certificate only for its own key".into()));
         }
+        let state = self.state.get().ok_or_else(|| Refusal("the node is starting".into()))?();
+        let hosts = state
+            .present_nodes()
+            .map(|node| (node.spec.node, node.spec.role, &*node.spec.address.host));
+        if !may_have(from, &asked.host, hosts) {
+            tracing::warn!(%from, host = ?asked.host, "rejected a request to sign for another host");
+            return Err(Refusal(
+                "a node may request a certificate only for its own recorded host".into(),
+            ));
+        }
         let certificate = self.sign(&asked.public_key, &asked.host)?.to_vec();
         Ok(frame::encode(kind::SIGNED, &Signed { certificate }))
     }
+}
+
+/// Whether a node may have a certificate for a host. A node reports its own address, so a worker must not share a voter's, unless
+/// it is loopback, which names no machine to anyone else.
+fn may_have<'a>(node: NodeId, host: &str, nodes: impl Iterator<Item = (NodeId, NodeRole, &'a str)>) -> bool {
+    let name = |host: &str| host.trim_end_matches('.').to_ascii_lowercase();
+    let address = |host: &str| {
+        host.trim_matches(['[', ']'])
+            .parse::<IpAddr>()
+            .ok()
+            .map(|ip| ip.to_canonical())
+    };
+    let is_same = |other: &str| name(other) == name(host) || address(other).is_some_and(|ip| Some(ip) == address(host));
+    let (own, others): (Vec<_>, Vec<_>) = nodes
+        .filter(|(.., other)| is_same(other))
+        .partition(|(id, ..)| *id == node);
+    let is_loopback = host == "localhost" || address(host).is_some_and(|ip| ip.is_loopback());
+    let is_taken = !is_loopback && others.iter().any(|(_, role, _)| *role != NodeRole::Worker);
+    !host.contains('*') && own.iter().any(|(_, role, _)| *role != NodeRole::Worker || !is_taken)
 }
 
 impl Service for Signer {
@@ -194,4 +229,28 @@ fn is_standby(state: &State, me: NodeId) -> bool {
         .map(|node| node.spec.node)
         .filter(|node| !state.cluster.voters.contains(node));
     state.cluster.voters.len() == 1 && others.eq([me])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_gets_a_certificate_only_for_its_own_host() {
+        let (voter, worker) = (NodeId(1), NodeId(2));
+        for (voters, workers, asker, host, allowed) in [
+            ("gpu1", "gpu2", worker, "gpu2", true),
+            ("gpu1", "gpu2", worker, "gpu1", false),
+            ("gpu1", "gpu2", worker, "console.example", false),
+            ("gpu1", "gpu2", NodeId(3), "gpu2", false),
+            ("gpu1", "GPU1.", worker, "GPU1.", false),
+            ("gpu1", "gpu1", voter, "gpu1", true),
+            ("fd00::1", "fd00:0::1", worker, "fd00:0::1", false),
+            ("gpu1.example", "*.example", worker, "*.example", false),
+            ("127.0.0.1", "127.0.0.1", worker, "127.0.0.1", true),
+        ] {
+            let nodes = [(voter, NodeRole::Replica, voters), (worker, NodeRole::Worker, workers)];
+            assert_eq!(may_have(asker, host, nodes.into_iter()), allowed, "{host} of {workers}");
+        }
+    }
 }

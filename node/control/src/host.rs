@@ -28,6 +28,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             report.fabric.take_if(|_| !supports(version::SHARDS));
             report.containers.take_if(|_| !supports(version::JOBS));
             report.gateway.take_if(|_| !supports(version::SERVICES));
+            report.network_problem.take_if(|_| !supports(version::TENANCY));
             if !supports(version::FLEETS) {
                 report.containers.take_if(|containers| {
                     let mut tenants = containers.volumes.iter().flat_map(|volume| &volume.tenants);
@@ -42,7 +43,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::SERVICES);
+            let settled = supports(version::TENANCY);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {

@@ -57,9 +57,14 @@ impl Service for Responder {
         Box::pin(std::future::ready(stored.map(|_| Bytes::new())))
     }
 
-    fn channel(self: Arc<Self>, _: NodeId, channel: Channel) -> BoxFuture<'static, ()> {
+    fn channel(self: Arc<Self>, from: NodeId, channel: Channel) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            serve(&self.0, channel).await;
+            // The sender has checked the caller's key, so it must be a gateway that the operator can see.
+            let state = self.0.parts.source.state();
+            if state.may_vote(from) || state.host_of(from).is_some_and(|host| host.gateway.is_some()) {
+                drop(state);
+                serve(&self.0, channel).await;
+            }
         })
     }
 }
