@@ -3,6 +3,8 @@
 //! Limits are per node and apply to tokens that are bound to a tenant. Requests without a token share one such allowance. An
 //! eighth of the node's capacity is kept for operators and health probes.
 
+mod queued;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,6 +19,7 @@ use holdfast_storage::machine::state::RequestName;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use self::queued::QueuedBytes;
 use crate::Api;
 use crate::middleware::busy;
 use crate::problem::Failure;
@@ -42,6 +45,8 @@ pub struct TenantLimits {
     pub requests_per_second: u32,
     /// Leases waiting in the cluster's queue.
     pub queued_leases_max: usize,
+    /// The commands, variables and options of those leases together, in MiB. Every node keeps them in memory.
+    pub queued_mib_max: u32,
 }
 
 impl Default for TenantLimits {
@@ -51,6 +56,7 @@ impl Default for TenantLimits {
             streams_max: 1_024,
             requests_per_second: 5_000,
             queued_leases_max: 100_000,
+            queued_mib_max: 160,
         }
     }
 }
@@ -106,6 +112,7 @@ struct Account {
     uploads: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
     rate: Bucket,
+    queued: QueuedBytes,
 }
 
 /// The usage of every party. Only operators create tenants, which bounds its size.
@@ -129,6 +136,7 @@ impl Accounts {
             uploads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             downloads: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             rate: Bucket { spent: 0, at_ms: 0 },
+            queued: QueuedBytes::default(),
         };
         (*party != Party::Operator).then(|| {
             let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -231,16 +239,29 @@ impl Api {
 
     /// Rejects a new lease of a tenant whose queue is full. Requests already in flight may overshoot the limit.
     pub(crate) fn admit_lease(&self, party: &Party, request: &RequestName, command: &Command) -> Result<(), Failure> {
-        let (Command::CreateLease(_) | Command::CreateLeaseWith(_), Party::Tenant(tenant)) = (command.split().0, party)
-        else {
+        let (Some(bytes), Party::Tenant(tenant)) = (queued::of_command(command), party) else {
             return Ok(());
         };
-        let (state, most) = (self.parts.committed.state(), self.accounts.limits.queued_leases_max);
+        let (state, limits) = (self.parts.committed.state(), self.accounts.limits);
+        let (most, mib) = (limits.queued_leases_max, limits.queued_mib_max);
         // A retry must get its stored outcome.
-        if !state.has_queued(tenant, most) || state.requests.contains_key(request) {
+        if state.requests.contains_key(request) {
             return Ok(());
         }
-        let detail = format!("tenant {tenant} has {most} queued leases, which is the limit; wait, or release some");
+        let fits = |account: &mut Account| {
+            let count = || queued::of_tenant(&state, tenant);
+            account
+                .queued
+                .admit(self.parts.clock.boot_ms(), bytes, u64::from(mib) << 20, count)
+        };
+        let queued = if state.has_queued(tenant, most) {
+            format!("{most} queued leases")
+        } else if self.accounts.with(party, fits) == Some(false) {
+            format!("{mib} MiB of commands and variables in queued leases")
+        } else {
+            return Ok(());
+        };
+        let detail = format!("tenant {tenant} has {queued}, which is the limit; wait, or release some");
         Err(Failure::new(StatusCode::TOO_MANY_REQUESTS, code::QUEUE_FULL, detail))
     }
 }
