@@ -14,6 +14,8 @@ pub(crate) mod advice;
 pub mod egress;
 pub mod lifecycle;
 pub mod outlet;
+#[doc(hidden)]
+pub mod proxy;
 pub mod sign;
 
 pub use self::outlet::{Message, Outlet};

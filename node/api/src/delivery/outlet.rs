@@ -18,6 +18,7 @@ use reqwest::redirect::Policy;
 
 use super::advice;
 use super::egress::Reach;
+use super::proxy::{Proxy, permit};
 
 /// Time to connect to a receiver.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +75,7 @@ impl HttpOutlet {
     fn client(&self, encrypted: bool) -> Result<&Client, String> {
         let place = if encrypted { &self.encrypted } else { &self.clear };
         let made = place.get_or_init(|| {
-            let builder = guarded(self.reach.clone(), encrypted)?
+            let builder = guarded(self.reach.clone(), Proxy::current(), encrypted)?
                 .timeout(ANSWER_TIMEOUT)
                 .pool_max_idle_per_host(1);
             builder.build().map_err(|error| chain(&error))
@@ -84,19 +85,22 @@ impl HttpOutlet {
 }
 
 /// Starts a client for URLs that tenants choose. It connects only to names that `reach` permits, and follows no redirect. Check
-/// each URL with [`Reach::judge`] too, because an IP address is not looked up.
+/// each URL with [`Reach::judge`] too, because an IP address is not looked up, and with [`permit`], because a proxy looks names up.
 ///
 /// # Errors
 /// When the platform's root certificates cannot be loaded.
 #[doc(hidden)]
-pub fn guarded(reach: Arc<Reach>, encrypted: bool) -> Result<reqwest::ClientBuilder, String> {
-    Ok(Client::builder()
-        .no_proxy()
+pub fn guarded(reach: Arc<Reach>, proxy: Option<&Proxy>, encrypted: bool) -> Result<reqwest::ClientBuilder, String> {
+    Ok(Proxy::apply(proxy, Client::builder())
         .redirect(Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE)
         .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
-        .dns_resolver(Guard { reach, encrypted })
+        .dns_resolver(Guard {
+            reach,
+            proxy: proxy.cloned(),
+            encrypted,
+        })
         .tls_backend_preconfigured(web_client().map_err(|error| chain(&error))?))
 }
 
@@ -108,6 +112,7 @@ impl Outlet for HttpOutlet {
     fn post(&self, url: String, message: Message) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let url = self.reach.judge(&url)?;
+            permit(&self.reach, Proxy::current(), &url).await?;
             let request = self
                 .client(url.scheme() == "https")?
                 .post(url)
@@ -146,16 +151,18 @@ fn told(error: reqwest::Error) -> String {
 /// Looks names up, and forgets the addresses that may not be reached: whatever a name leads to later, this is what is connected to.
 struct Guard {
     reach: Arc<Reach>,
+    proxy: Option<Proxy>,
     encrypted: bool,
 }
 
 impl Resolve for Guard {
     fn resolve(&self, name: Name) -> Resolving {
         let (reach, encrypted) = (self.reach.clone(), self.encrypted);
+        let is_proxy = self.proxy.as_ref().is_some_and(|proxy| proxy.is_named(name.as_str()));
         Box::pin(async move {
             let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
             let (reached, others): (Vec<SocketAddr>, Vec<_>) =
-                found.partition(|address| reach.permits(address.ip(), encrypted));
+                found.partition(|address| is_proxy || reach.permits(address.ip(), encrypted));
             match (reached.is_empty(), others.first()) {
                 (true, Some(other)) => Err(Reach::refusal(other.ip()).into()),
                 _ => Ok(Box::new(reached.into_iter()) as Addrs),
@@ -176,6 +183,7 @@ mod tests {
                 reach: Arc::new(Reach {
                     networks: networks.iter().map(|network| network.parse().unwrap()).collect(),
                 }),
+                proxy: None,
                 encrypted: true,
             };
             guard.resolve("localhost".parse().unwrap()).await.map(Iterator::count)

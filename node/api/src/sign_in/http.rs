@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::config::is_secure;
 use super::error::SignInError;
+use crate::delivery::proxy::Proxy;
 
 /// Time for one request. A sign-in makes several within the API's own timeout.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,9 +34,8 @@ impl Http {
             Some(path) => trusting(path).map_err(|error| format!("cannot use `ca_file`: {error}")),
             None => web_client().map_err(|error| chain(&error)),
         };
-        let builder = Client::builder()
+        let builder = Proxy::apply(Proxy::current(), Client::builder())
             .tls_backend_preconfigured(tls.map_err(SignInError::Misconfigured)?)
-            .no_proxy()
             .redirect(Policy::none())
             .timeout(TIMEOUT)
             .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
