@@ -1,6 +1,7 @@
 //! `/v1/images`: the image catalog, and the choice of a lease's image.
 
 mod catalog;
+mod cuda;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -9,16 +10,18 @@ use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{ImageList, ImageOrder, ImageView};
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::image::Image;
 use holdfast_proto::job::Job;
 use holdfast_proto::setting::Setting;
+use holdfast_proto::version;
 
 use self::catalog::Request;
 use crate::Api;
 use crate::admission::require_active;
 use crate::auth::Caller;
-use crate::backend::JobError;
+use crate::backend::{JobError, Pinned};
 use crate::body::{Named, Posted};
 use crate::command::issue;
 use crate::order::{conditions, resources};
@@ -56,19 +59,20 @@ pub(crate) async fn set(
     Ok(issue(&api, &caller, request, Command::Set { setting }).await?.applied())
 }
 
-/// Chooses and pins an order's image, and rejects an image or a volume that no node could serve.
-pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) -> Result<(), Failure> {
+fn mismatch(code: &str, detail: String) -> Failure {
+    Failure::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
+}
+
+/// Chooses and pins an order's image, and rejects an image or a volume that no node could serve. Returns what the image asks of
+/// the lease's placement.
+pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) -> Result<Fields, Failure> {
     if order.folder.is_some() && api.parts().committed.state().sandbox_uid(tenant).is_some() {
         let detail =
             "a sandboxed tenant cannot use --folder; upload the directory with `holdfast run`, or `cd` in the command";
-        return Err(Failure::new(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "folder-in-sandbox",
-            detail.to_owned(),
-        ));
+        return Err(mismatch("folder-in-sandbox", detail.to_owned()));
     }
     if order.job.image.is_none() && order.job.volumes.is_empty() {
-        return Ok(());
+        return Ok(Fields::default());
     }
     require_active(api, tenant).await?;
     let state = fresh(api).await?.state;
@@ -77,8 +81,8 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
         tenant,
         resources: &resources(order.clone()),
         conditions: &conditions(order),
+        fields: Fields::NONE,
     };
-    let mismatch = |code, detail: String| Failure::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail);
     let volumes = Job {
         volumes: order.job.volumes.clone(),
         ..Job::default()
@@ -87,36 +91,80 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
         .check(&volumes)
         .map_err(|detail| mismatch("volume-not-shared", detail))?;
     let Some(Image { name, archive, .. }) = order.job.image.take() else {
-        return Ok(());
+        return Ok(Fields::default());
     };
     let mut image = Image {
         name,
         archive,
         ..Image::default()
     };
+    let mut pinned = Pinned::default();
     if image.archive.is_none() {
         image.variant = request
             .variant(&image.name, &volumes)
             .map_err(|detail| mismatch("image-mismatch", detail))?;
-        let reference = image
-            .variant
-            .as_ref()
-            .map_or(&image.name, |variant| &variant.reference)
-            .clone();
-        let resolved = api
-            .jobs()?
-            .clone()
-            .resolve(tenant.clone(), reference, image.variant.is_some())
-            .await;
-        let (pinned, architectures) = resolved.map_err(|error| match error {
-            JobError::Busy(_) => error.into(),
-            _ => mismatch("image-unavailable", error.to_string()),
-        })?;
-        (image.pinned, image.architectures) = (Some(pinned), architectures);
+        pinned = resolve(api, tenant, &image).await?;
+        (image.pinned, image.architectures) = (Some(pinned.reference.clone()), pinned.architectures.clone());
     }
     let built_for = format!("image {} is built for {}", image.name, image.architectures.join(", "));
     order.job.image = Some(image);
     request
         .check(&order.job)
-        .map_err(|detail| mismatch("image-mismatch", format!("{built_for}, but {detail}")))
+        .map_err(|detail| mismatch("image-mismatch", format!("{built_for}, but {detail}")))?;
+    match state.cluster.level >= version::TENANCY {
+        true => steer(api, request, order, pinned).await,
+        false => Ok(Fields::default()),
+    }
+}
+
+async fn resolve(api: &Api, tenant: &TenantId, image: &Image) -> Result<Pinned, Failure> {
+    let reference = image.variant.as_ref().map_or(&image.name, |variant| &variant.reference);
+    let resolved = api
+        .jobs()?
+        .clone()
+        .resolve(tenant.clone(), reference.clone(), image.variant.is_some());
+    resolved.await.map_err(|error| match error {
+        JobError::Busy(_) => error.into(),
+        _ => mismatch("image-unavailable", error.to_string()),
+    })
+}
+
+/// Keeps a lease to the nodes whose driver suits its image, and during an outage of the registry to those that have the image.
+async fn steer(api: &Api, request: Request<'_>, order: &LeaseOrder, pinned: Pinned) -> Result<Fields, Failure> {
+    let (state, mut fields) = (request.state, Fields::default());
+    let check = |fields: &Fields| Request { fields, ..request }.check(&order.job);
+    let is_disabled = order.environment.get(cuda::DISABLE_VARIABLE);
+    let is_disabled = is_disabled.is_some_and(|value| ["1", "t", "true"].contains(&&*value.to_lowercase()));
+    // The catalog states the requirements of its own images.
+    let is_listed = order.job.image.as_ref().is_some_and(|image| image.variant.is_some());
+    let requirement = pinned.require_cuda.filter(|_| !is_disabled && !is_listed);
+    let hosts = request
+        .candidates(&order.job)
+        .into_iter()
+        .filter_map(|(node, _)| state.host_of(node));
+    let mut fits = Ok(());
+    for version in cuda::versions(&requirement.unwrap_or_default(), hosts) {
+        fields.cuda_min = Some(version);
+        fits = check(&fields);
+        if fits.is_ok() {
+            break;
+        }
+    }
+    let advice = |detail| format!("{detail}; set {}=1 to run it anyway", cuda::DISABLE_VARIABLE);
+    fits.map_err(|detail| mismatch("image-mismatch", advice(detail)))?;
+    if pinned.is_stale {
+        let responses = api.jobs()?.clone().has_image(pinned.reference.clone()).await;
+        let having = responses.into_iter().filter(|(_, has)| *has == Some(true));
+        let having: Vec<_> = having.map(|(node, _)| node).collect();
+        let is_anywhere = !having.is_empty();
+        fields.image_nodes = Some(having);
+        if !is_anywhere || check(&fields).is_err() {
+            let detail = format!(
+                "the registry of {} is unreachable, and too few nodes have the image",
+                pinned.reference
+            );
+            return Err(mismatch("image-unavailable", detail));
+        }
+    }
+    Ok(fields)
 }

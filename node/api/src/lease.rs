@@ -67,7 +67,8 @@ pub(crate) async fn create_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
-    crate::image::admit(&api, &tenant, &mut order).await?;
+    let mut fields = crate::image::admit(&api, &tenant, &mut order).await?;
+    crate::upload::measure(&api, &tenant, &mut order.job).await?;
     if order.plan == Plan::Reserved && api.parts().committed.state().books.month().is_some() {
         // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but the log
         // answers it by its request ID.
@@ -76,7 +77,7 @@ pub(crate) async fn create_with_options(
     }
     let (wanted, limits) = (resources(order.clone()), conditions(&order));
     powered(&api.parts().committed.state(), &wanted, &limits)?;
-    let mut fields = shares(&order, api.parts().committed.state().cluster.level);
+    fields.merge(&shares(&order, api.parts().committed.state().cluster.level));
     fields.merge(&options.fields());
     let done = issue(&api, &caller, request, command(order, tenant).with_fields(fields))
         .await

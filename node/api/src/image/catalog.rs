@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::condition::Condition;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, NodeId, TenantId};
 use holdfast_proto::image::{Image, Variant, Version};
 use holdfast_proto::job::Job;
@@ -41,16 +42,21 @@ pub(super) fn of(state: &State) -> BTreeMap<Name, Vec<Variant>> {
 }
 
 /// A lease request, to be judged against an idle cluster.
+#[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub(super) state: &'a State,
     pub(super) tenant: &'a TenantId,
     pub(super) resources: &'a ResourceRequest,
     pub(super) conditions: &'a [Condition],
+    pub(super) fields: &'a Fields,
 }
 
 /// A node that cannot run containers at all can be repaired, so a lease waits for it rather than being rejected.
 fn is_mismatch(why: &Unfit) -> bool {
-    matches!(why, Unfit::Architecture(_) | Unfit::Variant | Unfit::Volume(_))
+    matches!(
+        why,
+        Unfit::Architecture(_) | Unfit::Variant | Unfit::Volume(_) | Unfit::Driver(_) | Unfit::Uncached
+    )
 }
 
 impl Request<'_> {
@@ -59,11 +65,12 @@ impl Request<'_> {
     }
 
     /// Nodes that have devices for it, with the reason if they cannot run the job.
-    fn candidates(&self, job: &Job) -> Vec<(NodeId, Option<Unfit>)> {
+    pub(super) fn candidates(&self, job: &Job) -> Vec<(NodeId, Option<Unfit>)> {
         let needs = HostNeeds {
             tenant: self.tenant,
             request: self.resources,
             job: Some(job),
+            fields: self.fields,
         };
         let nodes = self
             .state
