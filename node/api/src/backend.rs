@@ -15,6 +15,7 @@ use holdfast_base::join::{JoinAnswer, JoinRequest};
 use holdfast_client::wire::cluster::Disk;
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::log::Stream;
+use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::replica::Replica;
 use holdfast_proto::checkpoint::Shard;
@@ -316,6 +317,25 @@ pub enum JobError {
     /// The tenant's earlier requests must finish first.
     #[error("{0}")]
     Busy(String),
+    /// It would exceed the tenant's storage quota.
+    #[error("{0}")]
+    OverQuota(String),
+}
+
+/// An image in its registry.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Pinned {
+    /// The reference by digest.
+    pub reference: String,
+    /// The CPU architectures that it exists for.
+    pub architectures: Vec<String>,
+    /// Its `NVIDIA_REQUIRE_CUDA`.
+    #[serde(default)]
+    pub require_cuda: Option<String>,
+    /// The registry is unreachable, and this is what it said last.
+    #[serde(default)]
+    pub is_stale: bool,
 }
 
 /// What jobs need beyond the log. The caller's permissions have been checked.
@@ -324,16 +344,23 @@ pub trait Jobs: Send + Sync + 'static {
     /// Encrypts a secret.
     fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed>;
 
-    /// Pins an image reference with the tenant's credentials. Returns the pinned reference and its CPU architectures.
-    fn resolve(
-        self: Arc<Self>,
-        tenant: TenantId,
-        reference: String,
-        from_catalog: bool,
-    ) -> JobFuture<(String, Vec<String>)>;
+    /// Pins an image reference with the tenant's credentials.
+    fn resolve(self: Arc<Self>, tenant: TenantId, reference: String, from_catalog: bool) -> JobFuture<Pinned>;
+
+    /// Asks each node whether it has a pinned image.
+    fn has_image(self: Arc<Self>, pinned: String) -> FromNodes<bool>;
+
+    /// Asks each node for the files that it keeps for a tenant.
+    fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage>;
+
+    /// Has each node delete some of them, and say whether nothing is left.
+    fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles) -> FromNodes<bool>;
 
     /// Advances an upload.
     fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus>;
+
+    /// Returns the true size of an upload that a request names.
+    fn upload_bytes(self: Arc<Self>, tenant: TenantId, upload: Shard) -> JobFuture<u64>;
 
     /// Stores chunks of an upload.
     fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()>;
@@ -351,3 +378,7 @@ pub trait Jobs: Send + Sync + 'static {
 /// The result of a [`Jobs`] method.
 #[doc(hidden)]
 pub type JobFuture<T> = BoxFuture<'static, Result<T, JobError>>;
+
+/// The response of every node of the cluster; `None` for one that gave none.
+#[doc(hidden)]
+pub type FromNodes<T> = BoxFuture<'static, Vec<(NodeId, Option<T>)>>;

@@ -70,6 +70,7 @@ mod session;
 pub mod sign_in;
 pub mod source;
 pub mod state;
+mod storage;
 pub mod subscription;
 mod telemetry;
 pub mod tenant;
@@ -213,6 +214,7 @@ pub struct Api {
     beat: Arc<Beat>,
     past: Arc<Past>,
     peers: Arc<peer::Peers>,
+    grants: Arc<auth::grant::Grants>,
     rollups: Arc<telemetry::rollups::Rollups>,
     utilization: Arc<gpu_hours::Cache>,
     requests: Arc<Requests>,
@@ -240,6 +242,7 @@ impl Api {
             beat: Arc::default(),
             past: Arc::default(),
             peers: Arc::default(),
+            grants: Arc::default(),
             rollups: Arc::default(),
             utilization: Arc::default(),
             requests: Arc::default(),

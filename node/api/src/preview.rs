@@ -56,6 +56,10 @@ pub(crate) async fn preview_with_options(
     let command = command(order, tenant.clone()).with_fields(options.fields());
     rehearse(&api, &caller, &reading.state, command)
         .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
+    let whole_nodes = reading.state.check_tenancy(&tenant, &wanted, &conditions, &fields);
+    if let Ok(Some(nodes)) = whole_nodes {
+        (fields.nodes, fields.whole_nodes) = (Some(nodes), Some(true));
+    }
     let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
     let preview = told(&reading.state, explanation);
     let mut response = (StatusCode::OK, axum::Json(&preview)).into_response();

@@ -150,6 +150,7 @@ impl From<JobError> for Failure {
             JobError::Invalid(_) => (StatusCode::UNPROCESSABLE_ENTITY, "job-invalid"),
             JobError::Malformed(detail) => return Self::bad_request(detail),
             JobError::Busy(_) => (StatusCode::TOO_MANY_REQUESTS, code::BUSY),
+            JobError::OverQuota(_) => (StatusCode::UNPROCESSABLE_ENTITY, "storage-quota-exceeded"),
             JobError::NotFound(_) => (StatusCode::NOT_FOUND, "file-unknown"),
             JobError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "job-unavailable"),
         };

@@ -13,7 +13,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::conditioned;
-use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
+use holdfast_client::wire::lease::{BilledShare, LeaseOrder, Offer, Quote};
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::pricing::Fees;
 use holdfast_proto::billing::money::{round, signed, tax};
@@ -35,7 +35,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
 use crate::order::claim::{billed_plan, claim};
-use crate::order::{conditions, resources, tenant_of};
+use crate::order::{conditions, fields, resources, tenant_of};
 use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;
@@ -259,6 +259,7 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
         .iter()
         .map(|model| offer(state, &tenant, &terms, order, model))
         .collect::<Result<Vec<_>, _>>()?;
+    state.check_tenancy(&tenant, &resources(order.clone()), &conditions(order), &fields(order))?;
     let dearest = offers.iter().map(|offer| offer.most_micros).max().unwrap_or(0);
     let most_micros = order.cap_micros.map_or(dearest, |cap| cap.min(dearest));
     let currency = state.currency(state.cluster.tariff);
@@ -374,19 +375,24 @@ fn offer(
     let prices = state.price(tariff, model, plan).zip(highest_price(state, model, plan));
     let (price, highest) = prices.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
     let highest = highest.min(order.spot_ceiling_micros.unwrap_or(highest));
-    let milli = milli(&conditions(order));
+    let conditions = conditions(order);
+    let (milli, billed) = (
+        milli(&conditions),
+        state.billed_range(&resources(order.clone()), &conditions, Some(model)),
+    );
     // Of one that grows, what it comes to with all that it may have.
     let devices = order.devices_max.unwrap_or(order.devices);
-    let priced = |price: u64| {
+    let priced = |price: u64, billed_milli: u32| {
         // What is reserved is paid by its reservation.
         let whole = order
             .reservation
             .map_or(price.checked_mul(devices.into()), |_| Some(0))?;
-        let rate = state.net_rate(tariff, tenant, whole, milli);
+        let rate = state.billed_rate(tariff, tenant, whole, billed_milli);
         Some((rate, TimeCost::of_lease(rate, Span(order.duration_ms), fees)?))
     };
-    let ((micros_per_hour, time), (most_micros_per_hour, most)) =
-        priced(price).zip(priced(highest)).ok_or_else(too_costly)?;
+    let ((micros_per_hour, time), (most_micros_per_hour, most)) = priced(price, *billed.start())
+        .zip(priced(highest, *billed.end()))
+        .ok_or_else(too_costly)?;
     // The cap stops the workload early enough to pay for its grace period.
     let cap = order
         .cap_micros
@@ -410,6 +416,7 @@ fn offer(
         minimum_micros: time.minimum,
         most_micros_per_hour,
         most_micros: most.sum(),
+        billed_share: BilledShare::of(&billed, milli),
     })
 }
 

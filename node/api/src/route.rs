@@ -30,7 +30,7 @@ use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
-use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, upload};
+use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, storage, upload};
 use crate::{audit, fleet, gpu_hours, offer, recipe, replica, service, telemetry};
 
 /// One endpoint.
@@ -162,6 +162,9 @@ fn job_routes() -> Vec<Route> {
         route::<files::__path_download, _, _>(Needs::Leases, files::download),
         route::<upload::__path_stage, _, _>(Needs::Leases, upload::stage),
         route::<upload::__path_chunks, _, _>(Needs::Leases, upload::chunks),
+        route::<storage::__path_show, _, _>(Needs::Leases, storage::show),
+        route::<storage::__path_delete_lease, _, _>(Needs::Leases, storage::delete_lease),
+        route::<storage::__path_delete_files, _, _>(Needs::Leases, storage::delete_files),
         route::<secret::__path_list, _, _>(Needs::Leases, secret::list),
         route::<secret::__path_set, _, _>(Needs::Leases, secret::set),
         route::<secret::__path_remove, _, _>(Needs::Leases, secret::remove),
@@ -229,7 +232,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<token::__path_create, _, _>(Needs::Leases, token::create),
         route::<token::__path_list_managed, _, _>(Needs::Leases, token::list_managed),
         route::<token::__path_revoke, _, _>(Needs::Leases, token::revoke),
-        route::<tenant::__path_set, _, _>(Needs::Operator, tenant::set),
+        route::<tenant::__path_set, _, _>(Needs::Operator, tenant::set_with_options),
         route::<tenant::__path_limit, _, _>(Needs::Operator, tenant::limit),
         route::<tenant::__path_list, _, _>(Needs::Reads, tenant::list),
         route::<join::__path_join, _, _>(Needs::Nothing, join::join),

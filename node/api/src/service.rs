@@ -81,8 +81,10 @@ pub(crate) async fn create(
         name,
     };
     check_time_zones(&settings)?;
-    crate::image::admit(&api, &name.tenant, &mut instance).await?;
-    let template = template::of_order(&name, instance, health)?;
+    let cuda_min = crate::image::admit(&api, &name.tenant, &mut instance).await?.cuda_min;
+    crate::upload::measure(&api, &name.tenant, &mut instance.job).await?;
+    let mut template = template::of_order(&name, instance, health)?;
+    template.fields.cuda_min = cuda_min;
     let done = issue(
         &api,
         &caller,
@@ -169,10 +171,19 @@ pub(crate) async fn update(
             .job
             .as_ref()
             .is_some_and(|job| job.image == order.job.image && job.volumes == order.job.volumes);
+        let mut cuda_min = before.fields.cuda_min;
         if !is_pinned || order.models != before.lease.request.models || order.folder.is_some() {
-            crate::image::admit(&api, &name.tenant, &mut order).await?;
+            cuda_min = crate::image::admit(&api, &name.tenant, &mut order).await?.cuda_min;
         }
-        template = Some(template::of_order(&name, order, health.unwrap_or(before.health))?);
+        if order
+            .job
+            .uploads()
+            .ne(before.fields.job.iter().flat_map(|job| job.uploads()))
+        {
+            crate::upload::measure(&api, &name.tenant, &mut order.job).await?;
+        }
+        let revised = template.insert(template::of_order(&name, order, health.unwrap_or(before.health))?);
+        revised.fields.cuda_min = cuda_min;
     }
     Ok(issue(
         &api,

@@ -6,9 +6,9 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::options::{Options, TenantOptions, TenantRequest};
 use holdfast_client::wire::token::{LimitsOrder, ModelLimitView, TenantList, TenantOrder, TenantView};
 use holdfast_proto::command::Command;
-use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::tenant::{Limit, ModelLimit, PriorityLimit, Quota, SpendLimit};
 use holdfast_proto::version;
@@ -23,16 +23,27 @@ use crate::order::alias::Resolved;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 
-/// Creates a tenant, or updates its quota or trust.
+/// Creates a tenant, or updates its quotas or trust.
 #[utoipa::path(put, path = "/v1/tenants/{tenant}", tag = "tenants", request_body = TenantOrder,
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Quota set", body = Applied)))]
 pub async fn set(
+    api: State<Api>,
+    caller: Caller,
+    request: Named,
+    name: Path<String>,
+    Posted(order): Posted<TenantOrder>,
+) -> Result<Response, Failure> {
+    let order = TenantRequest::new(order, TenantOptions::default());
+    set_with_options(api, caller, request, name, Posted(order)).await
+}
+
+pub(crate) async fn set_with_options(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
     Path(name): Path<String>,
-    Posted(order): Posted<TenantOrder>,
+    Posted(TenantRequest { order, options, .. }): Posted<TenantRequest>,
 ) -> Result<Response, Failure> {
     let tenant: TenantId = name.parse()?;
     let state = fresh(&api).await?.state;
@@ -44,7 +55,7 @@ pub async fn set(
     };
     let has_sandboxes = state.cluster.level >= version::JOBS;
     let is_stranger = has_sandboxes && known.is_none() && tenant.as_str() != "default";
-    let mut fields = Fields::default();
+    let mut fields = options.fields();
     fields.sandboxed = match order.trusted {
         Some(trusted) => Some(!trusted).filter(|sandboxed| *sandboxed || has_sandboxes),
         None => is_stranger.then_some(true),
@@ -147,6 +158,8 @@ pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
             micros_per_hour_max: limits.iter().find_map(spend),
             priority_max: limits.iter().find_map(priority),
             micros_per_hour: used.micros_per_hour,
+            storage_bytes_max: state.storage_quota(name),
+            fractions: Some(state.allows_fractions(name)),
         }
     });
     views.collect()

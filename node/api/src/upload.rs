@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use holdfast_client::wire::job::{CHUNKS_BYTES_MAX, UploadOrder, UploadStatus};
 use holdfast_client::wire::problem::code;
 use holdfast_proto::id::TenantId;
-use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, FileEntry, UPLOAD_BYTES_MAX, relative_parts};
+use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, FileEntry, Job, UPLOAD_BYTES_MAX, relative_parts};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::version;
 
@@ -49,6 +49,21 @@ async fn read(
     let body = axum::body::to_bytes(body, limit).await;
     let body = body.map_err(|_| too_large(format!("request body is truncated or exceeds {} MiB", limit >> 20)))?;
     Ok((tenant, body, slot))
+}
+
+/// Corrects the sizes that a request states for its uploads, if they count towards a quota.
+pub(crate) async fn measure(api: &Api, tenant: &TenantId, job: &mut Job) -> Result<(), Failure> {
+    if api.parts().committed.state().storage_quota(tenant).is_none() {
+        return Ok(());
+    }
+    for upload in job
+        .upload
+        .iter_mut()
+        .chain(job.image.iter_mut().flat_map(|image| &mut image.archive))
+    {
+        upload.bytes = api.jobs()?.clone().upload_bytes(tenant.clone(), upload.clone()).await?;
+    }
+    Ok(())
 }
 
 fn check(entries: &[FileEntry]) -> Result<(), Failure> {

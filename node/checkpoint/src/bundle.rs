@@ -3,7 +3,7 @@
 //! A bundle is a shard of two files: `entries`, a JSON list of [`FileEntry`], and `data`, whose chunks are those of all entries.
 //! So replication, repair and collection need not tell it from a checkpoint. This is a stored format.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::Arc;
 
@@ -180,6 +180,47 @@ impl Engine {
             store,
             pack_bytes: 0,
         })
+    }
+
+    /// Returns how much of what a tenant has uploaded to this node belongs to no lease. Blocks.
+    pub fn unused_upload_bytes(&self, tenant: &TenantId) -> u64 {
+        let (uploaded, state) = (self.context.holds.uploaded(tenant), self.context.state());
+        let Some(Ok(store)) = (uploaded > 0).then(|| self.context.open_store(tenant)) else {
+            return 0;
+        };
+        let sets = state.checkpoint_sets().filter(|(_, set)| set.tenant == *tenant);
+        let held = sets
+            .flat_map(|(_, set)| set.shards())
+            .filter(|shard| shard.holders.contains(&self.context.node));
+        let used: BTreeMap<_, _> = held.map(|shard| (shard.root, shard.bytes)).collect();
+        used.into_values()
+            .fold(store.bytes(), u64::saturating_sub)
+            .min(uploaded)
+    }
+
+    /// Deletes those uploads soon. False while the tenant runs a lease with outputs, which are held alike until their commit. Blocks.
+    pub fn release_uploads(&self, tenant: &TenantId) -> bool {
+        let state = self.context.state();
+        let mut placed = state
+            .live_leases()
+            .filter(|lease| lease.requested.tenant == *tenant && lease.placement.is_some());
+        if placed.any(|lease| state.job_of(lease.id()).is_some_and(|job| !job.outputs.is_empty())) {
+            return self.unused_upload_bytes(tenant) == 0;
+        }
+        let store = self.context.open_store(tenant);
+        store.map(|store| self.context.holds.release(&store, tenant)).is_ok()
+    }
+
+    /// Returns the size of a bundle as its holders have it. A list of ordinary length is not counted.
+    pub async fn bundle_bytes(&self, tenant: &TenantId, shard: &Shard) -> Result<u64> {
+        let fetcher = Fetcher::new(&self.context, NO_LEASE, tenant, "download").await?;
+        let (files, ..) = fetcher.tree(shard).await?;
+        let list = files
+            .iter()
+            .find(|file| file.path == "entries")
+            .map_or(0, |list| total(&list.chunks));
+        let bytes: u64 = files.iter().map(|file| total(&file.chunks)).sum();
+        fetcher.finish(Ok(())).map(|()| bytes - list.min(CHUNK_BYTES as u64))
     }
 
     /// Copies a bundle to another node, in another zone if there is one. A cluster of one node keeps one copy.

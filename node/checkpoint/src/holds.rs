@@ -31,11 +31,22 @@ impl Holds {
             .or_insert_with(|| (store.pin(), 0));
         lock(pin).extend(digests);
         *bytes += uploaded;
-        holds
-            .iter()
-            .filter(|((owner, _), _)| owner == tenant)
-            .map(|(_, (_, bytes))| bytes)
-            .sum()
+        drop(holds);
+        self.uploaded(tenant)
+    }
+
+    /// How much a tenant has uploaded recently.
+    pub(crate) fn uploaded(&self, tenant: &TenantId) -> u64 {
+        let holds = lock(&self.0);
+        let own = holds.iter().filter(|((owner, _), _)| owner == tenant);
+        own.map(|(_, (_, bytes))| bytes).sum()
+    }
+
+    /// Lets a tenant's chunks be collected. What it has uploaded still counts towards its rate.
+    pub(crate) fn release(&self, store: &Store, tenant: &TenantId) {
+        let mut holds = lock(&self.0);
+        let own = holds.iter_mut().filter(|((owner, _), _)| owner == tenant);
+        own.for_each(|(_, (pin, _))| *pin = store.pin());
     }
 
     /// Takes over what an operation has pinned.

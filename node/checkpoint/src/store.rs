@@ -156,6 +156,15 @@ impl Store {
         self.directory.join(format!("{id:010}.pack"))
     }
 
+    /// The size of all chunks.
+    pub(crate) fn bytes(&self) -> u64 {
+        lock(&self.index)
+            .chunks
+            .keys()
+            .map(|chunk| u64::from(chunk.bytes))
+            .sum()
+    }
+
     pub(crate) fn pin(&self) -> Pin {
         lock(&self.index).pins.push_mut(Pin::default()).clone()
     }

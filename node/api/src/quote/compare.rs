@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 
 use axum::extract::State;
 use axum::response::Response;
-use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::lease::{BilledShare, LeaseOrder, NODE_SHARE};
+use holdfast_client::wire::options::ComparisonRequest;
 use holdfast_client::wire::pricing::{
     CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX, Comparison, ComparisonOrder, Fees, PlanCost,
 };
@@ -29,7 +30,7 @@ use super::{check, offered, too_costly, unpriced, within};
 use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
-use crate::order::tenant_of;
+use crate::order::{conditions, fields, resources, tenant_of};
 use crate::pricing::require_billing;
 use crate::problem::Failure;
 use crate::read::fresh;
@@ -42,7 +43,7 @@ const WINDOWS: RangeInclusive<u64> = WINDOW_MS_MIN..=WINDOW_MS_MAX;
 pub(crate) async fn compare(
     State(api): State<Api>,
     caller: Caller,
-    Resolved(order): Resolved<ComparisonOrder>,
+    Resolved(ComparisonRequest { order, options, .. }): Resolved<ComparisonRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let reading = fresh(&api).await?;
@@ -53,6 +54,8 @@ pub(crate) async fn compare(
         models: order.models.clone(),
         same_model: true,
         grace_ms: order.grace_ms,
+        cpu_milli_per_device: options.cpu_milli_per_device.unwrap_or(NODE_SHARE),
+        memory_mib_per_device: options.memory_mib_per_device.unwrap_or(NODE_SHARE),
         ..LeaseOrder::new(order.devices, order.duration_ms, Vec::new())
     };
     let compared = comparison(state, tenant, &order, &lease);
@@ -80,11 +83,18 @@ fn comparison(
         transfer_micros: scale(copied_bytes(state, order), fees.transfer_micros_per_gb, GB),
         state,
         order,
+        lease,
         tenant,
         fees,
     };
     let mut plans = Vec::new();
     let models = offered(state, lease)?;
+    state.check_tenancy(
+        &usage.tenant,
+        &resources(lease.clone()),
+        &conditions(lease),
+        &fields(lease),
+    )?;
     for model in &models {
         let alone = LeaseOrder {
             models: vec![model.clone()],
@@ -130,6 +140,7 @@ fn copied_bytes(state: &Machine, order: &ComparisonOrder) -> u64 {
 struct Usage<'a> {
     state: &'a Machine,
     order: &'a ComparisonOrder,
+    lease: &'a LeaseOrder,
     tenant: TenantId,
     fees: Fees,
     storage_micros: u64,
@@ -140,16 +151,22 @@ struct Usage<'a> {
 type Priced = Option<Result<PlanCost, Rejection>>;
 
 impl Usage<'_> {
+    fn billed(&self, model: &ModelName) -> RangeInclusive<u32> {
+        self.state
+            .billed_range(&resources(self.lease.clone()), &conditions(self.lease), Some(model))
+    }
+
     fn metered(&self, model: &ModelName, plan: Plan) -> Priced {
         let (state, order, tariff) = (self.state, self.order, self.state.cluster.tariff);
-        let rate = |price: u64| {
-            let whole = price.saturating_mul(order.devices.into());
-            state.net_rate(tariff, &self.tenant, whole, order.share_milli.unwrap_or(DEVICE_MILLI))
+        let (least, most) = self.billed(model).into_inner();
+        let rate = |price: u64, milli| {
+            state.billed_rate(tariff, &self.tenant, price.saturating_mul(order.devices.into()), milli)
         };
-        let (now, highest) = (state.price(tariff, model, plan)?, highest_price(state, model, plan)?);
-        let time = |price| TimeCost::of_lease(rate(price), Span(order.duration_ms), &self.fees);
+        let now = rate(state.price(tariff, model, plan)?, least);
+        let highest = rate(highest_price(state, model, plan)?, most);
+        let time = |rate| TimeCost::of_lease(rate, Span(order.duration_ms), &self.fees);
         let times = time(now).zip(time(highest)).ok_or_else(too_costly);
-        Some(times.and_then(|times| self.cost(model, (plan, None), rate(now), times)))
+        Some(times.and_then(|times| self.cost(model, (plan, None), now, times)))
     }
 
     /// Returns the lengths of the commitments that cover the usage, after `None` if a plain reservation has its own price.
@@ -175,15 +192,19 @@ impl Usage<'_> {
             cpu_milli: 0,
             memory_mib: 0,
         };
-        let rate = self.state.reservation_rate(&self.tenant, &[sample], months).ok()?;
+        let whole = self.state.reservation_rate(&self.tenant, &[sample], months).ok()?;
+        let (least, most) = self.billed(model).into_inner();
+        let [rate, highest] = [least, most].map(|milli| scale(whole, milli.into(), DEVICE_MILLI.into()));
         let term = months.map_or(self.order.duration_ms, |months| STANDARD_MONTH.0 * u64::from(months));
-        let time = amount_micros(Span(term), rate)
-            .ok_or_else(too_costly)
-            .map(|gpu| TimeCost {
+        let time = |rate| {
+            let gpu = amount_micros(Span(term), rate)?;
+            Some(TimeCost {
                 gpu,
                 ..TimeCost::default()
-            });
-        Some(time.and_then(|time| self.cost(model, (Plan::Reserved, months), rate, (time, time))))
+            })
+        };
+        let times = time(rate).zip(time(highest)).ok_or_else(too_costly);
+        Some(times.and_then(|times| self.cost(model, (Plan::Reserved, months), rate, times)))
     }
 
     fn cost(
@@ -210,6 +231,7 @@ impl Usage<'_> {
             plan,
             months,
             micros_per_hour,
+            billed_share: BilledShare::of(&self.billed(model), self.order.share_milli.unwrap_or(DEVICE_MILLI)),
             gpu_micros: time.gpu,
             grace_micros: time.grace,
             minimum_micros: time.minimum,

@@ -1,7 +1,7 @@
 //! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
 
 use holdfast_client::wire::account::NoticeView;
-use holdfast_client::wire::options::LeaseOptions;
+use holdfast_client::wire::options::{ComparisonOptions, LeaseOptions, TenantOptions};
 use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::billing::money::WHOLE_PPM;
@@ -15,8 +15,8 @@ use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, PATHS_MAX};
 use holdfast_proto::label::{LABELS_MAX, Label};
 use holdfast_proto::limits::{
     CAP_MICROS_MAX, DEVICE_MILLI, DRAIN_MS_MAX, FLEET_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, LEASE_DEVICES_MAX,
-    LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN, NAME_BYTES_MAX, REQUEST_MODELS_MAX, TENANT_LIMITS_MAX,
-    TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
+    LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN, NAME_BYTES_MAX, REQUEST_MODELS_MAX, STORAGE_BYTES_MAX,
+    TENANT_LIMITS_MAX, TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
 };
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
@@ -68,6 +68,10 @@ fn lease_rules() -> Vec<Rule> {
         (ORDERS, "compute_capability_min", range(0, u16::MAX)),
         (ORDERS, "cpu_milli_per_device", range(0, 1_000_000)),
         (ORDERS, "memory_mib_per_device", range(0, 16 << 20)),
+        ("ComparisonOrder", "cpu_milli_per_device", range(0, 1_000_000)),
+        ("ComparisonOrder", "memory_mib_per_device", range(0, 16 << 20)),
+        ("TenantOrder", "storage_bytes_max", range(0, STORAGE_BYTES_MAX)),
+        ("LeaseOrder", "entrypoint", text()),
         (ORDERS, "models zones", json!({ "maxItems": REQUEST_MODELS_MAX, "uniqueItems": true })),
         (ORDERS, "labels", json!({ "maxItems": LABELS_MAX, "uniqueItems": true })),
         (ORDERS, "device_ids", json!({ "maxItems": LEASE_DEVICES_MAX })),
@@ -83,7 +87,7 @@ fn lease_rules() -> Vec<Rule> {
         ("LeaseOrder", "grace_ms", range(0, 3_600_000)),
         ("LeaseOrder", "retries", range(0, RETRIES_MAX)),
         ("LeaseOrder", "keep_checkpoints_ms", range(0, RETENTION_MAX)),
-        ("LeaseOrder", "command", json!({ "minItems": 1, "maxItems": WORKLOAD_WORDS_MAX, "items": no_nul })),
+        ("LeaseOrder", "command", json!({ "maxItems": WORKLOAD_WORDS_MAX, "items": no_nul })),
         ("LeaseOrder", "command", json!({ "prefixItems": [{ "type": "string", "pattern": r"^[^\x00]+$" }] })),
         ("LeaseOrder", "environment", json!({ "propertyNames": { "pattern": r"^[^=\x00]+$" }, "additionalProperties": no_nul })),
         ("LeaseOrder", "folder", json!({ "pattern": r"^/[^\x00]*$", "maxLength": TEXT_BYTES_MAX })),
@@ -244,7 +248,7 @@ pub(super) fn apply(schemas: &mut Value) {
     // `TokenRequest` adds it beside the order.
     schemas["TokenOrder"]["oneOf"][0]["properties"]["uses"] =
         json!({ "type": ["integer", "null"], "description": "How many nodes it admits; one when absent." });
-    add_lease_options(schemas);
+    add_all_options(schemas);
     // `LeaseWithNotice` and `TenantWithStatus` add them beside the views.
     register::<NoticeView>(schemas);
     schemas["LeaseView"]["properties"]["notice"] = named("NoticeView");
@@ -262,17 +266,29 @@ pub(super) fn apply(schemas: &mut Value) {
     }
 }
 
-/// `LeaseRequest` adds the options beside the order. A service's instance takes none.
-fn add_lease_options(schemas: &mut Value) {
-    let options = register::<LeaseOptions>(schemas).clone();
-    for (name, schema) in options["properties"].as_object().into_iter().flatten() {
-        schemas["LeaseOrder"]["properties"][name] = schema.clone();
-        for service in ["ServiceOrder", "ServiceUpdate"] {
-            schemas[service]["properties"]["instance"]["properties"][name] = json!(false);
-        }
+/// Adds options beside the members of their order, as `WithOptions` does. Returns their names.
+fn add_options<O: ToSchema>(schemas: &mut Value, order: &str) -> Vec<String> {
+    let options = register::<O>(schemas)["properties"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    for (name, schema) in &options {
+        schemas[order]["properties"][name] = schema.clone();
     }
     if let Some(schemas) = schemas.as_object_mut() {
-        schemas.remove(LeaseOptions::name().as_ref());
+        schemas.remove(O::name().as_ref());
+    }
+    options.into_iter().map(|(name, _)| name).collect()
+}
+
+fn add_all_options(schemas: &mut Value) {
+    add_options::<TenantOptions>(schemas, "TenantOrder");
+    add_options::<ComparisonOptions>(schemas, "ComparisonOrder");
+    // A service's instance takes none.
+    for name in add_options::<LeaseOptions>(schemas, "LeaseOrder") {
+        for service in ["ServiceOrder", "ServiceUpdate"] {
+            schemas[service]["properties"]["instance"]["properties"][&name] = json!(false);
+        }
     }
 }
 

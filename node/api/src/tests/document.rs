@@ -152,6 +152,7 @@ fn fill(method: &str, path: &str, lease: LeaseId) -> String {
     let filled = path
         .replace("{service}", if method == "delete" { "gone" } else { "kept" })
         .replace("{lease}", &lease.to_string())
+        .replace("{files}", "cache")
         .replace("{month}", "current")
         .replace("{node}", "n1")
         .replace("{gpu}", "GPU-08080808-0808-0808-0808-080808080808")
@@ -295,9 +296,11 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                 ("delete", "/v1/tokens/{token}" | "/v1/services/{service}/keys/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
                     // This world stores no checkpoints.
                     | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
+                    | ("delete", "/v1/leases/{lease}/storage")
                     // It runs no workloads and has no key for secrets; the containers suite covers these.
                     | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
                     | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
+                    | ("get", "/v1/storage") | ("delete", "/v1/storage/{files}")
                     // Its only voter cannot be spared; the fleet suite covers these.
                     | ("post" | "delete", "/v1/maintenance")
                     // It has no identity provider.

@@ -1,0 +1,112 @@
+//! `/v1/storage`: what counts towards a tenant's storage quota, and how the tenant deletes it.
+
+use axum::Json;
+use axum::extract::{Path, Query, State};
+use axum::response::Response;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::storage::{LeaseStorage, NodeFiles, StorageDeleted, StorageView};
+use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::command::Command;
+use holdfast_proto::id::{Name, NodeId, TenantId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_storage::machine::State as Machine;
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::body::Named;
+use crate::command::issue;
+use crate::order::{OfTenant, tenant_of};
+use crate::problem::Failure;
+use crate::read::fresh;
+
+/// Most leases in one response.
+const LEASES_MAX: usize = 1_000;
+
+fn known_tenant(state: &Machine, caller: &Caller, of: OfTenant) -> Result<TenantId, Failure> {
+    let tenant = tenant_of(caller, of.tenant)?;
+    match state.tenants.contains_key(&tenant) {
+        true => Ok(tenant),
+        false => Err(Failure::refused(Rejection::TenantUnknown { tenant }, None)),
+    }
+}
+
+fn label(state: &Machine, node: NodeId) -> Option<Name> {
+    Some(state.nodes.get(&node)?.spec.label.clone())
+}
+
+/// Shows a tenant's storage quota and what uses it.
+#[utoipa::path(get, path = "/v1/storage", tag = "tenants", operation_id = "show_storage",
+    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Its stored files", body = StorageView)))]
+pub(crate) async fn show(
+    State(api): State<Api>,
+    caller: Caller,
+    Query(of): Query<OfTenant>,
+) -> Result<Response, Failure> {
+    let reading = fresh(&api).await?;
+    let (state, tenant) = (&reading.state, known_tenant(&reading.state, &caller, of)?);
+    let _slot = api.admit_download(&caller.party())?;
+    let mut view = StorageView::default();
+    for (node, files) in api.jobs()?.clone().node_storage(tenant.clone()).await {
+        match files {
+            Some(files) => view.nodes.extend(Some(files).filter(|files| files.total() > 0)),
+            None => view.unreachable.extend(label(state, node)),
+        }
+    }
+    let stored = state.stored_by(&tenant);
+    (view.upload_bytes, view.output_bytes, view.checkpoint_bytes) =
+        (stored.uploads, stored.outputs, stored.checkpoints);
+    let largest = view.nodes.iter().map(|node| node.total()).max();
+    view.used_bytes = stored.total().saturating_add(largest.unwrap_or(0));
+    view.quota_bytes = state.storage_quota(&tenant);
+    let own = state
+        .checkpoint_sets()
+        .filter(|(_, set)| set.tenant == tenant && !set.is_empty());
+    view.leases = own.map(|(lease, set)| LeaseStorage::of(lease, set)).collect();
+    view.leases.sort_by_key(|lease| {
+        let kept = lease.output_bytes.saturating_add(lease.checkpoint_bytes);
+        std::cmp::Reverse(kept.saturating_add(lease.upload_bytes))
+    });
+    view.leases.truncate(LEASES_MAX);
+    Ok(reading.answer(&view))
+}
+
+/// Deletes the uploads, outputs and checkpoints of an ended lease.
+#[utoipa::path(delete, path = "/v1/leases/{lease}/storage", tag = "leases", operation_id = "delete_lease_storage",
+    params(("lease" = String, Path, description = "Lease ID")),
+    responses((status = 200, description = "Files deleted", body = Applied)))]
+pub(crate) async fn delete_lease(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(lease): Path<String>,
+) -> Result<Response, Failure> {
+    let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Purge));
+    let done = issue(&api, &caller, request, Command::ChangeCheckpoints { lease, change }).await?;
+    Ok(done.applied())
+}
+
+/// Deletes a tenant's cache, its unpacked images, or its uploads that no lease uses, on every node.
+#[utoipa::path(delete, path = "/v1/storage/{files}", tag = "tenants", operation_id = "delete_node_storage",
+    params(("files" = String, Path, description = "`cache`, `images` or `uploads`"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "Where files are left", body = StorageDeleted)))]
+pub(crate) async fn delete_files(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(files): Path<NodeFiles>,
+    Query(of): Query<OfTenant>,
+) -> Result<Json<StorageDeleted>, Failure> {
+    let state = fresh(&api).await?.state;
+    let tenant = known_tenant(&state, &caller, of)?;
+    let _slot = api.admit_download(&caller.party())?;
+    let mut deleted = StorageDeleted::default();
+    for (node, is_gone) in api.jobs()?.clone().delete_files(tenant, files).await {
+        match is_gone {
+            Some(true) => {}
+            Some(false) => deleted.in_use.extend(label(&state, node)),
+            None => deleted.unreachable.extend(label(&state, node)),
+        }
+    }
+    Ok(Json(deleted))
+}
