@@ -19,7 +19,9 @@ use nix::unistd::Pid;
 use crate::cgroup::delegation;
 use crate::procfs;
 use crate::supervisor::record::{self, Identity, Namespace};
-use crate::supervisor::setup::{BUNDLE_DIR, CONTAINER_NAME, NETWORK_FILE, NOTICE_FILE, SETUP_FILE, STDIN_LINK, Setup};
+use crate::supervisor::setup::{
+    BUNDLE_DIR, CONTAINER_NAME, Container, NETWORK_FILE, NOTICE_FILE, SETUP_FILE, STAGE, STDIN_LINK, Setup,
+};
 use crate::supervisor::spec::Spec;
 use crate::supervisor::{container, process, rlimits};
 
@@ -80,16 +82,27 @@ pub fn stdin(folder: &Path) -> io::Result<File> {
     pipe.ok_or_else(|| io::Error::other("the workload's standard input is closed or taken"))
 }
 
+/// Returns the path at which the host sees a path of a running workload's guard.
+pub fn outside(folder: &Path, path: &Path) -> io::Result<PathBuf> {
+    Ok(format!("/proc/{}/root{}", running(folder)?.guard_pid, path.display()).into())
+}
+
+/// Opens a running workload's network namespace, if it has one.
+fn network_of(folder: &Path, setup: &Setup) -> io::Result<Option<File>> {
+    let open = |directory: &Path| File::open(outside(folder, &directory.join(NETWORK_FILE))?);
+    running(folder)?;
+    match &setup.container {
+        Some(container) if container.slirp.is_none() => Ok(None),
+        // An earlier release has started it.
+        Some(container) if container.config[Container::EXTRAS].is_null() => open(&folder.join(BUNDLE_DIR)).map(Some),
+        Some(_) => open(STAGE.as_ref()).map(Some),
+        None => Ok(None),
+    }
+}
+
 /// Connects to a port on the workload's loopback interface. Blocks.
 pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
-    let setup: Setup = record::read(folder, SETUP_FILE)?.unwrap_or_default();
-    let file = folder.join(BUNDLE_DIR).join(NETWORK_FILE);
-    let path = format!("/proc/{}/root{}", running(folder)?.guard_pid, file.display());
-    let network = setup
-        .container
-        .and_then(|container| container.slirp)
-        .map(|_| File::open(path))
-        .transpose()?;
+    let network = network_of(folder, &record::read(folder, SETUP_FILE)?.unwrap_or_default())?;
     // A thread of its own, because it stays in the namespace.
     let connecting = std::thread::spawn(move || {
         network
@@ -190,13 +203,21 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
         }
     };
     rlimits::raise();
+    let is_container = setup.container.is_some();
+    if is_container {
+        container::share_streams()?;
+    }
+    // runc could not join it from inside a user namespace.
+    if let Some(network) = network_of(folder, &setup)? {
+        setns(network, CloneFlags::CLONE_NEWNET)?;
+    }
     let parent = join_namespaces(&run)?;
     let signals: SigSet = [Signal::SIGCHLD, Signal::SIGHUP].into_iter().collect();
     signals.thread_block()?;
     // SAFETY: this process has one thread, and the closure only makes system calls.
     unsafe {
         command.pre_exec(move || {
-            process::become_work(&entrances, parent)?;
+            process::become_work(&entrances, parent, is_container)?;
             Ok(terminal
                 .then(|| rustix::process::ioctl_tiocsctty(io::stdin()))
                 .transpose()

@@ -101,7 +101,7 @@ pub(crate) fn print_probe(group_root: &str) -> ExitCode {
     let name = format!("probe-{}", std::process::id());
     let mut group = Group::create(GroupChoice::Auto, group_root, &name, &limits);
     let parent = nix::unistd::getpid();
-    let entered = try_in_child(|| become_work(&group.entrances()?, parent));
+    let entered = try_in_child(|| become_work(&group.entrances()?, parent, false));
     group.remove();
     if let Err(error) = entered {
         group.seats.clear();

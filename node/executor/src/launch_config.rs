@@ -14,6 +14,7 @@ use holdfast_proto::placement::master_port;
 use crate::assignment::{Duty, Part, RunKey, Work};
 use crate::cgroup::spec::GroupLimits;
 use crate::notice;
+use crate::supervisor::setup::NO_COMMAND;
 use crate::supervisor::spec::{DeadlinePolicy, Spec};
 
 /// Where checkpoints of an attempt are saved, below its folder. A path of its own for each attempt: what a late
@@ -66,6 +67,9 @@ impl Outfit {
             workload.command.clone(),
             until.deadline_ms,
         );
+        if spec.argv.is_empty() {
+            spec.argv.push(NO_COMMAND.to_owned());
+        }
         spec.env = self.environment(run, duty, folder);
         spec.cwd = workload.folder.as_ref().map(PathBuf::from);
         spec.policy = match terms.isolation {

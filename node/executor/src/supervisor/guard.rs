@@ -282,7 +282,7 @@ impl Guard<'_> {
             // runc stays outside the cgroup, and puts the workload into it.
             let error = match redirected
                 .map_err(io::Error::from)
-                .and_then(|()| process::become_work(&[], guard))
+                .and_then(|()| process::become_work(&[], guard, true))
             {
                 Ok(()) => container::launch(container, self.spec, self.folder, &self.group),
                 Err(error) => error,
@@ -336,7 +336,7 @@ impl Guard<'_> {
         // SAFETY: runs in the forked child before exec; the guard has one thread, so no lock can be held, and the
         // closure only makes system calls.
         unsafe {
-            command.pre_exec(move || process::become_work(&entrances, guard));
+            command.pre_exec(move || process::become_work(&entrances, guard, false));
         }
         let child = command.spawn()?;
         Ok(Pid::from_raw(child.id().cast_signed()))

@@ -103,7 +103,9 @@ pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
 }
 
 /// Turns the forked child into the work: its own session, inside its cgroup, dying with its guard.
-pub(crate) fn become_work(entrances: &[File], guard: Pid) -> io::Result<()> {
+///
+/// A container's own configuration decides whether setuid programs work in it.
+pub(crate) fn become_work(entrances: &[File], guard: Pid, is_container: bool) -> io::Result<()> {
     // `Command` leaves the mask as it is, and the guard blocks what it reads through a descriptor.
     SigSet::empty().thread_set_mask()?;
     // Ignored signals survive exec, and a daemon started with `nohup` or `&` ignores some.
@@ -120,7 +122,9 @@ pub(crate) fn become_work(entrances: &[File], guard: Pid) -> io::Result<()> {
         // The guard died before the line above; nobody would send the signal any more.
         return Err(io::Error::from_raw_os_error(nix::errno::Errno::ESRCH as i32));
     }
-    nix::sys::prctl::set_no_new_privs()?;
+    if !is_container {
+        nix::sys::prctl::set_no_new_privs()?;
+    }
     // A core file of a process with a GPU's memory mapped would fill the disk.
     setrlimit(
         Resource::Core,

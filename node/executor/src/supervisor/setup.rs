@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,23 @@ pub const STDERR_DIR: &str = "stderr";
 pub const LAYER_DIR: &str = "layer";
 /// The OCI bundle, a tmpfs that exists only in the guard's mount namespace.
 pub const BUNDLE_DIR: &str = "bundle";
-/// The network namespace, in the bundle.
+/// The same tmpfs, at a path that a sandbox's root may enter, unlike the data directory.
+pub const STAGE: &str = "/run/holdfast-container";
+/// The container's root, in [`STAGE`].
+pub const ROOT_MOUNT: &str = "rootfs";
+/// The working directory over the image's own, in [`STAGE`].
+pub const WORKSPACE_MOUNT: &str = "workspace";
+/// What the workload has written over its image, in [`LAYER_DIR`].
+pub const UPPER_DIR: &str = "upper";
+/// Stands in a spec for the empty command of a lease that runs its image's.
+pub(crate) const NO_COMMAND: &str = "the image's command";
+/// Cloud metadata services, which hand out the node's credentials: link-local, Azure's and Alibaba's.
+pub const METADATA_NETWORKS: [(Ipv4Addr, u32); 3] = [
+    (Ipv4Addr::new(169, 254, 0, 0), 16),
+    (Ipv4Addr::new(168, 63, 129, 16), 32),
+    (Ipv4Addr::new(100, 100, 100, 200), 32),
+];
+/// The network namespace, in [`STAGE`].
 pub const NETWORK_FILE: &str = "netns";
 /// The subnet of a private network. It is reserved for benchmarks, so it hides no real host.
 pub(super) const SUBNET: &str = "198.19.255.0/24";
@@ -85,6 +102,86 @@ pub struct Container {
     pub config: serde_json::Value,
 }
 
+/// What the guard does before it starts runc. It is a member of the OCI configuration, so that an earlier release still reads the
+/// setup of a running workload.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Extras {
+    /// A sandbox's user namespace.
+    pub ids: Option<IdMap>,
+    /// The image is mounted with those ids. Otherwise it has them on disk.
+    pub idmapped: bool,
+    /// The image has files in `/workspace`.
+    pub has_workspace: bool,
+    /// The host's uid of the workload's user.
+    pub owner: Option<u32>,
+    /// Rules for the host's firewall.
+    pub filter: Option<Filter>,
+    /// Programs to run on the host's network once the container's exists.
+    pub host_steps: Vec<Step>,
+    /// Programs to run on the container's network after those.
+    pub steps: Vec<Step>,
+}
+
+/// The host's uids, and equal gids, of a sandbox's users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdMap {
+    /// That of root.
+    pub root: u32,
+    /// The others are counted from this one. Without it, root is the only user.
+    pub base: Option<u32>,
+}
+
+impl IdMap {
+    /// Users in a sandbox, root included.
+    pub const COUNT: u32 = 1 << 16;
+
+    /// The first id inside, the first on the host, and the length of each range.
+    pub fn ranges(self) -> impl Iterator<Item = (u32, u32, u32)> {
+        let others = self.base.map(|base| (1, base + 1, Self::COUNT - 1));
+        std::iter::once((0, self.root, 1)).chain(others)
+    }
+
+    /// Returns the host's id for one in the sandbox.
+    pub fn on_host(self, id: u32) -> Option<u32> {
+        let mut ranges = self.ranges();
+        ranges.find_map(|(inside, host, count)| id.checked_sub(inside).filter(|at| *at < count).map(|at| host + at))
+    }
+}
+
+/// An nftables table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filter {
+    /// The nft program.
+    pub nft: PathBuf,
+    /// Its name.
+    pub table: String,
+    /// Its chains, on one line.
+    pub rules: String,
+}
+
+/// A program that must succeed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// Its path.
+    pub program: PathBuf,
+    /// Its arguments.
+    pub arguments: Vec<String>,
+    /// Its standard input.
+    pub input: String,
+}
+
+impl Container {
+    /// The member of [`Self::config`] that holds the [`Extras`].
+    pub const EXTRAS: &str = "holdfast";
+
+    /// Returns them. A container of an earlier release has none.
+    pub fn extras(&self) -> io::Result<Extras> {
+        Ok(Option::deserialize(&self.config[Self::EXTRAS])?.unwrap_or_default())
+    }
+}
+
 impl Setup {
     /// Reads a run's setup, and merges its variables and secrets into the spec.
     pub fn load(folder: &Path, spec: &mut Spec) -> io::Result<Self> {
@@ -97,6 +194,9 @@ impl Setup {
             setup.overrides.clone(),
         ];
         spec.env = layers.into_iter().flatten().collect();
+        if spec.argv == [NO_COMMAND] && !setup.wrapper.is_empty() {
+            spec.argv.clear();
+        }
         spec.argv.splice(..0, setup.wrapper.iter().cloned());
         if setup.container.is_some()
             && let Some(path) = spec.env.get_mut(notice::VARIABLE)

@@ -1,0 +1,196 @@
+//! Mounts a container's root, and for a sandbox everything else that runc could not from inside a user namespace.
+//!
+//! Paths are relative to the bundle, so that no comma or colon in the data directory's name reaches the mount options.
+
+use std::ffi::CString;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::libc;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use nix::sys::wait::waitpid;
+use serde_json::{Value, json};
+
+use crate::supervisor::process::{self, Side};
+use crate::supervisor::record::WORK_DIR;
+use crate::supervisor::setup::{Extras, IdMap, LAYER_DIR, ROOT_MOUNT, STAGE, UPPER_DIR, WORKSPACE_MOUNT};
+
+/// Opens a new user namespace with this mapping.
+fn user_namespace(ids: IdMap) -> io::Result<File> {
+    let (mut entered, tell) = io::pipe()?;
+    let Side::Parent(child) = process::split()? else {
+        // The parent's write fails if this did.
+        let _ = unshare(CloneFlags::CLONE_NEWUSER);
+        drop(tell);
+        loop {
+            nix::unistd::pause();
+        }
+    };
+    drop(tell);
+    let lines = ids
+        .ranges()
+        .map(|(inside, host, count)| format!("{inside} {host} {count}\n"));
+    let map: String = lines.collect();
+    let opened = entered.read_to_end(&mut Vec::new()).and_then(|_| {
+        fs::write(format!("/proc/{child}/uid_map"), &map)?;
+        fs::write(format!("/proc/{child}/gid_map"), &map)?;
+        File::open(format!("/proc/{child}/ns/user"))
+    });
+    kill(child, Signal::SIGKILL)?;
+    waitpid(child, None)?;
+    opened
+}
+
+/// Mounts a private copy of a tree at a new `target`, with more restrictions and, with `users`, its owners mapped.
+fn bind(source: &Path, target: &Path, restrictions: u64, users: Option<&File>) -> io::Result<()> {
+    match source.metadata()?.is_dir() {
+        true => fs::create_dir(target)?,
+        false => drop(File::create(target)?),
+    }
+    let [source, target] = [source, target].map(|path| CString::new(path.as_os_str().as_bytes()));
+    let (source, target, whole) = (source?, target?, libc::AT_RECURSIVE.cast_unsigned());
+    let attributes = libc::mount_attr {
+        attr_set: restrictions | users.map_or(0, |_| libc::MOUNT_ATTR_IDMAP),
+        attr_clr: 0,
+        propagation: libc::MS_PRIVATE,
+        userns_fd: users.map_or(0, |users| users.as_raw_fd().cast_unsigned().into()),
+    };
+    let (here, none) = (libc::AT_FDCWD, c"".as_ptr());
+    let (copy, all) = (
+        libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | whole,
+        libc::AT_EMPTY_PATH.cast_unsigned() | whole,
+    );
+    // SAFETY: the calls only read the strings and the attributes, and the first returns a new descriptor.
+    unsafe {
+        let tree = Errno::result(libc::syscall(libc::SYS_open_tree, here, source.as_ptr(), copy))?;
+        let tree = OwnedFd::from_raw_fd(tree as i32);
+        let (fd, size) = (tree.as_raw_fd(), size_of_val(&attributes));
+        Errno::result(libc::syscall(
+            libc::SYS_mount_setattr,
+            fd,
+            none,
+            all,
+            &raw const attributes,
+            size,
+        ))?;
+        Errno::result(libc::syscall(
+            libc::SYS_move_mount,
+            fd,
+            none,
+            here,
+            target.as_ptr(),
+            libc::MOVE_MOUNT_F_EMPTY_PATH,
+        ))?;
+    }
+    Ok(())
+}
+
+fn overlay(lower: &str, upper: &str, work: &str, target: &str) -> io::Result<()> {
+    fs::create_dir_all(work).and_then(|()| fs::create_dir_all(target))?;
+    let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
+    Ok(mount(
+        Some("overlay"),
+        target,
+        Some("overlay"),
+        MsFlags::MS_NODEV,
+        Some(&*options),
+    )?)
+}
+
+/// Mounts the image below a writable layer. Without an image, the root is empty but for its mounts.
+pub(super) fn root(image: Option<&Path>, folder: &Path, extras: &Extras) -> io::Result<()> {
+    let owner = extras.ids.map(|ids| ids.root);
+    let Some(image) = image else {
+        return fs::create_dir(ROOT_MOUNT).and_then(|()| chown(ROOT_MOUNT, owner, owner));
+    };
+    match extras.ids.filter(|_| extras.idmapped) {
+        Some(ids) => bind(image, "image".as_ref(), 0, Some(&user_namespace(ids)?))?,
+        None => symlink(image, "image")?,
+    }
+    symlink(folder, "run")?;
+    let upper = format!("run/{LAYER_DIR}/{UPPER_DIR}");
+    // These cover whatever the image has there: runc would follow a symlink such as one to /proc/1/root.
+    for name in ["", "dev", "holdfast", "proc", "sys", "workspace"] {
+        let path = Path::new(&upper).join(name);
+        fs::create_dir_all(&path).and_then(|()| chown(path, owner, owner))?;
+    }
+    // The layer's top is the container's `/`, which some images let their own user write.
+    let top = Path::new("image").metadata()?;
+    chown(&upper, Some(top.uid()), Some(top.gid()))?;
+    fs::set_permissions(&upper, Permissions::from_mode(top.mode() | 0o755))?;
+    overlay("image", &upper, &format!("run/{LAYER_DIR}/work"), ROOT_MOUNT)?;
+    if extras.has_workspace {
+        let (upper, work) = (format!("run/{WORK_DIR}"), format!("run/{LAYER_DIR}/workspace"));
+        overlay("image/workspace", &upper, &work, WORKSPACE_MOUNT)?;
+    }
+    Ok(())
+}
+
+fn staged(name: &str, destination: &Value) -> Value {
+    json!({ "destination": destination, "type": "bind", "source": format!("{STAGE}/{name}"), "options": ["rbind"] })
+}
+
+/// Mounts in the bundle what a sandbox's configuration names, and leaves runc plain binds of that.
+///
+/// In the user namespace, runc can neither enter the data directory, nor make device nodes, nor mount `/proc` and `/sys` of
+/// namespaces that the host owns. The kernel also locks the restrictions that are set here.
+pub(super) fn stage(config: &mut Value, ids: IdMap) -> io::Result<()> {
+    let mut mounts: Vec<Value> = serde_json::from_value(config["mounts"].take())?;
+    for (index, entry) in mounts.iter_mut().enumerate() {
+        let (name, options) = (
+            format!("mount-{index}"),
+            entry["options"].as_array().cloned().unwrap_or_default(),
+        );
+        let has = |option: &str| options.iter().any(|known| known == option);
+        let sealed = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        let fresh = |kind, flags, data: &str| {
+            fs::create_dir(&name)?;
+            io::Result::Ok(mount(Some(kind), &*name, Some(kind), flags, Some(data))?)
+        };
+        match entry["type"].as_str() {
+            Some("proc") => fresh("proc", sealed, "hidepid=2")?,
+            Some("sysfs") => fresh("sysfs", sealed | MsFlags::MS_RDONLY, "")?,
+            _ if has("bind") || has("rbind") => {
+                let known = [
+                    ("ro", libc::MOUNT_ATTR_RDONLY),
+                    ("nosuid", libc::MOUNT_ATTR_NOSUID),
+                    ("nodev", libc::MOUNT_ATTR_NODEV),
+                    ("noexec", libc::MOUNT_ATTR_NOEXEC),
+                ];
+                let restrictions = known
+                    .iter()
+                    .filter(|(option, _)| has(option))
+                    .map(|(_, flag)| flag)
+                    .sum();
+                let source = Path::new(entry["source"].as_str().unwrap_or_default());
+                let bound = bind(source, name.as_ref(), restrictions, None);
+                bound.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))?;
+            }
+            _ => continue,
+        }
+        *entry = staged(&name, &entry["destination"]);
+    }
+    let devices: Vec<Value> = serde_json::from_value(config["linux"]["devices"].take())?;
+    for (index, device) in devices.iter().enumerate() {
+        let (name, number) = (format!("device-{index}"), |key: &str| device[key].as_u64().unwrap_or(0));
+        let kind = if device["type"] == "b" {
+            SFlag::S_IFBLK
+        } else {
+            SFlag::S_IFCHR
+        };
+        mknod(&*name, kind, Mode::empty(), makedev(number("major"), number("minor")))?;
+        chown(&name, Some(ids.root), Some(ids.root))?;
+        fs::set_permissions(&name, Permissions::from_mode(0o666))?;
+        mounts.push(staged(&name, &device["path"]));
+    }
+    config["mounts"] = json!(mounts);
+    Ok(())
+}
