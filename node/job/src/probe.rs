@@ -2,7 +2,8 @@
 
 use std::fs;
 use std::io;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use holdfast_executor::cgroup;
@@ -11,7 +12,7 @@ use holdfast_executor::launch::Launcher;
 use holdfast_executor::launch_config::{CHECKPOINTS_DIR, Outfit};
 use holdfast_executor::supervisor::output::read_output;
 use holdfast_executor::supervisor::record::{self, ExitRecord};
-use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
+use holdfast_executor::supervisor::setup::{IdMap, SETUP_FILE, Setup};
 use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
 use holdfast_proto::host::{Containers, GpuDetails, HostReport};
 use tokio::sync::watch;
@@ -19,24 +20,37 @@ use tokio::sync::watch;
 use crate::cdi::{Edits, Specs};
 use crate::confine::{self, Role};
 use crate::context::{Parts, printable};
-use crate::oci::Plan;
-use crate::{image, scratch, tool};
+use crate::network::{self, Network};
+use crate::oci::{self, Plan};
+use crate::{lock, scratch, tool};
 
 /// How soon a program that was installed, or a CDI spec that was generated, is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(15);
 const TRIAL_MS: u64 = 30_000;
-const NOBODY: u32 = 65_534;
+const RETRY_IDMAP_MS: u64 = 600_000;
+/// The ids before the first tenant's.
+const NOBODY: IdMap = IdMap {
+    root: 65_534,
+    base: Some((1 << 31) - IdMap::COUNT),
+};
 
 /// Keeps the host report current.
 pub(crate) async fn run(parts: Arc<Parts>, host: watch::Sender<HostReport>) {
     let (mut changes, mut passed) = (host.subscribe(), Passed::default());
     loop {
         let gpus = changes.borrow_and_update().gpus.clone();
-        let found;
-        (found, passed) = parts
-            .blocking(move |parts| (check(parts, &gpus, &mut passed), passed))
+        let (found, network_problem);
+        (found, network_problem, passed) = parts
+            .blocking(move |parts| {
+                (
+                    check(parts, &gpus, &mut passed),
+                    check_network(parts, &mut passed),
+                    passed,
+                )
+            })
             .await;
         host.send_if_modified(|host| {
+            let was = std::mem::replace(&mut host.network_problem, network_problem.clone());
             let changed = host.containers.replace(found.clone()).as_ref() != Some(&found);
             if let (true, Some(reason)) = (changed, found.sandbox_problem.as_ref().or(found.image_problem.as_ref())) {
                 tracing::info!(
@@ -44,7 +58,7 @@ pub(crate) async fn run(parts: Arc<Parts>, host: watch::Sender<HostReport>) {
                     "this node takes no leases that need a sandbox or an image that it cannot provide"
                 );
             }
-            changed
+            changed || was != network_problem
         });
         // Either is a reason to look again.
         let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
@@ -57,6 +71,51 @@ struct Passed {
     sandbox: bool,
     container: bool,
     confinement: bool,
+    network: bool,
+}
+
+/// What a trial container has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trial {
+    /// A sandbox on the host's files.
+    Sandbox,
+    /// An image, mounted with a sandbox's ids.
+    IdmappedImage,
+    /// An image for a trusted tenant.
+    Image,
+}
+
+/// Whether sandboxes get an image through an idmapped mount, which overlayfs supports from Linux 5.19.
+pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
+    static PASSED: AtomicBool = AtomicBool::new(false);
+    static TRIED_MS: Mutex<Option<u64>> = Mutex::new(None);
+    if parts.config.idmapped_mounts && !PASSED.load(Relaxed) {
+        let (mut tried_ms, now_ms) = (lock(&TRIED_MS), parts.clock.boot_ms());
+        // A full disk fails the trial too.
+        if !PASSED.load(Relaxed) && tried_ms.is_none_or(|then_ms| now_ms > then_ms + RETRY_IDMAP_MS) {
+            let outcome = trial(parts, Trial::IdmappedImage);
+            let copies = |error: &io::Error| tracing::info!(%error, "no idmapped mounts; each sandboxed tenant gets copies of its images");
+            PASSED.store(outcome.inspect_err(copies).is_ok(), Relaxed);
+            *tried_ms = Some(now_ms);
+        }
+    }
+    PASSED.load(Relaxed)
+}
+
+/// Returns why this node cannot join or filter a gang's network.
+fn check_network(parts: &Parts, passed: &mut Passed) -> Option<String> {
+    let tools = ["ip", "bridge", "nft"]
+        .into_iter()
+        .try_for_each(|name| tool::find(name).map(drop));
+    let checked = tools.and_then(|()| {
+        if passed.network || !passed.sandbox {
+            Ok(())
+        } else {
+            network::trial(parts)
+        }
+    });
+    passed.network |= checked.is_ok() && passed.sandbox;
+    checked.err().map(|error| printable(&error.to_string()))
 }
 
 fn check(parts: &Parts, gpus: &[GpuDetails], passed: &mut Passed) -> Containers {
@@ -77,16 +136,22 @@ fn check(parts: &Parts, gpus: &[GpuDetails], passed: &mut Passed) -> Containers 
             None => tool::find("runc").map(drop),
         }
     };
-    let sandbox = basics().and_then(|()| if passed.sandbox { Ok(()) } else { trial(parts, true) });
+    let sandbox = basics().and_then(|()| {
+        if passed.sandbox {
+            Ok(())
+        } else {
+            trial(parts, Trial::Sandbox)
+        }
+    });
     passed.sandbox |= sandbox.is_ok();
     let images = basics()
         .and_then(|()| tool::find("skopeo"))
         .and_then(|_| tool::find("umoci"));
     let images = images.and_then(|_| {
-        if passed.sandbox || passed.container {
+        if passed.container || (passed.sandbox && has_idmapped_mounts(parts)) {
             Ok(())
         } else {
-            trial(parts, false)
+            trial(parts, Trial::Image)
         }
     });
     passed.container |= images.is_ok();
@@ -104,7 +169,7 @@ fn check(parts: &Parts, gpus: &[GpuDetails], passed: &mut Passed) -> Containers 
         .iter()
         .filter(|shared| std::path::Path::new(&shared.path).exists());
     Containers {
-        architecture: image::architecture().to_owned(),
+        architecture: oci::config::architecture().to_owned(),
         sandbox_problem: problem(sandbox),
         image_problem: problem(images),
         volumes: present.cloned().collect(),
@@ -112,29 +177,41 @@ fn check(parts: &Parts, gpus: &[GpuDetails], passed: &mut Passed) -> Containers 
 }
 
 /// Runs `true` in a container, as a lease would.
-fn trial(parts: &Parts, sandboxed: bool) -> io::Result<()> {
+fn trial(parts: &Parts, kind: Trial) -> io::Result<()> {
     let launcher = Launcher::new(parts.program.clone(), &parts.runs.join("trials"))?;
     let name = format!("{:016x}", parts.entropy.random_u64());
     let directory = launcher.folder_of(&name);
-    let outcome = launch(parts, &launcher, &name, sandboxed);
+    let outcome = launch(parts, &launcher, &name, kind);
     scratch::delete(&[directory]);
     outcome
 }
 
-fn launch(parts: &Parts, launcher: &Launcher, name: &str, sandboxed: bool) -> io::Result<()> {
+fn launch(parts: &Parts, launcher: &Launcher, name: &str, kind: Trial) -> io::Result<()> {
     let directory = launcher.folder_of(name);
     for inner in [record::WORK_DIR, CHECKPOINTS_DIR] {
         fs::create_dir_all(directory.join(inner))?;
     }
-    let (uid, hostname) = (sandboxed.then_some(NOBODY), sandboxed.then(|| "trial".to_owned()));
-    let plan = Plan {
+    let mut plan = Plan {
         directory: directory.clone(),
-        uid,
-        user: "trial".to_owned(),
-        hostname,
+        ids: (kind != Trial::Image).then_some(NOBODY),
+        idmapped: kind == Trial::IdmappedImage,
+        name: "trial".to_owned(),
         cwd: Some("/".to_owned()),
         ..Plan::default()
     };
+    if kind == Trial::Sandbox {
+        let (rank, hosts) = (0, Vec::new());
+        plan.network = Network::Private { rank, hosts };
+    } else {
+        // An empty image, with the host's programs in it.
+        fs::create_dir(plan.image.insert(directory.join("empty")))?;
+        plan.binds = oci::host::view(parts)?.0;
+        plan.binds.retain(|bind| {
+            ["/bin", "/lib", "/usr"]
+                .iter()
+                .any(|top| bind.target.to_string_lossy().starts_with(top))
+        });
+    }
     record::write_atomic(
         &directory,
         SETUP_FILE,

@@ -1,0 +1,267 @@
+//! Plans a sandbox's network: a VXLAN between the ranks of a gang, or a filter for one that must be on the host's network.
+
+use std::fmt::Write as _;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+
+use holdfast_executor::supervisor::setup::{Extras, Filter, IdMap, METADATA_NETWORKS, NETWORK_FILE, Step};
+use holdfast_proto::node::NodeAddress;
+
+use crate::context::Parts;
+use crate::failed;
+use crate::tool::{self, NODE_LACKS};
+
+/// The UDP port of the tunnels, on every node.
+const TUNNEL_PORT: u16 = 7_499;
+/// Tunnels send from ports below this, which no sandbox can use on a host. So none can forge another's packets.
+const PRIVILEGED_PORTS: u16 = 1_024;
+/// The interface of the private network.
+pub(crate) const INTERFACE: &str = "eth0";
+/// The VXLAN device below it.
+const TUNNEL: &str = "vxlan0";
+/// Rank 0 has the first address. The network is reserved for benchmarks, so it hides no real host.
+const NETWORK: (Ipv4Addr, u32) = (Ipv4Addr::new(198, 19, 0, 0), 20);
+/// Jumbo frames; loopback claims more.
+const MTU_MAX: u32 = 9_000;
+/// Marks a sandbox's connections to its own host.
+const LOCAL_MARK: u32 = 0x4846_0000;
+/// The IPv6 metadata addresses of AWS and Google Cloud.
+const METADATA_V6: &str = "fd00:ec2::254, fd20:ce::254";
+
+/// How a container is connected.
+#[derive(Debug, Default)]
+pub(crate) enum Network {
+    /// It is trusted with the host's network.
+    #[default]
+    Host,
+    /// It is on the host's network, apart from the host's own ports, metadata services and these other nodes.
+    Filtered { others: Vec<SocketAddr> },
+    /// It has a namespace of its own. With several ranks, `hosts` has the address of each one's node.
+    Private { rank: u32, hosts: Vec<IpAddr> },
+}
+
+fn lacks(error: impl ToString) -> io::Error {
+    io::Error::new(NODE_LACKS, error.to_string())
+}
+
+/// Looks a node's host up, with its API's port.
+pub(crate) fn resolve(address: &NodeAddress) -> io::Result<Vec<SocketAddr>> {
+    let found = (address.host.trim_matches(['[', ']']), address.main_port).to_socket_addrs();
+    Ok(found
+        .map_err(|error| lacks(format!("cannot resolve {}: {error}", address.host)))?
+        .collect())
+}
+
+/// Chooses one address of each node, all of one family.
+pub(crate) fn one_family(nodes: &[Vec<SocketAddr>]) -> io::Result<Vec<IpAddr>> {
+    let of = |is_v4: bool| -> Option<Vec<IpAddr>> {
+        let first = |found: &Vec<SocketAddr>| found.iter().map(SocketAddr::ip).find(|ip| ip.is_ipv4() == is_v4);
+        nodes.iter().map(first).collect()
+    };
+    of(true)
+        .or_else(|| of(false))
+        .ok_or_else(|| lacks("some of the lease's nodes have only IPv4, and others only IPv6"))
+}
+
+/// A rank's address on the private network.
+pub(crate) fn address_of(rank: u32) -> Ipv4Addr {
+    Ipv4Addr::from_bits(NETWORK.0.to_bits() + 1 + rank)
+}
+
+fn mac_of(rank: u32) -> String {
+    format!("02:48:46:00:{:02x}:{:02x}", rank >> 8, rank & 0xff)
+}
+
+/// Each rank receives on a VXLAN ID of its own, because nodes may share a host. A new attempt gets new ones.
+fn vni_of(gang: &str, rank: u32) -> u32 {
+    let hash = blake3::hash(format!("{gang} {rank}").as_bytes());
+    let [first, second, third, ..] = *hash.as_bytes();
+    u32::from_be_bytes([0, first, second, third])
+}
+
+/// The largest packet that fits into the tunnel to a host.
+fn mtu_to(host: IpAddr) -> io::Result<u32> {
+    let (any, headers): (IpAddr, u32) = match host {
+        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), 50),
+        IpAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED.into(), 70),
+    };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((host, TUNNEL_PORT))?;
+    let mtu = match host {
+        IpAddr::V4(_) => rustix::net::sockopt::ip_mtu(&socket),
+        IpAddr::V6(_) => rustix::net::sockopt::ipv6_mtu(&socket),
+    };
+    Ok(mtu?.min(MTU_MAX).saturating_sub(headers))
+}
+
+fn batch(program: &str, flags: &[&str], input: String) -> io::Result<Step> {
+    Ok(Step {
+        program: tool::find(program).map_err(lacks)?,
+        arguments: flags
+            .iter()
+            .chain(&["-batch", "-"])
+            .map(|word| (*word).to_owned())
+            .collect(),
+        input,
+    })
+}
+
+/// Every rank's address is known, so nothing is learned or broadcast.
+fn tunnel(gang: &str, rank: u32, hosts: &[IpAddr], extras: &mut Extras) -> io::Result<()> {
+    let mtus: io::Result<Vec<u32>> = hosts.iter().map(|host| mtu_to(*host)).collect();
+    let mtu = mtus.map_err(lacks)?.into_iter().min().unwrap_or(0);
+    // Created on the host's network, its socket stays there.
+    let create = format!(
+        "link add name {TUNNEL} netns ./{NETWORK_FILE} mtu {mtu} type vxlan id {} dstport {TUNNEL_PORT} \
+         srcport 1 {PRIVILEGED_PORTS} nolearning udpcsum\n",
+        vni_of(gang, rank),
+    );
+    let family = if hosts.iter().all(IpAddr::is_ipv4) { "-4" } else { "-6" };
+    extras.host_steps.push(batch("ip", &[family], create)?);
+    // Between two nodes on one host, VXLAN hands a packet over with the sender's route. The bridge drops that route.
+    let mut addresses = format!(
+        "link add {INTERFACE} address {} type bridge mcast_snooping 0\n\
+         link set {INTERFACE} addrgenmode none\n\
+         link set {TUNNEL} addrgenmode none\n\
+         link set {TUNNEL} master {INTERFACE} up\n\
+         address add {}/{} dev {INTERFACE}\n\
+         link set {INTERFACE} up\n",
+        mac_of(rank),
+        address_of(rank),
+        NETWORK.1
+    );
+    let mut routes = String::new();
+    for (peer, host) in (0..).zip(hosts).filter(|(peer, _)| *peer != rank) {
+        let (address, mac, vni) = (address_of(peer), mac_of(peer), vni_of(gang, peer));
+        let _ = writeln!(
+            addresses,
+            "neighbour add {address} lladdr {mac} dev {INTERFACE} nud permanent"
+        );
+        let _ = writeln!(routes, "fdb add {mac} dev {TUNNEL} dst {host} vni {vni} self");
+    }
+    extras.steps = vec![batch("ip", &[], addresses)?, batch("bridge", &[], routes)?];
+    Ok(())
+}
+
+/// A packet to the host shows who sent it but not who listens, so a connection is judged by the listener's SYN-ACK.
+fn host_rules(ids: IdMap, others: &[SocketAddr]) -> String {
+    let ranges = ids
+        .ranges()
+        .map(|(_, first, count)| format!("{first}-{}", first + count - 1));
+    let own = format!("meta skuid {{ {} }}", ranges.collect::<Vec<_>>().join(", "));
+    let accepts = format!("ct mark {LOCAL_MARK} ct direction reply tcp flags & syn == syn");
+    let metadata = METADATA_NETWORKS
+        .map(|(network, bits)| format!("{network}/{bits}"))
+        .join(", ");
+    let mut rules = vec!["meta l4proto { tcp, udp } th dport 53 accept".to_owned()];
+    for (family, is_v4) in [("ip", true), ("ip6", false)] {
+        let nodes = others.iter().filter(|node| node.is_ipv4() == is_v4);
+        let (hosts, apis): (Vec<_>, Vec<_>) = nodes
+            .map(|node| (node.ip().to_string(), format!("{} . {}", node.ip(), node.port())))
+            .unzip();
+        if !hosts.is_empty() {
+            rules.push(format!("{family} daddr . tcp dport {{ {} }} accept", apis.join(", ")));
+            rules.push(format!(
+                "oifname != lo {family} daddr {{ {} }} reject",
+                hosts.join(", ")
+            ));
+        }
+    }
+    format!(
+        "chain sandbox {{ {}; ip daddr {{ {metadata} }} reject; ip6 daddr {{ {METADATA_V6} }} reject; oifname != lo accept; \
+         ct direction reply accept; meta l4proto tcp ct mark set {LOCAL_MARK} accept; reject; }}; \
+         chain output {{ type filter hook output priority filter; {own} goto sandbox; {accepts} drop; }};",
+        rules.join("; ")
+    )
+}
+
+/// Whether the kernel has what tunnels and filters need. It is tried in a network namespace of its own.
+pub(crate) fn trial(parts: &Parts) -> io::Result<()> {
+    let rules = host_rules(IdMap { root: 1, base: None }, &[]);
+    let tunnel = format!("link add {TUNNEL} type vxlan id 1 dstport {TUNNEL_PORT}");
+    let attempt = || {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
+        let run =
+            |name, words: &[&str]| tool::run(tool::command(&tool::find(name)?, &parts.runs).args(words), || Ok(()));
+        run("ip", &["link", "add", INTERFACE, "type", "bridge"]).map_err(|error| failed("no bridges", &error))?;
+        run("ip", &tunnel.split(' ').collect::<Vec<_>>()).map_err(|error| failed("no VXLAN", &error))?;
+        let loaded = run("nft", &[&format!("table inet trial {{ flags owner; {rules} }}")]);
+        loaded
+            .map(drop)
+            .map_err(|error| failed("nftables cannot load the filter", &error))
+    };
+    tool::on_own_thread(attempt)
+}
+
+impl Network {
+    /// Adds what the guard must do for it. `gang` names this attempt alike on all its nodes, and `table` this rank's filter.
+    pub(crate) fn plan(&self, gang: &str, table: String, extras: &mut Extras) -> io::Result<()> {
+        let rules = match (self, extras.ids) {
+            (Self::Private { rank, hosts }, _) if hosts.len() > 1 => {
+                tunnel(gang, *rank, hosts, extras)?;
+                format!(
+                    "chain input {{ type filter hook input priority filter; \
+                     udp dport {TUNNEL_PORT} udp sport >= {PRIVILEGED_PORTS} drop; }};"
+                )
+            }
+            (Self::Filtered { others }, Some(ids)) => host_rules(ids, others),
+            _ => return Ok(()),
+        };
+        extras.filter = Some(Filter {
+            nft: tool::find("nft").map_err(lacks)?,
+            table,
+            rules,
+        });
+        Ok(())
+    }
+
+    /// Whether it has a namespace of its own.
+    pub(crate) fn is_private(&self) -> bool {
+        matches!(self, Self::Private { .. })
+    }
+
+    /// The number of ranks on its private network, and its own, if there are several.
+    pub(crate) fn gang(&self) -> Option<(u32, u32)> {
+        match self {
+            Self::Private { rank, hosts } if hosts.len() > 1 => Some((hosts.len().try_into().ok()?, *rank)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gang_uses_the_family_that_all_its_nodes_have() {
+        let nodes = |all: &[&[&str]]| -> Vec<Vec<SocketAddr>> {
+            let node = |one: &&[&str]| one.iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), 1)).collect();
+            all.iter().map(node).collect()
+        };
+        let chosen = |all: &[&[&str]]| {
+            one_family(&nodes(all))
+                .map(|hosts| format!("{hosts:?}"))
+                .map_err(|error| error.kind())
+        };
+        assert_eq!(
+            chosen(&[&["fd00::1", "10.0.0.1"], &["10.0.0.2"]]).unwrap(),
+            "[10.0.0.1, 10.0.0.2]"
+        );
+        assert_eq!(
+            chosen(&[&["10.0.0.1", "fd00::1"], &["fd00::2"]]).unwrap(),
+            "[fd00::1, fd00::2]"
+        );
+        assert_eq!(chosen(&[&["10.0.0.1"], &["fd00::2"]]), Err(NODE_LACKS));
+    }
+
+    #[test]
+    fn the_largest_gang_fits_its_network() {
+        let last = holdfast_proto::limits::LEASE_DEVICES_MAX - 1;
+        assert_eq!(
+            (address_of(0).to_string(), address_of(last).to_string()),
+            ("198.19.0.1".into(), "198.19.4.0".into())
+        );
+        assert_eq!(mac_of(last), "02:48:46:00:03:ff");
+    }
+}
