@@ -1,5 +1,6 @@
 //! The node's cache of unpacked images: one directory per digest, shared read-only by all runs.
 
+mod shifted;
 mod staging;
 
 use std::collections::BTreeSet;
@@ -9,58 +10,59 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use holdfast_executor::supervisor::setup::IdMap;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::image::Image;
 use serde_json::Value;
 
 use self::staging::Staging;
 use crate::confine::{self, Role};
-use crate::context::{IMAGES_DIR, USED_LINKS, size};
+use crate::context::{IMAGES_DIR, Parts, TENANTS_DIR, USED_LINKS, size};
+use crate::oci::config::{Config, architecture};
 use crate::preparation::Preparation;
 use crate::registry::{self, Registry};
+use crate::scratch::{self, storage};
 use crate::secret::Values;
 use crate::slots::Slots;
-use crate::{failed, lock, scratch, tool, upload};
+use crate::{failed, lock, tool, upload};
 
 /// Images that a run is pulling now. Others wait for it.
 static PULLING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 /// Pulls that run at once.
 static PULLS: Slots = Slots::new(32, 4);
 const WAIT: Duration = Duration::from_millis(50);
+/// In an image's directory: its files.
+const ROOT_DIR: &str = "rootfs";
 const ARCHIVE_FILE: &str = "image.tar";
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
-/// This machine's CPU architecture, as images name it.
-pub(crate) fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
-}
-
 pub(crate) struct Unpacked {
     pub(crate) root: PathBuf,
-    /// Its `ENV`.
-    pub(crate) environment: Values,
+    pub(crate) config: Config,
 }
 
-/// Returns the image from the cache, pulling it first if necessary. Blocks.
+/// Where an image is cached, by its pinned reference or its tenant and upload.
+pub(crate) fn directory_of(parts: &Parts, source: &str) -> PathBuf {
+    parts
+        .runs
+        .join(IMAGES_DIR)
+        .join(&blake3::hash(source.as_bytes()).to_hex()[..32])
+}
+
+/// Returns the image from the cache, pulling it first if necessary. With `shift`, its files have those ids. Blocks.
 pub(crate) fn ensure(
     preparation: &Preparation<'_>,
     tenant: &TenantId,
     image: &Image,
     secrets: &Values,
+    shift: Option<IdMap>,
 ) -> io::Result<Unpacked> {
     let parts = preparation.parts;
     let source = image.pinned.clone().or(image
         .archive
         .as_ref()
         .map(|archive| format!("{tenant} {}", archive.root.digest)));
-    let directory = parts
-        .runs
-        .join(IMAGES_DIR)
-        .join(&blake3::hash(source.unwrap_or_default().as_bytes()).to_hex()[..32]);
+    let directory = directory_of(parts, &source.unwrap_or_default());
     scratch::claim(&directory, &parts.directory(preparation.run).join(USED_LINKS[0]))?;
     // Before the claim on the image, so that a tenant's wait for its turn holds up no other tenant.
     let waiting = || {
@@ -81,17 +83,15 @@ pub(crate) fn ensure(
     };
     lock(&PULLING).remove(&directory);
     pulled?;
-    let config: Value = serde_json::from_slice(&fs::read(directory.join("config.json"))?)?;
-    let variables = config["config"]["Env"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| entry.as_str()?.split_once('='));
-    let valid = variables.filter(|(name, value)| !name.is_empty() && !name.contains('\0') && !value.contains('\0'));
-    let environment = valid.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    fs::create_dir_all(directory.join(TENANTS_DIR))?;
+    fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
+    storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_final.set(true))?;
     Ok(Unpacked {
-        root: directory.join("rootfs"),
-        environment,
+        config: Config::of(serde_json::from_slice(&fs::read(directory.join("config.json"))?)?),
+        root: match shift {
+            Some(ids) => shifted::ensure(preparation, &directory, ids)?,
+            None => directory.join(ROOT_DIR),
+        },
     })
 }
 
@@ -117,10 +117,15 @@ fn download(
 ) -> io::Result<()> {
     let parts = preparation.parts;
     let restricted = image.variant.is_none() && (parts.state)().sandbox_uid(tenant).is_some();
-    let mut skopeo = match (&image.pinned, &image.archive) {
+    let watch = || {
+        let done = || size(scratch::usage(&staging.work));
+        preparation.progress(|| format!("Pulling {}: {} so far", image.name, done()));
+        staging.check()
+    };
+    match (&image.pinned, &image.archive) {
         (Some(pinned), _) => {
             let registry = Registry::new(parts, pinned, secrets, restricted).map_err(io::Error::other)?;
-            registry.copy(&staging.work)?
+            registry.copy(&staging.work, &|| watch().and_then(|()| staging.check_rate()))?;
         }
         (None, archive) => {
             // No program has run in the directory yet, so its paths are the daemon's own.
@@ -130,15 +135,9 @@ fn download(
             gunzip(staging, &file)?;
             let source = format!("{}:{ARCHIVE_FILE}", archive_format(File::open(file)?)?);
             let skopeo = confine::command(parts, Role::Convert, "skopeo", &staging.work)?;
-            registry::copy(skopeo, &[], &source)
+            tool::run(&mut registry::copy(skopeo, &[], &source), watch)?;
         }
-    };
-    let watch = || {
-        let done = || size(scratch::usage(&staging.work));
-        preparation.progress(|| format!("Pulling {}: {} so far", image.name, done()));
-        staging.check()
-    };
-    tool::run(&mut skopeo, watch)?;
+    }
     // umoci needs neither, and the archive would count towards the limit.
     let spent = if image.pinned.is_some() {
         registry::AUTH_FILE
@@ -215,7 +214,7 @@ impl Attributes {
         let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
         if among(&["user.", "system."]) {
             self.for_workload = true;
-        // File capabilities have no effect on a nosuid root, and umoci skips the other two.
+        // umoci may set file capabilities, and skips the other two.
         } else if !among(&["security.capability", "security.selinux", "trusted.overlay.opaque"]) {
             self.for_host = true;
         }

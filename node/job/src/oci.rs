@@ -1,23 +1,26 @@
 //! Writes the OCI configuration of a run's container.
 //!
-//! There is no PID namespace in it, because the supervisor has made one, and no user namespace, so that all tenants can share one
-//! unpacked copy of an image.
+//! There is no PID or network namespace in it, because the supervisor and its guard make those. A sandbox has a user namespace.
 
-mod host;
+pub(crate) mod config;
+pub(crate) mod host;
 mod seccomp;
+pub(crate) mod user;
 
 use std::fs;
-use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::io;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::WORK_DIR;
-use holdfast_executor::supervisor::setup::{BUNDLE_DIR, Container, NAMESERVER, NETWORK_FILE};
+use holdfast_executor::supervisor::setup::{Container, Extras, IdMap, NAMESERVER, ROOT_MOUNT, STAGE, WORKSPACE_MOUNT};
 use serde_json::{Value, json};
 
+use self::user::User;
 use crate::cdi::Edits;
 use crate::context::{PUBLIC_DIR, Parts, TMP_DIR};
+use crate::network::{self, Network};
 use crate::tool;
 use crate::tree::Dir;
 
@@ -31,7 +34,7 @@ pub(crate) const CACHE: &str = "/holdfast/cache";
 pub(crate) const PROGRAMS: &str = "/holdfast/bin";
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What root has in a trusted tenant's container, as in Docker.
+/// What root has, as in Docker. In a sandbox they count only within its user namespace.
 const ROOT_CAPABILITIES: [&str; 14] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
@@ -60,8 +63,6 @@ const MASKED: [&str; 8] = [
     "/sys/firmware",
 ];
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-/// More than any `/etc/passwd` of an image.
-const ETC_BYTES_MAX: u64 = 4 << 20;
 
 /// A directory of the node in a container.
 #[derive(Debug, Clone)]
@@ -93,14 +94,18 @@ impl Bind {
 pub(crate) struct Plan {
     /// The run's directory.
     pub(crate) directory: PathBuf,
-    /// The sandbox's user; root for a trusted tenant.
-    pub(crate) uid: Option<u32>,
-    /// That user's name.
-    pub(crate) user: String,
+    /// A sandbox's ids; a trusted tenant has the host's.
+    pub(crate) ids: Option<IdMap>,
+    pub(crate) user: User,
     /// The root of its image; without one it sees the host.
     pub(crate) image: Option<PathBuf>,
-    /// Its host name, if it has a private network.
-    pub(crate) hostname: Option<String>,
+    /// The image is mounted with the sandbox's ids, rather than having them on disk.
+    pub(crate) idmapped: bool,
+    pub(crate) network: Network,
+    /// The lease's ID, which host names on a private network begin with.
+    pub(crate) name: String,
+    /// Names this attempt of the lease, alike on all its nodes and unlike any other's.
+    pub(crate) attempt: String,
     pub(crate) cwd: Option<String>,
     /// Its cache, volumes and `--checkpoint-dir`.
     pub(crate) binds: Vec<Bind>,
@@ -118,27 +123,56 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 impl Plan {
+    /// The host's uid of its user.
+    pub(crate) fn owner(&self) -> Option<u32> {
+        self.ids.map_or(Some(self.user.uid), |ids| ids.on_host(self.user.uid))
+    }
+
+    fn hostname_of(&self, rank: u32) -> String {
+        match self.network.gang() {
+            Some(_) => format!("{}-{rank}", self.name),
+            None => self.name.clone(),
+        }
+    }
+
+    /// Whether the image has files in `/workspace`, which the working directory must not hide.
+    fn has_workspace(&self) -> bool {
+        self.image.as_ref().is_some_and(|root| {
+            let is_directory = Dir::open(root, None)
+                .and_then(|root| root.descend("workspace".as_ref()))
+                .is_ok();
+            is_directory && fs::read_dir(root.join("workspace")).is_ok_and(|mut files| files.next().is_some())
+        })
+    }
+
     /// Creates the run's files, and returns the container.
     pub(crate) fn build(&self, parts: &Parts) -> io::Result<Container> {
         let mut config = self.process();
         config["mounts"] = json!(self.mounts(parts)?);
+        let mut extras = Extras::default();
+        (extras.ids, extras.idmapped, extras.owner) = (self.ids, self.idmapped, self.owner());
+        extras.has_workspace = self.has_workspace();
+        let table = format!("holdfast-{}-{:016x}", self.name, parts.entropy.random_u64());
+        self.network.plan(&self.attempt, table, &mut extras)?;
+        config[Container::EXTRAS] = json!(extras);
         let mut namespaces = vec![json!({ "type": "mount" }), json!({ "type": "ipc" })];
-        if let Some(hostname) = &self.hostname {
-            let network = self.directory.join(BUNDLE_DIR).join(NETWORK_FILE);
-            namespaces.extend([json!({ "type": "uts" }), json!({ "type": "network", "path": network })]);
-            config["hostname"] = json!(hostname);
+        namespaces.extend(self.ids.map(|_| json!({ "type": "user" })));
+        if self.network.is_private() {
+            namespaces.push(json!({ "type": "uts" }));
+            config["hostname"] = json!(self.hostname_of(self.network.gang().map_or(0, |(_, rank)| rank)));
         }
-        let nodes = self
-            .devices
-            .device_nodes
-            .iter()
-            .map(|node| node.to_oci(self.uid.unwrap_or(0)));
+        let ranges = self.ids.into_iter().flat_map(IdMap::ranges);
+        let mappings =
+            ranges.map(|(inside, host, count)| json!({ "containerID": inside, "hostID": host, "size": count }));
+        let mappings = self.ids.map(|_| mappings.collect::<Vec<_>>());
+        let nodes = self.devices.device_nodes.iter().map(|node| node.to_oci(self.user.uid));
         let (devices, mut rules): (Vec<_>, Vec<_>) = nodes.collect::<io::Result<_>>()?;
         // runc adds /dev/null and its kind.
         rules.insert(0, json!({ "allow": false, "access": "rwm" }));
         config["linux"] = json!({
             "namespaces": namespaces, "devices": devices, "resources": { "devices": rules },
-            "maskedPaths": MASKED, "readonlyPaths": READ_ONLY, "seccomp": self.uid.map(|_| seccomp::profile()),
+            "maskedPaths": MASKED, "readonlyPaths": READ_ONLY, "seccomp": self.ids.map(|_| seccomp::profile()),
+            "uidMappings": mappings, "gidMappings": mappings,
         });
         // Hooks adapt an image to the driver; the host's own files need none.
         for hook in self.devices.hooks.iter().filter(|_| self.image.is_some()) {
@@ -150,7 +184,11 @@ impl Plan {
             let earlier = config["hooks"][&hook.hook_name].as_array().cloned().unwrap_or_default();
             config["hooks"][&hook.hook_name] = earlier.into_iter().chain([entry]).collect();
         }
-        let slirp = self.hostname.as_ref().map(|_| tool::find("slirp4netns")).transpose()?;
+        let slirp = self
+            .network
+            .is_private()
+            .then(|| tool::find("slirp4netns"))
+            .transpose()?;
         Ok(Container {
             runc: tool::find("runc")?,
             slirp,
@@ -160,18 +198,21 @@ impl Plan {
     }
 
     fn process(&self) -> Value {
-        let (uid, capabilities) = self.uid.map_or((0, &ROOT_CAPABILITIES[..]), |uid| (uid, &[]));
+        let capabilities = &ROOT_CAPABILITIES[..];
+        // Another user gains them through setuid programs such as sudo.
+        let held = if self.user.uid == 0 { capabilities } else { &[] };
+        let groups: Vec<_> = self.user.groups.iter().chain(&self.devices.additional_gids).collect();
         let file_size = self
             .file_bytes_max
             .map(|bytes| json!({ "type": "RLIMIT_FSIZE", "soft": bytes, "hard": bytes }));
         json!({
             "ociVersion": "1.0.2",
-            "root": { "path": "rootfs", "readonly": self.uid.is_some() || self.image.is_none() },
+            "root": { "path": ROOT_MOUNT, "readonly": self.image.is_none() },
             "process": {
-                "user": { "uid": uid, "gid": uid, "additionalGids": self.devices.additional_gids },
+                "user": { "uid": self.user.uid, "gid": self.user.gid, "additionalGids": groups },
                 "cwd": self.cwd.as_deref().unwrap_or(WORKSPACE),
-                "capabilities": { "bounding": capabilities, "effective": capabilities, "permitted": capabilities },
-                "noNewPrivileges": true,
+                "capabilities": { "bounding": capabilities, "effective": held, "permitted": held },
+                "noNewPrivileges": self.image.is_none(),
                 "rlimits": Vec::from_iter(file_size),
             },
         })
@@ -179,7 +220,13 @@ impl Plan {
 
     fn mounts(&self, parts: &Parts) -> io::Result<Vec<Value>> {
         let (tmp, public) = (self.directory.join(TMP_DIR), self.directory.join(PUBLIC_DIR));
+        let give = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
         fs::create_dir_all(&tmp).and_then(|()| set_mode(&tmp, 0o1777))?;
+        give(&tmp)?;
+        let workspace = match self.has_workspace() {
+            true => Path::new(STAGE).join(WORKSPACE_MOUNT),
+            false => self.directory.join(WORK_DIR),
+        };
         for name in ["", "bin", "cache", "checkpoints"] {
             fs::create_dir_all(public.join(name)).and_then(|()| set_mode(&public.join(name), 0o755))?;
         }
@@ -200,7 +247,7 @@ impl Plan {
         let mut binds = Vec::from([
             Bind::new(&tmp, "/tmp", true),
             Bind::new(&tmp, "/var/tmp", true),
-            Bind::new(self.directory.join(WORK_DIR), WORKSPACE, true),
+            Bind::new(workspace, WORKSPACE, true),
             Bind::new(&public, "/holdfast", false),
             Bind::new(self.directory.join(CHECKPOINTS_DIR), CHECKPOINTS, true),
         ]);
@@ -214,7 +261,8 @@ impl Plan {
         for (name, text) in self.etc() {
             let file = self.directory.join(format!("etc-{name}"));
             fs::write(&file, text).and_then(|()| set_mode(&file, 0o644))?;
-            binds.push(Bind::new(file, Path::new("/etc").join(name), false));
+            give(&file)?;
+            binds.push(Bind::new(file, Path::new("/etc").join(name), true));
         }
         mounts.extend(binds.iter().chain(&self.binds).map(Bind::to_oci));
         // Last, so that no symlink in an image can move a tenant's mount over them.
@@ -240,49 +288,35 @@ impl Plan {
     /// The files of `/etc` that depend on the run.
     fn etc(&self) -> Vec<(&'static str, String)> {
         let on_host = |name: &str| fs::read_to_string(Path::new("/etc").join(name)).unwrap_or_default();
-        let in_root = |name: &str| {
-            let Some(root) = &self.image else { return on_host(name) };
-            let file = Dir::open(root, None).and_then(|root| root.read(&Path::new("etc").join(name)));
-            file.and_then(|file| io::read_to_string(file.take(ETC_BYTES_MAX)))
-                .unwrap_or_default()
-        };
-        let mut files = match &self.hostname {
-            None => vec![("hosts", on_host("hosts")), ("resolv.conf", on_host("resolv.conf"))],
-            Some(hostname) => {
-                let resolver = on_host("resolv.conf");
-                let kept: Vec<_> = resolver
-                    .lines()
-                    .filter(|line| line.starts_with("search") || line.starts_with("options"))
-                    .collect();
-                vec![
-                    (
-                        "hosts",
-                        format!("127.0.0.1 localhost {hostname}\n::1 localhost\n{}", on_host("hosts")),
-                    ),
-                    ("resolv.conf", format!("nameserver {NAMESERVER}\n{}\n", kept.join("\n"))),
-                ]
-            }
-        };
-        // PyTorch and ssh fail for a uid without a name. It comes first, in case the name is taken.
-        if let Some(uid) = self.uid {
-            let (user, shell) = (&self.user, self.shell());
-            files.push((
-                "passwd",
-                format!("{user}:*:{uid}:{uid}::{WORKSPACE}:{shell}\n{}", in_root("passwd")),
-            ));
-            files.push(("group", format!("{user}:*:{uid}:\n{}", in_root("group"))));
+        let mut files = vec![("hosts", on_host("hosts")), ("resolv.conf", on_host("resolv.conf"))];
+        if self.network.is_private() {
+            let resolver = on_host("resolv.conf");
+            let kept: Vec<_> = resolver
+                .lines()
+                .filter(|line| line.starts_with("search") || line.starts_with("options"))
+                .collect();
+            // Frameworks tell their peers the address that their own host name leads to.
+            let line = |rank| format!("{} {}\n", network::address_of(rank), self.hostname_of(rank));
+            let own = match self.network.gang() {
+                Some((ranks, _)) => (0..ranks).map(line).collect(),
+                None => format!("127.0.0.1 {}\n", self.name),
+            };
+            files = vec![
+                (
+                    "hosts",
+                    format!("127.0.0.1 localhost\n::1 localhost\n{own}{}", on_host("hosts")),
+                ),
+                ("resolv.conf", format!("nameserver {NAMESERVER}\n{}\n", kept.join("\n"))),
+            ];
+        }
+        // The host's /root is hidden, and ssh looks for the home here.
+        if self.ids.is_some() && self.image.is_none() {
+            let shell = ["/bin/bash"].into_iter().find(|shell| Path::new(shell).exists());
+            let root = format!("root:*:0:0::{WORKSPACE}:{}", shell.unwrap_or("/bin/sh"));
+            files.push(("passwd", format!("{root}\n{}", on_host("passwd"))));
         }
         // The host's /etc is read-only, so it cannot gain a mount point.
         files.retain(|(name, _)| self.image.is_some() || Path::new("/etc").join(name).symlink_metadata().is_ok());
         files
-    }
-
-    fn shell(&self) -> &'static str {
-        let root = Dir::open(self.image.as_deref().unwrap_or("/".as_ref()), None);
-        let has = |path: &&str| root.as_ref().is_ok_and(|root| root.read(path[1..].as_ref()).is_ok());
-        ["/usr/bin/bash", "/bin/bash"]
-            .into_iter()
-            .find(has)
-            .unwrap_or("/bin/sh")
     }
 }

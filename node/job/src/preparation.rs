@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::io;
 
 use holdfast_executor::assignment::RunKey;
+use holdfast_proto::id::TenantId;
 
 use crate::context::Parts;
 use crate::scratch;
@@ -16,6 +17,7 @@ const REPORT_EVERY_MS: u64 = 5_000;
 /// Its calls block.
 pub(crate) struct Preparation<'a> {
     pub(crate) parts: &'a Parts,
+    tenant: &'a TenantId,
     pub(crate) run: RunKey,
     rank: u32,
     pub(crate) began_ms: u64,
@@ -27,9 +29,10 @@ pub(crate) struct Preparation<'a> {
 }
 
 impl<'a> Preparation<'a> {
-    pub(crate) fn new(parts: &'a Parts, run: RunKey, rank: u32) -> Self {
+    pub(crate) fn new(parts: &'a Parts, tenant: &'a TenantId, run: RunKey, rank: u32) -> Self {
         Self {
             parts,
+            tenant,
             run,
             rank,
             began_ms: parts.clock.boot_ms(),
@@ -56,7 +59,7 @@ impl<'a> Preparation<'a> {
                 PREPARE_MS_MAX / 60_000
             )));
         }
-        let room = scratch::make_room(self.parts, bytes);
+        let room = scratch::make_room(self.parts, self.tenant, bytes);
         self.is_disk_full.set(
             room.as_ref()
                 .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull),

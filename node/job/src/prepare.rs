@@ -1,27 +1,30 @@
 //! Fills a run's directory before its launch, and writes its [`Setup`]. The lease is not billed meanwhile.
 
+mod container;
+
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use holdfast_executor::core::PrepareOrder;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
-use holdfast_executor::supervisor::setup::{SECRETS_FILE, SETUP_FILE, Setup, Stdin};
+use holdfast_executor::supervisor::setup::{IdMap, SECRETS_FILE, SETUP_FILE, Setup, Stdin};
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
-use holdfast_proto::job::{Job, is_mount_point, relative_parts};
+use holdfast_proto::job::{Job, relative_parts};
 use holdfast_proto::lease::LeaseKind;
 use holdfast_storage::machine::State;
 
 use crate::bucket::Bucket;
-use crate::cdi::{Edits, Specs};
-use crate::context::{CACHES_DIR, Parts, USED_LINKS, printable};
-use crate::oci::{self, Bind, Plan};
+use crate::context::{Parts, printable};
+use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
+use crate::scratch::{self, quota, storage};
 use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
-use crate::{failed, fpga, image, mpi, scratch, upload, voter};
+use crate::{failed, fpga, image, mpi, probe, upload, voter};
 
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
@@ -32,12 +35,12 @@ const RESTART_PATIENCE_MS: u64 = 10 * 60_000;
 pub(crate) struct Wanted {
     order: PrepareOrder,
     job: Job,
-    uid: Option<u32>,
+    /// Set for a sandbox.
+    ids: Option<IdMap>,
     contained: bool,
     /// The lease has never run.
     first: bool,
-    checkpoint_dir: Option<String>,
-    rdma: bool,
+    fields: Fields,
 }
 
 impl Wanted {
@@ -55,11 +58,10 @@ impl Wanted {
         Ok(is_needed.then(|| Self {
             order: order.clone(),
             job: fields.job.as_deref().cloned().unwrap_or_default(),
-            uid: state.sandbox_uid(&lease.requested.tenant),
+            ids: state.sandbox_uid(&lease.requested.tenant).map(oci::user::ids_of),
             contained,
             first: lease.expires.is_none(),
-            checkpoint_dir: fields.checkpoint_dir.clone(),
-            rdma: fields.rdma == Some(true),
+            fields: fields.clone(),
         }))
     }
 
@@ -77,7 +79,7 @@ impl Wanted {
 
     /// Blocks. Whatever a tenant's request can cause goes into the setup; an error is the node's, and moves the lease.
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
-        let preparation = Preparation::new(parts, self.order.run, self.order.work.allocation.rank);
+        let preparation = Preparation::new(parts, self.tenant(), self.order.run, self.order.work.allocation.rank);
         let mut tries = 0;
         let filled = loop {
             tries += 1;
@@ -133,8 +135,9 @@ impl Wanted {
             true => Values::new(),
             false => voter::reveal(parts, self.order.run.lease).map_err(io::Error::other)?,
         };
+        let shift = self.ids.filter(|_| !probe::has_idmapped_mounts(parts));
         let image = self.job.image.as_ref().map(|image| {
-            image::ensure(preparation, self.tenant(), image, &secrets).map_err(|error| {
+            image::ensure(preparation, self.tenant(), image, &secrets, shift).map_err(|error| {
                 io::Error::new(
                     error.kind(),
                     failed(format!("cannot pull image {}", image.name), &error),
@@ -142,29 +145,22 @@ impl Wanted {
             })
         });
         let image = image.transpose()?;
-        self.fill_workspace(preparation, &secrets)?;
-        let cache = format!("{}.{}", self.tenant(), self.uid.unwrap_or(0));
-        let cache_path = parts.runs.join(CACHES_DIR).join(&cache);
-        scratch::claim(&cache_path, &directory.join(USED_LINKS[1]))?;
-        Dir::open(&parts.runs.join(CACHES_DIR), self.uid)?.create(cache.as_ref())?;
+        let plan = self.contained.then(|| self.plan(parts, image.as_ref())).transpose();
+        let mut plan = plan.inspect_err(|_| preparation.is_final.set(true))?;
+        if let Some(plan) = &mut plan {
+            plan.idmapped = shift.is_none();
+        }
+        let owner = plan.as_ref().and_then(Plan::owner);
+        self.fill_workspace(preparation, &secrets, owner)?;
+        let cache = storage::claim_cache(parts, directory, self.tenant(), owner)?;
         let seen_cache = if self.contained {
             oci::CACHE.to_owned()
         } else {
-            cache_path.display().to_string()
+            cache.display().to_string()
         };
-        if self.contained {
-            let (root, environment) = image.map(|image| (image.root, image.environment)).unzip();
-            let plan = self.plan(parts, root, cache_path)?;
-            setup.overrides = self.overrides(&plan, environment.as_ref());
-            setup.defaults = environment.unwrap_or_default();
-            let variables = plan.devices.env.iter().filter_map(|entry| entry.split_once('='));
-            setup
-                .defaults
-                .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
-            setup
-                .defaults
-                .extend(self.uid.map(|_| ("USER".to_owned(), plan.user.clone())));
-            setup.container = Some(plan.build(parts)?);
+        if let Some(plan) = plan {
+            self.contain(parts, plan, image.as_ref(), cache, &mut setup)?;
+            quota::limit_run(parts, directory)?;
         }
         self.add_program(parts, &mut setup);
         // Hugging Face, PyTorch and pip all keep their downloads below this.
@@ -190,22 +186,21 @@ impl Wanted {
                 .insert("PATH".to_owned(), format!("{path}:{}", directory.display()));
         }
         if self.job.mpi {
-            setup.wrapper = vec![program.display().to_string(), mpi::RANK_COMMAND.to_owned()];
+            setup
+                .wrapper
+                .splice(..0, [program.display().to_string(), mpi::RANK_COMMAND.to_owned()]);
         }
     }
 
-    fn fill_workspace(&self, preparation: &Preparation<'_>, secrets: &Values) -> io::Result<()> {
+    fn fill_workspace(&self, preparation: &Preparation<'_>, secrets: &Values, owner: Option<u32>) -> io::Result<()> {
         let (parts, directory) = (preparation.parts, &self.order.folder);
         // An earlier try may have left some of it.
         scratch::discard(parts, &directory.join(WORK_DIR));
-        let run = Dir::open(directory, self.uid)?;
+        let run = Dir::open(directory, owner)?;
         let work = run.create(WORK_DIR.as_ref())?;
-        if self.uid.is_some() {
-            // The restore has given the files to the sandbox's user, but not their directories.
-            let checkpoints = Path::new(CHECKPOINTS_DIR);
-            run.walk(checkpoints, checkpoints, &mut |entry, file| {
-                file.map_or_else(|| run.create(&entry.path).map(drop), |_| Ok(()))
-            })?;
+        if owner.is_some_and(|uid| uid != 0) {
+            // The restore does not know the image's user.
+            run.create(CHECKPOINTS_DIR.as_ref())?.give_all()?;
         }
         if let Some(upload) = &self.job.upload {
             upload::fetch_tree(preparation, self.tenant(), upload, &work)?;
@@ -223,6 +218,7 @@ impl Wanted {
         }
         // runc would create the mount point's parents for root.
         if let Some(path) = self
+            .fields
             .checkpoint_dir
             .as_deref()
             .filter(|path| self.contained && relative_parts(path).is_some())
@@ -231,122 +227,6 @@ impl Wanted {
                 .map_err(|error| failed(format!("cannot use {path} as --checkpoint-dir"), &error))?;
         }
         Ok(())
-    }
-
-    fn plan(&self, parts: &Parts, image: Option<PathBuf>, cache: PathBuf) -> io::Result<Plan> {
-        let (state, work) = ((parts.state)(), &self.order.work);
-        let cwd = work.requested.workload.folder.clone();
-        // runc creates and enters the directory as root, so a sandboxed tenant must not choose it.
-        if cwd.is_some() && self.uid.is_some() {
-            return Err(io::Error::other("a sandboxed tenant cannot use --folder"));
-        }
-        let mut binds = vec![Bind::new(cache, oci::CACHE, true)];
-        let containers = state.host_of(parts.node).and_then(|host| host.containers.as_ref());
-        for volume in &self.job.volumes {
-            let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));
-            let shared = shared
-                .ok_or_else(|| io::Error::new(NODE_LACKS, format!("this node no longer shares {}", volume.source)))?;
-            binds.push(Bind::new(
-                &shared.path,
-                &volume.target,
-                volume.writable.unwrap_or(shared.writable),
-            ));
-        }
-        let file_bytes_max = binds[1..]
-            .iter()
-            .all(|bind| !bind.writable)
-            .then(|| scratch::file_bytes_max(parts));
-        if let Some(path) = &self.checkpoint_dir {
-            let target = Path::new(cwd.as_deref().unwrap_or(oci::WORKSPACE)).join(path);
-            if Path::new(cwd.as_deref().unwrap_or(oci::WORKSPACE)).starts_with(&target) {
-                return Err(io::Error::other(format!(
-                    "--checkpoint-dir {path} contains the working directory; name a subdirectory"
-                )));
-            }
-            if self.uid.is_some() && !is_mount_point(&target.to_string_lossy()) {
-                return Err(io::Error::other(format!(
-                    "--checkpoint-dir {path} must be outside /proc, /sys, /dev and /holdfast, without `..`"
-                )));
-            }
-            binds.push(Bind::new(self.order.folder.join(CHECKPOINTS_DIR), target, true));
-        }
-        // The ranks of a gang must reach each other, and RoCE needs the host's interfaces.
-        let is_private = self.uid.is_some() && work.members.len() == 1 && !self.rdma;
-        Ok(Plan {
-            directory: self.order.folder.clone(),
-            uid: self.uid,
-            user: self.tenant().to_string(),
-            image,
-            hostname: is_private.then(|| self.order.run.lease.to_string()),
-            cwd,
-            binds,
-            devices: self.devices(parts, &state)?,
-            memory_mib: work.allocation.memory_mib,
-            file_bytes_max,
-        })
-    }
-
-    fn devices(&self, parts: &Parts, state: &State) -> io::Result<Edits> {
-        let (specs, mut edits) = (Specs::load(&parts.config.cdi_directories), Edits::default());
-        let mut require = |name: &str| match specs.add(name, &mut edits) {
-            true => Ok(()),
-            false => Err(io::Error::new(
-                NODE_LACKS,
-                format!("no CDI spec on this node names {name}"),
-            )),
-        };
-        let ports = state
-            .fabric_of(parts.node)
-            .filter(|_| self.rdma)
-            .into_iter()
-            .flat_map(|fabric| &fabric.ports);
-        ports
-            .map(|port| &port.device)
-            .try_for_each(|adapter| require(adapter))?;
-        let inventory = state.nodes.get(&parts.node).and_then(|node| node.inventory.as_ref());
-        for id in &self.order.work.allocation.devices {
-            // A simulated or declared device has a node only if the operator wrote a spec for it.
-            let index = inventory
-                .filter(|known| known.simulated)
-                .and_then(|known| known.devices.iter().position(|device| device.id == *id));
-            match (state.gpu_details(*id), index) {
-                (Some(gpu), _) => require(&gpu.uuid())?,
-                (None, Some(index)) => {
-                    drop(require(&id.to_string()).or_else(|_| require(&format!("holdfast.local/simulated={index}"))))
-                }
-                (None, None) => drop(require(&id.to_string())),
-            }
-        }
-        Ok(edits)
-    }
-
-    /// Replaces the host's paths and addresses in the executor's variables, unless the tenant has set them.
-    fn overrides(&self, plan: &Plan, image: Option<&Values>) -> Values {
-        let on_host = std::env::var("PATH").ok();
-        let path = image
-            .map_or(on_host.as_ref(), |image| image.get("PATH"))
-            .map_or(oci::DEFAULT_PATH, String::as_str);
-        let mut overrides = vec![
-            ("HOME", oci::WORKSPACE.to_owned()),
-            (
-                "PATH",
-                format!("{path}:{}/.local/bin:{}", oci::WORKSPACE, oci::PROGRAMS),
-            ),
-        ];
-        if plan.hostname.is_some() && self.variable("MASTER_ADDR").is_none() {
-            overrides.extend(["MASTER_ADDR", "PET_MASTER_ADDR"].map(|name| (name, "127.0.0.1".to_owned())));
-        }
-        overrides.retain(|(name, _)| self.variable(name).is_none());
-        overrides.push(("HOLDFAST_CHECKPOINT_DIR", oci::CHECKPOINTS.to_owned()));
-        overrides.extend(
-            plan.hostname
-                .as_ref()
-                .map(|_| ("HOLDFAST_LEADER_HOST", "127.0.0.1".to_owned())),
-        );
-        overrides
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect()
     }
 }
 

@@ -5,7 +5,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -134,10 +134,23 @@ impl Dir {
             OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
             Mode::empty(),
         )?;
-        if FileType::from_raw_mode(fs::fstat(&handle)?.st_mode) != FileType::RegularFile {
+        Self::reopen(&handle)
+    }
+
+    /// As [`Self::read`] in the root of an image, whose symlinks the kernel resolves as if this directory were `/`.
+    pub(crate) fn read_through_links(&self, path: &Path) -> io::Result<File> {
+        let (flags, inside) = (
+            OFlags::PATH | OFlags::CLOEXEC,
+            fs::ResolveFlags::IN_ROOT | fs::ResolveFlags::NO_XDEV,
+        );
+        Self::reopen(&fs::openat2(&self.fd, path, flags, Mode::empty(), inside)?)
+    }
+
+    fn reopen(handle: &OwnedFd) -> io::Result<File> {
+        if FileType::from_raw_mode(fs::fstat(handle)?.st_mode) != FileType::RegularFile {
             return Err(io::Error::other("not a regular file"));
         }
-        File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&handle)))
+        File::open(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(handle)))
     }
 
     /// Creates an entry. A file replaces an existing one only once it is complete.
@@ -161,6 +174,20 @@ impl Dir {
             }),
         };
         written.map_err(at(&entry.path))
+    }
+
+    /// Calls `change` with this directory and with each directory and regular file below it.
+    pub(crate) fn for_each(&self, change: &dyn Fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
+        self.walk("".as_ref(), "".as_ref(), &mut |entry, file| match (file, entry.kind) {
+            (Some(file), _) => change(file.as_fd()),
+            (None, Kind::Directory) => change(self.descend(&entry.path)?.fd.as_fd()),
+            _ => Ok(()),
+        })
+    }
+
+    /// Gives this directory and its contents to the owner.
+    pub(crate) fn give_all(&self) -> io::Result<()> {
+        self.for_each(&|fd| self.give(fd))
     }
 
     /// Puts an empty file in the place of whatever is at `path`, and opens it.
@@ -300,6 +327,19 @@ impl Dir {
             self.write(&entry, &mut member)
         })
     }
+}
+
+/// Resolves `.` and `..` in an absolute path without looking at any disk.
+pub(crate) fn normal(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::from("/");
+    for part in path.components() {
+        match part {
+            Component::ParentDir => drop(normal.pop()),
+            Component::Normal(name) => normal.push(name),
+            _ => {}
+        }
+    }
+    normal
 }
 
 /// The name of an archive's top-level entry.

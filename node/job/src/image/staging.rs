@@ -17,6 +17,9 @@ const STEPS: u64 = 32;
 /// And after this long at the latest, because deletions elsewhere on the disk hide its growth.
 const MEASURE_EVERY_MS: u64 = 10_000;
 
+/// A download that brings less than this much in this time has stalled, and gives up its turn.
+const STALL: (u64, u64) = (1 << 20, 120_000);
+
 /// It is discarded when this is dropped.
 pub(super) struct Staging<'a> {
     preparation: &'a Preparation<'a>,
@@ -28,6 +31,8 @@ pub(super) struct Staging<'a> {
     next_ms: Cell<u64>,
     /// Bytes that [`Self::watch`] has passed on.
     scanned: Cell<u64>,
+    /// The size at the last look at the download's rate, and when that was.
+    downloaded: Cell<(u64, u64)>,
 }
 
 impl<'a> Staging<'a> {
@@ -41,6 +46,7 @@ impl<'a> Staging<'a> {
             safe_above: Cell::new(u64::MAX),
             next_ms: Cell::new(0),
             scanned: Cell::new(0),
+            downloaded: Cell::new((0, preparation.parts.clock.boot_ms())),
         };
         fs::create_dir(&staging.work).map(|()| staging)
     }
@@ -52,6 +58,19 @@ impl<'a> Staging<'a> {
             self.measure()?;
         }
         self.preparation.check(0)
+    }
+
+    /// Fails once a download has stalled.
+    pub(super) fn check_rate(&self) -> io::Result<()> {
+        let ((before, at_ms), now_ms) = (self.downloaded.get(), self.preparation.parts.clock.boot_ms());
+        if now_ms >= at_ms + STALL.1 {
+            let bytes = scratch::usage(&self.work);
+            self.downloaded.set((bytes, now_ms));
+            if bytes.abs_diff(before) < STALL.0 {
+                return Err(io::Error::other("the registry has stopped sending"));
+            }
+        }
+        Ok(())
     }
 
     fn measure(&self) -> io::Result<()> {

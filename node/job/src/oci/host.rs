@@ -34,7 +34,7 @@ fn directories() -> io::Result<Vec<Bind>> {
 }
 
 /// Returns the host's directories to mount, and the paths in them to cover with empty directories.
-pub(super) fn view(parts: &Parts) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
+pub(crate) fn view(parts: &Parts) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
     let (mut visible, private) = (directories()?, private(parts));
     visible.retain(|bind| !private.iter().any(|path| bind.source.starts_with(path)));
     // A top-level symlink shows the same directory under a second name.

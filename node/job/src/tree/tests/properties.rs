@@ -49,6 +49,19 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    fn a_path_that_the_log_accepts_stays_below_its_root(path in path(), is_absolute: bool) {
+        let path = if is_absolute { format!("/{path}") } else { path };
+        let accepted = holdfast_proto::job::relative_parts(&path);
+        let followed = names(path.as_ref()).ok().map(PathBuf::from_iter);
+        prop_assert_eq!(accepted.map(PathBuf::from_iter), followed.clone());
+        let resolved = normal(&Path::new("/root").join(&path));
+        prop_assert!(resolved.components().skip(1).all(|part| matches!(part, Component::Normal(_))));
+        if let Some(followed) = followed {
+            prop_assert_eq!(resolved, Path::new("/root").join(followed));
+        }
+    }
+
+    #[test]
     fn no_archive_reaches_outside_and_what_it_leaves_copies_exactly(
         members in prop::collection::vec(member(), 1..12),
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..3),

@@ -1,0 +1,121 @@
+//! What an image says about how it is run.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::user::User;
+use crate::secret::Values;
+use crate::tree::Dir;
+
+/// More than any `/etc/passwd` of an image.
+const ETC_BYTES_MAX: u64 = 4 << 20;
+
+/// This machine's CPU architecture, as images name it.
+pub(crate) fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// The `config` member of an image's configuration.
+#[derive(Debug, Default)]
+pub(crate) struct Config(Value);
+
+impl Config {
+    pub(crate) fn of(mut whole: Value) -> Self {
+        Self(whole.get_mut("config").map(Value::take).unwrap_or_default())
+    }
+
+    fn words(&self, key: &str) -> Vec<String> {
+        let words = self.0[key].as_array().into_iter().flatten();
+        words.filter_map(|word| word.as_str().map(str::to_owned)).collect()
+    }
+
+    /// Its `ENV`.
+    pub(crate) fn environment(&self) -> Values {
+        let entries = self.words("Env");
+        let variables = entries
+            .iter()
+            .filter(|entry| !entry.contains('\0'))
+            .filter_map(|entry| entry.split_once('='));
+        let named = variables.filter(|(name, _)| !name.is_empty());
+        named.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    /// Returns the words that go before a lease's command, as `docker run [--entrypoint PROGRAM] IMAGE COMMAND` has them.
+    pub(crate) fn before(&self, entrypoint: Option<&str>, command: &[String]) -> io::Result<Vec<String>> {
+        let mut words = entrypoint.map_or_else(|| self.words("Entrypoint"), |program| vec![program.to_owned()]);
+        // `ENTRYPOINT [""]` clears that of the base image.
+        if words == [""] {
+            words.clear();
+        }
+        if entrypoint.is_none() && command.is_empty() {
+            words.extend(self.words("Cmd"));
+        }
+        match words.iter().chain(command).next() {
+            _ if words.iter().any(|word| word.contains('\0')) => {
+                Err(io::Error::other("the image's command contains NUL"))
+            }
+            Some(program) if !program.is_empty() => Ok(words),
+            _ => Err(io::Error::other(
+                "the image has no ENTRYPOINT or CMD; give a command after `--`",
+            )),
+        }
+    }
+
+    /// Its `WORKDIR`, absolute.
+    pub(crate) fn directory(&self) -> String {
+        let named = Path::new("/").join(self.0["WorkingDir"].as_str().unwrap_or_default());
+        crate::tree::normal(&named).to_string_lossy().into_owned()
+    }
+
+    /// Its `USER`, by the accounts in the unpacked image.
+    pub(crate) fn user(&self, root: &Path) -> io::Result<User> {
+        let read = |name: &str| {
+            let file = Dir::open(root, None).and_then(|root| root.read_through_links(name.as_ref()));
+            file.and_then(|file| io::read_to_string(file.take(ETC_BYTES_MAX)))
+                .unwrap_or_default()
+        };
+        User::find(
+            self.0["User"].as_str().unwrap_or_default(),
+            &read("etc/passwd"),
+            &read("etc/group"),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn entrypoint_and_cmd_combine_as_under_docker() {
+        let both = json!({ "Entrypoint": ["serve", "-v"], "Cmd": ["--help"] });
+        for (config, entrypoint, command, expected) in [
+            (&both, None, "", Some("serve -v --help")),
+            (&both, None, "--port 80", Some("serve -v --port 80")),
+            (&both, Some("sh"), "", Some("sh")),
+            (&both, Some("sh"), "-c ls", Some("sh -c ls")),
+            (&both, Some(""), "ls", Some("ls")),
+            (&json!({ "Entrypoint": [""], "Cmd": ["bash"] }), None, "", Some("bash")),
+            (&json!({ "Entrypoint": null, "Cmd": ["bash"] }), None, "ls", Some("ls")),
+            (&json!({ "Cmd": ["a\0"] }), None, "", None),
+            (&json!({ "Cmd": [""] }), None, "", None),
+            (&json!("nonsense"), None, "", None),
+        ] {
+            let command: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
+            let before = Config(config.clone()).before(entrypoint, &command).ok();
+            assert_eq!(
+                before.map(|words| [words, command].concat().join(" ")).as_deref(),
+                expected,
+                "{config}"
+            );
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Chooses a run's container: its user, command, mounts, devices, network and variables.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::record::WORK_DIR;
+use holdfast_executor::supervisor::setup::{IdMap, Setup};
+use holdfast_proto::job::is_mount_point;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Node;
+
+use super::Wanted;
+use crate::cdi::{Edits, Specs};
+use crate::context::Parts;
+use crate::image::Unpacked;
+use crate::network::{self, Network};
+use crate::oci::{self, Bind, Plan};
+use crate::scratch;
+use crate::secret::Values;
+use crate::tool::{self, NODE_LACKS};
+use crate::tree::{Dir, normal};
+
+/// Libraries that would otherwise choose the outbound interface, whose address is the same on every rank.
+const INTERFACE_VARIABLES: [&str; 6] = [
+    "GLOO_SOCKET_IFNAME",
+    "NCCL_SOCKET_IFNAME",
+    "TP_SOCKET_IFNAME",
+    "OMPI_MCA_btl_tcp_if_include",
+    "OMPI_MCA_oob_tcp_if_include",
+    "PRTE_MCA_prte_if_include",
+];
+
+impl Wanted {
+    /// The image, if the lease runs it as Docker would: with its entrypoint, as its user, in its directory.
+    fn as_docker<'a>(&self, image: Option<&'a Unpacked>) -> Option<&'a Unpacked> {
+        // No program's name begins with a dash, so such a command is arguments.
+        let program = self.order.work.requested.workload.command.first();
+        let has_command = program.is_some_and(|program| !program.starts_with('-'));
+        image.filter(|_| !has_command || self.fields.entrypoint.is_some() || self.fields.image_args == Some(true))
+    }
+
+    /// Everything but the mounts, which need the run's files.
+    pub(super) fn plan(&self, parts: &Parts, image: Option<&Unpacked>) -> io::Result<Plan> {
+        let (state, work, docker) = ((parts.state)(), &self.order.work, self.as_docker(image));
+        let folder = work.requested.workload.folder.clone();
+        if folder.is_some() && self.ids.is_some() {
+            return Err(io::Error::other("a sandboxed tenant cannot use --folder"));
+        }
+        let mut user = docker
+            .map(|image| image.config.user(&image.root))
+            .transpose()?
+            .unwrap_or_default();
+        let exists = |id: &u32| self.ids.is_none_or(|ids| ids.on_host(*id).is_some());
+        user.groups.retain(exists);
+        if !exists(&user.uid) || !exists(&user.gid) {
+            let (uid, gid, last) = (user.uid, user.gid, IdMap::COUNT - 1);
+            return Err(io::Error::other(format!(
+                "the image's USER is {uid}:{gid}, but a sandbox has ids up to {last}"
+            )));
+        }
+        Ok(Plan {
+            directory: self.order.folder.clone(),
+            ids: self.ids,
+            user,
+            image: image.map(|image| image.root.clone()),
+            network: self.network(&state)?,
+            name: self.order.run.lease.to_string(),
+            attempt: format!("{:?} {}", state.cluster.id, self.order.run),
+            cwd: folder.or(docker.map(|image| image.config.directory())),
+            devices: self.devices(parts, &state)?,
+            memory_mib: work.allocation.memory_mib,
+            ..Plan::default()
+        })
+    }
+
+    fn network(&self, state: &State) -> io::Result<Network> {
+        let (members, rank) = (&self.order.work.members, self.order.work.allocation.rank);
+        let resolve = |node: &Node| network::resolve(&node.spec.address);
+        if self.ids.is_none() {
+            return Ok(Network::Host);
+        }
+        if self.fields.private_network == Some(true) {
+            let nodes = members.iter().filter_map(|member| state.nodes.get(member));
+            let hosts = network::one_family(&nodes.map(|node| resolve(node)).collect::<io::Result<Vec<_>>>()?)?;
+            return Ok(Network::Private { rank, hosts });
+        }
+        if members.len() == 1 && self.fields.rdma != Some(true) {
+            let hosts = Vec::new();
+            return Ok(Network::Private { rank, hosts });
+        }
+        // RoCE needs the host's interfaces. A lease from before private networks may be on a node that cannot filter.
+        if self.fields.whole_nodes.is_none() && tool::find("nft").is_err() {
+            return Ok(Network::Host);
+        }
+        let others = state.present_nodes().filter(|node| !members.contains(&node.spec.node));
+        let mut others: Vec<_> = others.flat_map(|node| resolve(node).unwrap_or_default()).collect();
+        let own = members
+            .iter()
+            .filter_map(|member| resolve(state.nodes.get(member)?).ok());
+        let own: Vec<_> = own.flatten().map(|address| address.ip()).collect();
+        others.retain(|other| !own.contains(&other.ip()));
+        Ok(Network::Filtered { others })
+    }
+
+    /// Completes the plan, and writes the container into the setup.
+    pub(super) fn contain(
+        &self,
+        parts: &Parts,
+        mut plan: Plan,
+        image: Option<&Unpacked>,
+        cache: PathBuf,
+        setup: &mut Setup,
+    ) -> io::Result<()> {
+        let volumes = self.volumes(parts)?;
+        plan.file_bytes_max = volumes
+            .iter()
+            .all(|bind| !bind.writable)
+            .then(|| scratch::file_bytes_max(parts));
+        let cwd = Path::new(plan.cwd.as_deref().unwrap_or(oci::WORKSPACE));
+        let (inputs, checkpoints) = (self.inputs(cwd)?, self.checkpoints(cwd)?);
+        plan.binds = [vec![Bind::new(cache, oci::CACHE, true)], volumes, inputs, checkpoints].concat();
+        let environment = image.map(|image| image.config.environment());
+        let docker = self.as_docker(image);
+        if let Some(image) = docker {
+            let command = &self.order.work.requested.workload.command;
+            setup.wrapper = image.config.before(self.fields.entrypoint.as_deref(), command)?;
+        }
+        setup.overrides = self.overrides(&plan, environment.as_ref(), docker.is_some());
+        setup.defaults = environment.unwrap_or_default();
+        let devices = plan.devices.env.iter().filter_map(|entry| entry.split_once('='));
+        let interfaces = plan.network.gang().into_iter().flat_map(|_| INTERFACE_VARIABLES);
+        let variables = devices.chain(interfaces.map(|name| (name, network::INTERFACE)));
+        setup
+            .defaults
+            .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        if plan.ids.is_some() {
+            // PyTorch fails for a uid without a name.
+            let name = plan.user.account.as_ref().map(|(name, _)| name.clone());
+            let name = name.unwrap_or_else(|| {
+                if plan.user.uid == 0 {
+                    "root".to_owned()
+                } else {
+                    plan.user.uid.to_string()
+                }
+            });
+            setup.defaults.entry("USER".to_owned()).or_insert(name);
+        }
+        setup.container = Some(plan.build(parts)?);
+        Ok(())
+    }
+
+    fn volumes(&self, parts: &Parts) -> io::Result<Vec<Bind>> {
+        let state = (parts.state)();
+        let containers = state.host_of(parts.node).and_then(|host| host.containers.as_ref());
+        let binds = self.job.volumes.iter().map(|volume| {
+            let shared = containers.and_then(|containers| containers.shares(self.tenant(), volume));
+            let shared = shared
+                .ok_or_else(|| io::Error::new(NODE_LACKS, format!("this node no longer shares {}", volume.source)))?;
+            Ok(Bind::new(
+                &shared.path,
+                &volume.target,
+                volume.writable.unwrap_or(shared.writable),
+            ))
+        });
+        binds.collect()
+    }
+
+    /// Shows the inputs in an image's own `WORKDIR` too, because their paths are relative to the working directory.
+    fn inputs(&self, cwd: &Path) -> io::Result<Vec<Bind>> {
+        let work = self.order.folder.join(WORK_DIR);
+        let elsewhere = self.job.inputs.iter().filter(|_| cwd != Path::new(oci::WORKSPACE));
+        let binds = elsewhere.map(|input| {
+            let (root, path) = (Dir::open(&work, None)?, Path::new(&input.path));
+            // The upload may have put a symlink there.
+            root.descend(path).map(drop).or_else(|_| root.read(path).map(drop))?;
+            // A path that is too long would fail only at the start, where the node is blamed.
+            work.join(path).metadata()?;
+            let target = normal(&cwd.join(path));
+            match is_mount_point(&target.to_string_lossy()) {
+                true => Ok(Bind::new(
+                    work.join(path).components().collect::<PathBuf>(),
+                    target,
+                    true,
+                )),
+                false => Err(io::Error::other(format!("an input cannot be at {}", target.display()))),
+            }
+        });
+        binds.collect()
+    }
+
+    fn checkpoints(&self, cwd: &Path) -> io::Result<Vec<Bind>> {
+        let Some(path) = &self.fields.checkpoint_dir else {
+            return Ok(Vec::new());
+        };
+        let target = cwd.join(path);
+        if cwd.starts_with(&target) {
+            return Err(io::Error::other(format!(
+                "--checkpoint-dir {path} contains the working directory; name a subdirectory"
+            )));
+        }
+        if self.ids.is_some() && !is_mount_point(&target.to_string_lossy()) {
+            return Err(io::Error::other(format!(
+                "--checkpoint-dir {path} must be outside /proc, /sys, /dev and /holdfast, without `..`"
+            )));
+        }
+        Ok(vec![Bind::new(self.order.folder.join(CHECKPOINTS_DIR), target, true)])
+    }
+
+    fn devices(&self, parts: &Parts, state: &State) -> io::Result<Edits> {
+        let (specs, mut edits) = (Specs::load(&parts.config.cdi_directories), Edits::default());
+        let mut require = |name: &str| match specs.add(name, &mut edits) {
+            true => Ok(()),
+            false => Err(io::Error::new(
+                NODE_LACKS,
+                format!("no CDI spec on this node names {name}"),
+            )),
+        };
+        let ports = state
+            .fabric_of(parts.node)
+            .filter(|_| self.fields.rdma == Some(true))
+            .into_iter()
+            .flat_map(|fabric| &fabric.ports);
+        ports
+            .map(|port| &port.device)
+            .try_for_each(|adapter| require(adapter))?;
+        let inventory = state.nodes.get(&parts.node).and_then(|node| node.inventory.as_ref());
+        for id in &self.order.work.allocation.devices {
+            // A simulated or declared device has a node only if the operator wrote a spec for it.
+            let index = inventory
+                .filter(|known| known.simulated)
+                .and_then(|known| known.devices.iter().position(|device| device.id == *id));
+            match (state.gpu_details(*id), index) {
+                (Some(gpu), _) => require(&gpu.uuid())?,
+                (None, Some(index)) => {
+                    drop(require(&id.to_string()).or_else(|_| require(&format!("holdfast.local/simulated={index}"))))
+                }
+                (None, None) => drop(require(&id.to_string())),
+            }
+        }
+        Ok(edits)
+    }
+
+    /// Replaces the host's paths and addresses in the executor's variables, unless the tenant has set them.
+    fn overrides(&self, plan: &Plan, image: Option<&Values>, as_docker: bool) -> Values {
+        let on_host = std::env::var("PATH").ok();
+        let path = image
+            .map_or(on_host.as_ref(), |image| image.get("PATH"))
+            .map_or(oci::DEFAULT_PATH, String::as_str);
+        let account = plan.user.account.as_ref().map(|(_, home)| home);
+        let home = image
+            .and_then(|image| image.get("HOME"))
+            .or(account)
+            .filter(|_| as_docker);
+        let mut overrides = vec![
+            ("HOME", home.map_or(oci::WORKSPACE, String::as_str).to_owned()),
+            (
+                "PATH",
+                format!("{path}:{}/.local/bin:{}", oci::WORKSPACE, oci::PROGRAMS),
+            ),
+        ];
+        let leader = plan
+            .network
+            .gang()
+            .map_or(Ipv4Addr::LOCALHOST, |_| network::address_of(0));
+        let leader = plan.network.is_private().then(|| leader.to_string());
+        if let (Some(leader), None) = (&leader, self.variable("MASTER_ADDR")) {
+            overrides.extend(["MASTER_ADDR", "PET_MASTER_ADDR"].map(|name| (name, leader.clone())));
+        }
+        overrides.retain(|(name, _)| self.variable(name).is_none());
+        overrides.push(("HOLDFAST_CHECKPOINT_DIR", oci::CHECKPOINTS.to_owned()));
+        overrides.extend(leader.map(|leader| ("HOLDFAST_LEADER_HOST", leader)));
+        overrides
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
+    }
+}
