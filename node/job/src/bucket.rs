@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use holdfast_api::delivery::egress::Reach;
 use holdfast_api::delivery::outlet::guarded;
+use holdfast_api::delivery::proxy::{Proxy, permit};
 use holdfast_proto::job::split_url;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
 use object_store::client::{
@@ -52,6 +53,7 @@ const PRUNED_MAX: usize = 4;
 struct Connector {
     client: reqwest::Client,
     received: Arc<AtomicUsize>,
+    egress: Arc<Reach>,
 }
 
 impl HttpConnector for Connector {
@@ -64,6 +66,10 @@ impl HttpConnector for Connector {
 impl HttpService for Connector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_download = request.method() == reqwest::Method::GET && request.uri().query().is_none();
+        if let Ok(url) = request.uri().to_string().parse() {
+            let permitted = permit(&self.egress, Proxy::current(), &url).await;
+            permitted.map_err(|why| HttpError::new(HttpErrorKind::Unknown, io::Error::other(why)))?;
+        }
         let response = self.client.call(request).await?;
         if is_download && response.status().is_success() {
             return Ok(response);
@@ -114,7 +120,7 @@ fn connect(
     encrypted: bool,
     headers: HeaderMap,
 ) -> io::Result<AmazonS3> {
-    let client = guarded(egress.clone(), encrypted).map_err(io::Error::other)?;
+    let client = guarded(egress.clone(), Proxy::current(), encrypted).map_err(io::Error::other)?;
     let client = client
         .read_timeout(STALL)
         .default_headers(headers)
@@ -125,6 +131,7 @@ fn connect(
         .with_http_connector(Connector {
             client,
             received: Arc::default(),
+            egress: egress.clone(),
         })
         .build()
         .map_err(text)

@@ -1,5 +1,10 @@
 //! Image references, and access to their registries through skopeo with a tenant's credentials.
 
+mod egress;
+mod head;
+mod resolve;
+mod tags;
+
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::Path;
@@ -7,26 +12,19 @@ use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use holdfast_api::backend::JobError;
-use holdfast_proto::id::TenantId;
+use holdfast_api::delivery::proxy::Proxy;
 use serde_json::{Value, json};
 
 use crate::confine::{self, Role};
-use crate::context::{IMAGES_DIR, Parts};
+use crate::context::Parts;
 use crate::secret::{REGISTRY_AUTH, Values};
-use crate::slots::Slots;
-use crate::tool;
+use crate::{scratch, tool};
 
-/// Time for each of the two requests that pin an image, so that both fit in a client's patience.
-const INSPECT_TIMEOUT: &str = "--command-timeout=6s";
-/// Time for a whole lookup, whatever skopeo does. A node that asks a voter waits a little longer.
-const LOOKUP_MS_MAX: u64 = 12_500;
-/// Lookups that run at once. Each is a process of some 50 MiB.
-static LOOKUPS: Slots = Slots::new(32, 8);
-/// How long a lookup waits for its turn. Clients retry after that.
-const LOOKUP_WAIT_MS: u64 = 2_000;
 /// The credentials, in skopeo's directory.
 pub(crate) const AUTH_FILE: &str = "auth.json";
 const DEFAULT_HOST: &str = "docker.io";
+/// The names of Docker Hub; the last is that of its API.
+const HUB_HOSTS: [&str; 3] = [DEFAULT_HOST, "index.docker.io", "registry-1.docker.io"];
 
 /// `[host/]repository[:tag][@digest]`.
 #[derive(Debug, PartialEq, Eq)]
@@ -57,6 +55,20 @@ impl<'a> Reference<'a> {
             repository,
             version: if digest.is_empty() { tag } else { digest },
         })
+    }
+
+    /// The registry, and the repository there. Docker Hub has several names, and keeps official images under `library`.
+    fn location(&self) -> (&'a str, String) {
+        let path = self
+            .repository
+            .strip_prefix(self.host)
+            .and_then(|rest| rest.strip_prefix('/'));
+        let path = path.unwrap_or(self.repository);
+        match HUB_HOSTS.contains(&self.host) {
+            true if !path.contains('/') => (DEFAULT_HOST, format!("library/{path}")),
+            true => (DEFAULT_HOST, path.to_owned()),
+            false => (self.host, path.to_owned()),
+        }
     }
 }
 
@@ -96,12 +108,69 @@ pub(crate) fn check_secret(secret: &str) -> Result<(), JobError> {
     }
 }
 
+fn not_public(address: IpAddr) -> String {
+    format!("{address} is not public; an operator can allow it with `networks` under [webhooks]")
+}
+
+/// A registry or a mirror of it.
+#[derive(Debug, Clone)]
+struct Source {
+    host: String,
+    /// The repository there, without the host.
+    path: String,
+    verify_tls: bool,
+    /// A sandboxed tenant chose it, so the egress policy applies.
+    restricted: bool,
+}
+
+impl Source {
+    fn new(parts: &Parts, host: &str, path: String, restricted: bool) -> Self {
+        let name = host.split(':').next().unwrap_or(host);
+        let listed = parts.config.insecure_registries.iter().any(|listed| listed == host);
+        let is_loopback = name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        Self {
+            host: host.to_owned(),
+            path,
+            verify_tls: !listed && !is_loopback,
+            restricted: restricted && !listed,
+        }
+    }
+
+    /// Rejects a host that the egress policy forbids. One that cannot be resolved may be down, or known only to a proxy.
+    fn check(&self, parts: &Parts) -> Result<(), String> {
+        let name = self.host.split(':').next().unwrap_or(&self.host);
+        let is_checked = self.restricted && self.host != DEFAULT_HOST;
+        let found = is_checked
+            .then(|| (name, 443).to_socket_addrs())
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut forbidden = found
+            .map(|address| address.ip())
+            .filter(|ip| !parts.egress.permits(*ip, true));
+        forbidden.next().map_or(Ok(()), |address| Err(not_public(address)))
+    }
+
+    fn run(&self, parts: &Parts, skopeo: &mut Command, check: impl Fn() -> io::Result<()>) -> io::Result<Vec<u8>> {
+        // A registry on loopback is the operator's own, and Go sends no request for it to a proxy.
+        if self.restricted && self.verify_tls {
+            return egress::run(parts, skopeo, check);
+        }
+        tool::run(
+            skopeo.envs(Proxy::current().into_iter().flat_map(Proxy::variables)),
+            check,
+        )
+    }
+}
+
 /// One image in its registry. All calls block.
 pub(crate) struct Registry<'a> {
     parts: &'a Parts,
+    /// As it was written.
     repository: String,
     version: String,
-    verify_tls: bool,
+    /// The operator's mirrors, and last the registry itself.
+    sources: Vec<Source>,
     auth: Value,
 }
 
@@ -109,38 +178,36 @@ impl<'a> Registry<'a> {
     /// With `restricted`, the registry must be one that the egress policy permits.
     pub(crate) fn new(parts: &'a Parts, text: &str, secrets: &Values, restricted: bool) -> Result<Self, JobError> {
         let invalid = |why: String| JobError::Invalid(format!("image {text:.200}: {why}"));
-        let Reference {
-            host,
-            repository,
-            version,
-        } = Reference::parse(text).ok_or_else(|| {
+        let reference = Reference::parse(text).ok_or_else(|| {
             invalid("expected a catalog name or a reference such as registry.example/team/image:tag".to_owned())
         })?;
-        let name = host.split(':').next().unwrap_or(host);
-        let listed = parts.config.insecure_registries.iter().any(|listed| listed == host);
-        if restricted && !listed && host != DEFAULT_HOST {
-            let addresses = (name, 443)
-                .to_socket_addrs()
-                .map_err(|error| invalid(format!("cannot resolve {name}: {error}")))?;
-            if let Some(address) = addresses
-                .map(|address| address.ip())
-                .find(|ip| !parts.egress.permits(*ip, true))
-            {
-                return Err(invalid(format!(
-                    "{address} is not public; an operator can allow it with `networks` under [webhooks]"
-                )));
-            }
-        }
+        let (host, path) = reference.location();
+        let origin = Source::new(parts, host, path.clone(), restricted);
+        origin.check(parts).map_err(invalid)?;
+        let mirrors = parts
+            .config
+            .registry_mirrors
+            .get(host)
+            .into_iter()
+            .flatten()
+            .map(|mirror| {
+                let mirror = mirror
+                    .split_once("://")
+                    .map_or(&**mirror, |(_, rest)| rest)
+                    .trim_end_matches('/');
+                let whole = format!("{mirror}/{path}");
+                let (host, path) = whole.split_once('/').unwrap_or_default();
+                Source::new(parts, host, path.to_owned(), false)
+            });
         let auth = auth_file(secrets.get(REGISTRY_AUTH).map_or("", String::as_str)).ok_or_else(|| {
             invalid(format!(
                 "secret {REGISTRY_AUTH} must be USER:PASSWORD@HOST or Docker's config.json"
             ))
         })?;
-        let is_loopback = name == "localhost" || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         Ok(Self {
-            repository: repository.to_owned(),
-            version: version.to_owned(),
-            verify_tls: !listed && !is_loopback,
+            repository: reference.repository.to_owned(),
+            version: reference.version.to_owned(),
+            sources: mirrors.chain([origin]).collect(),
             parts,
             auth,
         })
@@ -152,97 +219,30 @@ impl<'a> Registry<'a> {
         confine::command(self.parts, Role::Download, "skopeo", directory)
     }
 
-    fn inspect(
-        &self,
-        version: &str,
-        flags: &[&str],
-        in_time: impl Fn() -> io::Result<()>,
-    ) -> Result<Vec<u8>, JobError> {
-        let home = tempfile::Builder::new()
-            .prefix(".login-")
-            .tempdir_in(self.parts.runs.join(IMAGES_DIR))
-            .map_err(|error| JobError::Unavailable(format!("cannot write to the node's disk: {error}")))?;
-        let mut skopeo = self
-            .skopeo(home.path())
-            .map_err(|error| JobError::Unavailable(error.to_string()))?;
-        skopeo
-            .args([INSPECT_TIMEOUT, "inspect", "--raw", "--authfile", AUTH_FILE])
-            .args(flags);
-        skopeo
-            .arg(format!("--tls-verify={}", self.verify_tls))
-            .arg(format!("docker://{}{version}", self.repository));
-        tool::run(&mut skopeo, in_time).map_err(|error| {
-            let text = error.to_string();
-            if error.kind() == tool::NODE_LACKS {
-                return JobError::Unavailable(text);
-            }
-            let advice = match ["unauthorized", "denied"].iter().any(|word| text.contains(word)) {
-                true => format!("; a private image needs `holdfast secret set {REGISTRY_AUTH}`"),
-                false => String::new(),
-            };
-            // skopeo begins by blaming the name, whatever went wrong.
-            let cause = text
-                .split_once("\": ")
-                .filter(|_| text.starts_with("Error parsing image name"))
-                .map_or(&*text, |(_, cause)| cause);
-            JobError::Invalid(format!(
-                "cannot find image {}{}: {cause}{advice}",
-                self.repository, self.version
-            ))
+    /// Returns the first success among the sources, or else the registry's own error.
+    fn first<T, E>(&self, attempt: impl Fn(&Source) -> Result<T, E>) -> Result<T, E> {
+        let (first, others) = (&self.sources[0], &self.sources[1..]);
+        others
+            .iter()
+            .fold(attempt(first), |result, source| result.or_else(|_| attempt(source)))
+    }
+
+    /// Copies the image into the OCI layout `layout` in `directory`, which must be empty.
+    pub(crate) fn copy(&self, directory: &Path, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+        self.first(|source| {
+            // What an earlier source left is as untrusted as its input.
+            scratch::children(directory)
+                .iter()
+                .for_each(|path| scratch::discard(self.parts, path));
+            let flags = [
+                format!("--src-authfile={AUTH_FILE}"),
+                format!("--src-tls-verify={}", source.verify_tls),
+            ];
+            let from = format!("docker://{}/{}{}", source.host, source.path, self.version);
+            source
+                .run(self.parts, &mut copy(self.skopeo(directory)?, &flags, &from), check)
+                .map(drop)
         })
-    }
-
-    /// A check that fails once this much time has passed.
-    fn within(&self, ms: u64, why: &'static str) -> impl Fn() -> io::Result<()> {
-        let (clock, deadline_ms) = (&self.parts.clock, self.parts.clock.boot_ms() + ms);
-        move || match clock.boot_ms() < deadline_ms {
-            true => Ok(()),
-            false => Err(io::Error::other(why)),
-        }
-    }
-
-    /// Returns the reference pinned by digest, and the CPU architectures that it exists for.
-    pub(crate) fn resolve(&self, tenant: &TenantId) -> Result<(String, Vec<String>), JobError> {
-        let in_time = self.within(LOOKUP_MS_MAX, "the registry did not respond in time");
-        let turn = LOOKUPS.take(
-            tenant,
-            self.within(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
-        );
-        let _turn = turn.map_err(|error| JobError::Busy(error.to_string()))?;
-        let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
-        let manifest = self.inspect(&self.version, &[], &in_time)?;
-        let digest = format!(
-            "@sha256:{}",
-            hex::encode(ring::digest::digest(&ring::digest::SHA256, &manifest))
-        );
-        let platforms = match parse(&manifest)["manifests"].as_array() {
-            Some(index) => index.iter().map(|entry| entry["platform"].clone()).collect(),
-            None => vec![parse(&self.inspect(&digest, &["--config"], &in_time)?)],
-        };
-        let linux = platforms.iter().filter(|platform| platform["os"] == "linux");
-        let mut architectures: Vec<_> = linux
-            .filter_map(|platform| platform["architecture"].as_str())
-            .map(|name| format!("{name:.16}"))
-            .take(32)
-            .collect();
-        architectures.dedup();
-        match architectures.is_empty() {
-            true => Err(JobError::Invalid(format!(
-                "{}{} is not a Linux image",
-                self.repository, self.version
-            ))),
-            false => Ok((format!("{}{digest}", self.repository), architectures)),
-        }
-    }
-
-    /// A command that copies the image into the OCI layout `layout` in `directory`, which must be empty.
-    pub(crate) fn copy(&self, directory: &Path) -> io::Result<Command> {
-        let flags = [
-            format!("--src-authfile={AUTH_FILE}"),
-            format!("--src-tls-verify={}", self.verify_tls),
-        ];
-        let source = format!("docker://{}{}", self.repository, self.version);
-        Ok(copy(self.skopeo(directory)?, &flags, &source))
     }
 }
 
@@ -283,6 +283,14 @@ mod tests {
                     version
                 })
             );
+        }
+        for (text, host, path) in [
+            ("ubuntu:24.04", DEFAULT_HOST, "library/ubuntu"),
+            ("index.docker.io/ubuntu", DEFAULT_HOST, "library/ubuntu"),
+            ("team/app", DEFAULT_HOST, "team/app"),
+            ("r.example:5000/app", "r.example:5000", "app"),
+        ] {
+            assert_eq!(Reference::parse(text).unwrap().location(), (host, path.to_owned()));
         }
         for text in ["", "--help", "/etc/passwd", "a b", "https://r.example/app"] {
             assert_eq!(Reference::parse(text), None, "{text}");

@@ -93,6 +93,12 @@ pub(crate) fn run(command: &mut Command, mut check: impl FnMut() -> io::Result<(
     }
 }
 
+/// Runs `work` on a new thread, whose namespaces it may change.
+pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let joined = std::thread::scope(|scope| scope.spawn(work).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 /// The streams are in memory, and a tenant's input can make a program write without end. Only the last error matters.
 fn bound(stdout: &File, mut stderr: &File) -> io::Result<()> {
     if stderr.metadata()?.len() > OUTPUT_BYTES_MAX / 2 {

@@ -1,0 +1,244 @@
+//! Pins an image reference to a digest, with as few counted requests as the registry allows.
+
+use std::io;
+use std::sync::Arc;
+
+use holdfast_api::backend::{JobError, Pinned};
+use holdfast_api::delivery::egress::Reach;
+use holdfast_proto::id::TenantId;
+use serde_json::Value;
+
+use super::head::{self, Head};
+use super::{AUTH_FILE, DEFAULT_HOST, HUB_HOSTS, Registry, Source, tags};
+use crate::context::IMAGES_DIR;
+use crate::oci::config::{Config, architecture};
+use crate::secret::REGISTRY_AUTH;
+use crate::slots::Slots;
+use crate::tool;
+
+/// Time for each of the two requests that pin an image, so that both fit in a client's patience.
+const INSPECT_TIMEOUT: &str = "--command-timeout=6s";
+/// Time for a whole lookup, whatever skopeo does. A node that asks a voter waits a little longer.
+const LOOKUP_MS_MAX: u64 = 12_500;
+/// Lookups that run at once. Each is a process of some 50 MiB.
+static LOOKUPS: Slots = Slots::new(32, 8);
+/// How long a lookup waits for its turn. Clients retry after that.
+const LOOKUP_WAIT_MS: u64 = 2_000;
+/// How long a registry that is down, or that cannot say a digest for free, is not asked again.
+const PAUSE_MS: u64 = 30_000;
+/// More than any `NVIDIA_REQUIRE_CUDA` of NVIDIA's.
+const REQUIREMENT_CHARS_MAX: usize = 4_096;
+
+type Check<'a> = &'a dyn Fn() -> io::Result<()>;
+
+impl Registry<'_> {
+    /// Returns the image as its registry has it now, or during an outage as it had it last.
+    pub(crate) fn resolve(&self, tenant: &TenantId) -> Result<Pinned, JobError> {
+        let restricted = self.sources.iter().any(|source| source.restricted);
+        let key = format!("{}{} {} {restricted}", self.repository, self.version, self.auth);
+        let (key, now_ms) = (blake3::hash(key.as_bytes()).to_hex(), self.parts.clock.wall_ms());
+        // Its own entry too, which other tenants' lookups cannot push out.
+        let is_public = self.auth["auths"].as_object().is_none_or(serde_json::Map::is_empty);
+        let owners: Vec<_> = is_public.then_some(None).into_iter().chain([Some(tenant)]).collect();
+        let known = owners.iter().find_map(|owner| tags::find(self.parts, *owner, &key));
+        let is_paused = |known: &&tags::Entry| (now_ms..=now_ms + PAUSE_MS).contains(&known.until_ms);
+        if let Some(known) = known.as_ref().filter(is_paused) {
+            return Ok(known.pinned.clone());
+        }
+        let known = known.map(|known| known.pinned);
+        let (head, pinned) = self.ask(tenant, known.clone())?;
+        let is_down = matches!(head, Head::Unknown | Head::Failing(_));
+        let entry = pinned.as_ref().ok().map(|pinned| tags::Entry {
+            key: key.to_string(),
+            pinned: pinned.clone(),
+            until_ms: if is_down {
+                self.parts.clock.wall_ms() + PAUSE_MS
+            } else {
+                0
+            },
+        });
+        if entry.is_some() || (head == Head::Denied && known.is_some()) {
+            owners
+                .iter()
+                .for_each(|owner| tags::store(self.parts, *owner, &key, entry.clone()));
+        }
+        pinned
+    }
+
+    fn ask(&self, tenant: &TenantId, known: Option<Pinned>) -> Result<(Head, Result<Pinned, JobError>), JobError> {
+        let in_time = self.within(LOOKUP_MS_MAX, "the registry did not respond in time");
+        let turn = LOOKUPS.take(
+            tenant,
+            self.within(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
+        );
+        let _turn = turn.map_err(|error| JobError::Busy(error.to_string()))?;
+        let (head, look_up) = (self.head(), || self.first(|source| self.look_up(source, &in_time)));
+        let last = || {
+            let last = known.clone().or_else(|| self.pinned_by_a_lease(tenant));
+            last.map(|last| Pinned { is_stale: true, ..last })
+        };
+        let failing =
+            |why: String| JobError::Busy(format!("the registry of {}{} {why}", self.repository, self.version));
+        let pinned = match (&head, &known) {
+            (Head::Digest(digest), Some(known)) if known.reference.ends_with(&format!("@{digest}")) => Ok(Pinned {
+                is_stale: false,
+                ..known.clone()
+            }),
+            (Head::Digest(_), _) => look_up().map_err(|error| match error {
+                JobError::NotFound(why) => failing(format!("has the image, but may be over its pull limit: {why}")),
+                other => other,
+            }),
+            (Head::Failing(status), _) => {
+                look_up().or_else(|_| last().ok_or_else(|| failing(format!("responds {status}; try again later"))))
+            }
+            (Head::Unknown, _) => look_up().or_else(|error| last().ok_or(error)),
+            (Head::Denied, _) => look_up(),
+        };
+        Ok((head, pinned))
+    }
+
+    /// What the tenant's newest lease of this reference got, perhaps from another voter.
+    fn pinned_by_a_lease(&self, tenant: &TenantId) -> Option<Pinned> {
+        let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
+        let own = state.leases.values().filter(|lease| lease.requested.tenant == *tenant);
+        let images = own.filter_map(|lease| state.job_of(lease.id())?.image.as_ref());
+        let named =
+            images.filter(|image| *image.variant.as_ref().map_or(&image.name, |variant| &variant.reference) == wanted);
+        let image = named.last()?;
+        Some(Pinned {
+            reference: image.pinned.clone()?,
+            architectures: image.architectures.clone(),
+            ..Pinned::default()
+        })
+    }
+
+    /// A mirror that lacks the image, or is down, leaves the word to the next source.
+    fn head(&self) -> Head {
+        let version = self.version.get(1..).unwrap_or("latest");
+        let asked = self.first(|source| {
+            let host = if source.host == DEFAULT_HOST {
+                HUB_HOSTS[2]
+            } else {
+                &source.host
+            };
+            let anywhere = ["0.0.0.0/0", "::/0"].iter().flat_map(|all| all.parse()).collect();
+            let request = head::Request {
+                reach: if source.restricted {
+                    self.parts.egress.clone()
+                } else {
+                    Arc::new(Reach { networks: anywhere })
+                },
+                location: format!("{host}/v2/{}/manifests/{version}", source.path),
+                verify_tls: source.verify_tls,
+                login: self.login(source),
+            };
+            match self.parts.runtime.block_on(request.send()) {
+                found @ Head::Digest(_) => Ok(found),
+                other => Err(other),
+            }
+        });
+        asked.unwrap_or_else(|other| other)
+    }
+
+    /// The credentials for a source. Docker writes its hosts with or without a scheme and a path.
+    fn login(&self, source: &Source) -> Option<String> {
+        let is_for_it = |(key, _): &(&String, &Value)| {
+            let host = key
+                .rsplit("://")
+                .next()
+                .and_then(|rest| rest.split('/').next())
+                .unwrap_or_default();
+            host == source.host || (source.host == DEFAULT_HOST && HUB_HOSTS.contains(&host))
+        };
+        let (_, entry) = self.auth["auths"].as_object()?.iter().find(is_for_it)?;
+        entry["auth"].as_str().map(str::to_owned)
+    }
+
+    /// A check that fails once this much time has passed.
+    fn within(&self, ms: u64, why: &'static str) -> impl Fn() -> io::Result<()> {
+        let (clock, deadline_ms) = (&self.parts.clock, self.parts.clock.boot_ms() + ms);
+        move || match clock.boot_ms() < deadline_ms {
+            true => Ok(()),
+            false => Err(io::Error::other(why)),
+        }
+    }
+
+    fn look_up(&self, source: &Source, in_time: Check<'_>) -> Result<Pinned, JobError> {
+        let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
+        let manifest = self.inspect(source, &self.version, &[], in_time)?;
+        let digest = format!(
+            "@sha256:{}",
+            hex::encode(ring::digest::digest(&ring::digest::SHA256, &manifest))
+        );
+        let architectures_of = |platforms: Vec<&Value>| {
+            let linux = platforms.into_iter().filter(|platform| platform["os"] == "linux");
+            let names = linux.filter_map(|platform| platform["architecture"].as_str());
+            let mut names: Vec<_> = names.map(|name| format!("{name:.16}")).take(32).collect();
+            names.dedup();
+            names
+        };
+        let config_for = |architecture: &str| {
+            let flags = ["--config", &format!("--override-arch={architecture}")];
+            self.inspect(source, &digest, &flags, in_time)
+                .map(|config| parse(&config))
+        };
+        let (architectures, config) = match parse(&manifest)["manifests"].as_array() {
+            Some(index) => {
+                let all = architectures_of(index.iter().map(|entry| &entry["platform"]).collect());
+                let chosen = all.iter().find(|name| *name == architecture()).or(all.first());
+                // It only steers placement, so a pull may still try.
+                let config = chosen.and_then(|name| config_for(name).ok());
+                (all, config.unwrap_or_default())
+            }
+            None => config_for(architecture()).map(|config| (architectures_of(vec![&config]), config))?,
+        };
+        if architectures.is_empty() {
+            return Err(JobError::Invalid(format!(
+                "{}{} is not a Linux image",
+                self.repository, self.version
+            )));
+        }
+        let requirement = Config::of(config).environment().remove("NVIDIA_REQUIRE_CUDA");
+        Ok(Pinned {
+            reference: format!("{}{digest}", self.repository),
+            architectures,
+            require_cuda: requirement.map(|text| format!("{text:.REQUIREMENT_CHARS_MAX$}")),
+            is_stale: false,
+        })
+    }
+
+    fn inspect(&self, source: &Source, version: &str, flags: &[&str], in_time: Check<'_>) -> Result<Vec<u8>, JobError> {
+        let home = tempfile::Builder::new()
+            .prefix(".login-")
+            .tempdir_in(self.parts.runs.join(IMAGES_DIR))
+            .map_err(|error| JobError::Unavailable(format!("cannot write to the node's disk: {error}")))?;
+        let mut skopeo = self
+            .skopeo(home.path())
+            .map_err(|error| JobError::Unavailable(error.to_string()))?;
+        skopeo
+            .args([INSPECT_TIMEOUT, "inspect", "--raw", "--authfile", AUTH_FILE])
+            .args(flags);
+        skopeo
+            .arg(format!("--tls-verify={}", source.verify_tls))
+            .arg(format!("docker://{}/{}{version}", source.host, source.path));
+        source.run(self.parts, &mut skopeo, in_time).map_err(|error| {
+            let text = error.to_string();
+            if error.kind() == tool::NODE_LACKS {
+                return JobError::Unavailable(text);
+            }
+            let advice = match ["unauthorized", "denied"].iter().any(|word| text.contains(word)) {
+                true => format!("; a private image needs `holdfast secret set {REGISTRY_AUTH}`"),
+                false => String::new(),
+            };
+            // skopeo begins by blaming the name, whatever went wrong.
+            let cause = text
+                .split_once("\": ")
+                .filter(|_| text.starts_with("Error parsing image name"))
+                .map_or(&*text, |(_, cause)| cause);
+            JobError::NotFound(format!(
+                "cannot find image {}{}: {cause}{advice}",
+                self.repository, self.version
+            ))
+        })
+    }
+}

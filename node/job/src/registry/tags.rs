@@ -1,0 +1,59 @@
+//! What registries last said about each tenant's image references, kept on disk for an outage that outlasts the daemon.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use holdfast_api::backend::Pinned;
+use holdfast_proto::id::TenantId;
+use serde::{Deserialize, Serialize};
+
+use crate::context::Parts;
+use crate::lock;
+
+/// Beside the runs, with one file for each tenant, and one for what was read without credentials.
+const TAGS_DIR: &str = "tags";
+/// References that are kept for one tenant.
+const ENTRIES_MAX: usize = 256;
+
+static WRITING: Mutex<()> = Mutex::new(());
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Entry {
+    /// A digest of the reference and the credentials that it was read with.
+    pub(super) key: String,
+    pub(super) pinned: Pinned,
+    /// Until this time on the wall clock, the registry is not asked again.
+    pub(super) until_ms: u64,
+}
+
+fn path(parts: &Parts, tenant: Option<&TenantId>) -> PathBuf {
+    let name = tenant.map_or("public.json".to_owned(), |tenant| format!("tenant-{tenant}.json"));
+    parts.runs.join(TAGS_DIR).join(name)
+}
+
+/// A file that cannot be read counts as empty.
+fn all(parts: &Parts, tenant: Option<&TenantId>) -> Vec<Entry> {
+    serde_json::from_slice(&fs::read(path(parts, tenant)).unwrap_or_default()).unwrap_or_default()
+}
+
+pub(super) fn find(parts: &Parts, tenant: Option<&TenantId>, key: &str) -> Option<Entry> {
+    all(parts, tenant).into_iter().find(|entry| entry.key == key)
+}
+
+/// Replaces a reference's entry, or with `None` forgets it.
+pub(super) fn store(parts: &Parts, tenant: Option<&TenantId>, key: &str, entry: Option<Entry>) {
+    let (_writing, path) = (lock(&WRITING), path(parts, tenant));
+    let (own, others): (Vec<_>, Vec<_>) = all(parts, tenant).into_iter().partition(|other| other.key == key);
+    if own.first() == entry.as_ref() {
+        return;
+    }
+    let entries: Vec<_> = entry.into_iter().chain(others).take(ENTRIES_MAX).collect();
+    let partial = path.with_extension("partial");
+    let written = fs::create_dir_all(parts.runs.join(TAGS_DIR))
+        .and_then(|()| fs::write(&partial, serde_json::to_vec(&entries)?))
+        .and_then(|()| fs::rename(partial, path));
+    if let Err(error) = written {
+        tracing::warn!(%error, "cannot store an image's digest");
+    }
+}
