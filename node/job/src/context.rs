@@ -1,5 +1,6 @@
 //! The configuration, and what all parts of this crate share on one node.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -33,6 +34,10 @@ pub struct Config {
     pub cdi_directories: Vec<PathBuf>,
     /// Registries, as `host:port`, that any tenant may use without TLS verification.
     pub insecure_registries: Vec<String>,
+    /// For a registry such as `docker.io`, the mirrors to try before it, each as `host[:port][/prefix]`.
+    pub registry_mirrors: BTreeMap<String, Vec<String>>,
+    /// Sandboxes share one copy of an image through idmapped mounts, where those work.
+    pub idmapped_mounts: bool,
     /// The allow-list for `--volume`.
     pub volumes: Vec<SharedDirectory>,
 }
@@ -44,6 +49,8 @@ impl Default for Config {
             image_mib: None,
             cdi_directories: vec!["/etc/cdi".into(), "/var/run/cdi".into()],
             insecure_registries: Vec::new(),
+            registry_mirrors: BTreeMap::new(),
+            idmapped_mounts: true,
             volumes: Vec::new(),
         }
     }
@@ -87,6 +94,8 @@ pub struct Parts {
 
 /// Unpacked images, beside the runs.
 pub(crate) const IMAGES_DIR: &str = "images";
+/// In an image's directory: an empty file for each tenant that it counts for.
+pub(crate) const TENANTS_DIR: &str = "tenants";
 /// The tenants' caches, beside the runs.
 pub(crate) const CACHES_DIR: &str = "caches";
 /// In a run: symlinks to the image and the cache that it uses, which protect them from eviction.

@@ -1,7 +1,7 @@
 //! Maps a workload's paths to the node's, and streams its files.
 
 use std::io::{self, BufWriter, Write};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,16 +9,19 @@ use futures_util::{StreamExt, stream};
 use holdfast_api::backend::{Archive, JobError};
 use holdfast_base::error::chain;
 use holdfast_executor::assignment::RunKey;
+use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, CLAIM_FILE, WORK_DIR};
-use holdfast_executor::supervisor::setup::Setup;
+use holdfast_executor::supervisor::setup::{
+    Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_MOUNT,
+};
 use holdfast_executor::supervisor::spec::Spec;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{LeaseId, TenantId};
 use tokio::sync::mpsc;
 
 use crate::context::{CACHES_DIR, PUBLIC_DIR, Parts};
-use crate::tree::{self, Dir};
+use crate::tree::{self, Dir, normal};
 use crate::{oci, upload};
 
 const PIECE_BYTES: usize = 256 << 10;
@@ -30,17 +33,27 @@ pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
     parts.runs_on_disk().into_iter().rfind(launched).ok_or_else(absent)
 }
 
-/// Resolves `.` and `..` in an absolute path without looking at any disk.
-fn normal(path: &Path) -> PathBuf {
-    let mut normal = PathBuf::from("/");
-    for part in path.components() {
-        match part {
-            Component::ParentDir => drop(normal.pop()),
-            Component::Normal(name) => normal.push(name),
-            _ => {}
+/// The mount points of a container, each with the node's directory for it if its files may be copied.
+fn roots_of(parts: &Parts, directory: &Path, container: &Container) -> Vec<(PathBuf, Option<PathBuf>)> {
+    // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
+    let overlay = |mount: &str, upper: PathBuf| {
+        let mounted = enter::outside(directory, &Path::new(STAGE).join(mount)).ok();
+        mounted.filter(|path| path.exists()).unwrap_or(upper)
+    };
+    let on_node = |source: PathBuf| {
+        if source == Path::new(STAGE).join(WORKSPACE_MOUNT) {
+            return Some(overlay(WORKSPACE_MOUNT, directory.join(WORK_DIR)));
         }
-    }
-    normal
+        // Not volumes: root would ignore their permissions.
+        let is_own = source.starts_with(directory) || source.starts_with(parts.runs.join(CACHES_DIR));
+        (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then_some(source)
+    };
+    let path = |value: &serde_json::Value| PathBuf::from(value.as_str().unwrap_or_default());
+    let mounts = container.config["mounts"].as_array().into_iter().flatten();
+    let upper = directory.join(LAYER_DIR).join(UPPER_DIR);
+    let image = upper.exists().then(|| ("/".into(), Some(overlay(ROOT_MOUNT, upper))));
+    let mounts = mounts.map(|mount| (path(&mount["destination"]), on_node(path(&mount["source"]))));
+    mounts.chain(image).collect()
 }
 
 /// Returns the directory of the node that holds one of a run's paths, and the rest of the path.
@@ -50,27 +63,15 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
     let setup = Setup::load(&directory, &mut spec)?;
     let (cwd, owner, roots) = match &setup.container {
         Some(container) => {
-            let (config, text) = (&container.config, |value: &serde_json::Value| {
-                PathBuf::from(value.as_str().unwrap_or_default())
-            });
-            let mounts = config["mounts"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map(|mount| (text(&mount["destination"]), text(&mount["source"])));
-            // Not volumes: root would ignore their permissions.
-            let is_own = |source: &Path| {
-                (source.starts_with(&directory) || source.starts_with(parts.runs.join(CACHES_DIR)))
-                    && !source.ends_with(PUBLIC_DIR)
-                    && !source.is_file()
-            };
+            let config = &container.config;
             let uid = config["process"]["user"]["uid"]
                 .as_u64()
                 .and_then(|uid| uid.try_into().ok());
+            let cwd = PathBuf::from(config["process"]["cwd"].as_str().unwrap_or_default());
             (
-                text(&config["process"]["cwd"]),
-                uid,
-                mounts.filter(|(_, source)| is_own(source)).collect(),
+                cwd,
+                container.extras()?.owner.or(uid),
+                roots_of(parts, &directory, container),
             )
         }
         None => {
@@ -90,20 +91,32 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
                     .get("HOLDFAST_CHECKPOINT_PATH")
                     .map(|path| (cwd.join(path), directory.join(CHECKPOINTS_DIR))),
             );
-            (cwd, None, roots)
+            (
+                cwd,
+                None,
+                roots.into_iter().map(|(seen, root)| (seen, Some(root))).collect(),
+            )
         }
     };
     let wanted = normal(&cwd.join(path.strip_prefix("~/").unwrap_or(path)));
     let inside = roots
         .iter()
-        .filter_map(|(seen, root): &(PathBuf, PathBuf)| Some((root, wanted.strip_prefix(normal(seen)).ok()?)));
-    let (root, rest) = inside.min_by_key(|(_, rest)| rest.as_os_str().len()).ok_or_else(|| {
-        let copied = format!("{}, /tmp, {} and {}", oci::WORKSPACE, oci::CHECKPOINTS, oci::CACHE);
-        io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("{path}: only paths in {copied} can be copied"),
-        )
-    })?;
+        .filter_map(|(seen, root): &(PathBuf, Option<PathBuf>)| Some((root, wanted.strip_prefix(normal(seen)).ok()?)));
+    let innermost = inside.min_by_key(|(_, rest)| rest.as_os_str().len());
+    let (root, rest) = innermost
+        .and_then(|(root, rest)| Some((root.as_ref()?, rest)))
+        .ok_or_else(|| {
+            let copied = format!(
+                "{}, /tmp, {}, {} and an image",
+                oci::WORKSPACE,
+                oci::CHECKPOINTS,
+                oci::CACHE
+            );
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("{path}: only paths in {copied} can be copied"),
+            )
+        })?;
     let evicted = |_| {
         io::Error::new(
             io::ErrorKind::NotFound,

@@ -25,6 +25,7 @@ mod files;
 mod fpga;
 mod image;
 pub mod mpi;
+mod network;
 mod oci;
 mod output;
 mod preparation;

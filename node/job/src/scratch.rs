@@ -2,14 +2,18 @@
 //!
 //! Measuring and deleting go through `du` and `rm`, which follow no symlink and cope with trees of any depth.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod pressure;
+pub(crate) mod quota;
+pub(crate) mod storage;
+
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use holdfast_executor::assignment::RunKey;
@@ -17,23 +21,22 @@ use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervised::TRASH_DIR;
 use holdfast_executor::supervisor::record::{CLAIM_FILE, WORK_DIR};
-use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE, SETUP_FILE, STDERR_DIR, STDOUT_DIR};
+use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE, STDERR_DIR, STDOUT_DIR};
+use holdfast_proto::id::TenantId;
 
+pub(crate) use self::pressure::watch;
 use crate::context::{CACHES_DIR, EVICTION, IMAGES_DIR, Parts, TMP_DIR, USED_LINKS, size};
 use crate::lock;
 
 /// Time between two looks at the free space while workloads run, and otherwise.
 const BUSY_TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_millis(500);
-/// Time between two rounds of housekeeping, and the longest between two measurements of the runs.
+/// Time between two rounds of housekeeping.
 const TIDY_EVERY_MS: u64 = 5_000;
-const MEASURE_EVERY_MS: u64 = 60_000;
-/// Time for eviction to free a full disk before a workload is killed without evidence against it.
-const LAST_RESORT_MS: u64 = 15_000;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Disk {
-    total: u64,
+    pub(crate) total: u64,
     pub(crate) free: u64,
     /// While inodes are scarcer than blocks, each counts as this many bytes; otherwise 0.
     inode_bytes: u64,
@@ -69,7 +72,7 @@ impl Disk {
     }
 
     /// The scratch limit of one run.
-    fn limit(self, parts: &Parts) -> u64 {
+    pub(crate) fn limit(self, parts: &Parts) -> u64 {
         self.configured(parts.config.scratch_mib)
     }
 
@@ -86,7 +89,7 @@ impl Disk {
         self.free < (self.total / 5).min(20 << 30)
     }
 
-    /// Below this, the fastest-growing workload is killed. It is within the reserve that checkpoints and uploads leave.
+    /// Below this, a workload is killed. It is within the reserve that checkpoints and uploads leave.
     fn floor(self) -> u64 {
         (self.total / 25).min(800 << 20)
     }
@@ -123,6 +126,7 @@ const NOW: rustix::fs::Timestamps = {
 
 /// Moves a file or directory to the trash, if it exists.
 pub(crate) fn discard(parts: &Parts, path: &Path) {
+    storage::changed(path);
     let name = format!("{:016x}", parts.entropy.random_u64());
     // A full disk may have no room for the new name.
     if fs::rename(path, parts.runs.join(TRASH_DIR).join(name)).is_err() && path.exists() {
@@ -162,24 +166,7 @@ fn du(unit: &str, directory: &Path) -> u64 {
         .unwrap_or(0)
 }
 
-/// The disk space of files that a run has deleted but keeps open or mapped.
-fn unlinked(directory: &Path) -> u64 {
-    let device = directory.metadata().map_or(0, |found| found.dev());
-    let open = enter::pids(directory)
-        .into_iter()
-        .flat_map(|pid| ["fd", "map_files"].map(|list| children(format!("/proc/{pid}/{list}").as_ref())))
-        .flatten();
-    let files = open
-        .filter_map(|fd| fd.metadata().ok())
-        .filter(|file| file.nlink() == 0 && file.dev() == device);
-    files
-        .map(|file| (file.ino(), file.blocks() * 512))
-        .collect::<BTreeMap<_, _>>()
-        .values()
-        .sum()
-}
-
-fn children(directory: &Path) -> Vec<PathBuf> {
+pub(crate) fn children(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory)
         .into_iter()
         .flatten()
@@ -188,7 +175,7 @@ fn children(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn is_staging(path: &Path) -> bool {
+pub(crate) fn is_staging(path: &Path) -> bool {
     path.file_name()
         .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
@@ -287,26 +274,38 @@ fn evict(parts: &Parts, bytes: u64) {
         if !Disk::of(parts).is_under_pressure() && parts.check_room(bytes).is_ok() {
             return;
         }
-        let eviction = lock(&EVICTION);
-        let Some((live, _)) = runs(parts) else { return };
-        let links = live
-            .into_iter()
-            .flat_map(|run| USED_LINKS.map(|name| parts.directory(run).join(name)));
-        if !links
-            .filter_map(|link| link.read_link().ok())
-            .collect::<BTreeSet<_>>()
-            .contains(&path)
-        {
-            tracing::info!(path = %path.display(), "evicting to free disk space");
-            discard(parts, &path);
-            drop(eviction);
+        if discard_unused(parts, &path) {
+            tracing::info!(path = %path.display(), "evicted to free disk space");
             empty_trash(parts);
         }
     }
 }
 
-/// Evicts until a run can write this much more. Nothing is evicted for what no run may have.
-pub(crate) fn make_room(parts: &Parts, bytes: u64) -> io::Result<()> {
+/// The images and caches of live runs, each with the run. `None` while the state may be too old to tell.
+pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
+    let links = runs(parts)?
+        .0
+        .into_iter()
+        .flat_map(|run| USED_LINKS.map(|name| (run, parts.directory(run).join(name))));
+    Some(
+        links
+            .filter_map(|(run, link)| Some((run, link.read_link().ok()?)))
+            .collect(),
+    )
+}
+
+/// Discards a path unless a live run claims it. No claim can come in between.
+pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
+    let _eviction = lock(&EVICTION);
+    let is_unused = claims(parts).is_some_and(|claims| claims.iter().all(|(_, claimed)| claimed != path));
+    if is_unused {
+        discard(parts, path);
+    }
+    is_unused
+}
+
+/// Evicts until a tenant's run can write this much more. Nothing is evicted for what no run may have.
+pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     let limit = Disk::of(parts).limit(parts);
     if bytes > limit {
         return Err(io::Error::other(format!(
@@ -315,7 +314,18 @@ pub(crate) fn make_room(parts: &Parts, bytes: u64) -> io::Result<()> {
             size(limit)
         )));
     }
+    free_up(parts, tenant, bytes)
+}
+
+/// Evicts until this much fits. If that is not enough on a nearly full disk, another tenant that is over its allowance gives way.
+pub(crate) fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     if parts.check_room(bytes).is_err() {
+        evict(parts, bytes);
+    }
+    if parts.check_room(bytes).is_err()
+        && Disk::of(parts).is_under_pressure()
+        && pressure::relieve(parts, tenant, bytes)
+    {
         evict(parts, bytes);
     }
     parts.check_room(bytes)
@@ -332,6 +342,7 @@ pub(crate) fn collect(parts: &Weak<Parts>) {
             evicted_at = Disk::of(&parts).free;
         }
         if due {
+            storage::tidy(&parts);
             tidy(&parts);
             next_tidy_ms = parts.clock.boot_ms() + TIDY_EVERY_MS;
         }
@@ -342,124 +353,4 @@ pub(crate) fn collect(parts: &Weak<Parts>) {
             IDLE_TICK
         });
     }
-}
-
-/// Kills workloads that exceed their scratch limit or endanger the Raft log. Ends with the node.
-pub(crate) fn watch(parts: &Weak<Parts>) {
-    let mut meter = Meter::default();
-    while let Some(parts) = parts.upgrade() {
-        let busy = !(parts.state)().assignments(parts.node).is_empty();
-        match busy {
-            true => meter.look(&parts),
-            false => meter = Meter::default(),
-        }
-        drop(parts);
-        std::thread::sleep(if busy { BUSY_TICK } else { IDLE_TICK / 2 });
-    }
-}
-
-#[derive(Default)]
-struct Meter {
-    /// Each run's usage, with its tenant's cache, when the disk was last above the floor.
-    baseline: BTreeMap<RunKey, u64>,
-    /// What the fullest run could still write at the last measurement.
-    headroom: u64,
-    /// No run can be over its limit while more than this is free.
-    safe_above: u64,
-    next_ms: u64,
-    /// Since when the disk has been far below the floor, without a kill.
-    critical_since_ms: Option<u64>,
-}
-
-impl Meter {
-    fn look(&mut self, parts: &Arc<Parts>) {
-        let (disk, now_ms) = (Disk::of(parts), parts.clock.boot_ms());
-        // Space that a deletion frees is there for a run to take.
-        self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
-        self.critical_since_ms.take_if(|_| disk.free >= disk.floor() / 4);
-        if disk.free > self.safe_above && now_ms < self.next_ms {
-            return;
-        }
-        let limit = disk.limit(parts);
-        let (mut measured, mut largest) = (BTreeMap::new(), 0);
-        for run in parts
-            .runs_on_disk()
-            .into_iter()
-            .filter(|run| enter::is_running(&parts.directory(*run)))
-        {
-            let directory = parts.directory(run);
-            let (limited, own) = (
-                directory.join(SETUP_FILE).exists(),
-                disk.usage(&directory) + unlinked(&directory),
-            );
-            if limited && own > limit {
-                kill(
-                    run,
-                    &directory,
-                    &format!(
-                        "killed: its files use {}, and the scratch limit is {}",
-                        size(own),
-                        size(limit)
-                    ),
-                );
-            }
-            largest = largest.max(if limited && own <= limit { own } else { 0 });
-            measured.insert(
-                run,
-                own + directory
-                    .join(USED_LINKS[1])
-                    .read_link()
-                    .map_or(0, |cache| disk.usage(&cache)),
-            );
-        }
-        if disk.free < disk.floor() / 4 {
-            self.critical_since_ms.get_or_insert(now_ms);
-        }
-        let culprit = self.culprit(parts, disk, &measured);
-        if let Some((run, why)) = culprit {
-            let reason = format!("killed: the node's disk is nearly full, and {why}");
-            // Also through the log, because the disk may have no room for the workload's output. The kill must not wait for it.
-            let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
-            parts.runtime.spawn_blocking(move || reporter.report(run, &text));
-            kill(run, &parts.directory(run), &reason);
-            self.critical_since_ms = None;
-        }
-        if culprit.is_some() || disk.free >= disk.floor() {
-            self.baseline = measured;
-        }
-        // In steps, so that a run just below its limit or a disk just above the floor is not measured without pause.
-        self.headroom = (limit - largest)
-            .min(disk.free.saturating_sub(disk.floor()))
-            .max(disk.floor().min(limit) / 32);
-        (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), now_ms + MEASURE_EVERY_MS);
-    }
-
-    /// The run to kill for the sake of the Raft log, and why.
-    fn culprit(&self, parts: &Parts, disk: Disk, measured: &BTreeMap<RunKey, u64>) -> Option<(RunKey, &'static str)> {
-        let growth =
-            |(run, now): (&RunKey, &u64)| (now.saturating_sub(self.baseline.get(run).copied().unwrap_or(0)), *run);
-        // A workload that barely writes is not the cause, whatever its size.
-        let culprit = measured
-            .iter()
-            .map(growth)
-            .max()
-            .filter(|(grown, _)| disk.free < disk.floor() && *grown > disk.floor() / 32);
-        // Files can be hidden from every measurement, so the last resort is the newest sandbox.
-        let state = (parts.state)();
-        let is_sandboxed = |run: &RunKey| {
-            let lease = state.leases.get(&run.lease);
-            lease.is_some_and(|lease| state.sandbox_uid(&lease.requested.tenant).is_some())
-        };
-        let is_critical = self
-            .critical_since_ms
-            .is_some_and(|since_ms| parts.clock.boot_ms() > since_ms + LAST_RESORT_MS);
-        let culprit = culprit.map(|(_, run)| (run, "this workload was filling it"));
-        let newest = || measured.keys().copied().rfind(is_sandboxed).filter(|_| is_critical);
-        culprit.or_else(|| Some((newest()?, "this was its newest sandbox")))
-    }
-}
-
-fn kill(run: RunKey, directory: &Path, reason: &str) {
-    let killed = enter::kill(directory, reason);
-    tracing::warn!(%run, ?killed, "{reason}");
 }

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_api::backend::{self, Archive, JobError, JobFuture};
+use holdfast_api::backend::{self, Archive, FromNodes, JobError, JobFuture, Pinned};
 use holdfast_client::wire::job::{Frame, UploadStatus};
+use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::core::PrepareOrder;
 use holdfast_proto::checkpoint::Shard;
@@ -25,9 +26,10 @@ use crate::access::{self, Commands};
 use crate::context::Parts;
 use crate::output::Member;
 use crate::prepare::Wanted;
+use crate::scratch::{self, storage};
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
-use crate::{files, fpga, lock, probe, scratch};
+use crate::{files, fpga, lock, probe};
 
 /// The exit code of a workload that succeeded but whose outputs could not be saved: `EX_IOERR`.
 const EXIT_OUTPUTS_LOST: i32 = 74;
@@ -123,18 +125,30 @@ impl backend::Jobs for Jobs {
         Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
     }
 
-    fn resolve(
-        self: Arc<Self>,
-        tenant: TenantId,
-        reference: String,
-        from_catalog: bool,
-    ) -> JobFuture<(String, Vec<String>)> {
+    fn resolve(self: Arc<Self>, tenant: TenantId, reference: String, from_catalog: bool) -> JobFuture<Pinned> {
         let request = Request::Resolve {
             tenant,
             reference,
             from_catalog,
+            in_full: true,
         };
         Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
+    }
+
+    fn has_image(self: Arc<Self>, pinned: String) -> FromNodes<bool> {
+        Box::pin(voter::ask_all(self.parts.clone(), Request::HasImage(pinned)))
+    }
+
+    fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage> {
+        Box::pin(voter::ask_all(self.parts.clone(), Request::Storage(tenant)))
+    }
+
+    fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles) -> FromNodes<bool> {
+        Box::pin(voter::ask_all(self.parts.clone(), Request::Delete(tenant, files)))
+    }
+
+    fn upload_bytes(self: Arc<Self>, tenant: TenantId, upload: Shard) -> JobFuture<u64> {
+        Box::pin(async move { self.uploads.size(&self.parts, &tenant, &upload).await })
     }
 
     fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus> {
@@ -142,8 +156,15 @@ impl backend::Jobs for Jobs {
     }
 
     fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()> {
-        let store = move |parts: &Parts| parts.engine.write_bundle(&tenant)?.receive(&chunks);
-        Box::pin(async move { self.parts.blocking(store).await.map_err(upload::not_stored) })
+        let store = move |parts: &Parts| {
+            storage::check_quota(parts, &tenant, chunks.len() as u64)?;
+            let stored = parts
+                .engine
+                .write_bundle(&tenant)
+                .and_then(|bundle| bundle.receive(&chunks));
+            stored.map_err(upload::not_stored)
+        };
+        Box::pin(async move { self.parts.blocking(store).await })
     }
 
     fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8> {

@@ -21,6 +21,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::context::Parts;
 use crate::preparation::Preparation;
+use crate::scratch::{self, storage};
 use crate::tree::{Dir, Entry, Kind};
 use crate::{failed, lock};
 
@@ -29,9 +30,23 @@ const POLL: Duration = Duration::from_secs(2);
 
 type Replication = Shared<BoxFuture<'static, Result<Shard, JobError>>>;
 
-/// Replications in progress, by tenant and root.
+/// Most uploads whose size is remembered.
+const SIZES_MAX: usize = 4_096;
+
 #[derive(Default)]
-pub(crate) struct Uploads(Mutex<BTreeMap<(TenantId, Chunk), Replication>>);
+pub(crate) struct Uploads {
+    /// Replications in progress, by tenant and root.
+    running: Mutex<BTreeMap<(TenantId, Chunk), Replication>>,
+    /// The sizes of recent uploads, so that a sweep reads its upload's list once.
+    sizes: Mutex<BTreeMap<Chunk, u64>>,
+}
+
+/// Fails unless the tenant's quota and the disk have room for this much more. Blocks.
+fn admit(parts: &Parts, tenant: &TenantId, bytes: u64) -> Result<(), JobError> {
+    storage::check_quota(parts, tenant, bytes)?;
+    let room = scratch::free_up(parts, tenant, bytes);
+    room.map_err(|error| JobError::Unavailable(format!("cannot store the upload: {error}")))
+}
 
 pub(crate) fn not_stored(error: holdfast_checkpoint::Error) -> JobError {
     let text = format!("cannot store the upload: {}", chain(&error));
@@ -43,6 +58,27 @@ pub(crate) fn not_stored(error: holdfast_checkpoint::Error) -> JobError {
 }
 
 impl Uploads {
+    /// Returns an upload's true size.
+    pub(crate) async fn size(&self, parts: &Parts, tenant: &TenantId, upload: &Shard) -> Result<u64, JobError> {
+        if let Some(bytes) = lock(&self.sizes).get(&upload.root) {
+            return Ok(*bytes);
+        }
+        let bytes = parts.engine.bundle_bytes(tenant, upload).await;
+        let bytes = bytes.map_err(|error| {
+            JobError::Invalid(format!("cannot read the upload: {}; upload it again", chain(&error)))
+        })?;
+        self.remember(upload.root, bytes);
+        Ok(bytes)
+    }
+
+    fn remember(&self, root: Chunk, bytes: u64) {
+        let mut sizes = lock(&self.sizes);
+        if sizes.len() >= SIZES_MAX {
+            sizes.pop_first();
+        }
+        sizes.insert(root, bytes);
+    }
+
     pub(crate) async fn stage(
         &self,
         parts: &Arc<Parts>,
@@ -56,11 +92,12 @@ impl Uploads {
         let shard = match stored.map_err(not_stored)? {
             Ok(shard) => shard,
             Err(missing) => {
-                let room = parts.check_room(missing.iter().map(|chunk| u64::from(chunk.bytes)).sum());
-                room.map_err(|error| JobError::Unavailable(format!("cannot store the upload: {error}")))?;
+                let bytes = missing.iter().map(|chunk| u64::from(chunk.bytes)).sum();
+                parts.blocking(move |parts| admit(parts, &tenant, bytes)).await?;
                 return Ok(UploadStatus { missing, upload: None });
             }
         };
+        self.remember(shard.root, shard.bytes);
         let (key, engine) = ((tenant.clone(), shard.root), parts.engine.clone());
         let start = || {
             let replication = async move { engine.replicate_bundle(None, &tenant, shard).await.map_err(not_stored) }
@@ -70,7 +107,7 @@ impl Uploads {
             replication
         };
         let replication = {
-            let mut running = lock(&self.0);
+            let mut running = lock(&self.running);
             // A result that nobody collected goes stale when the replica's hold expires.
             running.retain(|_, replication| replication.peek().is_none());
             running.entry(key).or_insert_with(start).clone()

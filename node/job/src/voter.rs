@@ -1,11 +1,14 @@
-//! Requests that need the key for secrets. A node answers them itself if it can, and otherwise asks the voters.
+//! Requests to other nodes. One that needs the key for secrets a node answers itself if it can, and otherwise asks the voters.
+//! One about a node's own files goes to every node.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
 use holdfast_api::backend::JobError;
+use holdfast_client::wire::storage::NodeFiles;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::frame;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
@@ -16,8 +19,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::context::Parts;
+use crate::image;
 use crate::mpi::KEY_VARIABLE;
 use crate::registry::{self, Registry};
+use crate::scratch::storage;
 use crate::secret::{self, Keys, REGISTRY_AUTH, Values};
 
 /// The frame kind of these requests, in the control class.
@@ -26,6 +31,8 @@ pub const KIND: u16 = frame::kind::NODE + 0xa0;
 const ANSWER_WITHIN: Duration = Duration::from_secs(14);
 /// How long a voter waits to apply what the asking node has.
 const CATCH_UP_MS: u64 = 1_000;
+/// Nodes that are asked at once.
+const CALLS_MAX: usize = 128;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -37,12 +44,20 @@ pub(crate) enum Request {
     },
     /// Returns the `Values` that a lease needs, to a node that it is placed on.
     Reveal(LeaseId),
-    /// Returns the pinned reference and its architectures.
+    /// Returns a `Pinned`; for an earlier release, only its first two members as a pair.
     Resolve {
         tenant: TenantId,
         reference: String,
         from_catalog: bool,
+        #[serde(default)]
+        in_full: bool,
     },
+    /// Returns whether the node has this pinned image.
+    HasImage(String),
+    /// Returns the `NodeStorage` of a tenant.
+    Storage(TenantId),
+    /// Returns whether nothing of them is left.
+    Delete(TenantId, NodeFiles),
 }
 
 /// A voter's response. Earlier releases read the first two as a `Result`.
@@ -113,13 +128,25 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             tenant,
             reference,
             from_catalog,
+            in_full,
         } => {
             let names = Vec::from_iter(state.secret(&tenant, REGISTRY_AUTH).map(|_| REGISTRY_AUTH));
             let restricted = !from_catalog && state.sandbox_uid(&tenant).is_some();
             let registry = Registry::new(parts, &reference, &open(parts, &state, &tenant, &names)?, restricted)?;
             drop(state);
-            Ok(json!(registry.resolve(&tenant)?))
+            let pinned = registry.resolve(&tenant)?;
+            Ok(if in_full {
+                json!(pinned)
+            } else {
+                json!((pinned.reference, pinned.architectures))
+            })
         }
+        Request::HasImage(pinned) => Ok(json!(image::directory_of(parts, &pinned).exists())),
+        Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),
+        Request::Delete(tenant, files) if state.may_vote(from) => Ok(json!(storage::delete(parts, &tenant, files))),
+        Request::Delete(..) => Err(JobError::Invalid(
+            "a worker may not delete another node's files".to_owned(),
+        )),
     }
 }
 
@@ -148,21 +175,53 @@ pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Resu
         if !matches!(result, Err(JobError::Unavailable(_))) {
             break;
         }
-        let message = frame::encode_payload(KIND, json!((index, request)).to_string().as_bytes());
-        let call =
-            async { tokio::time::timeout(ANSWER_WITHIN, parts.transport.call(voter, Class::Control, message)).await };
-        result = match parts.runtime.block_on(call) {
-            Ok(Ok(response)) => match serde_json::from_slice(&response) {
-                Ok(Response::Ok(value)) => Ok(value),
-                Ok(Response::Err(why)) => Err(JobError::Invalid(why)),
-                Ok(Response::Busy(why)) => Err(JobError::Busy(why)),
-                Err(error) => Err(JobError::Unavailable(error.to_string())),
-            },
-            Ok(Err(error)) => Err(JobError::Unavailable(error.to_string())),
-            Err(_) => Err(JobError::Unavailable(format!("node {voter} did not respond"))),
-        };
+        result = parts.runtime.block_on(call(parts, voter, index, request));
     }
     serde_json::from_value(result?).map_err(|_| JobError::Unavailable("malformed response from a voter".to_owned()))
+}
+
+async fn call(parts: &Parts, node: NodeId, index: u64, request: &Request) -> Result<Value, JobError> {
+    let message = frame::encode_payload(KIND, json!((index, request)).to_string().as_bytes());
+    match tokio::time::timeout(ANSWER_WITHIN, parts.transport.call(node, Class::Control, message)).await {
+        Ok(Ok(response)) => match serde_json::from_slice(&response) {
+            Ok(Response::Ok(value)) => Ok(value),
+            Ok(Response::Err(why)) => Err(JobError::Invalid(why)),
+            Ok(Response::Busy(why)) => Err(JobError::Busy(why)),
+            Err(error) => Err(JobError::Unavailable(error.to_string())),
+        },
+        Ok(Err(error)) => Err(JobError::Unavailable(error.to_string())),
+        Err(_) => Err(JobError::Unavailable(format!("node {node} did not respond"))),
+    }
+}
+
+/// Returns every node's response. One that is not ready is not asked.
+pub(crate) async fn ask_all<T: DeserializeOwned>(parts: Arc<Parts>, request: Request) -> Vec<(NodeId, Option<T>)> {
+    let state = (parts.state)();
+    let (parts, request, index) = (&parts, &request, state.applied.index);
+    let nodes: Vec<_> = state
+        .present_nodes()
+        .map(|node| (node.spec.node, node.status))
+        .collect();
+    drop(state);
+    let responses = stream::iter(nodes).map(|(node, status)| async move {
+        let response = if node == parts.node {
+            let request = request.clone();
+            parts
+                .blocking(move |parts| answer(parts, node, index, request))
+                .await
+                .ok()
+        } else if status == NodeStatus::Ready {
+            call(parts, node, index, request).await.ok()
+        } else {
+            None
+        };
+        (node, response)
+    });
+    let responses: Vec<_> = responses.buffered(CALLS_MAX).collect().await;
+    let parse = |(node, response): (NodeId, Option<Value>)| {
+        (node, response.and_then(|value| serde_json::from_value(value).ok()))
+    };
+    responses.into_iter().map(parse).collect()
 }
 
 /// Fetches the secrets that a lease on this node needs. Blocks.

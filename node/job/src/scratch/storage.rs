@@ -1,0 +1,216 @@
+//! The files that one node keeps for a tenant beside its runs: caches, unpacked images and uploads that no lease uses yet.
+//!
+//! They count towards the tenant's storage quota together with its replicated files.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use holdfast_api::backend::JobError;
+use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
+use holdfast_proto::billing::account::Status;
+use holdfast_proto::id::TenantId;
+
+use crate::context::{CACHES_DIR, IMAGES_DIR, Parts, TENANTS_DIR, USED_LINKS, size};
+use crate::lock;
+use crate::scratch::{self, children, quota};
+use crate::tree::Dir;
+
+/// A cache in use is measured this often.
+const REMEASURE_MS: u64 = 60_000;
+
+/// The size of each cache and image, and when it was measured if a workload could still change it.
+static SIZES: Mutex<BTreeMap<PathBuf, (u64, Option<u64>)>> = Mutex::new(BTreeMap::new());
+
+fn is_written(parts: &Parts, path: &Path) -> bool {
+    let is_unused = |claims: Vec<(_, PathBuf)>| claims.iter().all(|(_, claimed)| claimed != path);
+    path.starts_with(parts.runs.join(CACHES_DIR)) && !scratch::claims(parts).is_some_and(is_unused)
+}
+
+fn measure(parts: &Parts, path: &Path) -> u64 {
+    let at_ms = is_written(parts, path).then(|| parts.clock.boot_ms());
+    let bytes = scratch::usage(path);
+    lock(&SIZES).insert(path.to_owned(), (bytes, at_ms));
+    bytes
+}
+
+/// The size of a cache or an image when it was last measured.
+pub(crate) fn size_of(parts: &Parts, path: &Path) -> u64 {
+    let known = lock(&SIZES).get(path).copied();
+    known.map_or_else(|| measure(parts, path), |(bytes, _)| bytes)
+}
+
+/// As [`size_of`], but a cache that nothing writes any more is measured once more.
+fn settled_size(parts: &Parts, path: &Path) -> u64 {
+    let was_written = lock(&SIZES).get(path).is_some_and(|(_, at_ms)| at_ms.is_some());
+    match was_written && !is_written(parts, path) {
+        true => measure(parts, path),
+        false => size_of(parts, path),
+    }
+}
+
+/// Has a cache or an image measured again when its size is next needed.
+pub(crate) fn changed(path: &Path) {
+    lock(&SIZES).remove(path);
+}
+
+/// Returns the cache of one of a tenant's users for a run, creating it if necessary.
+pub(crate) fn claim_cache(parts: &Parts, run: &Path, tenant: &TenantId, owner: Option<u32>) -> io::Result<PathBuf> {
+    let (caches, name) = (parts.runs.join(CACHES_DIR), format!("{tenant}.{}", owner.unwrap_or(0)));
+    let path = caches.join(&name);
+    let quota = (parts.state)().storage_quota(tenant);
+    // A cache that got its last workload killed must not kill the next.
+    if quota.is_some_and(|quota| quota < scratch::Disk::of(parts).total && settled_size(parts, &path) >= quota) {
+        scratch::discard_unused(parts, &path);
+    }
+    scratch::claim(&path, &run.join(USED_LINKS[1]))?;
+    Dir::open(&caches, owner)?.create(name.as_ref())?;
+    quota::limit_cache(&path, quota)?;
+    if let Some((_, at_ms)) = lock(&SIZES).get_mut(&path) {
+        at_ms.get_or_insert(parts.clock.boot_ms());
+    }
+    Ok(path)
+}
+
+/// Every tenant's caches and images.
+fn files(parts: &Parts) -> BTreeMap<TenantId, Vec<(NodeFiles, PathBuf)>> {
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut add = |tenant: &str, kind, path: &PathBuf| {
+        if let Ok(tenant) = tenant.parse() {
+            all.entry(tenant).or_default().push((kind, path.clone()));
+        }
+    };
+    for image in children(&parts.runs.join(IMAGES_DIR))
+        .iter()
+        .filter(|path| !scratch::is_staging(path))
+    {
+        children(&image.join(TENANTS_DIR))
+            .iter()
+            .for_each(|tenant| add(&name(tenant), NodeFiles::Images, image));
+    }
+    for cache in children(&parts.runs.join(CACHES_DIR)) {
+        add(
+            name(&cache).rsplit_once('.').unwrap_or_default().0,
+            NodeFiles::Cache,
+            &cache,
+        );
+    }
+    all
+}
+
+/// Returns what this node keeps for a tenant. With `exact`, its caches are measured now. Blocks.
+pub(crate) fn of_tenant(parts: &Parts, tenant: &TenantId, exact: bool) -> NodeStorage {
+    let mut storage = NodeStorage::default();
+    storage.node = (parts.state)()
+        .nodes
+        .get(&parts.node)
+        .map(|node| node.spec.label.to_string())
+        .unwrap_or_default();
+    storage.unused_upload_bytes = parts.engine.unused_upload_bytes(tenant);
+    for (kind, path) in files(parts).remove(tenant).unwrap_or_default() {
+        match kind {
+            NodeFiles::Cache if exact => storage.cache_bytes += measure(parts, &path),
+            NodeFiles::Cache => storage.cache_bytes += settled_size(parts, &path),
+            _ => storage.image_bytes += size_of(parts, &path),
+        }
+    }
+    storage
+}
+
+/// Fails if this much more would exceed a tenant's quota. Blocks.
+pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, bytes: u64) -> Result<(), JobError> {
+    let state = (parts.state)();
+    let Some(quota) = state.storage_quota(tenant) else {
+        return Ok(());
+    };
+    let used = state
+        .stored_by(tenant)
+        .total()
+        .saturating_add(of_tenant(parts, tenant, false).total());
+    match used.saturating_add(bytes) > quota {
+        true => Err(JobError::OverQuota(format!(
+            "tenant {tenant} uses {} of its storage quota of {}, and the upload needs {} more; see `holdfast storage show`",
+            size(used),
+            size(quota),
+            size(bytes.max(1 << 20))
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Fails if an image alone exceeds a tenant's quota. Blocks.
+pub(crate) fn check_image(parts: &Parts, tenant: &TenantId, image: &Path) -> io::Result<()> {
+    let quota = (parts.state)().storage_quota(tenant).unwrap_or(u64::MAX);
+    if quota >= scratch::Disk::of(parts).image_limit(parts) || size_of(parts, image) <= quota {
+        return Ok(());
+    }
+    let (bytes, quota) = (size(size_of(parts, image)), size(quota));
+    Err(io::Error::other(format!(
+        "it takes {bytes}, and the tenant's storage quota is {quota}"
+    )))
+}
+
+/// Deletes a tenant's cache, or its use of an image and then the image if no other tenant has it. False while the tenant uses it.
+fn give_up(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bool {
+    if kind == NodeFiles::Cache {
+        return scratch::discard_unused(parts, path);
+    }
+    let state = (parts.state)();
+    let is_own = |lease| {
+        state
+            .leases
+            .get(lease)
+            .is_some_and(|lease| lease.requested.tenant == *tenant)
+    };
+    let Some(claims) = scratch::claims(parts) else {
+        return false;
+    };
+    if claims
+        .iter()
+        .any(|(run, claimed)| claimed == path && is_own(&run.lease))
+    {
+        return false;
+    }
+    // It is gone already if the image was evicted.
+    let _ = fs::remove_file(path.join(TENANTS_DIR).join(tenant.as_str()));
+    if children(&path.join(TENANTS_DIR)).is_empty() {
+        scratch::discard_unused(parts, path);
+    }
+    true
+}
+
+/// Deletes one kind of a tenant's files. False if some are in use. Blocks.
+pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles) -> bool {
+    if kind == NodeFiles::Uploads {
+        return parts.engine.release_uploads(tenant);
+    }
+    let own = files(parts).remove(tenant).unwrap_or_default();
+    let chosen = own.iter().filter(|(other, _)| *other == kind);
+    chosen.filter(|(_, path)| !give_up(parts, tenant, kind, path)).count() == 0
+}
+
+/// Keeps the sizes current, and evicts the unused files of a tenant that is closed or over its quota, oldest first.
+pub(crate) fn tidy(parts: &Parts) {
+    let (state, all, now_ms) = ((parts.state)(), files(parts), parts.clock.boot_ms());
+    let is_current = |path: &Path, at_ms: u64| now_ms < at_ms + REMEASURE_MS && is_written(parts, path);
+    lock(&SIZES).retain(|path, (_, at_ms)| path.exists() && at_ms.is_none_or(|at_ms| is_current(path, at_ms)));
+    let stored = state.stored(&|tenant| all.contains_key(tenant));
+    for (tenant, mut own) in all {
+        let is_closed = state.books.account(&tenant).status == Status::Closed;
+        let Some(quota) = is_closed.then_some(0).or(state.storage_quota(&tenant)) else {
+            continue;
+        };
+        let room = quota.saturating_sub(stored.get(&tenant).map_or(0, |stored| stored.total()));
+        let mut used: u64 = own.iter().map(|(_, path)| size_of(parts, path)).sum();
+        own.sort_by_cached_key(|(_, path)| path.metadata().and_then(|found| found.modified()).ok());
+        for (kind, path) in own {
+            let bytes = size_of(parts, &path);
+            if (used > room || is_closed) && give_up(parts, &tenant, kind, &path) {
+                used = used.saturating_sub(bytes);
+            }
+        }
+    }
+}
