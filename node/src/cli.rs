@@ -59,6 +59,7 @@ mod service;
 mod services;
 pub mod shape;
 pub mod show;
+mod storage;
 pub mod subscribe;
 mod tariff;
 mod tco;
@@ -245,6 +246,9 @@ pub enum Command {
     /// Manage secrets for workloads.
     #[command(subcommand, alias = "secrets")]
     Secret(secret::SecretCommand),
+    /// Show and delete stored files.
+    #[command(subcommand)]
+    Storage(storage::StorageCommand),
     /// List and edit the image catalog.
     #[command(subcommand, alias = "images")]
     Image(image::ImageCommand),
@@ -532,6 +536,7 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Audit(args) => audit::audit(args, client, console).await?,
         Command::Copy(args) => copy::copy(args, client, console).await?,
         Command::PortForward(args) => port::forward(args, client, console).await?,
+        Command::Storage(command) => storage::storage(command, client, console).await?,
         Command::Secret(command) => secret::secret(command, client, console).await?,
         Command::Image(command) => image::image(command, client, console).await?,
         Command::Token(command) => token::token(command, client, console).await?,

@@ -32,6 +32,10 @@ pub const ZONE: &str = "a";
 pub struct Config {
     /// Folder of everything that the node remembers.
     pub data: PathBuf,
+    /// The HTTP proxy of image pulls, buckets, backups, webhooks and sign-in.
+    pub proxy: Option<holdfast_api::delivery::proxy::ProxyUrl>,
+    /// Hosts, domains and networks that are reached without it.
+    pub no_proxy: Vec<String>,
     /// The node itself.
     pub node: NodeConfig,
     /// Devices.
@@ -250,6 +254,8 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             data: PathBuf::from("/var/lib/holdfast"),
+            proxy: None,
+            no_proxy: Vec::new(),
             node: NodeConfig::default(),
             devices: DeviceConfig::default(),
             storage: StorageConfig::default(),

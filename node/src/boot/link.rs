@@ -148,6 +148,7 @@ impl Link {
             .with(wire::kind::QUESTION, started.questions.clone())
             .with(pacing::PING, Arc::new(pacing::Echo))
             .with(peer::KIND, self.responder.clone())
+            .with(holdfast_api::auth::grant::KIND, self.responder.clone())
             .with(voter::KIND, self.voter.clone())
             .with(certificate::kind::ASKED, signer.clone())
             .with(discovery::kind::ASKED, Arc::new(Whereabouts(self.book.clone())));

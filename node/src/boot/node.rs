@@ -46,6 +46,9 @@ const WORKERS_MAX: usize = 8;
 /// Runs the node until it is told to stop, or cannot go on.
 pub(super) fn run(beginning: Beginning, ready: Ready<'_>) -> Result<(), DaemonError> {
     super::logging::init(&beginning.config.log);
+    if let Some(url) = &beginning.config.proxy {
+        holdfast_api::delivery::proxy::Proxy::configure(url, &beginning.config.no_proxy);
+    }
     super::disk::make_room(beginning.folder.root());
     beginning.keep()?;
     let consensus = runtime("raft", 1)?;

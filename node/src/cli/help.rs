@@ -10,7 +10,7 @@ use super::error::CliError;
 const GROUPS: [(&str, &str); 12] = [
     ("Sign in", "login logout context console"),
     ("Run jobs", "run lease recipe leases show logs why renew resize release"),
-    ("Work with a job", "exec cp port-forward secret image"),
+    ("Work with a job", "exec cp port-forward secret image storage"),
     ("Size, tune and serve models", "fit finetune service experts"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (

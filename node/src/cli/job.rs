@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::options::LeaseOptions;
 use holdfast_proto::image::Image;
 use holdfast_proto::job::{Input, Job, Output, Volume, relative_parts, split_url};
 use holdfast_proto::setting::is_variable_name;
@@ -21,6 +22,12 @@ pub struct JobArgs {
     /// Run in a container: a catalog name (see `holdfast image list`), a registry reference, or a local .tar archive.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) image: Option<String>,
+    /// Run this program in place of the image's ENTRYPOINT, as its USER in its WORKDIR; the command is its arguments.
+    #[arg(long, value_name = "PROGRAM")]
+    entrypoint: Option<String>,
+    /// Pass the command to the image's ENTRYPOINT as arguments, as `docker run` does.
+    #[arg(long, conflicts_with = "entrypoint")]
+    args: bool,
     /// Set this secret as an environment variable (see `holdfast secret set`); repeatable.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     secret: Vec<String>,
@@ -119,6 +126,16 @@ impl JobArgs {
         let is_file =
             image.starts_with(['/', '.']) || [".tar", ".tar.gz", ".tgz"].iter().any(|end| image.ends_with(end));
         prefixed.or(is_file.then_some(image)).map(PathBuf::from)
+    }
+
+    /// How the image is run.
+    pub(super) fn options(&self) -> Result<LeaseOptions, CliError> {
+        if self.image.is_none() && (self.args || self.entrypoint.is_some()) {
+            return Err(CliError::Usage("--entrypoint and --args need --image".to_owned()));
+        }
+        let mut options = LeaseOptions::default();
+        (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
+        Ok(options)
     }
 
     /// The variables of the `--env-file`s.

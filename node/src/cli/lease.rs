@@ -8,11 +8,11 @@ use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
+use holdfast_client::wire::options::LeaseOptions;
 use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
 use holdfast_proto::time::Span;
-use reqwest::Method;
 
 use super::attach::{Options, attach_with};
 use super::console::Console;
@@ -112,7 +112,7 @@ pub struct LeaseArgs {
     /// Return once the lease is accepted.
     #[arg(long, short)]
     pub detach: bool,
-    /// Program and arguments; optional for a session.
+    /// Program and arguments; optional for a session, and for an image, whose own command then runs.
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
@@ -251,18 +251,20 @@ pub(super) async fn submit(
 ) -> Result<(LeaseId, u8), CliError> {
     let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
     let is_session = matches!(args.kind, KindWord::Session);
-    if args.command.is_empty() && !is_session {
+    if args.command.is_empty() && !is_session && args.job.image.is_none() {
         return Err(CliError::Usage(
             "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]`".to_owned(),
         ));
     }
     let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
+    let lease_options = args.job.options()?;
     let mut order = args.order(console)?;
     // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
-    let interactive = is_session && !detach && (console.is_terminal || order.command.is_empty());
-    let beside =
-        (interactive || order.command.is_empty()).then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));
+    let is_shell = is_session && lease_options == LeaseOptions::default();
+    let interactive = is_shell && !detach && (console.is_terminal || order.command.is_empty());
+    let beside = (interactive || (is_shell && order.command.is_empty()))
+        .then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));
     order.job.split_output = run.is_some() && !interactive;
     order.job.stdin = !detach && !interactive && (is_session || (run.is_some() && exec::has_input()));
     let project = run.and_then(|run| run.project);
@@ -287,7 +289,7 @@ pub(super) async fn submit(
     }
     let mut interrupts = Interrupts::listen();
     let accepted: LeaseAccepted = tokio::select! {
-        accepted = client.command(Method::POST, "/v1/leases", &order) => accepted?.body,
+        accepted = client.create_lease(&order, &lease_options) => accepted?.body,
         exit_code = interrupts.next() => {
             let told = "the lease may have been created; `holdfast leases` shows it, `holdfast release LEASE` ends it";
             return Err(interrupted(exit_code, told));

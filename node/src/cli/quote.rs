@@ -3,7 +3,8 @@
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
-use holdfast_client::wire::lease::{LeaseOrder, Offer, Quote};
+use holdfast_client::wire::lease::{BilledShare, LeaseOrder, Offer, Quote};
+use holdfast_client::wire::options::{ComparisonOptions, WithOptions};
 use holdfast_client::wire::pricing::PricingView;
 use holdfast_client::wire::pricing::{Comparison, ComparisonOrder, Fees, PlanCost};
 use holdfast_device::catalog;
@@ -38,6 +39,12 @@ pub struct QuoteArgs {
     /// Grace period between SIGTERM and SIGKILL.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "10s")]
     grace: Span,
+    /// CPU cores per GPU, such as 4; more than the GPU's share of a node is billed.
+    #[arg(long, value_parser = amount::cpu)]
+    cpu: Option<u32>,
+    /// Host memory per GPU, such as 16G; more than the GPU's share of a node is billed.
+    #[arg(long, value_parser = amount::memory)]
+    memory: Option<u32>,
     /// Size of one checkpoint, such as 200GB.
     #[arg(long, value_name = "SIZE", value_parser = amount::bytes)]
     checkpoint_size: Option<u64>,
@@ -70,7 +77,12 @@ pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Consol
         checkpoint_bytes: args.checkpoint_size.unwrap_or(0),
         keep_checkpoints_ms: args.keep_checkpoints.map(|span| span.0),
     };
-    let comparison: Comparison = client.ask("/v1/quotes/compare", &order).await?.body;
+    let mut options = ComparisonOptions::default();
+    (options.cpu_milli_per_device, options.memory_mib_per_device) = (args.cpu, args.memory);
+    let comparison: Comparison = client
+        .ask("/v1/quotes/compare", &WithOptions::new(&order, options))
+        .await?
+        .body;
     if order.models.len() > 1 {
         Optional(order.models.clone()).warn(client, console).await;
     }
@@ -132,11 +144,27 @@ fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder
     if plans.iter().any(|cost| cost.plan == Plan::Reserved) {
         notes.push("Reservations and commitments are billed for their whole term, used or not.".to_owned());
     }
-    notes.extend(floats.then(|| "Spot prices float, and can rise to the on-demand price.".to_owned()));
+    let shares = plans
+        .iter()
+        .filter_map(|cost| Some(share_note(cost.billed_share?, &cost.model, order.devices)));
+    notes.extend(shares.collect::<std::collections::BTreeSet<_>>());
+    let is_fixed = |cost: &PlanCost| cost.plan != Plan::Spot || cost.most_micros == cost.total_micros;
+    notes.extend(
+        (!plans.iter().all(is_fixed)).then(|| "Spot prices float, and can rise to the on-demand price.".to_owned()),
+    );
     notes.extend(time_notes(fees).chain(fee_notes(fees, currency)));
     notes.extend((fees.tax_ppm > 0).then(|| format!("Totals include {}.", tax_name(fees))));
     let notes: Vec<String> = notes.iter().map(|note| render::plain(note)).collect();
     render::table(console.width, &head, plans.iter().map(row)) + "\n" + &notes.join("\n")
+}
+
+fn share_note(share: BilledShare, model: &Name, devices: u32) -> String {
+    let [least, most] = [share.milli, share.most_milli].map(|milli| f64::from(milli) * f64::from(devices) / 1e3);
+    let gpus = match share.milli < share.most_milli {
+        true => format!("{least} to {most} x {model}, depending on the node"),
+        false => format!("{most} x {model}"),
+    };
+    format!("Its CPU or memory is the largest share of a node, so it is billed as {gpus}.")
 }
 
 fn tax_name(fees: &Fees) -> String {
@@ -189,6 +217,13 @@ pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
     let mut lines = Vec::from_iter(quote.overage.then(|| OVERAGE.to_owned()));
     lines.extend(quote.reservation.map(claims));
     lines.extend(quote.offers.iter().map(|offer| offered(offer, order, currency)));
+    let devices = order.devices_max.unwrap_or(order.devices);
+    lines.extend(
+        quote
+            .offers
+            .iter()
+            .filter_map(|offer| Some(share_note(offer.billed_share?, &offer.model, devices))),
+    );
     let offered: Vec<Name> = quote.offers.iter().map(|offer| offer.model.clone()).collect();
     let asked = order.models.iter().map(|model| catalog::resolve(model, &offered));
     let absent = asked.filter(|model| !offered.contains(model));
@@ -223,8 +258,14 @@ fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
         text += &format!(", the cap ends it after {}", render::length(ms));
     }
     if offer.most_micros_per_hour > offer.micros_per_hour {
+        let by_node = offer.billed_share.is_some_and(|share| share.milli < share.most_milli);
+        let why = if by_node {
+            "nodes differ"
+        } else {
+            "the spot price floats"
+        };
         text += &format!(
-            "; the spot price floats, up to {} per hour",
+            "; {why}, up to {} per hour",
             money(offer.most_micros_per_hour, currency)
         );
     }

@@ -4,10 +4,12 @@ use clap::{Args, Subcommand};
 use holdfast_client::history::{allowance, micros};
 use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::options::{TenantOptions, TenantRequest};
 use holdfast_client::wire::token::{LimitsOrder, TenantOrder, TenantView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::id::Name;
+use holdfast_proto::limits::STORAGE_BYTES_MAX;
 use reqwest::Method;
 
 use super::account::status::{self, AccountCommand};
@@ -18,7 +20,7 @@ use super::{amount, render};
 /// What to do with tenants.
 #[derive(Debug, Subcommand)]
 pub enum TenantCommand {
-    /// Create a tenant, or update its quota or trust; omitted settings are unchanged.
+    /// Create a tenant, or update its quotas or trust; omitted settings are unchanged.
     Set {
         /// Tenant name.
         tenant: Name,
@@ -28,6 +30,12 @@ pub enum TenantCommand {
         /// Run its workloads without a sandbox, as the daemon's user. New tenants other than `default` are sandboxed.
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
         trusted: Option<bool>,
+        /// Storage quota, such as 500GB, or `any` [default: 4TiB if sandboxed, otherwise any].
+        #[arg(long, value_name = "SIZE", value_parser = storage)]
+        storage: Option<u64>,
+        /// Allow fractional GPUs, which share a GPU's memory with other tenants [default: true].
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+        fractions: Option<bool>,
     },
     /// Limit a tenant's devices per model, hourly spend and priority; omitted limits are unchanged.
     #[command(after_help = LIMIT_HELP)]
@@ -109,6 +117,14 @@ fn most(text: &str) -> Result<Most, String> {
     }
 }
 
+fn storage(text: &str) -> Result<u64, String> {
+    match text {
+        "any" => Ok(STORAGE_BYTES_MAX),
+        "0" => Ok(0),
+        size => amount::bytes(size).map_err(|why| format!("{why}, or `any`")),
+    }
+}
+
 /// Does it.
 ///
 /// # Errors
@@ -119,11 +135,15 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
             tenant,
             devices,
             trusted,
+            storage,
+            fractions,
         } => {
             let order = TenantOrder {
                 devices_max: devices.map(|Most(most)| most),
                 trusted,
             };
+            let mut order = TenantRequest::new(order, TenantOptions::default());
+            (order.options.storage_bytes_max, order.options.fractions) = (storage, fractions);
             let done: Applied = client
                 .command(
                     Method::PUT,
@@ -139,6 +159,9 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                 }
                 None if trusted == Some(false) => {
                     format!("tenant {tenant} is sandboxed; running workloads change at their next start")
+                }
+                None if storage.is_some() || fractions.is_some() => {
+                    format!("limits of tenant {tenant} updated; see `holdfast tenant list`")
                 }
                 None => format!("tenant {tenant} configured; quota unchanged (set it with `--devices`)"),
             })
@@ -209,7 +232,17 @@ fn limits(tenant: &TenantView) -> String {
         .micros_per_hour_max
         .map(|most| format!("{} of {} per hour", micros(tenant.micros_per_hour), micros(most)));
     let priority = tenant.priority_max.map(|most| format!("max priority {most}"));
-    models.chain(money).chain(priority).collect::<Vec<_>>().join(", ")
+    let storage = tenant
+        .storage_bytes_max
+        .map(|most| format!("{} of storage", render::size(most)));
+    let fractions = (tenant.fractions == Some(false)).then(|| "whole GPUs only".to_owned());
+    models
+        .chain(money)
+        .chain(priority)
+        .chain(storage)
+        .chain(fractions)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]

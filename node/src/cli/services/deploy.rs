@@ -31,7 +31,13 @@ use super::{Target, model};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 3] = [("kind", "--kind"), ("name", "--name"), ("start_by", "--start-by")];
+const UNFIT: [(&str, &str); 5] = [
+    ("kind", "--kind"),
+    ("name", "--name"),
+    ("start_by", "--start-by"),
+    ("entrypoint", "--entrypoint"),
+    ("args", "--args"),
+];
 /// The members of an order that a flag sets even when its value is the default.
 const MEMBERS: [(&str, &[&str]); 9] = [
     ("nodes", &["nodes", "single_node"]),
@@ -258,7 +264,7 @@ impl DeployArgs {
         if let Some(before) = before {
             order = overlay(before, &order, &given)?;
         }
-        if order.command.is_empty() {
+        if order.command.is_empty() && order.job.image.is_none() {
             return Err(CliError::Usage(
                 "a command is required after `--`, such as `-- sh -c 'vllm serve MODEL --port $PORT'`".to_owned(),
             ));

@@ -1,0 +1,196 @@
+//! `holdfast storage`: shows what counts towards a tenant's storage quota, and deletes it.
+
+use clap::{Args, Subcommand};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::storage::{LeaseStorage, NodeStorage, StorageDeleted, StorageView};
+use holdfast_client::{Client, segment};
+use holdfast_proto::id::{LeaseId, Name};
+use reqwest::Method;
+use serde::Serialize;
+
+use super::console::Console;
+use super::error::CliError;
+use super::render::{self, size};
+use super::which::{self, Which};
+
+/// What to do with stored files.
+#[derive(Debug, Subcommand)]
+pub enum StorageCommand {
+    /// Show the quota, and the uploads, outputs, checkpoints, caches and images that use it.
+    #[command(aliases = ["list", "ls"])]
+    Show(Owner),
+    /// Delete the files of ended leases, or those that nodes keep.
+    #[command(aliases = ["rm", "remove"])]
+    Delete(DeleteArgs),
+}
+
+/// Whose files.
+#[derive(Debug, Args)]
+pub struct Owner {
+    /// Tenant, for an operator [default: the token's, or `default`].
+    #[arg(long)]
+    tenant: Option<Name>,
+}
+
+/// What to delete.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    /// Ended leases, whose uploads, outputs and checkpoints are deleted for good.
+    #[arg(value_name = "LEASE", value_parser = which::parse, required_unless_present_any = ["cache", "images", "uploads", "all"])]
+    leases: Vec<Which>,
+    /// Delete the cache on every node.
+    #[arg(long)]
+    cache: bool,
+    /// Delete the unpacked images on every node.
+    #[arg(long)]
+    images: bool,
+    /// Delete uploads that no lease uses, without waiting for them to expire.
+    #[arg(long)]
+    uploads: bool,
+    /// Delete all of these, and the files of every ended lease.
+    #[arg(long, conflicts_with = "leases")]
+    all: bool,
+    /// With --all, do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    of: Owner,
+}
+
+impl Owner {
+    fn path(&self, files: &str) -> String {
+        let query = self
+            .tenant
+            .as_ref()
+            .map(|tenant| format!("?tenant={}", segment(tenant.as_str())));
+        format!("/v1/storage{files}{}", query.unwrap_or_default())
+    }
+}
+
+pub(super) async fn storage(
+    command: StorageCommand,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    match command {
+        StorageCommand::Show(of) => console.show(&client.get::<StorageView>(&of.path("")).await?.body, shown),
+        StorageCommand::Delete(args) => delete(args, client, console).await,
+    }
+}
+
+fn names(nodes: &[Name]) -> String {
+    nodes.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
+}
+
+fn shown(console: &Console<'_>, view: &StorageView) -> String {
+    let quota = view
+        .quota_bytes
+        .map_or("; no quota".to_owned(), |quota| format!(" of {}", size(quota)));
+    let largest = view.nodes.iter().max_by_key(|node| node.total());
+    let mut parts = vec![render::fields(&[
+        ("used", format!("{}{quota}", size(view.used_bytes))),
+        ("uploads", size(view.upload_bytes)),
+        ("outputs", size(view.output_bytes)),
+        ("checkpoints", size(view.checkpoint_bytes)),
+        (
+            "on one node",
+            largest
+                .map(|node| format!("{} ({} has the most)", size(node.total()), node.node))
+                .unwrap_or_default(),
+        ),
+        ("not counted", names(&view.unreachable)),
+    ])];
+    let lease = |lease: &LeaseStorage| {
+        let until = lease
+            .expires_ms
+            .map_or("in use".to_owned(), |ms| render::when(ms, &console.zone));
+        let sizes = [lease.upload_bytes, lease.output_bytes, lease.checkpoint_bytes].map(size);
+        [lease.lease.to_string()]
+            .into_iter()
+            .chain(sizes)
+            .chain([until])
+            .collect()
+    };
+    let node = |node: &NodeStorage| {
+        let sizes = [node.cache_bytes, node.image_bytes, node.unused_upload_bytes].map(size);
+        [node.node.clone()].into_iter().chain(sizes).collect()
+    };
+    if !view.leases.is_empty() {
+        let head = ["lease", "uploads", "outputs", "checkpoints", "kept until"];
+        parts.push(render::table(console.width, &head, view.leases.iter().map(lease)));
+    }
+    if !view.nodes.is_empty() {
+        let head = ["node", "cache", "images", "unused uploads"];
+        parts.push(render::table(console.width, &head, view.nodes.iter().map(node)));
+    }
+    parts.join("\n\n")
+}
+
+/// The JSON of `storage delete`.
+#[derive(Default, Serialize)]
+struct Deleted {
+    leases: Vec<LeaseId>,
+    /// For `cache`, `images` and `uploads`, where some are left.
+    nodes: std::collections::BTreeMap<&'static str, StorageDeleted>,
+}
+
+async fn delete_lease(lease: LeaseId, client: &Client) -> Result<LeaseId, CliError> {
+    let path = format!("/v1/leases/{lease}/storage");
+    client.command::<Applied>(Method::DELETE, &path, &()).await?;
+    Ok(lease)
+}
+
+async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    if args.all && !args.yes {
+        if !console.is_terminal {
+            return Err(CliError::Usage(
+                "--all deletes checkpoints and outputs for good; confirm with --yes".to_owned(),
+            ));
+        }
+        if !console.ask("delete the checkpoints, outputs and uploads of every ended lease?")? {
+            return Err(CliError::Declined);
+        }
+    }
+    let mut deleted = Deleted::default();
+    for lease in &args.leases {
+        deleted
+            .leases
+            .push(delete_lease(lease.find(client).await?, client).await?);
+    }
+    // A response lists only the largest leases.
+    let mut has_more = args.all;
+    while has_more {
+        let listed = client.get::<StorageView>(&args.of.path("")).await?.body.leases;
+        let ended: Vec<_> = listed.iter().filter(|lease| lease.expires_ms.is_some()).collect();
+        has_more = !ended.is_empty();
+        for lease in ended {
+            deleted.leases.push(delete_lease(lease.lease, client).await?);
+        }
+    }
+    for (files, is_asked) in [
+        ("cache", args.cache),
+        ("images", args.images),
+        ("uploads", args.uploads),
+    ] {
+        if is_asked || args.all {
+            let left = client
+                .command(Method::DELETE, &args.of.path(&format!("/{files}")), &())
+                .await?;
+            deleted.nodes.insert(files, left.body);
+        }
+    }
+    console.show(&deleted, |_, deleted| {
+        let leases = deleted.leases.iter().map(|lease| format!("files of {lease} deleted"));
+        let nodes = deleted.nodes.iter().map(|(files, left)| {
+            let reasons = [
+                ("what is in use on", &left.in_use),
+                ("on unreachable", &left.unreachable),
+            ];
+            let left = reasons.into_iter().filter(|(_, nodes)| !nodes.is_empty());
+            left.fold(format!("{files} deleted"), |line, (why, nodes)| {
+                format!("{line}, except {why} {}", names(nodes))
+            })
+        });
+        leases.chain(nodes).collect::<Vec<_>>().join("\n")
+    })
+}
