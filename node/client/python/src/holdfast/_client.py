@@ -84,7 +84,7 @@ class Client:
         self,
         gpus: str,
         duration: Duration,
-        command: Command,
+        command: Command = (),
         *,
         directory: str | os.PathLike[str] | None = None,
         request_id: str | None = None,
@@ -92,7 +92,8 @@ class Client:
     ) -> str:
         """Submits a job without asking for confirmation, and returns its lease ID once the cluster has accepted it.
 
-        A string `command` runs in `sh -c`. The job starts in a copy of `directory`, or else in an empty directory.
+        A string `command` runs in `sh -c`; without one, the image's own runs. The job starts in a copy of
+        `directory`, or else in an empty directory.
         """
         order = _order.build(gpus, duration, command, options)
         if directory is not None:

@@ -17,6 +17,8 @@ class Options(TypedDict, total=False):
     name: str | None
     tenant: str | None
     image: str | None
+    entrypoint: str | None
+    args: bool | None
     env: Mapping[str, str] | None
     secrets: Sequence[str] | None
     inputs: Sequence[str] | None
@@ -76,6 +78,8 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "name": ("label", _same),
     "tenant": ("tenant", _same),
     "image": ("job.image", lambda name: {"name": name}),
+    "entrypoint": ("entrypoint", _same),
+    "args": ("image_args", _same),
     "env": ("environment", dict),
     "secrets": ("job.secrets", lambda names: list(map(_secret, strings(names)))),
     "inputs": ("job.inputs", lambda texts: list(map(_input, strings(texts)))),
@@ -105,9 +109,10 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
 def build(gpus: str, duration: Duration, command: Command, options: Options) -> dict[str, Any]:
     order = _units.gpus(gpus)
     order |= {"duration_ms": _units.duration_ms(duration), "job": {"split_output": True}}
-    if not command:
+    if not command and not options.get("image"):
         raise ValueError("a command is required")
-    order["command"] = ["sh", "-c", command] if isinstance(command, str) else [os.fspath(word) for word in command]
+    words = ["sh", "-c", command] if command and isinstance(command, str) else command
+    order["command"] = [os.fspath(word) for word in words]
     for option, value in options.items():
         if option not in MEMBERS:
             raise TypeError(f"unknown option {option!r}; expected one of {', '.join(MEMBERS)}")
