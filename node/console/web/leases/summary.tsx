@@ -22,6 +22,8 @@ const CAUSES = {
   closed: "the account is closed",
   "price-ceiling": "the spot price is above its limit",
   reclaimed: "its GPUs are needed for another lease",
+  storage: "the storage quota is exceeded",
+  preparation: "too much time was spent pulling images and inputs",
 } as const;
 
 function Waiting({ lease: { id, waits_because } }: { lease: LeaseView }): JSX.Element {

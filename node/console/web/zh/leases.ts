@@ -38,6 +38,8 @@ export const leases = {
   "the budget is used up": "预算已用完",
   "the account is suspended": "账户已暂停",
   "the account is closed": "账户已关闭",
+  "the storage quota is exceeded": "已超出存储配额",
+  "too much time was spent pulling images and inputs": "拉取镜像和输入耗时过长",
   "the spot price is above its limit": "竞价价格超过其上限",
   "its GPUs are needed for another lease": "其 GPU 需让给其他租约",
   Renew: "续租",
