@@ -5,14 +5,14 @@
 //! the design's sentences and not from the machine's meter. A lease pays from the moment all its members run; silence is
 //! not paid but for the part in which a node alone proves that it ran; a line is rounded half up, once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::billing::account::{Cause, Notice};
 use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::condition;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::{DeviceId, Epoch, LeaseId};
+use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
@@ -54,7 +54,9 @@ struct Account {
     grace_ms: u64,
     discount_ppm: u128,
     minimum_ms: u64,
-    devices: Vec<DeviceId>,
+    allocations: Vec<Allocation>,
+    /// The most thousandths of each device that its request said it pays for, if its CPU may count.
+    billed_max: u128,
     /// It runs or is frozen, and whether all members are heard.
     metered: bool,
     heard: bool,
@@ -170,6 +172,9 @@ impl Account {
 pub struct Ledger {
     prices: BTreeMap<(u32, ModelName, Plan), u128>,
     models: BTreeMap<DeviceId, ModelName>,
+    /// Each node's CPU and devices, and the devices that are out of service.
+    nodes: BTreeMap<NodeId, (u128, Vec<DeviceId>)>,
+    out: BTreeSet<DeviceId>,
     accounts: BTreeMap<LeaseId, Account>,
     /// By the first tariff that each applies to.
     policies: BTreeMap<u32, Policy>,
@@ -191,8 +196,22 @@ impl Ledger {
             let floating = self.spot.get(model).filter(|_| floats);
             floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
         };
-        let whole: u128 = account.devices.iter().filter_map(price).sum();
-        ((whole * account.milli + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
+        let part = |part: &Allocation| part.devices.iter().filter_map(price).sum::<u128>() * self.billed(account, part);
+        let exact: u128 = account.allocations.iter().map(part).sum();
+        ((exact + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
+    }
+
+    /// The thousandths of each device that are paid for: its own, or its CPU's share of the node. Here a node has one model, and
+    /// memory is never the largest share.
+    fn billed(&self, account: &Account, part: &Allocation) -> u128 {
+        let Some((cpu_milli, devices)) = self.nodes.get(&part.node) else {
+            return account.milli;
+        };
+        let working = devices.iter().filter(|device| !self.out.contains(device)).count() as u128;
+        let each = u128::from(part.cpu_milli) / part.devices.len() as u128;
+        let share = (each * working * 1_000).checked_div(*cpu_milli).unwrap_or(0);
+        let share = if each <= 1_000 { share.min(100) } else { share };
+        share.min(account.billed_max).max(account.milli)
     }
 
     fn policy(&self, tariff: u32) -> Option<&Policy> {
@@ -227,7 +246,7 @@ impl Ledger {
         let Some(account) = self.accounts.get_mut(&lease) else {
             return Ok(());
         };
-        account.devices = allocations.iter().flat_map(|part| part.devices.clone()).collect();
+        account.allocations = allocations.to_vec();
         let rate = self.rate(&self.accounts[&lease]);
         if let Some(account) = self.accounts.get_mut(&lease) {
             (account.epoch, account.members, account.rate) = (epoch, allocations.len(), rate);
@@ -316,7 +335,8 @@ impl Ledger {
             grace_ms: requested.terms.grace.0,
             discount_ppm: policy.map_or(0, |policy| policy.discount_of(&requested.tenant).into()),
             minimum_ms: policy.map_or(0, |policy| policy.minimum.0),
-            devices: Vec::new(),
+            allocations: Vec::new(),
+            billed_max: 0,
             metered: false,
             heard: true,
         };
@@ -350,7 +370,18 @@ impl Ledger {
                 micros_per_hour,
                 from,
             } => return self.reprice(*lease, *micros_per_hour, from.0),
-            Event::InventoryReported { inventory, .. } => {
+            Event::FieldsSet(set) => {
+                if let Some((lease, milli)) = set.lease().zip(set.fields.billed_milli_max) {
+                    self.accounts
+                        .entry(lease)
+                        .and_modify(|account| account.billed_max = milli.into());
+                }
+            }
+            Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out.insert(edge.device)),
+            Event::DeviceGraded { edge, .. } => drop(self.out.remove(&edge.device)),
+            Event::InventoryReported { node, inventory, .. } => {
+                let devices = inventory.devices.iter().map(|device| device.id).collect();
+                self.nodes.insert(*node, (inventory.cpu_milli.into(), devices));
                 let models = inventory.devices.iter().map(|device| (device.id, device.model.clone()));
                 self.models.extend(models);
             }

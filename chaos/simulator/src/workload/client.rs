@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith, Envelope};
 use holdfast_proto::condition::{Condition, Share};
 use holdfast_proto::event::RequestKey;
@@ -244,8 +245,14 @@ impl Client {
         let node = NodeId(self.draws.between(1, 3));
         match self.draws.below(10) {
             // Nobody's lease: a refusal, remembered like any answer.
-            0 => Command::ReleaseLease {
-                lease: LeaseId::from_index(self.draws.below(1 << 40)),
+            0 => match (self.draws.below(1 << 40), self.leases.keys().next()) {
+                (number, Some(lease)) if self.sandboxes && number.is_multiple_of(2) => Command::ChangeCheckpoints {
+                    lease: *lease,
+                    change: Box::new(CheckpointChange::Purge),
+                },
+                (number, _) => Command::ReleaseLease {
+                    lease: LeaseId::from_index(number),
+                },
             },
             1 | 2 => {
                 let devices_max = self.draws.between(24, 90) * self.scale;
@@ -253,6 +260,11 @@ impl Client {
                 let (tenant, quota) = (setup::name(setup::TENANT), Quota { devices_max });
                 let mut fields = Fields::default();
                 fields.sandboxed = self.sandboxes.then_some(!devices_max.is_multiple_of(4));
+                if self.sandboxes {
+                    // Any checkpoint exceeds the small quota, until it expires.
+                    fields.storage_bytes_max = Some(if devices_max.is_multiple_of(5) { 1 } else { 1 << 40 });
+                    fields.fractions = Some(!devices_max.is_multiple_of(7));
+                }
                 Command::SetTenant { tenant, quota }.with_fields(fields)
             }
             3 => Command::DrainNode {
@@ -321,7 +333,7 @@ impl Client {
         let code = u64::from(self.draws.chance(120));
         let saves = self.habit == Habit::Spot || self.draws.chance(200) || (self.habit == Habit::Long && devices > 1);
         let lease = lease(u32::try_from(devices).unwrap_or(1), work_ms, code, saves);
-        let lease = CreateLease {
+        let mut lease = CreateLease {
             terms: Terms {
                 duration: Span::seconds(seconds),
                 plan,
@@ -332,6 +344,10 @@ impl Client {
             },
             ..lease
         };
+        if self.sandboxes && devices == 1 && work_ms % 6 == 2 {
+            // More than its GPU's share.
+            lease.request.cpu_milli_per_device = 12_000;
+        }
         if devices == 1 && self.draws.chance(200) {
             let milli = u16::try_from(self.draws.between(1, 999)).unwrap_or(500);
             let conditions = vec![Condition::Share(Box::new(Share { milli }))];
