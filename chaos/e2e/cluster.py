@@ -85,26 +85,39 @@ class Background:
             raise RuntimeError(f"exited without printing {text!r}:\n{self.output()}")
 
 
+@dataclass(frozen=True)
+class Machine:
+    """Where a node runs: its address, and the words that put a command there."""
+
+    host: str = HOST
+    enter: tuple[str, ...] = ()
+
+
+LOCAL = Machine()
+
+
 class Node:
     """One daemon. Changes to `binary`, `env` and `serve_flags` apply at its next start."""
 
     daemon: Background
 
-    def __init__(self, cluster: "Cluster", name: str, env: Env) -> None:
+    def __init__(self, cluster: "Cluster", name: str, env: Env, machine: Machine = LOCAL) -> None:
         self.cluster = cluster
+        self.machine = machine
         self.name = name
         self.env = dict(env)
         self.binary = cluster.binary
         self.serve_flags: list[Arg] = []
         self.data = cluster.root / name
         self.ports = {flag: next(cluster.ports) for flag in ("--port", "--lease-port", "--bulk-port")}
-        self.address = f"{HOST}:{self.ports['--port']}"
+        self.address = f"{machine.host}:{self.ports['--port']}"
 
     def start(self, *command: Arg) -> None:
         """Runs `command` (`serve` by default) and waits until the node is serving."""
-        args = [*(command or ["serve", *self.serve_flags]), "--data", self.data, "--bind", HOST, "--host", HOST]
+        host = self.machine.host
+        args = [*(command or ["serve", *self.serve_flags]), "--data", self.data, "--bind", host, "--host", host]
         args += [f"{flag}={port}" for flag, port in self.ports.items()]
-        self.daemon = self.cluster.spawn(*args, env=self.env, binary=self.binary)
+        self.daemon = self.cluster.spawn(*args, env=self.env, binary=self.binary, machine=self.machine)
         self.daemon.expect("serves at")
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
@@ -168,11 +181,13 @@ class Cluster:
             node.kill_workloads()
         shutil.rmtree(self.root, ignore_errors=True)
 
-    def add(self, *flags: Arg, env: Env | None = None, role: str = "replica", gpus: bool = True) -> Node:
+    def add(
+        self, *flags: Arg, env: Env | None = None, role: str = "replica", gpus: bool = True, machine: Machine = LOCAL
+    ) -> Node:
         """Starts node n0, n1, ... with `init` or `join`. With `gpus`, waits until it has registered some."""
         index = len(self.nodes)
         command = ["join", self.nodes[0].address, "--token", self.token(role)] if index else ["init"]
-        node = Node(self, f"n{index}", env or {})
+        node = Node(self, f"n{index}", env or {}, machine)
         self.nodes.append(node)
         node.start(*command, "--name", node.name, "--zone", chr(ord("a") + index), *flags)
         if gpus:
@@ -226,12 +241,14 @@ class Cluster:
     def json(self, *args: Arg, env: Env | None = None, binary: Path | None = None) -> Any:
         return json.loads(self.ok("--json", *args, env=env, binary=binary))
 
-    def spawn(self, *args: Arg, env: Env | None = None, binary: Path | None = None) -> Background:
+    def spawn(
+        self, *args: Arg, env: Env | None = None, binary: Path | None = None, machine: Machine = LOCAL
+    ) -> Background:
         """Starts a CLI command in the background."""
         path = self.root / f"{len(self.children)}-{args[0]}.log"
         with path.open("w") as output:
             process = subprocess.Popen(
-                [binary or self.binary, *map(str, args)],
+                [*machine.enter, binary or self.binary, *map(str, args)],
                 env={**self.env, **(env or {})},
                 cwd=self.root,
                 stdin=subprocess.DEVNULL,

@@ -50,12 +50,13 @@ class Registry:
 
 
 @contextmanager
-def registry(directory: Path, private: bool) -> Iterator[Registry]:
+def registry(directory: Path, private: bool, tls: tuple[Path, Path] | None = None) -> Iterator[Registry]:
+    """With a certificate and its key, it serves HTTPS."""
     port = next(free_ports())
     config: dict[str, object] = {
         "version": "0.1",
         "storage": {"filesystem": {"rootdirectory": str(directory / "storage")}},
-        "http": {"addr": f"{HOST}:{port}"},
+        "http": {"addr": f"{HOST}:{port}", "tls": tls and {"certificate": str(tls[0]), "key": str(tls[1])}},
     }
     if private:
         (directory / "htpasswd").write_text(call("htpasswd", "-Bbn", *LOGIN.split(":")))

@@ -62,8 +62,11 @@ def run_args(script: str, *flags: Arg, gpus: str = "1xh100") -> list[Arg]:
     return ["run", gpus, "--for", "1h", "--yes", *flags, "--", "sh", "-c", script]
 
 
-def configure(cluster: Cluster, egress: bool = True) -> list[Arg]:
-    """Creates dummy GPUs with a CDI spec and three volumes, and returns the flags of a node that has them."""
+def configure(cluster: Cluster, egress: bool = True, settings: str = "", workloads: str = "") -> list[Arg]:
+    """Creates dummy GPUs with a CDI spec and three volumes, and returns the flags of a node that has them.
+
+    `settings` is added to its configuration, and `workloads` to that table of it.
+    """
     root = cluster.root
     for name in ("cdi", "nodes", "shared", "reference"):
         (root / name).mkdir()
@@ -76,14 +79,18 @@ def configure(cluster: Cluster, egress: bool = True) -> list[Arg]:
         edits = {"deviceNodes": [{"path": f"/dev/gpu{index}", "hostPath": str(node)}]}
         devices.append({"name": str(index), "containerEdits": edits})
     spec = {"cdiVersion": "0.5.0", "kind": "holdfast.local/simulated", "devices": devices}
-    hook = {"hookName": "createContainer", "path": "/bin/sh", "args": ["sh", "-c", f"env >{root}/hook.env"]}
+    # As NVIDIA's hooks do, it finds the container's root through the bundle.
+    script = """cd $(sed 's/.*"bundle":"\\([^"]*\\)".*/\\1/') && test -r config.json && env >rootfs/hook.env"""
+    hook = {"hookName": "createContainer", "path": "/bin/sh", "args": ["sh", "-c", script]}
     shared = {"env": ["FROM_CDI=yes"], "hooks": [hook]}
     (root / "cdi" / "gpus.json").write_text(json.dumps({**spec, "containerEdits": shared}))
     (root / "holdfast.toml").write_text(f"""
         webhooks.networks = {[f"{HOST}/32"] if egress else []}
         devices = {{ cpu_milli = 64000, memory_mib = 512000 }}
+        {settings}
         [workloads]
         scratch_mib = {SCRATCH_MIB}
+        {workloads}
         cdi_directories = ["{root}/cdi"]
         volumes = [
             {{ path = "{root}/nodes" }},

@@ -81,12 +81,16 @@ def test_exit_codes_and_the_memory_limit(tenant, mode):
 
 
 @pytest.mark.parametrize("with_image", [False, True])
-def test_a_sandbox_has_no_privileges_and_only_its_own_gpus(tenant, rental, image, with_image):
+def test_a_sandbox_is_root_only_inside_and_has_only_its_own_gpus(tenant, rental, image, with_image):
     script = """
         id -u
+        xargs </proc/self/uid_map
         grep -E '^(CapEff|CapBnd|NoNewPrivs|Seccomp):' /proc/self/status | cut -f2 | xargs
         unshare -U true 2>/dev/null || echo no-namespace
-        touch /etc/x /x 2>/dev/null || echo read-only
+        touch /etc/x /x 2>/dev/null && echo writable || echo read-only
+        for attempt in 'mknod /tmp/zero c 1 5' 'mount -t tmpfs none /tmp' 'busybox ip link set lo down' 'cat /etc/shadow' \\
+            'chmod 666 /dev/null' 'touch /holdfast/x' 'kill -0 1'; do $attempt 2>/dev/null && echo $attempt; done
+        echo reopened >/dev/stdout
         ls -A /tmp /dev/shm | grep -cv -e : -e '^$'
         df -m /dev/shm | awk 'NR == 2 { print $2 }'
         ls /dev/gpu* | wc -l
@@ -95,12 +99,16 @@ def test_a_sandbox_has_no_privileges_and_only_its_own_gpus(tenant, rental, image
         touch /tmp/left /dev/shm/left
     """
     flags = ["--volume", f"{rental.root}/nodes:/nodes", "--memory", "2GiB", *(["--image", image] if with_image else [])]
-    uid, *rest = tenant.run(script, *flags, gpus="2xh100").splitlines()
+    uid, ids, *rest = tenant.run(script, *flags, gpus="2xh100").splitlines()
     devices = "2 No such device or address 6 Operation not permitted"
-    assert rest == [f"{0:016} {0:016} 1 2", "no-namespace", "read-only", "0", "4096", "2", devices, "yes"]
-    assert int(uid) > 65535
-    assert tenant.run("id -u; ls -A /tmp").split() == [uid]
-    assert Tenant(rental, f"{tenant.name}-other").run("id -u").strip() != uid
+    privileges, root = ("0", "writable") if with_image else ("1", "read-only")
+    status = f"00000000a80425fb 00000000a80425fb {privileges} 2"
+    assert (uid, rest) == ("0", [status, "no-namespace", root, "reopened", "0", "4096", "2", devices, "yes"])
+    _, host_uid, _, _, first, count = map(int, ids.split())
+    assert host_uid >= 1_900_000_000 and first > 2**31 and count == 65535
+    assert tenant.run("xargs </proc/self/uid_map; ls -A /tmp") == f"{ids}\n"
+    other = Tenant(rental, f"{tenant.name}-other").run("xargs </proc/self/uid_map").split()
+    assert int(other[1]) != host_uid and abs(int(other[4]) - first) > count
 
 
 SYSTEM_CALLS = """
@@ -153,8 +161,7 @@ def test_a_tenant_cannot_steer_what_runc_does_as_root(tenant, rental, image, pub
     code, error = tenant.fails(*run_args("true", "--folder", f"/proc/1/root{tmp_path}/made"))
     assert code == 65 and "cannot use --folder" in error
     assert "without `..`" in tenant.fails(*run_args("true", "--checkpoint-dir", "/tmp/../dev"))[1]
-    tenant.run("true", "--image", image, "-e", "FROM_TENANT=1")
-    hook = (rental.root / "hook.env").read_text()
+    hook = tenant.run("cat /hook.env", "--image", image, "-e", "FROM_TENANT=1")
     assert "PATH=" in hook and "FROM_TENANT" not in hook
     layout = services.build_image(tmp_path, "link")
     (tmp_path / "extra").mkdir()
@@ -188,6 +195,13 @@ def test_volumes_come_from_the_allow_list(tenant, rental):
     shared, reference = rental.root / "shared", rental.root / "reference"
     tenant.run("echo hi >/data/note", "--volume", f"{shared}:/data")
     assert (shared / "note").read_text() == "hi\n"
+    (shared / "note").chmod(0o600)
+    assert 1_900_000_000 <= (shared / "note").stat().st_uid < 2**31
+    assert tenant.run("stat -c %u /data/note; cat /data/note", "--volume", f"{shared}:/data") == "0\nhi\n"
+    assert "denied" in Tenant(rental, f"{tenant.name}-other").fails(*run_args("cat /d/note", "-v", f"{shared}:/d"))[1]
+    (shared / "closed").mkdir(mode=0o755)
+    assert tenant.fails(*run_args("true", "-v", f"{shared}:/data", "--checkpoint-dir", "/data/closed/new"))[0] == 126
+    assert not list((shared / "closed").iterdir())
     assert "Read-only" in tenant.fails(*run_args("touch /data/x", "--volume", f"{shared}:/data:ro"))[1]
     for volume in ["/etc:/data", f"{shared}/../n0:/data", f"{reference}:/data", f"{rental.root}/nodes:/data:rw"]:
         code, error = tenant.fails(*run_args("true", "--volume", volume))
