@@ -14,6 +14,7 @@ from huggingface_hub import snapshot_download
 
 from cluster import Cluster, lease_args, wait
 from fake_driver import FakeDriver
+from lab import lab
 from tenancy import Tenant, await_sandboxes
 
 ROOT = Path(__file__).parents[2]
@@ -63,11 +64,11 @@ def download_model():
 def test_a_sandboxed_tenant_uploads_trains_across_nodes_and_fetches_the_model():
     download_model()
     shared = sorted({sys.prefix, sys.base_prefix, os.environ["HF_HOME"]} - {"/usr"})
-    with Cluster() as cluster:
+    with lab() as site, Cluster() as cluster:
         config = cluster.root / "holdfast.toml"
         config.write_text("".join(f"[[workloads.volumes]]\npath = '{path}'\n" for path in shared))
         for _ in range(2):
-            cluster.add("--config", config, "--simulate", "2xh100")
+            cluster.add("--config", config, "--simulate", "2xh100", machine=site.machine())
         await_sandboxes(cluster)
         tenant = Tenant(cluster, "blue")
         shutil.copy(ROOT / "docs/examples/finetune.py", tenant.project)
