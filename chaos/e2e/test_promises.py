@@ -1,0 +1,237 @@
+"""Two promises, each judged without taking Holdfast's word. A test's name ends in its seed.
+
+Neighbours: nothing that one tenant sends reaches the host, or stops or starves another tenant beyond the share that it pays for.
+Blame: a node's fault moves the job and costs the tenant nothing; a tenant's fault ends its job and cordons no node.
+"""
+
+import json
+import os
+import random
+import shutil
+import ssl
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from types import SimpleNamespace
+from urllib.request import Request, urlopen
+
+import pytest
+
+from cluster import HOST, Cluster, wait
+from extremes import Extremes
+from lab import lab
+from services import build_image, call
+from tenancy import Tenant, await_sandboxes, run_args
+
+first, _, last = os.environ.get("HOLDFAST_PROMISES", "20").rpartition("-")
+SEEDS = range(int(first or 1), int(last) + 1)
+GPUS, CORES, MEMORY_MIB, DISK_MIB, SCRATCH_MIB = 4, 32, 8192, 700, 150
+# A microdollar for each millisecond.
+PRICE = 3_600_000
+PROGRAMS = ("runc", "slirp4netns", "nft", "ip", "skopeo", "umoci")
+# It journals when it runs, outside the cluster, until it is told to finish.
+JOURNAL = """until [ -e /journal/$HOLDFAST_LEASE.done ]; do
+    echo $HOLDFAST_EPOCH.$HOLDFAST_ATTEMPT $(cut -d' ' -f1 /proc/uptime) >>/journal/$HOLDFAST_LEASE-$HOLDFAST_RANK; sleep 0.1
+done"""
+
+
+@pytest.fixture(scope="module")
+def archive(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("archive")
+    call("skopeo", "copy", "--quiet", f"oci:{build_image(directory, 'base')}", f"oci-archive:{directory}/image.tar")
+    return directory / "image.tar"
+
+
+@contextmanager
+def world(nodes):
+    """A voter and workers, each with a small disk and its own copies of the programs that it runs."""
+    with lab() as site, Cluster() as cluster, ExitStack() as disks:
+        (journal := cluster.root / "journal").mkdir()
+        journal.chmod(0o777)
+        (config := cluster.root / "holdfast.toml").write_text(f"""
+            storage.segment_mib = 8
+            devices = {{ cpu_milli = {CORES * 1000}, memory_mib = {MEMORY_MIB} }}
+            workloads = {{ scratch_mib = {SCRATCH_MIB}, volumes = [{{ path = "{journal}", writable = true }}] }}
+        """)
+        for index in range(nodes):
+            (disk := cluster.root / f"n{index}").mkdir()
+            call("mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m,mode=700", "tmpfs", disk)
+            disks.callback(call, "umount", "--lazy", disk)
+            (programs := cluster.root / f"bin{index}").mkdir()
+            for name in PROGRAMS:
+                (programs / name).symlink_to(shutil.which(name))
+            env = {"PATH": f"{programs}:{os.environ['PATH']}"}
+            node = cluster.add("--config", config, "--simulate", f"{GPUS}xh100", env=env, role="worker")
+            disks.callback(node.kill_workloads)
+        await_sandboxes(cluster)
+        cluster.ok("price", "set", "h100", "3.60")
+        yield SimpleNamespace(site=site, cluster=cluster, journal=journal, volume=["--volume", f"{journal}:/journal"])
+
+
+def runs(world, lease, rank=0):
+    """The first and last moment of each of a rank's runs, by its journal."""
+    found = {}
+    with suppress(FileNotFoundError):
+        for line in (world.journal / f"{lease}-{rank}").read_text().split("\n")[:-1]:
+            run, at = line.split()
+            found[run] = (found.get(run, (float(at),))[0], float(at))
+    return found
+
+
+def advances(world, lease):
+    before = runs(world, lease)
+    wait(lambda: runs(world, lease) != before or world.cluster.json("show", lease)["status"] == "ended", lease, 60)
+    assert runs(world, lease) != before, world.cluster.cli("logs", lease).stdout
+
+
+def assert_nodes_serve(cluster):
+    assert all(node.daemon.alive() for node in cluster.nodes)
+    seen = [(node["status"], node.get("cordoned"), node["launch_failures"]) for node in cluster.view().values()]
+    assert seen == [("ready", None, 0)] * len(cluster.nodes)
+
+
+def greedy_workloads(world, marker, draw):
+    """Valid leases that take all they can. Each is a script and members of its order."""
+    journal = {"volumes": [{"source": str(world.journal), "target": "/journal"}]}
+    hog = f"b = b'x' * ({MEMORY_MIB // GPUS + 256} << 20); open('/journal/over-its-share', 'w')"
+    reach = f"busybox wget -T1 -O- {marker.url} {marker.url.replace(HOST, '198.19.255.2')}"
+    fill = "for i in $(seq 200); do head -c 4M /dev/zero >{}/$i; sleep 0.01; done; sleep 3600"
+    kinds = [
+        (f'/usr/bin/python3 -c "{hog}"', {"memory_mib_per_device": 0, "job": journal}),
+        (reach, {"devices": 2, "nodes": 2}),
+        (f"echo x >{world.cluster.root}/marker; echo x >/proc/1/root{world.cluster.root}/marker; kill -9 -1", {}),
+        (fill.format("$XDG_CACHE_HOME"), {}),
+        (fill.format("/tmp"), {}),
+        ("sleep 3600", {"share_milli": 1, "cpu_milli_per_device": (CORES - 2) * 1000}),
+        ("sleep 3600", {"share_milli": 1, "memory_mib_per_device": MEMORY_MIB - 2048}),
+    ]
+    for script, members in draw.sample(kinds, 4):
+        for zone in [[]] if "nodes" in members else [["a"], ["b"]]:
+            yield {"command": ["sh", "-c", script], "zones": zone, **members}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_neighbours(seed):
+    draw = random.Random(seed)
+    with world(2) as here:
+        cluster, marker = here.cluster, here.site.marker(HOST)
+        (cluster.root / "marker").write_text("untouched")
+        blue, red = Tenant(cluster, "blue"), Tenant(cluster, "red")
+        writer = f"(while sleep 0.2; do head -c $(($(date +%s) % 30))M /dev/zero >data; done) & {JOURNAL}"
+        job = blue.start(writer, *here.volume, "--zone=a")
+        server = ["sh", "-c", "echo blue >index.html; exec /usr/bin/python3 -m http.server $PORT"]
+        blue.ok("service", "create", "web", "1xh100", "--zone=b", "--no-upload", "-y", "--wait", "--", *server)
+        key, served = blue.ok("service", "key", "create", "web").strip(), blue.ok("--json", "service", "show", "web")
+
+        lease = {"devices": 1, "duration_ms": 3_600_000, "grace_ms": 0, "command": ["sleep", "3600"]}
+        own = []
+        known = {
+            "lease": [job, job],
+            "tenant": ["red", "blue"],
+            **dict.fromkeys(["service", "name", "webhook", "subscription"], ("web", "own")),
+            "url": [marker.url, marker.url.replace("http", "https")],
+            "models": [["h100"]],
+            "zones": [["a"], ["b"]],
+            "command": [lease["command"], ["true", "x" * 120_000]],
+        }
+        valid = {"LeaseOrder": lease, "ReservationOrder": {"devices": 1, "duration_ms": 3_600_000}}
+        extremes = Extremes(json.loads(cluster.http("GET", "/openapi.json", token=red.token)[1]), draw, known, valid)
+        # Signing out would revoke the tenant's own token.
+        operations = [operation for operation in extremes.operations() if operation[1] != "/v1/session"]
+        requests = [("POST", "/v1/leases", {**lease, **order}) for order in greedy_workloads(here, marker, draw)]
+        requests += [extremes.request("post", "/v1/leases") for _ in range(40)]
+        requests += [extremes.request(*operation) for operation in draw.sample(operations, 60)]
+        for method, target, body in requests:
+            with suppress(ConnectionError, ssl.SSLError):  # The node may close before it has read too large a body.
+                status, response = cluster.http(method, target, body, token=red.token)
+                assert status != 500, (method, target, response)
+                if status == 201 and target == "/v1/leases":
+                    own.append(json.loads(response)["lease"])
+        assert len(own) > 7
+        (red.project / "data").write_bytes(draw.randbytes(8 << 20))
+        red.cli(*run_args("true", "--detach"))
+
+        # Once its leases have done their worst, the GPUs that others cannot get are those that it pays for.
+        def settled():
+            leases = [lease for lease in cluster.json("leases")["leases"] if lease["tenant"] == "red"]
+            free = [shutil.disk_usage(node.data).free >> 20 for node in cluster.nodes]
+            return sorted((lease["id"], lease["status"]) for lease in leases), [mib // 40 for mib in free]
+
+        wait(lambda: settled() == (time.sleep(1.5), settled())[1], "the second tenant to settle")
+        for queued in cluster.json("leases")["leases"]:
+            if queued["tenant"] == "red" and queued["status"] == "pending":
+                cluster.http("DELETE", f"/v1/leases/{queued['id']}", token=red.token)
+        (blue.project / "data").write_bytes(draw.randbytes(4 << 20))
+        late = blue.start(JOURNAL, *here.volume)
+        try:
+            wait(lambda: runs(here, late), "a neighbour's lease", 6)
+        except TimeoutError:
+            held = cluster.json("leases")["leases"] + cluster.json("reservations")["reservations"]
+            paid = sum(one["micros_per_hour"] or 0 for one in held if one["tenant"] == "red")
+            assert paid >= PRICE * (2 * GPUS - 2) * 0.6, blue.ok("why", late)
+            cluster.ok("tenant", "suspend", "red")
+            for reservation in cluster.json("reservations")["reservations"]:
+                cluster.cli("unreserve", reservation["id"], "--yes")
+            for one in cluster.json("leases")["leases"]:
+                if one["tenant"] == "red":
+                    cluster.cli("release", one["id"])
+            advances(here, late)
+
+        advances(here, job)
+        assert list(runs(here, job)) == ["1.1"]
+        trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity/ca.crt")
+        url = json.loads(served)["urls"][0]
+        with urlopen(Request(f"{url}/", headers={"authorization": f"Bearer {key}"}), context=trust) as response:
+            assert response.read() == b"blue\n"
+        assert ((cluster.root / "marker").read_text(), marker.connections) == ("untouched", 0)
+        assert not (here.journal / "over-its-share").exists()
+        assert_nodes_serve(cluster)
+
+
+def tenants_faults(archive, broken):
+    """A script and its flags, each of which fails."""
+    return [
+        ("exit 3", []),
+        ("exec no-such-program", ["--image", archive]),
+        ("exec dd if=/dev/zero of=/dev/null bs=200M count=1", ["--memory=64MiB"]),
+        (f"head -c {2 * SCRATCH_MIB}M /dev/zero >big; sleep 3600", []),
+        ("true", ["--image", broken]),
+        ("true", ["--checkpoint-dir", "/bin/sh/below-a-file", "--image", archive]),
+        ("true", ["--input", "s3://bucket/key:in", "-e", f"AWS_ENDPOINT_URL=https://{HOST}:1"]),
+        ("kill -9 -1; kill -9 $$", []),
+    ]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_blame(seed, archive):
+    draw = random.Random(seed)
+    with world(3) as here:
+        cluster, tenant = here.cluster, Tenant(here.cluster, "blue")
+        (broken := cluster.root / "broken.tar").write_bytes(archive.read_bytes()[: draw.randrange(512, 100_000)])
+        faults = draw.sample(tenants_faults(archive, broken), 4)
+        for lease in [tenant.start(script, *flags, "--zone=b") for script, flags in faults]:
+            ended = cluster.reaches(lease, "ended")
+            assert ended["exit_code"] not in (0, None) and (ended["epoch"], ended["attempt"]) == (1, 1)
+        assert_nodes_serve(cluster)
+
+        # The job prefers the node that fails.
+        fault = ("slirp4netns", "power", "runc", "nft", "umoci", "ip")[seed % 6]
+        gpus = 2 if fault in ("nft", "ip") or draw.random() < 0.3 else 1
+        flags = [*here.volume, "--prefer=zone:c=100", "--nodes", gpus]
+        flags += ["--image", archive] if fault == "umoci" or draw.random() < 0.5 else []
+        if fault != "power":
+            (program := cluster.root / "bin2" / fault).unlink()
+            program.write_text("#!/bin/sh\necho Error: a library is missing >&2; exit 127\n")
+            program.chmod(0o755)
+        lease = tenant.start(JOURNAL, *flags, gpus=f"{gpus}xh100")
+        if fault == "power":
+            advances(here, lease)
+            cluster.nodes[2].power_off()
+        wait(lambda: (shown := cluster.json("show", lease))["epoch"] > 1 or shown["status"] == "ended", "the move")
+        advances(here, lease)
+        wait(lambda: cluster.json("show", lease)["status"] == "active", "the start")
+        (here.journal / f"{lease}.done").touch()
+        ended = cluster.reaches(lease, "ended")
+        assert ended["exit_code"] == 0 and "n2" not in [member["label"] for member in ended["members"]]
+        # The journal misses the start of each run's shell, and its end.
+        journalled = sum(until - since + 1.5 for since, until in runs(here, lease).values())
+        assert cluster.json("bill", lease)["total_micros"] <= gpus * journalled * 1000
