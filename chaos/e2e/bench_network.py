@@ -31,7 +31,9 @@ def main() -> None:
         with site.cluster(*machines) as cluster:
             tenants = {"host": Tenant(cluster, "insider", "--trusted", "true"), "private": Tenant(cluster, "stranger")}
             server = "exec iperf3 --server --forceflush"
-            leases = {name: tenant.start(server, "--nodes=2", "--cpu=8", gpus="2xh100") for name, tenant in tenants.items()}
+            leases = {
+                name: tenant.start(server, "--nodes=2", "--cpu=8", gpus="2xh100") for name, tenant in tenants.items()
+            }
             for lease in leases.values():
                 cluster.prints(lease, "[0] Server listening", "[1] Server listening")
             for link in LINKS:

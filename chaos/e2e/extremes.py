@@ -44,7 +44,9 @@ class Extremes:
                 return choose([False, True])
             case "integer" | "number":
                 least, most = schema.get("minimum", 0), schema.get("maximum", 2**63 - 1)
-                return choose([least, least + 1, most, most // 2, min(most, max(least, 2 ** self.random.randrange(20)))])
+                return choose(
+                    [least, least + 1, most, most // 2, min(most, max(least, 2 ** self.random.randrange(20)))]
+                )
             case "string":
                 return choose(["a", "x" * schema.get("maxLength", TEXT_MAX), "../../a", "$(a)\n\x1b[2J'", "显卡", ""])
             case "array":

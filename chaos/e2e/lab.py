@@ -1,4 +1,4 @@
-"""Machines in network namespaces of their own, on one switch. Nothing in a lab can reach the real network. Needs root."""
+"""Machines in network namespaces of their own, on one switch. A lab cannot reach the real network. Needs root."""
 
 import ctypes
 import os

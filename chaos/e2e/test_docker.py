@@ -82,7 +82,9 @@ def test_the_images_user_keeps_outputs_and_checkpoints_through_a_move(tenant, re
 def test_the_upload_lies_over_the_images_workspace(tenant, rental, application):
     (tenant.project / "code").mkdir()
     (tenant.project / "code/covered").write_text("upload\n")
-    script = "private; cat code/kept code/covered late; head -c1 /zero || echo no-device; echo new >code/new; sleep 3600"
+    script = (
+        "private; cat code/kept code/covered late; head -c1 /zero || echo no-device; echo new >code/new; sleep 3600"
+    )
     lease = tenant.start(script, *application)
     rental.prints(lease, "private\nimage\nupload\n", "no-device")
     (tenant.project / "late").write_text("late\n")

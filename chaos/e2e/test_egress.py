@@ -187,7 +187,9 @@ def test_an_images_cuda_requirement_steers_placement(public, tmp_path):
             node = cluster.add("--config", config, env=driver.env)
             gpus = [gpu for gpu in cluster.json("gpus", "--all")["gpus"] if gpu["node_label"] == node.name]
             devices = [{"name": gpu["id"], "containerEdits": {}} for gpu in gpus]
-            (cdi / "gpus.json").write_text(json.dumps({"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "devices": devices}))
+            (cdi / "gpus.json").write_text(
+                json.dumps({"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "devices": devices})
+            )
         cluster.ok("price", "set", "h100", "3.60")
         assert cluster.reaches(cluster.lease("true", *requiring("12.8")), "ended")["members"][0]["label"] == "n1"
         too_new = requiring("13.0")

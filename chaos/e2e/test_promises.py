@@ -1,6 +1,6 @@
 """Two promises, each judged without taking Holdfast's word. A test's name ends in its seed.
 
-Neighbours: nothing that one tenant sends reaches the host, or stops or starves another tenant beyond the share that it pays for.
+Neighbours: nothing that one tenant sends reaches the host, or stops or starves another tenant beyond its paid share.
 Blame: a node's fault moves the job and costs the tenant nothing; a tenant's fault ends its job and cordons no node.
 """
 
@@ -30,7 +30,8 @@ PRICE = 3_600_000
 PROGRAMS = ("runc", "slirp4netns", "nft", "ip", "skopeo", "umoci")
 # It journals when it runs, outside the cluster, until it is told to finish.
 JOURNAL = """until [ -e /journal/$HOLDFAST_LEASE.done ]; do
-    echo $HOLDFAST_EPOCH.$HOLDFAST_ATTEMPT $(cut -d' ' -f1 /proc/uptime) >>/journal/$HOLDFAST_LEASE-$HOLDFAST_RANK; sleep 0.1
+    echo $HOLDFAST_EPOCH.$HOLDFAST_ATTEMPT $(cut -d' ' -f1 /proc/uptime) >>/journal/$HOLDFAST_LEASE-$HOLDFAST_RANK
+    sleep 0.1
 done"""
 
 

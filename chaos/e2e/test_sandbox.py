@@ -88,8 +88,9 @@ def test_a_sandbox_is_root_only_inside_and_has_only_its_own_gpus(tenant, rental,
         grep -E '^(CapEff|CapBnd|NoNewPrivs|Seccomp):' /proc/self/status | cut -f2 | xargs
         unshare -U true 2>/dev/null || echo no-namespace
         touch /etc/x /x 2>/dev/null && echo writable || echo read-only
-        for attempt in 'mknod /tmp/zero c 1 5' 'mount -t tmpfs none /tmp' 'busybox ip link set lo down' 'cat /etc/shadow' \\
-            'chmod 666 /dev/null' 'touch /holdfast/x' 'kill -0 1'; do $attempt 2>/dev/null && echo $attempt; done
+        for attempt in 'mknod /tmp/zero c 1 5' 'mount -t tmpfs none /tmp' 'busybox ip link set lo down' \\
+            'cat /etc/shadow' 'chmod 666 /dev/null' 'touch /holdfast/x' 'kill -0 1'
+        do $attempt 2>/dev/null && echo $attempt; done
         echo reopened >/dev/stdout
         ls -A /tmp /dev/shm | grep -cv -e : -e '^$'
         df -m /dev/shm | awk 'NR == 2 { print $2 }'
