@@ -23,7 +23,7 @@ from tenancy import Tenant, run_args
 
 TRAIN = """
 step=$(cat $HOLDFAST_CHECKPOINT_DIR/state-*/step 2>/dev/null || echo 0)
-echo "epoch $HOLDFAST_EPOCH from step $step with ${#HF_TOKEN} secret letters as $(id -un) on $(cat /marker)"
+echo "epoch $HOLDFAST_EPOCH from step $step with ${#HF_TOKEN} secret letters as $USER ($(id -u)) on $(cat /marker)"
 mkdir -p out && echo "weights of epoch $HOLDFAST_EPOCH" >out/model.pt
 if [ $step = 0 ]; then
     mkdir $HOLDFAST_CHECKPOINT_DIR/tmp && echo 7 >$HOLDFAST_CHECKPOINT_DIR/tmp/step
@@ -87,7 +87,7 @@ def test_the_three_commands_work_through_a_node_kill(tenant, rental, image):
     lease = lease.strip()
     shutil.rmtree(tenant.project)
     tenant.project.mkdir()
-    rental.prints(lease, f"epoch 1 from step 0 with 8 secret letters as {tenant.name} on base")
+    rental.prints(lease, f"epoch 1 from step 0 with 8 secret letters as root (0) on base")
     wait(lambda: rental.checkpoints(lease), "a checkpoint")
     assert rental.node_of(lease) is first
     first.power_off()

@@ -103,13 +103,13 @@ def test_a_sandbox_is_root_only_inside_and_has_only_its_own_gpus(tenant, rental,
     uid, ids, *rest = tenant.run(script, *flags, gpus="2xh100").splitlines()
     devices = "2 No such device or address 6 Operation not permitted"
     privileges, root = ("0", "writable") if with_image else ("1", "read-only")
-    status = f"00000000a80425fb 00000000a80425fb {privileges} 2"
-    assert (uid, rest) == ("0", [status, "no-namespace", root, "reopened", "0", "4096", "2", devices, "yes"])
-    _, host_uid, _, _, first, count = map(int, ids.split())
-    assert host_uid >= 1_900_000_000 and first > 2**31 and count == 65535
-    assert tenant.run("xargs </proc/self/uid_map; ls -A /tmp") == f"{ids}\n"
-    other = Tenant(rental, f"{tenant.name}-other").run("xargs </proc/self/uid_map").split()
-    assert int(other[1]) != host_uid and abs(int(other[4]) - first) > count
+    status = f"{0xA80425FB if with_image else 0:016x} 00000000a80425fb {privileges} 2"
+    assert rest == [status, "no-namespace", root, "reopened", "0", "4096", "2", devices, "yes"]
+    (own,) = map(int, tenant.run("id -u; ls -A /tmp").split())
+    assert own >= 1_900_000_000 and int(uid) == (0 if with_image else own)
+    base = 2**31 + (own - 1_900_000_000) * 65536
+    assert ids == (f"0 {own} 1 1 {base + 1} 65535" if with_image else f"0 {base} 65536 {own} {own} 1")
+    assert int(Tenant(rental, f"{tenant.name}-other").run("id -u")) != own
 
 
 SYSTEM_CALLS = """
@@ -192,13 +192,13 @@ def test_loopback_ports_are_private_and_gangs_reach_each_other(tenant, rental):
     assert "hello" in other.run(gang, "--nodes", 2, gpus="2xh100")
 
 
-def test_volumes_come_from_the_allow_list(tenant, rental):
+def test_volumes_come_from_the_allow_list(tenant, rental, image):
     shared, reference = rental.root / "shared", rental.root / "reference"
     tenant.run("echo hi >/data/note", "--volume", f"{shared}:/data")
     assert (shared / "note").read_text() == "hi\n"
     (shared / "note").chmod(0o600)
     assert 1_900_000_000 <= (shared / "note").stat().st_uid < 2**31
-    assert tenant.run("stat -c %u /data/note; cat /data/note", "--volume", f"{shared}:/data") == "0\nhi\n"
+    assert tenant.run("stat -c %u /d/note; cat /d/note", "-v", f"{shared}:/d", "--image", image) == "0\nhi\n"
     assert "denied" in Tenant(rental, f"{tenant.name}-other").fails(*run_args("cat /d/note", "-v", f"{shared}:/d"))[1]
     (shared / "closed").mkdir(mode=0o755)
     assert tenant.fails(*run_args("true", "-v", f"{shared}:/data", "--checkpoint-dir", "/data/closed/new"))[0] == 126

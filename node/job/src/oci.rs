@@ -125,7 +125,19 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 impl Plan {
     /// The host's uid of its user.
     pub(crate) fn owner(&self) -> Option<u32> {
-        self.ids.map_or(Some(self.user.uid), |ids| ids.on_host(self.user.uid))
+        match self.ids {
+            Some(ids) if self.user.uid != ids.root => ids.on_host(self.user.uid),
+            _ => Some(self.user.uid),
+        }
+    }
+
+    /// The first id inside, the first on the host, and the length of each range of its user namespace.
+    fn ranges(&self, ids: IdMap) -> Vec<(u32, u32, u32)> {
+        match ids.base.filter(|_| self.user.uid == ids.root) {
+            // The workload has the tenant's uid inside too. Only the runtime is root.
+            Some(base) => vec![(0, base, IdMap::COUNT), (ids.root, ids.root, 1)],
+            None => ids.ranges().collect(),
+        }
     }
 
     fn hostname_of(&self, rank: u32) -> String {
@@ -161,7 +173,7 @@ impl Plan {
             namespaces.push(json!({ "type": "uts" }));
             config["hostname"] = json!(self.hostname_of(self.network.gang().map_or(0, |(_, rank)| rank)));
         }
-        let ranges = self.ids.into_iter().flat_map(IdMap::ranges);
+        let ranges = self.ids.into_iter().flat_map(|ids| self.ranges(ids));
         let mappings =
             ranges.map(|(inside, host, count)| json!({ "containerID": inside, "hostID": host, "size": count }));
         let mappings = self.ids.map(|_| mappings.collect::<Vec<_>>());
@@ -309,11 +321,16 @@ impl Plan {
                 ("resolv.conf", format!("nameserver {NAMESERVER}\n{}\n", kept.join("\n"))),
             ];
         }
-        // The host's /root is hidden, and ssh looks for the home here.
+        // PyTorch and ssh fail for a uid without a name. It comes first, in case the name is taken.
         if self.ids.is_some() && self.image.is_none() {
             let shell = ["/bin/bash"].into_iter().find(|shell| Path::new(shell).exists());
-            let root = format!("root:*:0:0::{WORKSPACE}:{}", shell.unwrap_or("/bin/sh"));
-            files.push(("passwd", format!("{root}\n{}", on_host("passwd"))));
+            let (name, uid) = (
+                self.user.account.as_ref().map_or("root", |(name, _)| name),
+                self.user.uid,
+            );
+            let own = format!("{name}:*:{uid}:{uid}::{WORKSPACE}:{}", shell.unwrap_or("/bin/sh"));
+            files.push(("passwd", format!("{own}\n{}", on_host("passwd"))));
+            files.push(("group", format!("{name}:*:{uid}:\n{}", on_host("group"))));
         }
         // The host's /etc is read-only, so it cannot gain a mount point.
         files.retain(|(name, _)| self.image.is_some() || Path::new("/etc").join(name).symlink_metadata().is_ok());

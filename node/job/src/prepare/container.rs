@@ -60,6 +60,11 @@ impl Wanted {
                 "the image's USER is {uid}:{gid}, but a sandbox has ids up to {last}"
             )));
         }
+        // The host's files are read-only, so root would gain nothing, and programs such as sshd would expect more of it.
+        if let Some(ids) = self.ids.filter(|ids| image.is_none() && ids.base.is_some()) {
+            (user.uid, user.gid) = (ids.root, ids.root);
+            user.account = Some((self.tenant().to_string(), oci::WORKSPACE.to_owned()));
+        }
         Ok(Plan {
             directory: self.order.folder.clone(),
             ids: self.ids,
