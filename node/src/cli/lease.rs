@@ -273,9 +273,7 @@ pub(super) async fn submit(
     if let Some(source) = source {
         order.resume_from = Some(source.find(client).await?);
     }
-    if order.devices > 1 && order.models.iter().any(is_mig_profile) {
-        console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
-    }
+    warn_of_mig(&order, console);
     optional.warn(client, console).await;
     resource::rank_by_fp64(&mut order, fp64, client).await?;
     if !yes {
@@ -319,6 +317,12 @@ pub(super) async fn submit(
         accepted.lease,
         attach_with(accepted.lease, options, client, console, &mut interrupts).await?,
     ))
+}
+
+fn warn_of_mig(order: &LeaseOrder, console: &mut Console<'_>) {
+    if order.devices > 1 && order.models.iter().any(is_mig_profile) {
+        console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
+    }
 }
 
 fn check_bitstream(order: &LeaseOrder, project: Option<&Upload>) -> Result<(), CliError> {
