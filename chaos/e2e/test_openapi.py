@@ -53,6 +53,7 @@ RELATIONAL = re.compile(
     "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
     "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
     "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
+    "|absent without an image|^(arguments and environment entries is 0|command is empty);"
 )
 
 
