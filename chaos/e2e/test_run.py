@@ -87,7 +87,7 @@ def test_the_three_commands_work_through_a_node_kill(tenant, rental, image):
     lease = lease.strip()
     shutil.rmtree(tenant.project)
     tenant.project.mkdir()
-    rental.prints(lease, f"epoch 1 from step 0 with 8 secret letters as root (0) on base")
+    rental.prints(lease, "epoch 1 from step 0 with 8 secret letters as root (0) on base")
     wait(lambda: rental.checkpoints(lease), "a checkpoint")
     assert rental.node_of(lease) is first
     first.power_off()
