@@ -173,7 +173,7 @@ pub struct Ledger {
     prices: BTreeMap<(u32, ModelName, Plan), u128>,
     models: BTreeMap<DeviceId, ModelName>,
     /// Each node's CPU and devices, and the devices that are out of service.
-    nodes: BTreeMap<NodeId, (u128, Vec<DeviceId>)>,
+    nodes: BTreeMap<NodeId, (u128, BTreeSet<DeviceId>)>,
     out: BTreeSet<DeviceId>,
     accounts: BTreeMap<LeaseId, Account>,
     /// By the first tariff that each applies to.
@@ -380,8 +380,10 @@ impl Ledger {
             Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out.insert(edge.device)),
             Event::DeviceGraded { edge, .. } => drop(self.out.remove(&edge.device)),
             Event::InventoryReported { node, inventory, .. } => {
-                let devices = inventory.devices.iter().map(|device| device.id).collect();
-                self.nodes.insert(*node, (inventory.cpu_milli.into(), devices));
+                // A device that an inventory omits stays the node's: only its grade takes it out of service.
+                let (cpu_milli, devices) = self.nodes.entry(*node).or_default();
+                *cpu_milli = inventory.cpu_milli.into();
+                devices.extend(inventory.devices.iter().map(|device| device.id));
                 let models = inventory.devices.iter().map(|device| (device.id, device.model.clone()));
                 self.models.extend(models);
             }
