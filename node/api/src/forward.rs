@@ -1,7 +1,7 @@
 //! Asks another node for what only it has.
 //!
 //! The request travels over TLS that is checked against the cluster's CA, with a grant in place of the caller's token. The other node
-//! judges the caller's rights by itself. The one rule: a request that was passed on once is not passed on again.
+//! judges the caller's rights by itself. A request is forwarded at most once.
 
 use std::time::Duration;
 

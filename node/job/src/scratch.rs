@@ -317,7 +317,7 @@ pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Res
     free_up(parts, tenant, bytes)
 }
 
-/// Evicts until this much fits. If that is not enough on a nearly full disk, another tenant that is over its allowance gives way.
+/// Evicts until this much fits. If that is not enough on a nearly full disk, another tenant that is over its allowance is stopped.
 pub(crate) fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
     if parts.check_room(bytes).is_err() {
         evict(parts, bytes);

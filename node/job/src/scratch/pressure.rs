@@ -126,7 +126,7 @@ fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
     lock(&STOPPED).as_ref().is_some_and(recent)
 }
 
-/// Notes that a tenant gives way. Returns the run to kill, and why.
+/// Records that a tenant is stopped. Returns the run to kill, and why.
 fn give_way(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId, u64)) -> Option<(RunKey, String)> {
     let run = tenants
         .get(tenant)?
@@ -273,7 +273,7 @@ impl Meter {
         let growing = growing.map(|(_, run)| run);
         // Other data may have filled the disk. Nobody is stopped for that while no workload writes.
         let over = furthest_over(tenants, disk.free, disk.floor()).filter(|_| growing.is_some());
-        // Among a tenant's own workloads, the one that writes gives way.
+        // Among a tenant's own workloads, the one that writes is killed.
         let other = over.filter(|(tenant, _)| growing.is_none_or(|run| !tenants[*tenant].runs.contains_key(&run)));
         if let Some(culprit) = other.and_then(|over| give_way(parts, tenants, over)) {
             return Some(culprit);

@@ -1,4 +1,4 @@
-//! Remembers the answers to requests, so that a retry takes effect once. When the memory is full, its largest users give way.
+//! Remembers the outcomes of requests, so that a retry takes effect once. When the memory is full, its largest users are evicted.
 
 use std::collections::BTreeMap;
 
