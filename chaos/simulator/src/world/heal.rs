@@ -13,6 +13,7 @@ use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::fleet::FleetAction;
 use holdfast_proto::id::{Cursor, LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, LeaseKind, LeaseStatus};
@@ -183,7 +184,7 @@ async fn operator(cluster: Cluster, emptied: Arc<AtomicBool>) {
         let Some((node, live)) = leader(&cluster) else { continue };
         let state = live.state();
         let leases = if emptied.load(SeqCst) { Vec::new() } else { owed(&state) };
-        for command in repaired(&state).chain(leases) {
+        for command in repaired(&state).chain(raise_storage_quota(&state)).chain(leases) {
             let envelope = setup::of_operator(node, command);
             // Whatever comes of it is seen in the state.
             let _ = runtime::timeout(ANSWER_WAIT, people::propose_there(&cluster, &envelope)).await;
@@ -249,6 +250,15 @@ fn owed(state: &State) -> Vec<Command> {
         .chain(quota)
         .chain(reopen)
         .collect()
+}
+
+/// A tenant over its storage quota starts no lease, so the operator lifts the small quota that clients set.
+fn raise_storage_quota(state: &State) -> Option<Command> {
+    let (tenant, quota) = (setup::name(setup::TENANT), setup::QUOTA);
+    state.storage_quota(&tenant).filter(|bytes| *bytes < 1 << 30)?;
+    let mut fields = Fields::default();
+    fields.storage_bytes_max = Some(1 << 40);
+    Some(Command::SetTenant { tenant, quota }.with_fields(fields))
 }
 
 fn repaired(state: &State) -> impl Iterator<Item = Command> {
