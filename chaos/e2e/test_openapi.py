@@ -53,7 +53,6 @@ RELATIONAL = re.compile(
     "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
     "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
     "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
-    "|absent without an image|^(arguments and environment entries is 0|command is empty);"
 )
 
 
@@ -93,6 +92,9 @@ def api(node, session):
     # `POST /v1/leases` covers the optional members of an instance, which take a minute to generate.
     schemas = document["components"]["schemas"]
     order = schemas["LeaseOrder"]
+    # Without an image, a lease needs a command of its own.
+    del order["properties"]["entrypoint"], order["properties"]["image_args"]
+    order["properties"]["command"]["minItems"] = 1
     instance = {**order, "properties": {member: order["properties"][member] for member in order["required"]}}
     schemas["ServiceOrder"]["properties"]["instance"] = instance
     schemas["ServiceUpdate"]["properties"]["instance"] = {"oneOf": [{"type": "null"}, instance]}
