@@ -12,7 +12,7 @@ import pytest
 
 import services
 from cluster import HOST, TIMEOUT, Cluster, wait
-from services import S3_KEY, S3_SECRET
+from services import S3_KEY, S3_SECRET, build_image, call
 from tenancy import Tenant, await_sandboxes, configure, run_args
 
 
@@ -169,3 +169,41 @@ def test_the_nodes_credentials_and_network_are_not_the_tenants(endpoint, image):
                 assert "may reach" in tenant.fails(*run_args("true", "--input", f"{bucket.url}/key", "-e", by_name))[1]
             code, error = tenant.fails(*fetch)
             assert code == 126 and expected in error
+
+
+@pytest.fixture(scope="module")
+def in_workdir(public, tmp_path_factory):
+    """Runs a script in an image whose WORKDIR is a symlink."""
+    directory = tmp_path_factory.mktemp("workdir")
+    layout, root = build_image(directory, "workdir"), directory / "extra"
+    (root / "opt/real").mkdir(parents=True)
+    (root / "app").symlink_to("/opt/real")
+    call("umoci", "insert", "--image", layout, root, "/")
+    call("umoci", "config", "--image", layout, "--config.workingdir=/app")
+    flags = ["--image", public.push(layout, "team/workdir:1"), "--entrypoint=sh", "--zone=a", "--detach"]
+    return lambda tenant, script, *more: tenant.ok(
+        "run", "1xh100", "--for=1h", "-y", *flags, *more, "--", "-ec", script
+    )
+
+
+def test_outputs_in_a_workdir_include_what_was_written_into_inputs(tenant, rental, bucket, in_workdir):
+    bucket.put("data/given", b"given")
+    flags = [f"--input={bucket.url}/data/:data", f"--input={bucket.url}/data/given:one", "--output=."]
+    lease = in_workdir(tenant, "echo 1 >out; echo 2 >data/result; echo 3 >one", *flags).strip()
+    assert rental.reaches(lease, "ended")["exit_code"] == 0
+    tenant.ok("cp", f"{lease}:.", "got")
+    got = tenant.project / "got"
+    files = {str(path.relative_to(got)): path.read_text() for path in got.rglob("*") if path.is_file()}
+    assert files == {"out": "1\n", "data/given": "given", "data/result": "2\n", "one": "3\n"}
+
+
+def test_a_symlink_in_an_inputs_place_leads_nowhere_on_the_host(tenant, rental, bucket, in_workdir, tmp_path):
+    (tmp_path / "marker").write_text("host")
+    bucket.put("key", b"given")
+    script = f"rm /workspace/in; ln -s {tmp_path} /workspace/in; echo ready; exec sleep 3600"
+    lease = in_workdir(tenant, script, f"--input={bucket.url}/key:in", "--grace=1s").strip()
+    rental.prints(lease, "ready")
+    (tenant.project / "new").write_text("tenant")
+    tenant.fails("cp", f"{lease}:in/marker", "got")
+    tenant.fails("cp", "new", f"{lease}:in/")
+    assert [path.name for path in tmp_path.iterdir()] == ["marker"] and not (tenant.project / "got").exists()

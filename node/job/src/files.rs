@@ -21,7 +21,7 @@ use holdfast_proto::id::{LeaseId, TenantId};
 use tokio::sync::mpsc;
 
 use crate::context::{CACHES_DIR, PUBLIC_DIR, Parts};
-use crate::tree::{self, Dir, normal};
+use crate::tree::{self, Dir, Entry, Visit, normal};
 use crate::{oci, upload};
 
 const PIECE_BYTES: usize = 256 << 10;
@@ -33,31 +33,53 @@ pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
     parts.runs_on_disk().into_iter().rfind(launched).ok_or_else(absent)
 }
 
-/// The mount points of a container, each with the node's directory for it if its files may be copied.
-fn roots_of(parts: &Parts, directory: &Path, container: &Container) -> Vec<(PathBuf, Option<PathBuf>)> {
+/// A directory of the node whose own path the workload cannot change, and a path below it, which it can.
+type Place = (PathBuf, PathBuf);
+
+/// A run's files as its workload sees them.
+struct View {
+    cwd: PathBuf,
+    owner: Option<u32>,
+    /// Each mount point, with its place on the node if its files may be copied.
+    roots: Vec<(PathBuf, Option<Place>)>,
+    /// The mount points of inputs outside `/workspace`.
+    inputs: Vec<PathBuf>,
+}
+
+fn whole(directory: PathBuf) -> Place {
+    (directory, PathBuf::new())
+}
+
+fn roots_of(parts: &Parts, directory: &Path, container: &Container) -> Vec<(PathBuf, Option<Place>)> {
     // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
     let overlay = |mount: &str, upper: PathBuf| {
         let mounted = enter::outside(directory, &Path::new(STAGE).join(mount)).ok();
         mounted.filter(|path| path.exists()).unwrap_or(upper)
     };
     let on_node = |source: PathBuf| {
+        let work = directory.join(WORK_DIR);
         if source == Path::new(STAGE).join(WORKSPACE_MOUNT) {
-            return Some(overlay(WORKSPACE_MOUNT, directory.join(WORK_DIR)));
+            return Some(whole(overlay(WORKSPACE_MOUNT, work)));
+        }
+        // Through /workspace, the workload can put a symlink where an input was.
+        if let Ok(input) = source.strip_prefix(&work) {
+            return Some((work, input.to_owned()));
         }
         // Not volumes: root would ignore their permissions.
         let is_own = source.starts_with(directory) || source.starts_with(parts.runs.join(CACHES_DIR));
-        (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then_some(source)
+        (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then(|| whole(source))
     };
     let path = |value: &serde_json::Value| PathBuf::from(value.as_str().unwrap_or_default());
     let mounts = container.config["mounts"].as_array().into_iter().flatten();
     let upper = directory.join(LAYER_DIR).join(UPPER_DIR);
-    let image = upper.exists().then(|| ("/".into(), Some(overlay(ROOT_MOUNT, upper))));
+    let image = upper
+        .exists()
+        .then(|| ("/".into(), Some(whole(overlay(ROOT_MOUNT, upper)))));
     let mounts = mounts.map(|mount| (path(&mount["destination"]), on_node(path(&mount["source"]))));
     mounts.chain(image).collect()
 }
 
-/// Returns the directory of the node that holds one of a run's paths, and the rest of the path.
-pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir, PathBuf)> {
+fn view(parts: &Parts, run: RunKey) -> io::Result<View> {
     let directory = parts.directory(run);
     let mut spec: Spec = record::read(&directory, record::SPEC_FILE)?.ok_or(io::ErrorKind::NotFound)?;
     let setup = Setup::load(&directory, &mut spec)?;
@@ -94,36 +116,94 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
             (
                 cwd,
                 None,
-                roots.into_iter().map(|(seen, root)| (seen, Some(root))).collect(),
+                roots
+                    .into_iter()
+                    .map(|(seen, root)| (seen, Some(whole(root))))
+                    .collect(),
             )
         }
     };
-    let wanted = normal(&cwd.join(path.strip_prefix("~/").unwrap_or(path)));
-    let inside = roots
-        .iter()
-        .filter_map(|(seen, root): &(PathBuf, Option<PathBuf>)| Some((root, wanted.strip_prefix(normal(seen)).ok()?)));
-    let innermost = inside.min_by_key(|(_, rest)| rest.as_os_str().len());
-    let (root, rest) = innermost
-        .and_then(|(root, rest)| Some((root.as_ref()?, rest)))
-        .ok_or_else(|| {
-            let copied = format!(
-                "{}, /tmp, {}, {} and an image",
-                oci::WORKSPACE,
-                oci::CHECKPOINTS,
-                oci::CACHE
-            );
-            io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("{path}: only paths in {copied} can be copied"),
-            )
-        })?;
-    let evicted = |_| {
-        io::Error::new(
-            io::ErrorKind::NotFound,
-            format!("the files of {} were deleted to free disk space", run.lease),
-        )
+    let work = directory.join(WORK_DIR);
+    let is_input = |(seen, place): &&(PathBuf, Option<Place>)| {
+        setup.container.is_some() && seen != oci::WORKSPACE && place.as_ref().is_some_and(|(root, _)| *root == work)
     };
-    Ok((Dir::open(root, owner).map_err(evicted)?, rest.to_owned()))
+    let inputs = roots.iter().filter(is_input).map(|(seen, _)| normal(seen)).collect();
+    Ok(View {
+        cwd,
+        owner,
+        roots,
+        inputs,
+    })
+}
+
+impl View {
+    fn absolute(&self, path: &str) -> PathBuf {
+        normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)))
+    }
+
+    fn locate(&self, run: RunKey, wanted: &Path) -> io::Result<(Dir, PathBuf)> {
+        let inside = self
+            .roots
+            .iter()
+            .filter_map(|(seen, place)| Some((place, wanted.strip_prefix(normal(seen)).ok()?)));
+        let innermost = inside.min_by_key(|(_, rest)| rest.as_os_str().len());
+        let Some((Some((root, below)), rest)) = innermost else {
+            let (path, copied) = (
+                wanted.display(),
+                [oci::WORKSPACE, "/tmp", oci::CHECKPOINTS, oci::CACHE].join(", "),
+            );
+            let text = format!("{path}: only paths in {copied} and an image can be copied");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+        };
+        let evicted = |_| {
+            let text = format!("the files of {} were deleted to free disk space", run.lease);
+            io::Error::new(io::ErrorKind::NotFound, text)
+        };
+        let root = Dir::open(root, self.owner).map_err(evicted)?;
+        Ok((root, below.components().chain(rest.components()).collect()))
+    }
+}
+
+/// Returns the directory of the node that holds one of a run's paths, and the rest of the path.
+pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir, PathBuf)> {
+    let view = view(parts, run)?;
+    view.locate(run, &view.absolute(path))
+}
+
+/// As [`Dir::walk`] for one of a run's paths, with the inputs that are mounted below it.
+pub(crate) fn walk(parts: &Parts, run: RunKey, path: &str, shown: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
+    let view = view(parts, run)?;
+    let top = view.absolute(path);
+    let mut mounts: Vec<_> = view
+        .inputs
+        .iter()
+        .filter(|input| input.starts_with(&top))
+        .chain([&top])
+        .collect();
+    mounts.sort_unstable();
+    mounts.dedup();
+    let named = |mount: &Path| {
+        shown
+            .components()
+            .chain(mount.components().skip(top.components().count()))
+            .collect()
+    };
+    let names: Vec<PathBuf> = mounts.iter().map(|mount| named(mount)).collect();
+    for (index, mount) in mounts.iter().enumerate() {
+        let (root, rest) = view.locate(run, mount)?;
+        // Parents sort first, so whatever is mounted on this tree comes later.
+        let is_covered = |entry: &Entry| names[index + 1..].iter().any(|name| entry.path.starts_with(name));
+        let walked = root.walk(&rest, &names[index], &mut |entry, file| match is_covered(&entry) {
+            true => Ok(()),
+            false => visit(entry, file),
+        });
+        match walked {
+            // The workload has deleted that input.
+            Err(error) if index > 0 && error.kind() == io::ErrorKind::NotFound => {}
+            walked => walked?,
+        }
+    }
+    Ok(())
 }
 
 struct Pieces(mpsc::Sender<io::Result<Bytes>>);
@@ -166,8 +246,8 @@ async fn streamed(
 
 pub(crate) async fn scratch(parts: Arc<Parts>, lease: LeaseId, path: String) -> Result<Archive, JobError> {
     streamed(parts, move |parts, out| {
-        let (root, rest) = locate(parts, last_run(parts, lease)?, &path)?;
-        root.pack(&rest, tree::top_name(path.as_ref()), out)
+        let (run, top) = (last_run(parts, lease)?, tree::top_name(path.as_ref()));
+        tree::pack(out, |visit| walk(parts, run, &path, top, visit))
     })
     .await
 }

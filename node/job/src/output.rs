@@ -204,8 +204,9 @@ impl Member {
 
     /// Visits an output with paths relative to the working directory. One that does not exist has no entries.
     fn walk(&self, output: &Output, visit: &mut Visit<'_>) -> io::Result<()> {
-        let (root, rest) = files::locate(&self.parts, self.run, &output.path)?;
-        match root.walk(&rest, &base(output), visit) {
+        // Files that are gone with their root are an error.
+        files::locate(&self.parts, self.run, &output.path)?;
+        match files::walk(&self.parts, self.run, &output.path, &base(output), visit) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             walked => walked,
         }

@@ -68,6 +68,16 @@ fn names(path: &Path) -> io::Result<Vec<&OsStr>> {
     }
 }
 
+/// Writes what a walk visits as a tar archive.
+pub(crate) fn pack(out: impl Write, walk: impl FnOnce(&mut Visit<'_>) -> io::Result<()>) -> io::Result<()> {
+    let mut archive = tar::Builder::new(out);
+    walk(&mut |entry, file| match file {
+        Some(mut file) => append(&mut archive, &entry, &mut file),
+        None => append(&mut archive, &entry, &mut io::empty()),
+    })?;
+    archive.into_inner()?.flush()
+}
+
 impl Dir {
     /// Opens the root of a tree. Its own path is trusted.
     pub fn open(path: &Path, owner: Option<u32>) -> io::Result<Self> {
@@ -139,11 +149,26 @@ impl Dir {
 
     /// As [`Self::read`] in the root of an image, whose symlinks the kernel resolves as if this directory were `/`.
     pub(crate) fn read_through_links(&self, path: &Path) -> io::Result<File> {
+        Self::reopen(&self.open_in_root(path)?)
+    }
+
+    /// Returns an absolute path in the root of an image, with the symlinks of its existing part resolved.
+    pub(crate) fn resolve_links(&self, path: &Path) -> PathBuf {
+        let name = |fd: &OwnedFd| std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(fd)));
+        let resolved = path.ancestors().find_map(|existing| {
+            let (root, found) = (name(&self.fd).ok()?, name(&self.open_in_root(existing).ok()?).ok()?);
+            let (inside, rest) = (found.strip_prefix(root).ok()?, path.strip_prefix(existing).ok()?);
+            Some(Path::new("/").join(inside).join(rest))
+        });
+        normal(resolved.as_deref().unwrap_or(path))
+    }
+
+    fn open_in_root(&self, path: &Path) -> io::Result<OwnedFd> {
         let (flags, inside) = (
             OFlags::PATH | OFlags::CLOEXEC,
             fs::ResolveFlags::IN_ROOT | fs::ResolveFlags::NO_XDEV,
         );
-        Self::reopen(&fs::openat2(&self.fd, path, flags, Mode::empty(), inside)?)
+        Ok(fs::openat2(&self.fd, path, flags, Mode::empty(), inside)?)
     }
 
     fn reopen(handle: &OwnedFd) -> io::Result<File> {
@@ -285,12 +310,7 @@ impl Dir {
 
     /// Writes `path` as a tar archive in which it is called `top`.
     pub fn pack(&self, path: &Path, top: &Path, out: impl Write) -> io::Result<()> {
-        let mut archive = tar::Builder::new(out);
-        self.walk(path, top, &mut |entry, file| match file {
-            Some(mut file) => append(&mut archive, &entry, &mut file),
-            None => append(&mut archive, &entry, &mut io::empty()),
-        })?;
-        archive.into_inner()?.flush()
+        pack(out, |visit| self.walk(path, top, visit))
     }
 
     /// Unpacks a tar archive, with its top-level entry renamed to `top` if given. `admit` may refuse each entry.

@@ -55,7 +55,7 @@ fn prepare(container: &Container, spec: &Spec, folder: &Path, group: &Group) -> 
     network::enter(container.slirp.as_deref(), &extras).map_err(step("set up the network"))?;
     mounts::root(container.image.as_deref(), folder, &extras).map_err(step("mount the image"))?;
     if let Some(ids) = extras.ids {
-        mounts::stage(&mut config, ids).map_err(step("mount"))?;
+        mounts::stage(&mut config, folder, ids).map_err(step("mount"))?;
     }
     share_streams()?;
     config["process"]["args"] = json!(spec.argv);

@@ -68,9 +68,15 @@ impl Config {
     }
 
     /// Its `WORKDIR`, absolute.
-    pub(crate) fn directory(&self) -> String {
+    pub(crate) fn directory(&self, root: &Path) -> io::Result<String> {
         let named = Path::new("/").join(self.0["WorkingDir"].as_str().unwrap_or_default());
-        crate::tree::normal(&named).to_string_lossy().into_owned()
+        let named = crate::tree::normal(&named);
+        // Outputs are read from the writable layer, which has them under their real paths. A mount covers the image's /workspace.
+        let real = match named.starts_with(super::WORKSPACE) {
+            true => named,
+            false => Dir::open(root, None)?.resolve_links(&named),
+        };
+        Ok(real.to_string_lossy().into_owned())
     }
 
     /// Its `USER`, by the accounts in the unpacked image.

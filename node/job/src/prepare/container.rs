@@ -19,7 +19,7 @@ use crate::network::{self, Network};
 use crate::oci::{self, Bind, Plan};
 use crate::scratch;
 use crate::secret::Values;
-use crate::tool::{self, NODE_LACKS};
+use crate::tool::NODE_LACKS;
 use crate::tree::{Dir, normal};
 
 /// Libraries that would otherwise choose the outbound interface, whose address is the same on every rank.
@@ -73,7 +73,7 @@ impl Wanted {
             network: self.network(&state)?,
             name: self.order.run.lease.to_string(),
             attempt: format!("{:?} {}", state.cluster.id, self.order.run),
-            cwd: folder.or(docker.map(|image| image.config.directory())),
+            cwd: folder.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
             devices: self.devices(parts, &state)?,
             memory_mib: work.allocation.memory_mib,
             ..Plan::default()
@@ -95,8 +95,8 @@ impl Wanted {
             let hosts = Vec::new();
             return Ok(Network::Private { rank, hosts });
         }
-        // RoCE needs the host's interfaces. A lease from before private networks may be on a node that cannot filter.
-        if self.fields.whole_nodes.is_none() && tool::find("nft").is_err() {
+        // RoCE needs the host's interfaces. A lease from before private networks may share its nodes, which the filter cannot.
+        if self.fields.whole_nodes.is_none() {
             return Ok(Network::Host);
         }
         let others = state.present_nodes().filter(|node| !members.contains(&node.spec.node));

@@ -17,6 +17,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::sys::wait::waitpid;
+use rustix::fs::{OFlags, ResolveFlags};
 use serde_json::{Value, json};
 
 use crate::supervisor::process::{self, Side};
@@ -134,6 +135,24 @@ pub(super) fn root(image: Option<&Path>, folder: &Path, extras: &Extras) -> io::
     Ok(())
 }
 
+/// Opens what a bind mounts. No symlink in the working directory is followed: the tenant can copy one there at any time.
+fn open_source(source: &Path, folder: &Path) -> io::Result<OwnedFd> {
+    let (work, flags, mode) = (
+        folder.join(WORK_DIR),
+        OFlags::PATH | OFlags::CLOEXEC,
+        rustix::fs::Mode::empty(),
+    );
+    let Some(input) = source
+        .strip_prefix(&work)
+        .ok()
+        .filter(|input| input.file_name().is_some())
+    else {
+        return Ok(rustix::fs::open(source, flags, mode)?);
+    };
+    let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    Ok(rustix::fs::openat2(File::open(work)?, input, flags, mode, inside)?)
+}
+
 fn staged(name: &str, destination: &Value) -> Value {
     json!({ "destination": destination, "type": "bind", "source": format!("{STAGE}/{name}"), "options": ["rbind"] })
 }
@@ -142,7 +161,7 @@ fn staged(name: &str, destination: &Value) -> Value {
 ///
 /// In the user namespace, runc can neither enter the data directory, nor make device nodes, nor mount `/proc` and `/sys` of
 /// namespaces that the host owns. The kernel also locks the restrictions that are set here.
-pub(super) fn stage(config: &mut Value, ids: IdMap) -> io::Result<()> {
+pub(super) fn stage(config: &mut Value, folder: &Path, ids: IdMap) -> io::Result<()> {
     let mut mounts: Vec<Value> = serde_json::from_value(config["mounts"].take())?;
     for (index, entry) in mounts.iter_mut().enumerate() {
         let (name, options) = (
@@ -171,7 +190,10 @@ pub(super) fn stage(config: &mut Value, ids: IdMap) -> io::Result<()> {
                     .map(|(_, flag)| flag)
                     .sum();
                 let source = Path::new(entry["source"].as_str().unwrap_or_default());
-                let bound = bind(source, name.as_ref(), restrictions, None);
+                let bound = open_source(source, folder).and_then(|source| {
+                    let opened = format!("/proc/self/fd/{}", source.as_raw_fd());
+                    bind(opened.as_ref(), name.as_ref(), restrictions, None)
+                });
                 bound.map_err(|error| io::Error::other(format!("{}: {error}", source.display())))?;
             }
             _ => continue,
