@@ -182,6 +182,13 @@ impl Engine {
         })
     }
 
+    /// Returns the size of a tenant's store on this node: its uploads, outputs and checkpoints. Blocks.
+    pub fn stored_bytes(&self, tenant: &TenantId) -> u64 {
+        let exists = self.context.stores.join(tenant.as_str()).exists();
+        let store = exists.then(|| self.context.open_store(tenant).ok()).flatten();
+        store.map_or(0, |store| store.bytes())
+    }
+
     /// Returns how much of what a tenant has uploaded to this node belongs to no lease. Blocks.
     pub fn unused_upload_bytes(&self, tenant: &TenantId) -> u64 {
         let (uploaded, state) = (self.context.holds.uploaded(tenant), self.context.state());

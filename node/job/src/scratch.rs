@@ -314,19 +314,36 @@ pub(crate) fn make_room(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Res
             size(limit)
         )));
     }
-    free_up(parts, tenant, bytes)
+    free_up(parts, tenant, bytes, bytes)
 }
 
-/// Evicts until this much fits. If that is not enough on a nearly full disk, another tenant that is over its allowance is stopped.
-pub(crate) fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+/// Fails unless the disk has room for an upload. Its size is the client's word, so nothing is evicted beyond ending the pressure.
+pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+    if Disk::of(parts).is_under_pressure() && (parts.state)().sandbox_uid(tenant).is_some() {
+        evict(parts, 0);
+        // What is left of the disk is for running workloads and for tenants that store little.
+        let (disk, stored) = (Disk::of(parts), parts.engine.stored_bytes(tenant));
+        if disk.is_under_pressure() && stored > disk.free {
+            let stored = size(stored);
+            let text = format!(
+                "the node's disk is nearly full, and the tenant stores {stored} on it; see `holdfast storage show`"
+            );
+            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+        }
+    }
+    free_up(parts, tenant, bytes, 0)
+}
+
+/// Evicts for `evicted` bytes. If `bytes` do not fit then on a nearly full disk, another tenant that is over its allowance is stopped.
+fn free_up(parts: &Parts, tenant: &TenantId, bytes: u64, evicted: u64) -> io::Result<()> {
     if parts.check_room(bytes).is_err() {
-        evict(parts, bytes);
+        evict(parts, evicted);
     }
     if parts.check_room(bytes).is_err()
         && Disk::of(parts).is_under_pressure()
         && pressure::relieve(parts, tenant, bytes)
     {
-        evict(parts, bytes);
+        evict(parts, evicted);
     }
     parts.check_room(bytes)
 }

@@ -102,10 +102,17 @@ fn unlinked(directory: &Path) -> u64 {
         .sum()
 }
 
+/// The tenants' space that no running workload has. It includes their stores, so that one's uploads shrink nobody's allowance.
+fn other_space(parts: &Parts, disk: Disk) -> u64 {
+    let state = (parts.state)();
+    let stores = state.tenants.keys().map(|tenant| parts.engine.stored_bytes(tenant));
+    stores.fold(disk.free, u64::saturating_add)
+}
+
 /// Returns the tenant that is furthest over its allowance, and by how much. The allowance is its GPUs' share of the space that
-/// workloads have or could get. One that has less than `least` is never the cause.
-fn furthest_over(tenants: &Tenants, free: u64, least: u64) -> Option<(&TenantId, u64)> {
-    let space = tenants.values().map(Usage::total).fold(free, u64::saturating_add);
+/// tenants have or could get. One that has less than `least` is never the cause.
+fn furthest_over(tenants: &Tenants, other: u64, least: u64) -> Option<(&TenantId, u64)> {
+    let space = tenants.values().map(Usage::total).fold(other, u64::saturating_add);
     let excess = tenants
         .iter()
         .filter(|(_, usage)| usage.total() >= least)
@@ -127,7 +134,7 @@ fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
 }
 
 /// Records that a tenant is stopped. Returns the run to kill, and why.
-fn give_way(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId, u64)) -> Option<(RunKey, String)> {
+fn choose_victim(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId, u64)) -> Option<(RunKey, String)> {
     let run = tenants
         .get(tenant)?
         .largest_run()
@@ -148,9 +155,9 @@ fn nearly_full(why: &str) -> String {
 pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let disk = Disk::of(parts);
     let tenants = measure(parts, disk);
-    let over = furthest_over(&tenants, disk.free, disk.floor());
+    let over = furthest_over(&tenants, other_space(parts, disk), disk.floor());
     let over = over.filter(|(other, excess)| *other != tenant && *excess >= bytes);
-    let Some((run, why)) = over.and_then(|over| give_way(parts, &tenants, over)) else {
+    let Some((run, why)) = over.and_then(|over| choose_victim(parts, &tenants, over)) else {
         return false;
     };
     let reason = nearly_full(&why);
@@ -272,10 +279,10 @@ impl Meter {
             .filter(|(grown, _)| *grown > disk.floor() / 32);
         let growing = growing.map(|(_, run)| run);
         // Other data may have filled the disk. Nobody is stopped for that while no workload writes.
-        let over = furthest_over(tenants, disk.free, disk.floor()).filter(|_| growing.is_some());
+        let over = furthest_over(tenants, other_space(parts, disk), disk.floor()).filter(|_| growing.is_some());
         // Among a tenant's own workloads, the one that writes is killed.
         let other = over.filter(|(tenant, _)| growing.is_none_or(|run| !tenants[*tenant].runs.contains_key(&run)));
-        if let Some(culprit) = other.and_then(|over| give_way(parts, tenants, over)) {
+        if let Some(culprit) = other.and_then(|over| choose_victim(parts, tenants, over)) {
             return Some(culprit);
         }
         let state = (parts.state)();
@@ -320,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_is_furthest_over_its_share_of_the_space_gives_way() {
+    fn whoever_is_furthest_over_its_share_of_the_space_is_stopped() {
         // Each tenant's GPUs of eight, and what it has.
         for (blue, red, free, expected) in [
             ((1, 60), (1, 880), 60, Some(("red", 755))),
