@@ -1,6 +1,7 @@
 //! What a sandbox without an image sees of the host.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::Bind;
@@ -63,5 +64,13 @@ fn private(parts: &Parts) -> Vec<PathBuf> {
     let all = homes.chain(volumes).chain([parts.data.clone(), parts.runs.clone()]);
     all.filter_map(|path| path.canonicalize().ok())
         .filter(|path| path.parent().is_some() && path.is_dir())
+        .map(|path| outermost_closed(&path).to_owned())
         .collect()
+}
+
+/// The path, or its outermost parent that a sandbox cannot enter: nor can runc, to cover something below it.
+fn outermost_closed(path: &Path) -> &Path {
+    let is_closed = |parent: &&Path| parent.metadata().is_ok_and(|found| found.mode() & 0o001 == 0);
+    let parents = path.ancestors().filter(|parent| parent.parent().is_some());
+    parents.filter(is_closed).last().unwrap_or(path)
 }
