@@ -23,6 +23,8 @@ pub(crate) struct Demand<'a> {
     pub(crate) fabrics: Option<Vec<Vec<NodeId>>>,
     /// Nodes that cannot run its container, each with a sentence that says why.
     pub(crate) unfit: BTreeMap<NodeId, String>,
+    /// All its devices must be on one node.
+    pub(crate) single_node: bool,
     /// The state and the lease, for the GPUs that it avoids while others are free.
     pub(crate) avoiding: Option<Avoiding<'a>>,
 }
@@ -49,6 +51,7 @@ impl<'a> Demand<'a> {
         let describe = |(node, why)| Some((node, format!("{} {why}", state.nodes.get(&node)?.spec.label)));
         let unfit = state.unfit_nodes(needs).into_iter().filter_map(describe).collect();
         Self {
+            single_node: ask.request.single_node || state.keeps_to_one_node(needs),
             ask,
             fields,
             fabrics,
@@ -87,6 +90,7 @@ impl<'a> From<Ask<'a>> for Demand<'a> {
     fn from(ask: Ask<'a>) -> Self {
         let fields = Fields::NONE;
         Self {
+            single_node: ask.request.single_node,
             ask,
             fields,
             fabrics: None,

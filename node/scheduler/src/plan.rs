@@ -82,7 +82,7 @@ fn want(ask: &Demand<'_>) -> Want {
     Want {
         least: ask.request.devices_min.max(1),
         most: ask.devices_max.max(ask.request.devices_min).max(1),
-        single_node: ask.request.single_node,
+        single_node: ask.single_node,
         spread: ask.request.spread,
     }
 }

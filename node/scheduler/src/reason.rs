@@ -344,7 +344,7 @@ fn obstacle(picture: &Picture, ask: &Demand<'_>) -> Reason {
     if carried < asked {
         return Reason::MachineFull { asked, free, carried };
     }
-    if ask.request.single_node {
+    if ask.single_node {
         let nodes = count(open.iter().filter(|(_, node)| free_on(node) > 0));
         let most = offers.iter().map(|offer| offer.fits).max().unwrap_or(0);
         return Reason::Fragmented {
@@ -390,7 +390,7 @@ fn most_ever(picture: &Picture, ask: &Demand<'_>) -> u32 {
 fn most(picture: &Picture, ask: &Demand<'_>, fits: impl Fn(NodeId, &NodePicture, &[ModelName]) -> u32) -> u32 {
     let of = |models| {
         let fits = nodes(picture, ask).map(|(id, node)| ask.usable(fits(*id, node, models)));
-        match ask.request.single_node {
+        match ask.single_node {
             true => fits.max().unwrap_or(0),
             false => fits.fold(0, u32::saturating_add),
         }

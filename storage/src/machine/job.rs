@@ -135,6 +135,18 @@ impl State {
                 .is_some_and(|job| job.image.is_some() || !job.volumes.is_empty())
     }
 
+    /// Whether a sandboxed lease that need not span nodes stays on one, because no node can give it a private network.
+    #[must_use]
+    pub fn keeps_to_one_node(&self, needs: HostNeeds<'_>) -> bool {
+        let lacks_network = |node: NodeId| self.host_of(node).is_some_and(|host| host.network_problem.is_some());
+        let mut with_devices = self.present_nodes().filter(|node| !node.devices.is_empty()).peekable();
+        self.sandbox_uid(needs.tenant).is_some()
+            && needs.fields.rdma != Some(true)
+            && needs.fields.nodes.is_none()
+            && with_devices.peek().is_some()
+            && with_devices.all(|node| lacks_network(node.spec.node))
+    }
+
     /// Returns why a node cannot run a lease, if it cannot.
     #[must_use]
     pub fn unfit(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
@@ -158,6 +170,7 @@ impl State {
         if let Some(why) = &host.network_problem
             && (may_span || fields.rdma == Some(true))
             && self.sandbox_uid(needs.tenant).is_some()
+            && !(request.devices_min <= self.device_count(node) && self.keeps_to_one_node(needs))
         {
             return Some(Unfit::Network(why.clone()));
         }

@@ -110,9 +110,10 @@ fn check(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<Vec
     };
     let slots = gang.check(allocations)?;
     let needs = draft.state().needs_of(lease);
+    let stays_on_one = allocations.len() > 1 && draft.state().keeps_to_one_node(needs);
     if let Some(member) = allocations
         .iter()
-        .find(|member| draft.state().unfit(member.node, needs).is_some())
+        .find(|member| stays_on_one || draft.state().unfit(member.node, needs).is_some())
     {
         return Err(conflict(
             lease,
