@@ -50,7 +50,9 @@ impl State {
     /// Returns a tenant's storage quota in bytes; `None` if it has none.
     #[must_use]
     pub fn storage_quota(&self, tenant: &TenantId) -> Option<u64> {
-        let default = self.sandbox_uid(tenant).map(|_| STORAGE_BYTES_DEFAULT);
+        // Not before an operator can change it.
+        let applies = self.cluster.level >= version::TENANCY && self.sandbox_uid(tenant).is_some();
+        let default = applies.then_some(STORAGE_BYTES_DEFAULT);
         let quota = self.tenant_fields(tenant).storage_bytes_max.or(default);
         quota.filter(|bytes| *bytes < STORAGE_BYTES_MAX)
     }

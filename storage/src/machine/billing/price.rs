@@ -201,10 +201,12 @@ impl State {
         let blocked = self.blocked(&requested.tenant, requested.project.as_ref(), is_free);
         blocked.or_else(|| {
             // A lease that has run gets its GPUs back, and a service its instances.
-            let cause = *self
+            let mut holds = self
                 .holds_of(&requested.tenant)
-                .first()
-                .filter(|_| lease.expires.is_none())?;
+                .iter()
+                .filter(|_| lease.expires.is_none());
+            // A reservation is billed while it prepares.
+            let cause = *holds.find(|cause| !is_free || **cause != Cause::Preparation)?;
             let mut services = self.services_of(&requested.tenant);
             let is_instance = services.any(|(_, service)| service.instances.contains_key(&lease.id()));
             (cause != Cause::Storage || !is_instance).then_some(cause)
