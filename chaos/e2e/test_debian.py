@@ -1,16 +1,20 @@
 """A sandboxed tenant administers a real Debian image."""
 
 import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
 
 import pytest
 
-from cluster import Cluster
+from cluster import TIMEOUT, Cluster
 from services import call
 from tenancy import Tenant, await_sandboxes, configure
 
 CONTROL = "Package: greeter\nVersion: 1\nArchitecture: all\nMaintainer: Test <test@example.com>\nDescription: greets\n"
 SCRIPT = """
-    rm /etc/apt/sources.list; cp -r repository /srv/
+    rm -f /etc/apt/sources.list.d/*; cp -r repository /srv/
     echo 'deb [trusted=yes] file:/srv/repository ./' >/etc/apt/sources.list
     (apt-get update && apt-get install -y greeter) >&2
     greeter
@@ -21,13 +25,19 @@ SCRIPT = """
 """
 
 
-@pytest.mark.parametrize("idmapped", ["true", "false"])
-def test_apt_useradd_and_sudo_work(tmp_path, idmapped):
-    layout = f"{tmp_path}/layout:1"
-    call("umoci", "init", "--layout", tmp_path / "layout")
+@pytest.fixture(scope="module")
+def debian(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("debian")
+    layout = f"{directory}/layout:1"
+    call("umoci", "init", "--layout", directory / "layout")
     call("umoci", "new", "--image", layout)
     call("umoci", "raw", "add-layer", "--image", layout, os.environ["DEBIAN_ROOT"])
-    call("skopeo", "copy", "--quiet", f"oci:{layout}", f"oci-archive:{tmp_path}/debian.tar")
+    call("skopeo", "copy", "--quiet", f"oci:{layout}", f"oci-archive:{directory}/debian.tar")
+    return directory / "debian.tar"
+
+
+@pytest.mark.parametrize("idmapped", ["true", "false"])
+def test_apt_useradd_and_sudo_work(tmp_path, debian, idmapped):
     files = {
         "DEBIAN/control": CONTROL,
         "DEBIAN/postinst": "#!/bin/sh -e\nuseradd --system greeter\ninstall -d -o greeter /var/lib/greeter\n",
@@ -44,6 +54,24 @@ def test_apt_useradd_and_sudo_work(tmp_path, idmapped):
         (repository := tenant.project / "repository").mkdir()
         call("dpkg-deb", "--build", tmp_path / "package", repository)
         call("sh", "-c", f"cd {repository} && dpkg-scanpackages . >Packages")
-        seen = tenant.run(f"set -e; {SCRIPT}", "--image", tmp_path / "debian.tar").split()
+        seen = tenant.run(f"set -e; {SCRIPT}", "--image", debian).split()
         assert seen == ["hello", "ada", "denied", "root", "ada", "greeter"]
-        assert tenant.run("command -v greeter || echo gone", "--image", tmp_path / "debian.tar") == "gone\n"
+        assert tenant.run("command -v greeter || echo gone", "--image", debian) == "gone\n"
+
+
+def test_the_manuals_ssh_server_lets_root_in(tmp_path, debian):
+    manual = (Path(__file__).parents[2] / "docs/interactive.md").read_text()
+    [recipe] = re.findall(r"--name box --detach -- sh -c \\\n +'(.*?)'\n```", manual, re.DOTALL)
+    with Cluster() as cluster:
+        cluster.add(*configure(cluster))
+        await_sandboxes(cluster)
+        tenant = Tenant(cluster, "stranger")
+        call("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key := tmp_path / "key")
+        shutil.copy(f"{key}.pub", tenant.project / "authorized_keys")
+        lease = tenant.start(recipe, "--image", debian)
+        cluster.prints(lease, "Server listening")
+        proxy = f"ProxyCommand={cluster.binary} port-forward %h 2222 --stdio"
+        options = ["-Fnone", "-i", key, "-o", proxy, "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]
+        argv = ["ssh", "-tt", *options, f"root@{lease}", "id -un; test -t 0"]
+        done = subprocess.run(argv, env=tenant.env, input=b"", capture_output=True, timeout=TIMEOUT, check=False)
+        assert (done.returncode, done.stdout.split()) == (0, [b"root"]), done.stderr
