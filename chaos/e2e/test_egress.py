@@ -131,7 +131,7 @@ def test_one_proxy_serves_everything_and_keeps_the_egress_policy(tls, tmp_path):
         assert tenant.run("cat /marker", "--image", "registry.example/team/app:1") == "proxied"
         assert cluster.run("cat /marker", "--image", "registry.example/team/app:1").stdout == "proxied"
         tenant.fails(*run_args("true", "--input", "s3://data/key:in", "-e", "AWS_ENDPOINT_URL=https://s3.example"))
-        tenant.ok("webhook", "create", "outside", "https://hooks.example/events")
+        tenant.ok("webhook", "add", "--name=outside", "https://hooks.example/events")
         tenant.cli("webhook", "test", "outside")
         cluster.http("POST", "/v1/sign-in/device", {}, token="")
         for wanted in ("/data", "/events", "/copies", "/.well-known"):
@@ -185,7 +185,7 @@ def test_an_images_cuda_requirement_steers_placement(public, tmp_path):
             (cdi := cluster.root / f"cdi-{index}").mkdir()
             (config := cdi / "node.toml").write_text(f'workloads.cdi_directories = ["{cdi}"]')
             node = cluster.add("--config", config, env=driver.env)
-            gpus = [gpu for gpu in cluster.json("gpus", "--all")["gpus"] if gpu["node_label"] == node.name]
+            gpus = [gpu for gpu in cluster.json("gpus")["gpus"] if gpu["label"] == node.name]
             devices = [{"name": gpu["id"], "containerEdits": {}} for gpu in gpus]
             (cdi / "gpus.json").write_text(
                 json.dumps({"cdiVersion": "0.5.0", "kind": "nvidia.com/gpu", "devices": devices})

@@ -148,10 +148,11 @@ def memory_has(pid, text):
 
 def test_a_worker_gets_a_grant_and_never_the_token(site):
     cluster = site.nodes
+    # Before the worker joins: a CLI on its machine calls it first, and would create the token there.
+    env = {"HOLDFAST_TOKEN": (token := cluster.token("operator")), "HOLDFAST_ADDRESS": cluster.nodes[0].address}
     worker = cluster.add("--simulate", "1xh100", role="worker", machine=site.machine())
     lease = cluster.lease("echo up | tee file; exec sleep 3600", "--zone=d")
     cluster.prints(lease, "up")
-    env = {"HOLDFAST_TOKEN": (token := cluster.token("operator")), "HOLDFAST_ADDRESS": cluster.nodes[0].address}
     cluster.spawn("logs", "-f", lease, env=env).expect("up")
     cluster.spawn("exec", lease, "--", "sh", "-c", "echo in; sleep 3600", env=env).expect("in")
     cluster.ok("cp", f"{lease}:file", ".", env=env)

@@ -153,6 +153,53 @@ check_sandbox() {
     systemctl stop holdfast
 }
 
+with_scratch_limit() { sh -c "${1/ --data/ --config /etc/quotas.toml --data}"; }
+
+# quotas_on MKFS...: the kernel rejects a write that polling would find only afterwards, and files still enter and leave a project.
+quotas_on() {
+    mkdir -p /srv/disk /srv/project
+    truncate -s 4G /srv/disk.img
+    "$@" /srv/disk.img
+    mount -o loop,prjquota /srv/disk.img /srv/disk
+    modprobe tun
+    mkdir -p /srv/cdi
+    jq -n '{cdiVersion: "0.5.0", kind: "holdfast.local/simulated",
+        devices: [range(2) | {name: tostring, containerEdits: {env: ["GPU=\(.)"]}}]}' >/srv/cdi/simulated.json
+    printf '[workloads]\nscratch_mib = 50\ncdi_directories = ["/srv/cdi"]\n' >/etc/quotas.toml
+    use_node /root /srv/disk/data
+    start_daemon init with_scratch_limit
+    holdfast tenant set stranger --storage 20MiB >/dev/null
+    eventually is true node '.host.containers | . != null and .sandbox_problem == null'
+
+    cd /srv/project
+    echo upload >given
+    local sandbox=(holdfast run 1xh100 --for 30m --yes --tenant stranger --grace 1s)
+    local place
+    # ext4 allocates up to the limit before it fails, so the daemon may kill the workload first.
+    for place in . /tmp /holdfast/checkpoints /holdfast/cache; do
+        "${sandbox[@]}" --checkpoints -- sh -c "fallocate -l 100M $place/large; rm $place/large" >/tmp/last 2>&1 || true
+        grep -E 'fallocate failed: (Disk quota exceeded|No space left)|killed: its (files use 50|cache uses 20) MiB' /tmp/last
+    done
+    eventually holdfast storage delete --all --yes --tenant stranger
+    # shellcheck disable=SC2016
+    lease=$("${sandbox[@]}" --detach --checkpoints --output out -- sh -c \
+        'mkdir tmp; cp given tmp/w; mv tmp $HOLDFAST_CHECKPOINT_DIR/step-1; cp given out; exec sleep 3600')
+    eventually is 1 sh -c "holdfast --json checkpoint list $lease | jq '.checkpoints | length'"
+    holdfast release "$lease" >/dev/null
+    eventually is ended shown .status
+    holdfast cp "$lease:out" copy
+    is upload cat copy
+    # shellcheck disable=SC2016
+    is upload "${sandbox[@]}" --resume-from "$lease" -- sh -c 'cat $HOLDFAST_CHECKPOINT_DIR/step-1/w'
+    cd /
+    stop_daemon
+    umount --lazy /srv/disk
+    rm -r /srv/disk.img /srv/project
+}
+
+check_xfs_quotas() { quotas_on mkfs.xfs -q; }
+check_ext4_quotas() { quotas_on mkfs.ext4 -q -O quota,project; }
+
 check_scope_stopped() {
     start_service
     start_job workload
@@ -178,7 +225,7 @@ if [[ ! -e $pending ]]; then
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
     all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped'
-    all+=' reboot join_service without_package'
+    all+=' xfs_quotas ext4_quotas reboot join_service without_package'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi
 cd /
