@@ -1,5 +1,6 @@
 """Inputs, outputs and checkpoint mirrors, against a real S3 server."""
 
+import json
 import os
 import socket
 import socketserver
@@ -195,6 +196,14 @@ def test_outputs_in_a_workdir_include_what_was_written_into_inputs(tenant, renta
     got = tenant.project / "got"
     files = {str(path.relative_to(got)): path.read_text() for path in got.rglob("*") if path.is_file()}
     assert files == {"out": "1\n", "data/given": "given", "data/result": "2\n", "one": "3\n"}
+
+
+def test_an_output_may_be_in_the_workspace_instead_of_the_workdir(tenant, rental, in_workdir):
+    script = "echo 1 >/workspace/only; echo 2 >both; echo 3 >/workspace/both"
+    lease = in_workdir(tenant, script, "--output=/workspace/only", "--output=both").strip()
+    rental.reaches(lease, "ended")
+    assert json.loads(tenant.ok("--json", "storage", "show"))["output_bytes"] == 4
+    assert "/workspace/both is not saved" in rental.ok("events")
 
 
 def test_a_symlink_in_an_inputs_place_leads_nowhere_on_the_host(tenant, rental, bucket, in_workdir, tmp_path):

@@ -170,6 +170,24 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
     view.locate(run, &view.absolute(path))
 }
 
+/// Returns where an output exists: in the working directory, then in `/workspace` if an image has another `WORKDIR`. An input is
+/// one file in both.
+pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {
+    let view = view(parts, run)?;
+    let (own, other) = (view.absolute(output), normal(&Path::new(oci::WORKSPACE).join(output)));
+    let is_input = view.inputs.iter().any(|input| own.starts_with(input));
+    let has_both = own != other && !is_input && view.roots.iter().any(|(seen, _)| seen == oci::WORKSPACE);
+    let exists = |path: &PathBuf| {
+        let stop: &mut Visit<'_> = &mut |_, _| Err(io::ErrorKind::Interrupted.into());
+        let walked = view
+            .locate(run, path)
+            .and_then(|(root, rest)| root.walk(&rest, "".as_ref(), stop));
+        !walked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    };
+    let places = [own].into_iter().chain(has_both.then_some(other)).filter(exists);
+    Ok(places.map(|path| path.to_string_lossy().into_owned()).collect())
+}
+
 /// As [`Dir::walk`] for one of a run's paths, with the inputs that are mounted below it.
 pub(crate) fn walk(parts: &Parts, run: RunKey, path: &str, shown: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     let view = view(parts, run)?;

@@ -199,6 +199,15 @@ impl Member {
             self.parts
                 .report(self.run, &format!("Warning: output {} does not exist", output.path));
         }
+        for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
+            if let Ok([saved, other]) = files::places_of(&self.parts, self.run, &output.path).as_deref() {
+                let text = format!(
+                    "Warning: output {} is {saved}; {other} is not saved, but `holdfast cp` can fetch it",
+                    output.path
+                );
+                self.parts.report(self.run, &text);
+            }
+        }
         true
     }
 
@@ -206,7 +215,9 @@ impl Member {
     fn walk(&self, output: &Output, visit: &mut Visit<'_>) -> io::Result<()> {
         // Files that are gone with their root are an error.
         files::locate(&self.parts, self.run, &output.path)?;
-        match files::walk(&self.parts, self.run, &output.path, &base(output), visit) {
+        let places = files::places_of(&self.parts, self.run, &output.path)?;
+        let path = places.first().unwrap_or(&output.path);
+        match files::walk(&self.parts, self.run, path, &base(output), visit) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             walked => walked,
         }
