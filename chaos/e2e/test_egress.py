@@ -160,6 +160,9 @@ def test_a_sweep_costs_one_lookup_and_an_outage_stops_no_image_that_the_cluster_
     lease = tenant.start("cat /marker", "--image", cached)
     assert rental.reaches(lease, "ended")["members"][0]["label"] == "n2" and tenant.ok("logs", lease) == "cached"
     assert "too few nodes have the image" in tenant.fails(*run_args("true", "--image", cached, "--zone=a"))[1]
+    gang = run_args("true", "--image", cached, "--nodes=2", gpus="2xh100")
+    assert "too few nodes have the image" in tenant.fails(*gang)[1]
+    assert tenant.run("cat /marker", "--image", rental.json("show", lease)["job"]["image"]["pinned"]) == "cached"
     assert "cannot find image" in tenant.fails(*run_args("true", "--image", never_run))[1]
 
 

@@ -156,9 +156,9 @@ async fn steer(api: &Api, request: Request<'_>, order: &LeaseOrder, pinned: Pinn
         let responses = api.jobs()?.clone().has_image(pinned.reference.clone()).await;
         let having = responses.into_iter().filter(|(_, has)| *has == Some(true));
         let having: Vec<_> = having.map(|(node, _)| node).collect();
-        let is_anywhere = !having.is_empty();
+        let is_enough = having.len() >= order.nodes.unwrap_or(1).max(1) as usize;
         fields.image_nodes = Some(having);
-        if !is_anywhere || check(&fields).is_err() {
+        if !is_enough || check(&fields).is_err() {
             let detail = format!(
                 "the registry of {} is unreachable, and too few nodes have the image",
                 pinned.reference

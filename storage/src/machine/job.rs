@@ -66,7 +66,10 @@ impl fmt::Display for Unfit {
             ),
             Self::Network(why) => write!(out, "cannot isolate a multi-node sandbox: {why}"),
             Self::Size(devices) => write!(out, "has {devices} GPUs, and RDMA in a sandbox takes whole nodes"),
-            Self::Uncached => write!(out, "lacks the image, and its registry was unreachable at submission"),
+            Self::Uncached => write!(
+                out,
+                "lacks the image, and its registry was unreachable at submission; submit it again once that is back"
+            ),
         }
     }
 }

@@ -102,8 +102,10 @@ impl Registry<'_> {
         let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
         let own = state.leases.values().filter(|lease| lease.requested.tenant == *tenant);
         let images = own.filter_map(|lease| state.job_of(lease.id())?.image.as_ref());
-        let named =
-            images.filter(|image| *image.variant.as_ref().map_or(&image.name, |variant| &variant.reference) == wanted);
+        let named = images.filter(|image| {
+            let name = image.variant.as_ref().map_or(&image.name, |variant| &variant.reference);
+            *name == wanted || image.pinned.as_ref() == Some(&wanted)
+        });
         let image = named.last()?;
         Some(Pinned {
             reference: image.pinned.clone()?,
@@ -227,6 +229,7 @@ impl Registry<'_> {
                 return JobError::Unavailable(text);
             }
             let advice = match ["unauthorized", "denied"].iter().any(|word| text.contains(word)) {
+                true if self.login(source).is_some() => format!("; the registry rejected the login in {REGISTRY_AUTH}"),
                 true => format!("; a private image needs `holdfast secret set {REGISTRY_AUTH}`"),
                 false => String::new(),
             };
