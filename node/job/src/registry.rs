@@ -94,8 +94,12 @@ fn auth_file(secret: &str) -> Option<Value> {
     Some(json!({ "auths": auths? }))
 }
 
-/// Rejects a Docker configuration whose logins are all in credential helpers.
+/// Rejects a value that every pull would fail on, and a Docker configuration whose logins are all in credential helpers.
 pub(crate) fn check_secret(secret: &str) -> Result<(), JobError> {
+    if auth_file(secret).is_none() {
+        let text = format!("{REGISTRY_AUTH} must be USER:PASSWORD@HOST or Docker's config.json");
+        return Err(JobError::Invalid(text));
+    }
     let config: Value = serde_json::from_str(secret.trim_start_matches('\u{feff}')).unwrap_or_default();
     let mut entries = config["auths"].as_object().into_iter().flat_map(|auths| auths.values());
     let has_login = entries.any(|entry| entry["auth"].as_str().is_some_and(|auth| !auth.is_empty()));
@@ -306,6 +310,7 @@ mod tests {
         assert_eq!(auth_file(&docker.to_string()).unwrap(), expected);
         assert_eq!(auth_file("just-a-token"), None);
         assert!(check_secret(&docker.to_string()).is_ok() && check_secret("me:pass@r.example").is_ok());
+        assert!(check_secret("alice:password").is_err() && check_secret(r#"{"auths":"#).is_err());
         for helpers_only in [
             r#"{"credHelpers":{"r.example":"gcloud"}}"#,
             r#"{"auths":{},"credsStore":"desktop"}"#,
