@@ -22,6 +22,9 @@ pub fn gpu_mib(text: &str) -> Result<u32, String> {
 fn mib(text: &str, kilo: u64) -> Result<u32, String> {
     let (number, unit) = Decimal::prefix(text.trim())?;
     let unit = unit.trim_start().to_ascii_lowercase();
+    if text.trim() == "0" {
+        return Ok(0);
+    }
     if unit.is_empty() {
         return Err("size has no unit: it could be bytes, megabytes or gigabytes".to_owned());
     }
@@ -48,7 +51,10 @@ mod tests {
         for text in ["16G", "16g", "16GB", "16Gi", "16GiB", "16 GB", "16384M", "16777216Ki"] {
             assert_eq!(host_mib(text), Ok(16_384), "{text}");
         }
-        assert_eq!(["1.5GiB", ".5T", "0G"].map(host_mib), [1_536, 1 << 19, 0].map(Ok));
+        assert_eq!(
+            ["1.5GiB", ".5T", "0G", "0"].map(host_mib),
+            [1_536, 1 << 19, 0, 0].map(Ok)
+        );
         // GPUs that are sold as 80GB and 24GB report 81559 and 23034 MiB.
         for (text, mib) in [("80GB", 76_293), ("80 G", 76_293), ("24gb", 22_888), ("40Gi", 40_960)] {
             assert_eq!(gpu_mib(text), Ok(mib), "{text}");
