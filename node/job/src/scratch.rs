@@ -296,8 +296,13 @@ pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
 
 /// Discards a path unless a live run claims it. No claim can come in between.
 pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
+    discard_unclaimed(parts, path, None)
+}
+
+fn discard_unclaimed(parts: &Parts, path: &Path, except: Option<RunKey>) -> bool {
     let _eviction = lock(&EVICTION);
-    let is_unused = claims(parts).is_some_and(|claims| claims.iter().all(|(_, claimed)| claimed != path));
+    let is_other = |(run, claimed): &(RunKey, PathBuf)| claimed == path && Some(*run) != except;
+    let is_unused = claims(parts).is_some_and(|claims| !claims.iter().any(is_other));
     if is_unused {
         discard(parts, path);
     }

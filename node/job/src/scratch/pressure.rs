@@ -250,6 +250,10 @@ impl Meter {
             let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
             parts.runtime.spawn_blocking(move || reporter.report(run, &text));
             kill(run, &parts.directory(run), &reason);
+            let has_large_cache = |usage: &Usage| usage.runs.contains_key(&run) && usage.cache >= disk.floor();
+            if tenants.values().any(has_large_cache) {
+                evict_cache(parts, run);
+            }
             self.critical_since_ms = None;
         }
         if culprit.is_some() || disk.free >= disk.floor() {
@@ -297,6 +301,22 @@ impl Meter {
         let is_sandboxed = |run: &RunKey| tenant_of(run).is_some_and(|tenant| state.sandbox_uid(tenant).is_some());
         let newest = measured.keys().copied().rfind(is_sandboxed)?;
         Some((newest, "this was its newest sandbox".to_owned()))
+    }
+}
+
+/// Deletes a killed run's cache unless another run uses it. Ordinary eviction waits for the run's end to be committed, and a
+/// neighbour that writes meanwhile would be killed too.
+fn evict_cache(parts: &Arc<Parts>, run: RunKey) {
+    let [_, link] = USED_LINKS;
+    let cache = parts.directory(run).join(link).read_link();
+    if cache.is_ok_and(|cache| super::discard_unclaimed(parts, &cache, Some(run))) {
+        let owner = parts.clone();
+        parts.runtime.spawn_blocking(move || super::empty_trash(&owner));
+        // The next look would find the disk as full as before. The last of its space is not risked for that.
+        let (deadline_ms, floor) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts).floor());
+        while (floor / 16..floor).contains(&Disk::of(parts).free) && parts.clock.boot_ms() < deadline_ms {
+            std::thread::sleep(BUSY_TICK / 10);
+        }
     }
 }
 
