@@ -29,7 +29,9 @@ def test_a_tenant_sees_every_kind_of_file_and_deletes_it(tenant, rental, image):
     (node,) = [node for node in shown["nodes"] if node["cache_bytes"]]
     sizes = [shown["upload_bytes"], shown["output_bytes"], shown["checkpoint_bytes"], node["cache_bytes"]]
     assert [size // MIB for size in sizes] == [1, 2, 3, 4] and node["image_bytes"] > MIB
-    assert (shown["used_bytes"], shown["quota_bytes"]) == (sum(sizes) + node["image_bytes"], 4 << 40)
+    # The node that took the upload counts its store's file lists as unused.
+    assert (lists := node["unused_upload_bytes"]) < MIB // 16
+    assert (shown["used_bytes"], shown["quota_bytes"]) == (sum(sizes) + node["image_bytes"] + lists, 4 << 40)
 
     other = Tenant(rental, f"{tenant.name}-other")
     other.fails("storage", "delete", lease)
