@@ -438,7 +438,15 @@ impl Supervisor {
             && self.termination.as_ref().is_none_or(|stop| now >= stop.next_ms)
         {
             let members = self.reach.processes();
-            let begin = || Termination::new(self.guard.as_raw(), &members, now, kill_at_boot_ms);
+            let begin = || {
+                let first = self
+                    .setup
+                    .container
+                    .as_ref()
+                    .and_then(|container| container.extras().ok()?.stop_signal);
+                let first = first.and_then(rustix::process::Signal::from_named_raw);
+                Termination::new(self.guard.as_raw(), first, &members, now, kill_at_boot_ms)
+            };
             self.termination.get_or_insert_with(begin).advance(&members, now);
         }
     }

@@ -107,6 +107,7 @@ pub(crate) struct Plan {
     /// Names this attempt of the lease, alike on all its nodes and unlike any other's.
     pub(crate) attempt: String,
     pub(crate) cwd: Option<String>,
+    pub(crate) stop_signal: Option<i32>,
     /// Its cache, volumes and `--checkpoint-dir`.
     pub(crate) binds: Vec<Bind>,
     pub(crate) devices: Edits,
@@ -163,7 +164,7 @@ impl Plan {
         config["mounts"] = json!(self.mounts(parts)?);
         let mut extras = Extras::default();
         (extras.ids, extras.idmapped, extras.owner) = (self.ids, self.idmapped, self.owner());
-        extras.has_workspace = self.has_workspace();
+        (extras.has_workspace, extras.stop_signal) = (self.has_workspace(), self.stop_signal);
         let table = format!("holdfast-{}-{:016x}", self.name, parts.entropy.random_u64());
         self.network.plan(&self.attempt, table, &mut extras)?;
         config[Container::EXTRAS] = json!(extras);

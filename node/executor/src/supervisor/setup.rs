@@ -116,6 +116,8 @@ pub struct Extras {
     pub has_workspace: bool,
     /// The host's uid of the workload's user.
     pub owner: Option<u32>,
+    /// The image's `STOPSIGNAL`, which its first process gets in place of SIGTERM.
+    pub stop_signal: Option<i32>,
     /// Rules for the host's firewall.
     pub filter: Option<Filter>,
     /// Programs to run on the host's network once the container's exists.

@@ -24,7 +24,7 @@ type ProcessId = (i32, u64);
 /// What decides when a process and its children are signalled.
 #[derive(Debug, Clone, Copy, Default)]
 struct Traits {
-    /// It catches SIGTERM, or blocks it to wait for it.
+    /// It catches its signal, or blocks it to wait for it.
     handles: bool,
     shell: bool,
     /// A script started it with `&`, which sets SIGQUIT to be ignored.
@@ -34,7 +34,7 @@ struct Traits {
 }
 
 impl Traits {
-    fn read(pid: i32) -> Self {
+    fn read(pid: i32, stop: Signal) -> Self {
         let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
         let status = String::from_utf8_lossy(&status);
         let has = |field: &str, signal: Signal| {
@@ -42,7 +42,7 @@ impl Traits {
             let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
             mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
         };
-        let handles = !has("SigIgn:", Signal::TERM) && (has("SigCgt:", Signal::TERM) || has("SigBlk:", Signal::TERM));
+        let handles = !has("SigIgn:", stop) && (has("SigCgt:", stop) || has("SigBlk:", stop));
         let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
         let input = fs::read_link(format!("/proc/{pid}/fd/0")).unwrap_or_default();
         Self {
@@ -65,20 +65,35 @@ pub(super) struct Termination {
     halfway_ms: u64,
     /// The processes that existed when the stop began. Later ones are cleanup commands, signalled only as orphans.
     original: BTreeMap<ProcessId, Traits>,
+    /// The signals of the processes that get another than SIGTERM.
+    signals: BTreeMap<i32, Signal>,
     signalled: BTreeSet<ProcessId>,
     /// When `advance` is next due.
     pub(super) next_ms: u64,
 }
 
 impl Termination {
-    /// Records the processes below `guard` before any of them is signalled.
-    pub(super) fn new(guard: i32, members: &BTreeMap<i32, ProcessStat>, now_ms: u64, kill_at_ms: u64) -> Self {
-        let describe = |(pid, stat): (&i32, &ProcessStat)| ((*pid, stat.start_ticks), Traits::read(*pid));
+    /// Records the processes below `guard` before any of them is signalled. The workload's first process gets `first`, if given.
+    pub(super) fn new(
+        guard: i32,
+        first: Option<Signal>,
+        members: &BTreeMap<i32, ProcessStat>,
+        now_ms: u64,
+        kill_at_ms: u64,
+    ) -> Self {
+        let children = members.iter().filter(|(_, stat)| stat.parent == guard);
+        let oldest = children.min_by_key(|(_, stat)| stat.start_ticks).map(|(pid, _)| *pid);
+        let signals = BTreeMap::from_iter(oldest.zip(first));
+        let describe = |(pid, stat): (&i32, &ProcessStat)| {
+            let signal = signals.get(pid).copied().unwrap_or(Signal::TERM);
+            ((*pid, stat.start_ticks), Traits::read(*pid, signal))
+        };
         Self {
             guard,
             began_ms: now_ms,
             halfway_ms: now_ms.midpoint(kill_at_ms),
             original: members.iter().map(describe).collect(),
+            signals,
             signalled: BTreeSet::new(),
             next_ms: now_ms,
         }
@@ -87,7 +102,11 @@ impl Termination {
     /// Signals the processes whose turn has come.
     pub(super) fn advance(&mut self, members: &BTreeMap<i32, ProcessStat>, now_ms: u64) {
         for (pid, start_ticks) in self.take_due(members, now_ms) {
-            procfs::signal(pid, start_ticks, Signal::TERM);
+            procfs::signal(
+                pid,
+                start_ticks,
+                self.signals.get(&pid).copied().unwrap_or(Signal::TERM),
+            );
         }
         self.next_ms = now_ms + SCAN_EVERY_MS;
     }
@@ -140,7 +159,7 @@ mod tests {
     type Tree<'a> = &'a [(i32, i32, &'a str)];
 
     fn stop(tree: Tree<'_>) -> Termination {
-        let mut stop = Termination::new(GUARD, &BTreeMap::new(), 0, 30_000);
+        let mut stop = Termination::new(GUARD, None, &BTreeMap::new(), 0, 30_000);
         for (pid, _, words) in tree {
             let traits = Traits {
                 handles: words.contains("handles"),

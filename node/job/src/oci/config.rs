@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::path::Path;
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use super::user::User;
@@ -79,6 +80,16 @@ impl Config {
         Ok(real.to_string_lossy().into_owned())
     }
 
+    /// Its `STOPSIGNAL`, such as `SIGINT`, `int` or `2`. Real-time and unknown signals count as none.
+    pub(crate) fn stop_signal(&self) -> Option<i32> {
+        let name = self.0["StopSignal"].as_str()?.to_ascii_uppercase();
+        let signal = match name.parse::<i32>() {
+            Ok(number) => Signal::try_from(number),
+            Err(_) => format!("SIG{}", name.strip_prefix("SIG").unwrap_or(&name)).parse(),
+        };
+        signal.ok().map(|signal| signal as i32)
+    }
+
     /// Its `USER`, by the accounts in the unpacked image.
     pub(crate) fn user(&self, root: &Path) -> io::Result<User> {
         let read = |name: &str| {
@@ -99,6 +110,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_stop_signal_is_a_name_or_a_number() {
+        let signals = ["SIGQUIT", "int", "2", "SIGRTMIN+3", "0", ""]
+            .map(|name| Config(json!({ "StopSignal": name })).stop_signal());
+        assert_eq!(signals, [Some(3), Some(2), Some(2), None, None, None]);
+    }
 
     #[test]
     fn entrypoint_and_cmd_combine_as_under_docker() {

@@ -74,6 +74,7 @@ impl Wanted {
             name: self.order.run.lease.to_string(),
             attempt: format!("{:?} {}", state.cluster.id, self.order.run),
             cwd: folder.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
+            stop_signal: docker.and_then(|image| image.config.stop_signal()),
             devices: self.devices(parts, &state)?,
             memory_mib: work.allocation.memory_mib,
             ..Plan::default()
