@@ -96,7 +96,8 @@ fn bind(source: &Path, target: &Path, restrictions: u64, users: Option<&File>) -
 
 fn overlay(lower: &str, upper: &str, work: &str, target: &str) -> io::Result<()> {
     fs::create_dir_all(work).and_then(|()| fs::create_dir_all(target))?;
-    let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
+    // Outputs are read from the upper layer, which must have whole files under their own paths, whatever the kernel's defaults.
+    let options = format!("lowerdir={lower},upperdir={upper},workdir={work},redirect_dir=off,metacopy=off");
     Ok(mount(
         Some("overlay"),
         target,
@@ -215,4 +216,22 @@ pub(super) fn stage(config: &mut Value, folder: &Path, ids: IdMap) -> io::Result
     }
     config["mounts"] = json!(mounts);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_symlink_in_the_working_directory_becomes_a_mount() {
+        let run = tempfile::tempdir().unwrap();
+        let (work, outside) = (run.path().join(WORK_DIR), run.path().join("outside"));
+        for directory in [work.join("data/in"), outside.join("in")] {
+            fs::create_dir_all(directory).unwrap();
+        }
+        symlink(&outside, work.join("link")).unwrap();
+        let opens = |path| open_source(&work.join(path), run.path()).is_ok();
+        assert_eq!(["", "data/in"].map(opens), [true; 2]);
+        assert_eq!(["link", "link/in", "../outside"].map(opens), [false; 3]);
+    }
 }
