@@ -50,13 +50,15 @@ class Registry:
 
 
 @contextmanager
-def registry(directory: Path, private: bool, tls: tuple[Path, Path] | None = None) -> Iterator[Registry]:
+def registry(
+    directory: Path, private: bool, tls: tuple[Path, Path] | None = None, port: int = 0, bind: str = HOST
+) -> Iterator[Registry]:
     """With a certificate and its key, it serves HTTPS."""
-    port = next(free_ports())
+    port = port or next(free_ports())
     config: dict[str, object] = {
         "version": "0.1",
         "storage": {"filesystem": {"rootdirectory": str(directory / "storage")}},
-        "http": {"addr": f"{HOST}:{port}", "tls": tls and {"certificate": str(tls[0]), "key": str(tls[1])}},
+        "http": {"addr": f"{bind}:{port}", "tls": tls and {"certificate": str(tls[0]), "key": str(tls[1])}},
     }
     if private:
         (directory / "htpasswd").write_text(call("htpasswd", "-Bbn", *LOGIN.split(":")))

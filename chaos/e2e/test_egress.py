@@ -10,6 +10,7 @@ import threading
 from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -173,6 +174,26 @@ def test_a_mirror_is_asked_first(public, tmp_path):
         cluster.add(*configure(cluster, egress=False, workloads=mirrors))
         await_sandboxes(cluster)
         assert Tenant(cluster, "stranger").run("cat /marker", "--image", "ubuntu:24.04") == "mirrored"
+
+
+@pytest.mark.parametrize("host", [HOST, SWITCH])
+def test_a_mirrors_manifest_leads_nowhere_inside(host, tmp_path):
+    with lab() as site, services.registry(tmp_path, private=False, bind="0.0.0.0") as registry, Cluster() as cluster:
+        registry.push(build_image(tmp_path, "mirrored"), "team/app:1")
+        markers = [site.marker("127.0.0.2"), site.marker(SWITCH)]
+        url, kind = f"http://{registry.address}/v2/team/app/manifests", "application/vnd.oci.image.manifest.v1+json"
+        with urlopen(Request(f"{url}/1", headers={"accept": kind})) as response:
+            manifest = json.load(response)
+        manifest["config"]["urls"] = [marker.url for marker in markers]
+        urlopen(Request(f"{url}/2", json.dumps(manifest).encode(), {"content-type": kind}, method="PUT")).close()
+        mirror = registry.address.replace(HOST, host)
+        workloads = f'registry_mirrors."docker.io" = ["{mirror}"]\ninsecure_registries = ["{mirror}"]'
+        cluster.add(*configure(cluster, egress=False, workloads=workloads))
+        await_sandboxes(cluster)
+        tenant = Tenant(cluster, "stranger")
+        assert tenant.run("cat /marker", "--image", "team/app:1") == "mirrored"
+        tenant.cli(*run_args("true", "--image", "team/app:2"))
+        assert [marker.connections for marker in markers] == [0, 0]
 
 
 def test_an_images_cuda_requirement_steers_placement(public, tmp_path):

@@ -125,6 +125,8 @@ struct Source {
     verify_tls: bool,
     /// A sandboxed tenant chose it, so the egress policy applies.
     restricted: bool,
+    /// It is a mirror that a sandboxed tenant uses. Its manifests are strangers' and can name URLs, so the policy applies to those.
+    restricted_beyond: bool,
 }
 
 impl Source {
@@ -137,6 +139,7 @@ impl Source {
             path,
             verify_tls: !listed && !is_loopback,
             restricted: restricted && !listed,
+            restricted_beyond: false,
         }
     }
 
@@ -157,8 +160,8 @@ impl Source {
 
     fn run(&self, parts: &Parts, skopeo: &mut Command, check: impl Fn() -> io::Result<()>) -> io::Result<Vec<u8>> {
         // A registry on loopback is the operator's own, and Go sends no request for it to a proxy.
-        if self.restricted && self.verify_tls {
-            return egress::run(parts, skopeo, check);
+        if ((self.restricted && self.verify_tls) || self.restricted_beyond) && !Proxy::is_left_to_skopeo() {
+            return egress::run(parts, self.restricted_beyond.then_some(&self.host), skopeo, check);
         }
         tool::run(
             skopeo.envs(Proxy::current().into_iter().flat_map(Proxy::variables)),
@@ -201,7 +204,10 @@ impl<'a> Registry<'a> {
                     .trim_end_matches('/');
                 let whole = format!("{mirror}/{path}");
                 let (host, path) = whole.split_once('/').unwrap_or_default();
-                Source::new(parts, host, path.to_owned(), false)
+                Source {
+                    restricted_beyond: restricted,
+                    ..Source::new(parts, host, path.to_owned(), false)
+                }
             });
         let auth = auth_file(secrets.get(REGISTRY_AUTH).map_or("", String::as_str)).ok_or_else(|| {
             invalid(format!(

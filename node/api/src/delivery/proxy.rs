@@ -66,11 +66,15 @@ impl Proxy {
 
     /// The proxy of image pulls: the configured one, or else that of the daemon's `HTTPS_PROXY`.
     pub fn for_pulls() -> Option<Self> {
-        let variable = |name: &str| std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).ok();
         Self::current().cloned().or_else(|| {
             let url = variable("HTTPS_PROXY")?.try_into().ok()?;
             Some(Self::new(url, variable("NO_PROXY").unwrap_or_default()))
         })
+    }
+
+    /// Whether pulls use an `HTTPS_PROXY` whose protocol, such as SOCKS, only skopeo speaks.
+    pub fn is_left_to_skopeo() -> bool {
+        Self::for_pulls().is_none() && variable("HTTPS_PROXY").is_some_and(|url| url.contains("://"))
     }
 
     /// The variables that make another program use it.
@@ -104,6 +108,10 @@ impl Proxy {
             None => client.no_proxy(),
         }
     }
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).ok()
 }
 
 fn address_of(host: &str) -> Option<IpAddr> {

@@ -6,7 +6,9 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use futures_util::future::select_ok;
 use holdfast_api::delivery::egress::Reach;
 use holdfast_api::delivery::proxy::{Proxy, permit};
 use nix::libc;
@@ -21,21 +23,49 @@ use crate::{lock, tool};
 
 /// More than the head of any `CONNECT` request or its response.
 const HEAD_BYTES_MAX: usize = 8 << 10;
+/// How long one address of a host has to connect before the next is tried beside it, as in Go.
+const HEAD_START: Duration = Duration::from_millis(300);
+
+/// The `host:port` targets of a mirror, which is exempt from the policy. Without a port, it has those of HTTPS and HTTP.
+fn targets(mirror: Option<&str>) -> Vec<String> {
+    match mirror {
+        Some(host) if !host.contains(':') => vec![format!("{host}:443"), format!("{host}:80")],
+        _ => Vec::from_iter(mirror.map(str::to_owned)),
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let listener = std::net::TcpListener::bind(address)?;
+    listener.set_nonblocking(true).map(|()| listener)
+}
 
 /// As [`tool::run`]. A failure names the last destination that could not be reached.
-pub(super) fn run(parts: &Parts, skopeo: &mut Command, check: impl Fn() -> io::Result<()>) -> io::Result<Vec<u8>> {
+pub(super) fn run(
+    parts: &Parts,
+    mirror: Option<&str>,
+    skopeo: &mut Command,
+    check: impl Fn() -> io::Result<()>,
+) -> io::Result<Vec<u8>> {
     let failure = Arc::new(Mutex::new(None));
-    let listen = || {
+    let exempt = targets(mirror);
+    let enter = || {
+        let mut relays = Vec::new();
         // A daemon that is not root has no sandboxes to pull for, and only looks tags up.
         if rustix::process::geteuid().is_root() {
             unshare(CloneFlags::CLONE_NEWNET)?;
             raise_loopback()?;
+            // Go sends no request for loopback to a proxy, so a mirror there gets a relay at its own address.
+            let addresses = exempt
+                .iter()
+                .flat_map(|target| target.replace("localhost", "127.0.0.1").parse());
+            for address in addresses.filter(|address: &SocketAddr| address.ip().is_loopback()) {
+                relays.push(listen(address)?);
+            }
         }
-        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        listener.set_nonblocking(true)?;
-        io::Result::Ok((listener, std::fs::File::open("/proc/thread-self/ns/net")?))
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into())?;
+        io::Result::Ok((listener, relays, std::fs::File::open("/proc/thread-self/ns/net")?))
     };
-    let (listener, namespace) = tool::on_own_thread(listen)?;
+    let (listener, relays, namespace) = tool::on_own_thread(enter)?;
     let address = format!("http://{}", listener.local_addr()?);
     for name in ["HTTPS_PROXY", "HTTP_PROXY"] {
         skopeo.env(name, &address);
@@ -49,11 +79,14 @@ pub(super) fn run(parts: &Parts, skopeo: &mut Command, check: impl Fn() -> io::R
             })
         };
     }
-    let server = parts
-        .runtime
-        .spawn(serve(listener, parts.egress.clone(), failure.clone()));
+    // Dropping the set ends the servers.
+    let mut servers = JoinSet::new();
+    let (reach, exempt) = (parts.egress.clone(), exempt.into());
+    servers.spawn_on(serve(listener, reach, exempt, failure.clone()), &parts.runtime);
+    for listener in relays {
+        servers.spawn_on(relay(listener), &parts.runtime);
+    }
     let output = tool::run(skopeo, check);
-    server.abort();
     output.map_err(|error| match lock(&failure).take() {
         Some(why) => io::Error::new(error.kind(), format!("{error} ({why})")),
         None => error,
@@ -77,23 +110,43 @@ fn raise_loopback() -> io::Result<()> {
     Ok(nix::errno::Errno::result(result).map(drop)?)
 }
 
+async fn splice(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+    let copied = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut server, 8 << 10, 256 << 10);
+    copied.await.map(drop)
+}
+
+/// Connects each client to the listener's address on the host.
+async fn relay(listener: std::net::TcpListener) -> io::Result<()> {
+    let (address, listener, mut connections) =
+        (listener.local_addr()?, TcpListener::from_std(listener)?, JoinSet::new());
+    loop {
+        let (client, _) = listener.accept().await?;
+        while connections.try_join_next().is_some() {}
+        connections.spawn(async move { splice(client, TcpStream::connect(address).await?).await });
+    }
+}
+
 async fn serve(
     listener: std::net::TcpListener,
     reach: Arc<Reach>,
+    exempt: Arc<[String]>,
     failure: Arc<Mutex<Option<String>>>,
 ) -> io::Result<()> {
     // Dropping the set ends its connections.
     let (listener, mut connections) = (TcpListener::from_std(listener)?, JoinSet::new());
     loop {
         let ((mut client, _), reach, failure) = (listener.accept().await?, reach.clone(), failure.clone());
+        let exempt = exempt.clone();
         while connections.try_join_next().is_some() {}
         connections.spawn(async move {
-            match connect(&first_line(&mut client).await?, &reach).await {
+            let request = head(&mut client).await?;
+            match connect(&request, &reach, &exempt).await {
                 Ok(mut server) => {
-                    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
-                    tokio::io::copy_bidirectional_with_sizes(&mut client, &mut server, 8 << 10, 256 << 10)
-                        .await
-                        .map(drop)
+                    match request.starts_with("CONNECT ") {
+                        true => client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?,
+                        false => server.write_all(request.as_bytes()).await?,
+                    }
+                    splice(client, server).await
                 }
                 Err(why) => {
                     *lock(&failure) = Some(why.to_string());
@@ -104,33 +157,58 @@ async fn serve(
     }
 }
 
-/// Reads a request's or a response's head and no more, and returns its first line.
-async fn first_line(stream: &mut TcpStream) -> io::Result<String> {
+/// Reads a request's or a response's head and no more.
+async fn head(stream: &mut TcpStream) -> io::Result<String> {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
         head.push(stream.read_u8().await?);
     }
-    Ok(String::from_utf8_lossy(&head)
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .to_owned())
+    Ok(String::from_utf8_lossy(&head).into_owned())
 }
 
-async fn connect(request: &str, reach: &Reach) -> io::Result<TcpStream> {
-    let target = request.strip_prefix("CONNECT ").and_then(|rest| rest.split(' ').next());
-    let url = target.and_then(|target| Url::parse(&format!("https://{target}/")).ok());
-    let url = url.ok_or_else(|| io::Error::other("the egress policy allows only HTTPS"))?;
-    let target = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(443));
-    let proxy = Proxy::for_pulls();
+async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let attempt = |(address, turn)| {
+        Box::pin(async move {
+            tokio::time::sleep(HEAD_START * turn).await;
+            TcpStream::connect(address).await
+        })
+    };
+    match addresses.is_empty() {
+        true => Err(io::ErrorKind::AddrNotAvailable.into()),
+        false => Ok(select_ok(addresses.into_iter().zip(0..).map(attempt)).await?.0),
+    }
+}
+
+async fn connect(request: &str, reach: &Reach, exempt: &[String]) -> io::Result<TcpStream> {
+    let only_https = || io::Error::other("the egress policy allows only HTTPS");
+    let (named, is_tunnel) = (
+        request.split(' ').nth(1).unwrap_or_default(),
+        request.starts_with("CONNECT "),
+    );
+    let url = Url::parse(&format!("{}{named}", if is_tunnel { "https://" } else { "" })).map_err(|_| only_https())?;
+    let target = format!(
+        "{}:{}",
+        url.host_str().unwrap_or_default(),
+        url.port_or_known_default().unwrap_or(443)
+    );
+    let is_exempt = exempt.iter().any(|exempt| exempt.eq_ignore_ascii_case(&target));
+    if !is_tunnel && !is_exempt {
+        return Err(only_https());
+    }
+    let proxy = Proxy::for_pulls().filter(|_| is_tunnel);
     let Some(upstream) = proxy.as_ref().and_then(|proxy| proxy.intercept(&url)) else {
         let found: Vec<SocketAddr> = tokio::net::lookup_host(&target).await?.collect();
-        return match found.iter().find(|address| !reach.permits(address.ip(), true)) {
+        return match found
+            .iter()
+            .find(|address| !is_exempt && !reach.permits(address.ip(), true))
+        {
             Some(address) => Err(io::Error::other(super::not_public(address.ip()))),
-            None => TcpStream::connect(&*found).await,
+            None => connect_any(found).await,
         };
     };
-    permit(reach, proxy.as_ref(), &url).await.map_err(io::Error::other)?;
+    if !is_exempt {
+        permit(reach, proxy.as_ref(), &url).await.map_err(io::Error::other)?;
+    }
     let (host, port) = (
         upstream.uri().host().unwrap_or_default(),
         upstream.uri().port_u16().unwrap_or(80),
@@ -143,7 +221,7 @@ async fn connect(request: &str, reach: &Reach) -> io::Result<TcpStream> {
     stream
         .write_all(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n").as_bytes())
         .await?;
-    match first_line(&mut stream).await? {
+    match head(&mut stream).await?.lines().next().unwrap_or_default() {
         status if status.split(' ').nth(1) == Some("200") => Ok(stream),
         status => Err(io::Error::other(format!("the proxy responded {status:.100}"))),
     }
