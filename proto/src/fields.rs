@@ -122,9 +122,11 @@ fields! {
     entrypoint: String = version::TENANCY;
     /// Lease: its command is the arguments of its image's `ENTRYPOINT`.
     image_args: bool = version::TENANCY;
+    /// Lease: the outputs whose paths are relative to `/workspace`, whatever its image's `WORKDIR`.
+    workspace_outputs: Vec<String> = version::TENANCY;
     /// Lease: the CUDA version that its image requires of the driver, times ten.
     cuda_min: u16 = version::TENANCY;
-    /// Lease: the nodes that had its image while the registry was unreachable. Its first start is on these; empty afterwards.
+    /// Lease: the nodes that had its image while the registry was unreachable. Empty once it is placed or the registry is back.
     image_nodes: Vec<NodeId> = version::TENANCY;
     /// Lease: the most that it pays for each GPU, in thousandths of the GPU's price, if its CPU or memory is the larger share.
     billed_milli_max: u32 = version::TENANCY;

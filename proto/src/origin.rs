@@ -122,7 +122,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
         Setting::Image { .. } => Allowed::Operator,
         Setting::Progress { .. } => Allowed::LeaseOwner,
-        Setting::SignIn { .. } | Setting::Hold { .. } => Allowed::Voter,
+        Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
         Setting::OwnToken(_) | Setting::RevokeOwn(_) => Allowed::Bearer,
         Setting::Fleet(FleetAction::Policy(_) | FleetAction::Start(..) | FleetAction::Stop) => Allowed::Operator,
         Setting::Fleet(FleetAction::Report(node, _) | FleetAction::Finish(node, ..)) => Allowed::Node(*node),

@@ -79,6 +79,8 @@ pub enum Setting {
         /// Why; none lifts the hold.
         causes: Vec<Cause>,
     },
+    /// A voter has reached the registry of a waiting lease's image, so the lease may start on nodes that lack the image.
+    RegistryReached(LeaseId),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -147,7 +147,7 @@ impl Command {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
                 Setting::Fleet(_) => Some(FLEET_HEALTH),
-                Setting::Hold { .. } => Some(TENANCY),
+                Setting::Hold { .. } | Setting::RegistryReached(_) => Some(TENANCY),
                 Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),
             },
             _ => None,

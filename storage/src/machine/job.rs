@@ -66,10 +66,7 @@ impl fmt::Display for Unfit {
             ),
             Self::Network(why) => write!(out, "cannot isolate a multi-node sandbox: {why}"),
             Self::Size(devices) => write!(out, "has {devices} GPUs, and RDMA in a sandbox takes whole nodes"),
-            Self::Uncached => write!(
-                out,
-                "lacks the image, and its registry was unreachable at submission; submit it again once that is back"
-            ),
+            Self::Uncached => write!(out, "lacks the image, whose registry is unreachable"),
         }
     }
 }

@@ -99,6 +99,18 @@ impl State {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
+    pub(super) fn check_fraction(&self, tenant: &TenantId, milli: u16) -> Result<(), Rejection> {
+        if milli == DEVICE_MILLI || self.allows_fractions(tenant) {
+            return Ok(());
+        }
+        let allowed = format!("100%, because tenant {tenant} may lease only whole GPUs");
+        Err(out_of_range(
+            "the share of each GPU",
+            format!("{}.{}%", milli / 10, milli % 10),
+            allowed,
+        ))
+    }
+
     /// Checks a new request against what its tenant may share. Returns the number of nodes if it must have them whole.
     ///
     /// # Errors
@@ -111,10 +123,7 @@ impl State {
         fields: &Fields,
     ) -> Result<Option<u32>, Rejection> {
         let (milli, devices) = (condition::milli(conditions), request.devices_min);
-        if milli < DEVICE_MILLI && !self.allows_fractions(tenant) {
-            let allowed = format!("absent: tenant {tenant} may lease only whole GPUs");
-            return Err(out_of_range("fraction of a GPU", format!("{milli}/1000"), allowed));
-        }
+        self.check_fraction(tenant, milli)?;
         if self.cluster.level < version::TENANCY || fields.rdma != Some(true) || self.sandbox_uid(tenant).is_none() {
             return Ok(None);
         }

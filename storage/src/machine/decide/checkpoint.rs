@@ -58,6 +58,12 @@ pub(super) fn decide(
             change_holders(draft, lease, *root, *holder, None)
         }
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
+        // Its nodes may still have its scratch.
+        (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
+            shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
+            let is_ended = draft.own_lease(lease, who)?.status.is_ended();
+            is_ended.then_some(()).ok_or(Rejection::CheckpointsInUse { lease })
+        }
         (CheckpointChange::Purge, _) if owns(who, &set_of(draft, lease)?.tenant) => {
             shape::level(draft.level(), version::TENANCY, "deleting uploads and outputs")?;
             set_of(draft, lease)?

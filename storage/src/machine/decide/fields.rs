@@ -41,6 +41,7 @@ const LEASE_FIELDS: &[&str] = &[
     "spot_ceiling_micros",
     "entrypoint",
     "image_args",
+    "workspace_outputs",
     "cuda_min",
     "image_nodes",
 ];
@@ -225,7 +226,7 @@ pub(super) fn assign_network(draft: &mut Draft, lease: &Lease, members: usize) {
     }
 }
 
-/// Lets a lease that has been placed move to any node: its registry may be back by then.
+/// Lets a lease start on any node. A placement does so too: the registry may be back before the lease has to move.
 pub(super) fn forget_image_nodes(draft: &mut Draft, lease: LeaseId) {
     let mut fields = Fields::default();
     fields.image_nodes = draft

@@ -96,6 +96,18 @@ pub(super) fn check_entrypoint(create: &CreateLease, fields: &Fields) -> Result<
         "true",
         "absent without an image",
     )?;
+    let outputs = fields.job.as_ref().map_or(&[][..], |job| &job.outputs);
+    let named = fields.workspace_outputs.as_deref().unwrap_or_default();
+    shape::within("number of workspace_outputs", named.len(), 0..=outputs.len())?;
+    for path in named {
+        // Outputs are saved under their relative paths, so one path cannot be in both directories.
+        let (all, own) = (
+            outputs.iter().filter(|output| output.path == *path),
+            named.iter().filter(|other| *other == path),
+        );
+        let allowed = "an output, and not also one in the working directory";
+        require(all.count() == own.count(), "an output in /workspace", path, allowed)?;
+    }
     let Some(program) = &fields.entrypoint else {
         return Ok(());
     };
@@ -136,6 +148,12 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             shape::within("number of causes", causes.len(), 0..=2)?;
             changed.holds = Some(causes.clone());
             Entity::Tenant(tenant.clone())
+        }
+        Setting::RegistryReached(lease) => {
+            shape::level(draft.level(), version::TENANCY, "this setting")?;
+            draft.lease(*lease)?;
+            fields::forget_image_nodes(draft, *lease);
+            return Ok(());
         }
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked),

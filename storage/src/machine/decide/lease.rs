@@ -8,8 +8,9 @@ use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, LeaseRequested};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Fence, LeaseId, ProjectId, ReservationId};
-use holdfast_proto::lease::{EndReason, LeaseStatus, Plan};
+use holdfast_proto::lease::{EndReason, LeaseStatus, Plan, ResourceRequest};
 use holdfast_proto::limits::DEVICE_MILLI;
+use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{CLAIM_LEVEL, LEVEL};
 use holdfast_proto::tenant::{Limit, Principal};
@@ -181,6 +182,9 @@ fn claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) -> Res
     if asked > most {
         return Err(Rejection::CannotFit { asked, most });
     }
+    if draft.level() >= version::TENANCY {
+        fits_reserved(&create.request, reservation, &reserved.made.allocations)?;
+    }
     let (accepted, has) = (&create.request.models, draft.state().models_reserved(reserved));
     let suits = accepted.is_empty() || has.is_empty() || accepted.iter().any(|model| has.contains(model));
     if suits || draft.state().cluster.level < CLAIM_LEVEL {
@@ -190,6 +194,28 @@ fn claim(draft: &Draft, create: &CreateLease, reservation: ReservationId) -> Res
     let problem = format!(
         "{reservation} has {} only: accept a model of it, or lease without the reservation",
         has.join(" and ")
+    );
+    Err(Rejection::ReservationConflict { problem })
+}
+
+/// Checks that a reservation's CPU and memory are enough. A lease inside it gets no more, so it would wait for ever.
+fn fits_reserved(request: &ResourceRequest, reservation: ReservationId, parts: &[Allocation]) -> Result<(), Rejection> {
+    let count = |part: &Allocation| u32::try_from(part.devices.len()).unwrap_or(u32::MAX);
+    let fit = |part: &Allocation| {
+        let by_cpu = part.cpu_milli.checked_div(request.cpu_milli_per_device);
+        let by_memory = part.memory_mib.checked_div(request.memory_mib_per_device);
+        by_cpu.into_iter().chain(by_memory).fold(count(part), u32::min)
+    };
+    let sum = |each: &dyn Fn(&Allocation) -> u32| parts.iter().map(each).fold(0, u32::saturating_add);
+    // A reservation that has lost GPUs may get them back.
+    if sum(&fit) >= request.devices_min.min(sum(&count)) {
+        return Ok(());
+    }
+    let problem = format!(
+        "{reservation} has {} millicores and {} MiB of memory for {} GPUs: ask for less, or reserve with --cpu and --memory",
+        sum(&|part| part.cpu_milli),
+        sum(&|part| part.memory_mib),
+        sum(&count)
     );
     Err(Rejection::ReservationConflict { problem })
 }
@@ -294,7 +320,10 @@ fn fits(draft: &Draft, create: &CreateLease, conditions: &[Condition]) -> Result
 }
 
 fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<(), Rejection> {
-    draft.own_lease(id, who)?;
+    let lease = draft.own_lease(id, who)?;
+    draft
+        .state()
+        .check_fraction(&lease.requested.tenant, draft.state().milli_of(id))?;
     extend(draft, id, more)
 }
 
