@@ -166,6 +166,14 @@ def test_a_sweep_costs_one_lookup_and_an_outage_stops_no_image_that_the_cluster_
     assert tenant.run("cat /marker", "--image", rental.json("show", lease)["job"]["image"]["pinned"]) == "cached"
     assert "cannot find image" in tenant.fails(*run_args("true", "--image", never_run))[1]
 
+    # Once the registry is back, a lease no longer waits for the node that has the image.
+    blocker = tenant.start("exec sleep 3600", "--zone=c", gpus="8xh100")
+    rental.reaches(blocker, "active")
+    lease = tenant.start("cat /marker", "--image", cached)
+    wait(lambda: "registry is unreachable" in tenant.ok("why", lease), "the reason")
+    with services.registry(tmp_path, private=False, port=int(registry.address.rpartition(":")[2])):
+        assert rental.reaches(lease, "ended")["exit_code"] == 0
+
 
 def test_a_mirror_is_asked_first(public, tmp_path):
     public.push(build_image(tmp_path, "mirrored"), "hub/library/ubuntu:24.04")

@@ -148,15 +148,20 @@ impl Parts {
     /// Tells the tenant through the log. Blocks.
     pub(crate) fn report(&self, run: RunKey, text: &str) {
         let text = printable(text);
-        let setting = Box::new(Setting::Progress {
+        self.set(Setting::Progress {
             lease: run.lease,
             epoch: run.epoch,
             text,
         });
+    }
+
+    /// Proposes a setting that may be lost. Blocks.
+    pub(crate) fn set(&self, setting: Setting) {
+        let setting = Box::new(setting);
         let outcome = self
             .runtime
             .block_on(self.propose.propose(by_node(self.node, Command::Set { setting })));
-        tracing::debug!(?outcome, "progress report");
+        tracing::debug!(?outcome, "proposed a setting");
     }
 }
 

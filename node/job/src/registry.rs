@@ -2,6 +2,7 @@
 
 mod egress;
 mod head;
+pub(crate) mod outage;
 mod resolve;
 mod tags;
 

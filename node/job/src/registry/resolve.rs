@@ -80,10 +80,13 @@ impl Registry<'_> {
         let failing =
             |why: String| JobError::Busy(format!("the registry of {}{} {why}", self.repository, self.version));
         let pinned = match (&head, &known) {
-            (Head::Digest(digest), Some(known)) if known.reference.ends_with(&format!("@{digest}")) => Ok(Pinned {
-                is_stale: false,
-                ..known.clone()
-            }),
+            (Head::Digest(digest), Some(known)) if known.reference.ends_with(&format!("@{digest}")) => {
+                match known.is_stale {
+                    false => Ok(known.clone()),
+                    // It may be from a lease, which does not record all that the image says.
+                    true => look_up().or_else(|_| Ok(known.clone())),
+                }
+            }
             (Head::Digest(_), _) => look_up().map_err(|error| match error {
                 JobError::NotFound(why) => failing(format!("has the image, but may be over its pull limit: {why}")),
                 other => other,

@@ -1,0 +1,75 @@
+//! Frees the leases that wait for a node with their image once its registry is back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
+use std::time::Duration;
+
+use holdfast_api::backend::Pinned;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::setting::Setting;
+use holdfast_storage::machine::State;
+
+use crate::context::Parts;
+use crate::voter::{self, Request};
+
+/// A failing registry is asked less often than this; see [`super::resolve`].
+const TICK: Duration = Duration::from_secs(5);
+
+/// The waiting leases by tenant, pinned reference, and whether that is from the catalog.
+fn waiting(state: &State) -> BTreeMap<(TenantId, String, bool), Vec<LeaseId>> {
+    let mut waiting: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for lease in state
+        .leases
+        .values()
+        .filter(|lease| lease.status == LeaseStatus::Pending)
+    {
+        let fields = state.lease_fields(lease.id());
+        if fields.image_nodes.as_ref().is_some_and(|nodes| !nodes.is_empty())
+            && let Some(image) = fields.job.as_ref().and_then(|job| job.image.as_ref())
+            && let Some(pinned) = image.pinned.clone()
+        {
+            let key = (lease.requested.tenant.clone(), pinned, image.variant.is_some());
+            waiting.entry(key).or_default().push(lease.id());
+        }
+    }
+    waiting
+}
+
+/// Runs on every node and acts on the first ready voter. Ends with the node.
+pub(crate) fn watch(parts: &Weak<Parts>) {
+    while let Some(parts) = parts.upgrade() {
+        let state = (parts.state)();
+        let mut ready = state
+            .cluster
+            .voters
+            .iter()
+            .filter(|voter| state.status_of(**voter) == NodeStatus::Ready);
+        let images = (ready.next() == Some(&parts.node)).then(|| waiting(&state));
+        drop(state);
+        // A lookup that fails can take seconds, so each tenant gets one in a round. The order rotates between rounds.
+        let (mut images, mut failed) = (Vec::from_iter(images.into_iter().flatten()), BTreeSet::new());
+        let first = parts.entropy.random_u64().checked_rem(images.len() as u64).unwrap_or(0);
+        images.rotate_left(first as usize);
+        for ((tenant, reference, from_catalog), leases) in images {
+            if !failed.insert(tenant.clone()) {
+                continue;
+            }
+            let request = Request::Resolve {
+                tenant: tenant.clone(),
+                reference,
+                from_catalog,
+                in_full: true,
+            };
+            if voter::ask(&parts, &request).is_ok_and(|pinned: Pinned| !pinned.is_stale) {
+                failed.remove(&tenant);
+                leases
+                    .into_iter()
+                    .for_each(|lease| parts.set(Setting::RegistryReached(lease)));
+            }
+        }
+        drop(parts);
+        std::thread::sleep(TICK);
+    }
+}
