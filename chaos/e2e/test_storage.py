@@ -38,7 +38,15 @@ def test_a_tenant_sees_every_kind_of_file_and_deletes_it(tenant, rental, image):
     other.fails("storage", "show", "--tenant", tenant.name)
     assert storage(tenant) == shown
     assert "--yes" in tenant.fails("storage", "delete", "--all")[1]
+    first, second = (tenant.start("echo 1 >/tmp/left") for _ in range(2))
+    for ended in (first, second):
+        rental.reaches(ended, "ended")
+    tenant.ok("storage", "delete", first)
+    assert "storage delete" in tenant.fails("cp", f"{first}:/tmp/left", ".")[1]
+    tenant.ok("cp", f"{second}:/tmp/left", ".")
+    (tenant.project / "left").unlink()
     tenant.ok("storage", "delete", "--all", "--yes")
+    assert "storage delete" in tenant.fails("cp", f"{second}:/tmp/left", ".")[1]
     wait(lambda: storage(tenant)["used_bytes"] == 0, "the collection")
 
 

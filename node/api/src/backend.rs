@@ -353,8 +353,8 @@ pub trait Jobs: Send + Sync + 'static {
     /// Asks each node for the files that it keeps for a tenant.
     fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage>;
 
-    /// Has each node delete some of them, and say whether nothing is left.
-    fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles) -> FromNodes<bool>;
+    /// Has each node delete some of them, and say whether nothing is left. With `lease`, no other lease's scratch is deleted.
+    fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool>;
 
     /// Advances an upload.
     fn stage(self: Arc<Self>, tenant: TenantId, entries: Vec<FileEntry>) -> JobFuture<UploadStatus>;

@@ -60,7 +60,7 @@ impl Kind {
         };
         Some(match (path, name) {
             ("/v1/secrets/{name}", "name") => Self::Variable,
-            ("/v1/storage/{files}", "files") => Self::OneOf(&["cache", "images", "uploads"]),
+            ("/v1/storage/{files}", "files") => Self::OneOf(&["cache", "images", "uploads", "scratch"]),
             ("/v1/schemas/{type}", "type") => Self::Checked(format!("^{}$", types())),
             ("/v1/leases/{lease}/logs", "after") => {
                 let place = "[0-9]{1,9}:[0-9]{1,9}:[0-9]{1,19}";

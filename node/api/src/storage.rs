@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
 use axum::response::Response;
-use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::storage::{LeaseStorage, NodeFiles, StorageDeleted, StorageView};
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::Command;
-use holdfast_proto::id::{Name, NodeId, TenantId};
+use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_storage::machine::State as Machine;
 
@@ -68,13 +68,19 @@ pub(crate) async fn show(
         std::cmp::Reverse(kept.saturating_add(lease.upload_bytes))
     });
     view.leases.truncate(LEASES_MAX);
+    for stored in &mut view.leases {
+        stored.label = state
+            .leases
+            .get(&stored.lease)
+            .and_then(|lease| lease.requested.label.clone());
+    }
     Ok(reading.answer(&view))
 }
 
-/// Deletes the uploads, outputs and checkpoints of an ended lease.
+/// Deletes the uploads, outputs, checkpoints and scratch of an ended lease.
 #[utoipa::path(delete, path = "/v1/leases/{lease}/storage", tag = "leases", operation_id = "delete_lease_storage",
     params(("lease" = String, Path, description = "Lease ID")),
-    responses((status = 200, description = "Files deleted", body = Applied)))]
+    responses((status = 200, description = "Where files are left", body = StorageDeleted)))]
 pub(crate) async fn delete_lease(
     State(api): State<Api>,
     caller: Caller,
@@ -82,13 +88,20 @@ pub(crate) async fn delete_lease(
     Path(lease): Path<String>,
 ) -> Result<Response, Failure> {
     let (lease, change) = (lease.parse()?, Box::new(CheckpointChange::Purge));
+    let _slot = api.admit_download(&caller.party())?;
     let done = issue(&api, &caller, request, Command::ChangeCheckpoints { lease, change }).await?;
-    Ok(done.applied())
+    let state = fresh(&api).await?.state;
+    // No request can read the scratch of a lease that the state has forgotten.
+    let left = match state.leases.get(&lease).map(|found| found.requested.tenant.clone()) {
+        Some(tenant) => delete_on_nodes(&api, &state, tenant, NodeFiles::Scratch, Some(lease)).await?,
+        None => StorageDeleted::default(),
+    };
+    Ok(done.answer(StatusCode::OK, &left))
 }
 
-/// Deletes a tenant's cache, its unpacked images, or its uploads that no lease uses, on every node.
+/// Deletes a tenant's cache, its unpacked images, its uploads that no lease uses or its ended leases' scratch, on every node.
 #[utoipa::path(delete, path = "/v1/storage/{files}", tag = "tenants", operation_id = "delete_node_storage",
-    params(("files" = String, Path, description = "`cache`, `images` or `uploads`"),
+    params(("files" = String, Path, description = "`cache`, `images`, `uploads` or `scratch`"),
         ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
     responses((status = 200, description = "Where files are left", body = StorageDeleted)))]
 pub(crate) async fn delete_files(
@@ -100,13 +113,23 @@ pub(crate) async fn delete_files(
     let state = fresh(&api).await?.state;
     let tenant = known_tenant(&state, &caller, of)?;
     let _slot = api.admit_download(&caller.party())?;
+    Ok(Json(delete_on_nodes(&api, &state, tenant, files, None).await?))
+}
+
+async fn delete_on_nodes(
+    api: &Api,
+    state: &Machine,
+    tenant: TenantId,
+    files: NodeFiles,
+    lease: Option<LeaseId>,
+) -> Result<StorageDeleted, Failure> {
     let mut deleted = StorageDeleted::default();
-    for (node, is_gone) in api.jobs()?.clone().delete_files(tenant, files).await {
+    for (node, is_gone) in api.jobs()?.clone().delete_files(tenant, files, lease).await {
         match is_gone {
             Some(true) => {}
-            Some(false) => deleted.in_use.extend(label(&state, node)),
-            None => deleted.unreachable.extend(label(&state, node)),
+            Some(false) => deleted.in_use.extend(label(state, node)),
+            None => deleted.unreachable.extend(label(state, node)),
         }
     }
-    Ok(Json(deleted))
+    Ok(deleted)
 }

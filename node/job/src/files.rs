@@ -156,7 +156,10 @@ impl View {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         };
         let evicted = |_| {
-            let text = format!("the files of {} were deleted to free disk space", run.lease);
+            let text = format!(
+                "the files of {} were deleted to free disk space, or by `holdfast storage delete`",
+                run.lease
+            );
             io::Error::new(io::ErrorKind::NotFound, text)
         };
         let root = Dir::open(root, self.owner).map_err(evicted)?;

@@ -22,7 +22,7 @@ use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervised::TRASH_DIR;
 use holdfast_executor::supervisor::record::{CLAIM_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE, STDERR_DIR, STDOUT_DIR};
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 
 pub(crate) use self::pressure::watch;
 use crate::context::{CACHES_DIR, EVICTION, IMAGES_DIR, Parts, TMP_DIR, USED_LINKS, size};
@@ -33,6 +33,8 @@ const BUSY_TICK: Duration = Duration::from_millis(50);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Time between two rounds of housekeeping.
 const TIDY_EVERY_MS: u64 = 5_000;
+/// What a workload writes in its run's directory, least valuable first.
+const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Disk {
@@ -235,6 +237,26 @@ fn tidy(parts: &Parts) {
     empty_trash(parts);
 }
 
+/// Discards what one or all of a tenant's ended leases have written. False if some of it is left.
+fn discard_ended(parts: &Parts, tenant: &TenantId, only: Option<LeaseId>) -> bool {
+    let (Some((live, ended)), state) = (runs(parts), (parts.state)()) else {
+        return false;
+    };
+    let is_chosen = |run: &RunKey| {
+        let lease = state
+            .leases
+            .get(&run.lease)
+            .filter(|_| only.is_none_or(|only| only == run.lease));
+        lease.is_some_and(|lease| lease.requested.tenant == *tenant && lease.status.is_ended())
+    };
+    for run in ended.into_iter().filter(is_chosen) {
+        WRITTEN_DIRS
+            .iter()
+            .for_each(|name| discard(parts, &parts.directory(run).join(name)));
+    }
+    !live.iter().any(is_chosen)
+}
+
 /// Deletes until the pressure is gone and `bytes` fit: ended runs' files, then unused images and caches, then ended runs' logs; oldest first.
 fn evict(parts: &Parts, bytes: u64) {
     empty_trash(parts);
@@ -244,9 +266,7 @@ fn evict(parts: &Parts, bytes: u64) {
         paths
     };
     let ended = oldest_first(ended.into_iter().map(|run| parts.directory(run)).collect());
-    let files = ended
-        .iter()
-        .flat_map(|run| [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR].map(|name| run.join(name)));
+    let files = ended.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
     let shared = oldest_first(
         [IMAGES_DIR, CACHES_DIR]
             .iter()

@@ -144,8 +144,11 @@ impl backend::Jobs for Jobs {
         Box::pin(voter::ask_all(self.parts.clone(), Request::Storage(tenant)))
     }
 
-    fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles) -> FromNodes<bool> {
-        Box::pin(voter::ask_all(self.parts.clone(), Request::Delete(tenant, files)))
+    fn delete_files(self: Arc<Self>, tenant: TenantId, files: NodeFiles, lease: Option<LeaseId>) -> FromNodes<bool> {
+        Box::pin(voter::ask_all(
+            self.parts.clone(),
+            Request::Delete(tenant, files, lease),
+        ))
     }
 
     fn upload_bytes(self: Arc<Self>, tenant: TenantId, upload: Shard) -> JobFuture<u64> {

@@ -57,7 +57,7 @@ pub(crate) enum Request {
     /// Returns the `NodeStorage` of a tenant.
     Storage(TenantId),
     /// Returns whether nothing of them is left.
-    Delete(TenantId, NodeFiles),
+    Delete(TenantId, NodeFiles, Option<LeaseId>),
 }
 
 /// A voter's response. Earlier releases read the first two as a `Result`.
@@ -143,7 +143,9 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
         }
         Request::HasImage(pinned) => Ok(json!(image::directory_of(parts, &pinned).exists())),
         Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),
-        Request::Delete(tenant, files) if state.may_vote(from) => Ok(json!(storage::delete(parts, &tenant, files))),
+        Request::Delete(tenant, files, lease) if state.may_vote(from) => {
+            Ok(json!(storage::delete(parts, &tenant, files, lease)))
+        }
         Request::Delete(..) => Err(JobError::Invalid(
             "a worker may not delete another node's files".to_owned(),
         )),

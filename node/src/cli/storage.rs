@@ -1,7 +1,6 @@
 //! `holdfast storage`: shows what counts towards a tenant's storage quota, and deletes it.
 
 use clap::{Args, Subcommand};
-use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::storage::{LeaseStorage, NodeStorage, StorageDeleted, StorageView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::{LeaseId, Name};
@@ -35,7 +34,7 @@ pub struct Owner {
 /// What to delete.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
-    /// Ended leases, whose uploads, outputs and checkpoints are deleted for good.
+    /// Ended leases, whose uploads, outputs, checkpoints and scratch are deleted for good.
     #[arg(value_name = "LEASE", value_parser = which::parse, required_unless_present_any = ["cache", "images", "uploads", "all"])]
     leases: Vec<Which>,
     /// Delete the cache on every node.
@@ -105,7 +104,8 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
             .expires_ms
             .map_or("in use".to_owned(), |ms| render::when(ms, &console.zone));
         let sizes = [lease.upload_bytes, lease.output_bytes, lease.checkpoint_bytes].map(size);
-        [lease.lease.to_string()]
+        let name = lease.label.as_ref().map_or("-", Name::as_str);
+        [lease.lease.to_string(), name.to_owned()]
             .into_iter()
             .chain(sizes)
             .chain([until])
@@ -116,7 +116,7 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
         [node.node.clone()].into_iter().chain(sizes).collect()
     };
     if !view.leases.is_empty() {
-        let head = ["lease", "uploads", "outputs", "checkpoints", "kept until"];
+        let head = ["lease", "name", "uploads", "outputs", "checkpoints", "kept until"];
         parts.push(render::table(console.width, &head, view.leases.iter().map(lease)));
     }
     if !view.nodes.is_empty() {
@@ -130,14 +130,25 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
 #[derive(Default, Serialize)]
 struct Deleted {
     leases: Vec<LeaseId>,
-    /// For `cache`, `images` and `uploads`, where some are left.
+    /// For `scratch`, `cache`, `images` and `uploads`, where some are left.
     nodes: std::collections::BTreeMap<&'static str, StorageDeleted>,
 }
 
-async fn delete_lease(lease: LeaseId, client: &Client) -> Result<LeaseId, CliError> {
-    let path = format!("/v1/leases/{lease}/storage");
-    client.command::<Applied>(Method::DELETE, &path, &()).await?;
-    Ok(lease)
+impl Deleted {
+    async fn lease(&mut self, lease: LeaseId, client: &Client) -> Result<(), CliError> {
+        let path = format!("/v1/leases/{lease}/storage");
+        let left: StorageDeleted = client.command(Method::DELETE, &path, &()).await?.body;
+        self.leases.push(lease);
+        if left != StorageDeleted::default() {
+            let all = self.nodes.entry("scratch").or_default();
+            for (all, own) in [(&mut all.in_use, left.in_use), (&mut all.unreachable, left.unreachable)] {
+                all.extend(own);
+                all.sort_unstable();
+                all.dedup();
+            }
+        }
+        Ok(())
+    }
 }
 
 async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
@@ -147,15 +158,13 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
                 "--all deletes checkpoints and outputs for good; confirm with --yes".to_owned(),
             ));
         }
-        if !console.ask("delete the checkpoints, outputs and uploads of every ended lease?")? {
+        if !console.ask("delete the checkpoints, outputs, uploads and scratch of every ended lease?")? {
             return Err(CliError::Declined);
         }
     }
     let mut deleted = Deleted::default();
     for lease in &args.leases {
-        deleted
-            .leases
-            .push(delete_lease(lease.find(client).await?, client).await?);
+        deleted.lease(lease.find(client).await?, client).await?;
     }
     // A response lists only the largest leases.
     let mut has_more = args.all;
@@ -164,10 +173,11 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
         let ended: Vec<_> = listed.iter().filter(|lease| lease.expires_ms.is_some()).collect();
         has_more = !ended.is_empty();
         for lease in ended {
-            deleted.leases.push(delete_lease(lease.lease, client).await?);
+            deleted.lease(lease.lease, client).await?;
         }
     }
     for (files, is_asked) in [
+        ("scratch", false),
         ("cache", args.cache),
         ("images", args.images),
         ("uploads", args.uploads),

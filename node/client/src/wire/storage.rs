@@ -35,6 +35,9 @@ pub struct LeaseStorage {
     /// The lease, or a revision of a service.
     #[schema(value_type = String)]
     pub lease: LeaseId,
+    /// Its name.
+    #[schema(value_type = Option<String>)]
+    pub label: Option<Name>,
     /// Its code and image archive.
     pub upload_bytes: u64,
     /// Its outputs.
@@ -53,6 +56,7 @@ impl LeaseStorage {
         let checkpoints = set.list.iter().map(|checkpoint| sum(&checkpoint.shards));
         Self {
             lease,
+            label: None,
             upload_bytes: sum(&set.uploads),
             output_bytes: sum(&set.outputs),
             checkpoint_bytes: checkpoints.fold(0, u64::saturating_add),
@@ -96,6 +100,8 @@ pub enum NodeFiles {
     Images,
     /// Uploaded data that no lease uses.
     Uploads,
+    /// The working directories and writable layers that its ended leases have left.
+    Scratch,
 }
 
 /// What was left of the files that were to be deleted on every node.

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use holdfast_api::backend::JobError;
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_proto::billing::account::Status;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{LeaseId, TenantId};
 
 use crate::context::{CACHES_DIR, IMAGES_DIR, Parts, TENANTS_DIR, USED_LINKS, size};
 use crate::lock;
@@ -183,9 +183,11 @@ fn give_up(parts: &Parts, tenant: &TenantId, kind: NodeFiles, path: &Path) -> bo
 }
 
 /// Deletes one kind of a tenant's files. False if some are in use. Blocks.
-pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles) -> bool {
-    if kind == NodeFiles::Uploads {
-        return parts.engine.release_uploads(tenant);
+pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles, lease: Option<LeaseId>) -> bool {
+    match kind {
+        NodeFiles::Uploads => return parts.engine.release_uploads(tenant),
+        NodeFiles::Scratch => return scratch::discard_ended(parts, tenant, lease),
+        _ => {}
     }
     let own = files(parts).remove(tenant).unwrap_or_default();
     let chosen = own.iter().filter(|(other, _)| *other == kind);
