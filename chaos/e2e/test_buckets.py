@@ -199,10 +199,10 @@ def test_outputs_in_a_workdir_include_what_was_written_into_inputs(tenant, renta
 
 
 def test_an_output_may_be_in_the_workspace_instead_of_the_workdir(tenant, rental, in_workdir):
-    script = "echo 1 >/workspace/only; echo 2 >both; echo 3 >/workspace/both"
-    lease = in_workdir(tenant, script, "--output=/workspace/only", "--output=both").strip()
+    script = "echo 1 >/workspace/only; echo 2 | tee both >named; echo 333 | tee /workspace/both >/workspace/named"
+    lease = in_workdir(tenant, script, "--output=only", "--output=both", "--output=/workspace/named").strip()
     rental.reaches(lease, "ended")
-    assert json.loads(tenant.ok("--json", "storage", "show"))["output_bytes"] == 4
+    assert json.loads(tenant.ok("--json", "storage", "show"))["output_bytes"] == 2 + 2 + 4
     assert "/workspace/both is not saved" in rental.ok("events")
 
 

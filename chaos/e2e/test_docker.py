@@ -31,12 +31,13 @@ def application(public, tmp_path_factory):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
         (root / name).chmod(0o755)
+    (root / "srv/app/link").symlink_to("/home/app")
     os.mknod(root / "zero", stat.S_IFCHR | 0o666, os.makedev(1, 5))
     call("chown", "-R", "1000:100", root / "home/app", root / "srv/app")
     call("chmod", "700", root / "home/app", root / "root")
     call("umoci", "insert", "--image", layout, root, "/")
     config = ["entrypoint=report", "entrypoint=first", "cmd=default", "user=app", "workingdir=/srv/app"]
-    config.append("env=PATH=/root/bin:/home/app/bin:/bin")
+    config += ["env=PATH=/root/bin:/home/app/bin:/bin", "stopsignal=SIGUSR1"]
     call("umoci", "config", "--image", layout, *(f"--config.{entry}" for entry in config))
     return ["--image", public.push(layout, "team/application:1"), "--zone=a"]
 
@@ -82,16 +83,37 @@ def test_the_images_user_keeps_outputs_and_checkpoints_through_a_move(tenant, re
 def test_the_upload_lies_over_the_images_workspace(tenant, rental, application):
     (tenant.project / "code").mkdir()
     (tenant.project / "code/covered").write_text("upload\n")
-    script = (
-        "private; cat code/kept code/covered late; head -c1 /zero || echo no-device; echo new >code/new; sleep 3600"
-    )
-    lease = tenant.start(script, *application)
+    script = """
+        echo new >code/new
+        private; cat code/kept code/covered late; head -c1 /zero || echo no-device; sleep 3600
+    """
+    lease = tenant.start(script, *application, "--output=code")
     rental.prints(lease, "private\nimage\nupload\n", "no-device")
     (tenant.project / "late").write_text("late\n")
     tenant.ok("cp", "late", f"{lease}:")
     assert tenant.ok("exec", lease, "cat", "late") == "late\n"
     tenant.ok("cp", f"{lease}:code", "got")
     assert sorted(path.name for path in (tenant.project / "got").iterdir()) == ["covered", "kept", "new"]
+    tenant.ok("release", lease)
+    rental.reaches(lease, "ended")
+    assert "omits the image's unchanged files, such as /workspace/code/kept" in rental.ok("events")
+
+
+def test_an_output_is_found_through_the_images_symlink(tenant, rental, application):
+    script = "echo 1 >link/result"
+    lease = tenant.ok(*RUN, *application, "--detach", "--entrypoint=sh", "--output=link", "--", "-c", script).strip()
+    assert rental.reaches(lease, "ended")["exit_code"] == 0
+    tenant.ok("cp", f"{lease}:link", "got")
+    assert (tenant.project / "got/result").read_text() == "1\n"
+
+
+def test_the_images_own_command_gets_its_stop_signal(tenant, rental, application):
+    script = "trap 'echo got-usr1; exit' USR1; trap 'echo got-term; exit' TERM; echo ready; sleep 3600 & wait"
+    own = tenant.ok(*RUN, *application, "--detach", "--entrypoint=sh", "--", "-c", script).strip()
+    for lease, expected in [(own, "got-usr1"), (tenant.start(script, *application), "got-term")]:
+        rental.prints(lease, "ready")
+        tenant.ok("release", lease)
+        rental.prints(lease, expected)
 
 
 def test_the_writable_layer_counts_as_scratch(tenant, image):

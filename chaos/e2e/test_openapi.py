@@ -93,7 +93,8 @@ def api(node, session):
     schemas = document["components"]["schemas"]
     order = schemas["LeaseOrder"]
     # Without an image, a lease needs a command of its own.
-    del order["properties"]["entrypoint"], order["properties"]["image_args"]
+    for member in ("entrypoint", "image_args", "workspace_outputs"):
+        del order["properties"][member]
     order["properties"]["command"]["minItems"] = 1
     instance = {**order, "properties": {member: order["properties"][member] for member in order["required"]}}
     schemas["ServiceOrder"]["properties"]["instance"] = instance

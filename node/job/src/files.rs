@@ -36,6 +36,15 @@ pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
 /// A directory of the node whose own path the workload cannot change, and a path below it, which it can.
 type Place = (PathBuf, PathBuf);
 
+/// Which files of an image's overlay a view has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Layers {
+    /// The image's too, while the workload runs.
+    All,
+    /// Only what the workload was given or has written.
+    Written,
+}
+
 /// A run's files as its workload sees them.
 struct View {
     cwd: PathBuf,
@@ -44,17 +53,21 @@ struct View {
     roots: Vec<(PathBuf, Option<Place>)>,
     /// The mount points of inputs outside `/workspace`.
     inputs: Vec<PathBuf>,
+    /// The root of its image, until that is evicted.
+    image: Option<Dir>,
 }
 
 fn whole(directory: PathBuf) -> Place {
     (directory, PathBuf::new())
 }
 
-fn roots_of(parts: &Parts, directory: &Path, container: &Container) -> Vec<(PathBuf, Option<Place>)> {
+fn roots_of(parts: &Parts, directory: &Path, container: &Container, layers: Layers) -> Vec<(PathBuf, Option<Place>)> {
     // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
     let overlay = |mount: &str, upper: PathBuf| {
         let mounted = enter::outside(directory, &Path::new(STAGE).join(mount)).ok();
-        mounted.filter(|path| path.exists()).unwrap_or(upper)
+        mounted
+            .filter(|path| layers == Layers::All && path.exists())
+            .unwrap_or(upper)
     };
     let on_node = |source: PathBuf| {
         let work = directory.join(WORK_DIR);
@@ -79,7 +92,7 @@ fn roots_of(parts: &Parts, directory: &Path, container: &Container) -> Vec<(Path
     mounts.chain(image).collect()
 }
 
-fn view(parts: &Parts, run: RunKey) -> io::Result<View> {
+fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
     let directory = parts.directory(run);
     let mut spec: Spec = record::read(&directory, record::SPEC_FILE)?.ok_or(io::ErrorKind::NotFound)?;
     let setup = Setup::load(&directory, &mut spec)?;
@@ -93,7 +106,7 @@ fn view(parts: &Parts, run: RunKey) -> io::Result<View> {
             (
                 cwd,
                 container.extras()?.owner.or(uid),
-                roots_of(parts, &directory, container),
+                roots_of(parts, &directory, container, layers),
             )
         }
         None => {
@@ -133,6 +146,9 @@ fn view(parts: &Parts, run: RunKey) -> io::Result<View> {
         owner,
         roots,
         inputs,
+        image: setup
+            .container
+            .and_then(|container| Dir::open(&container.image?, None).ok()),
     })
 }
 
@@ -169,14 +185,14 @@ impl View {
 
 /// Returns the directory of the node that holds one of a run's paths, and the rest of the path.
 pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir, PathBuf)> {
-    let view = view(parts, run)?;
+    let view = view(parts, run, Layers::All)?;
     view.locate(run, &view.absolute(path))
 }
 
-/// Returns where an output exists: in the working directory, then in `/workspace` if an image has another `WORKDIR`. An input is
-/// one file in both.
+/// Returns where an output was written: in the working directory, where the image's symlinks lead from there, then in `/workspace`
+/// if an image has another `WORKDIR`. An input is one file in both.
 pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {
-    let view = view(parts, run)?;
+    let view = view(parts, run, Layers::Written)?;
     let (own, other) = (view.absolute(output), normal(&Path::new(oci::WORKSPACE).join(output)));
     let is_input = view.inputs.iter().any(|input| own.starts_with(input));
     let has_both = own != other && !is_input && view.roots.iter().any(|(seen, _)| seen == oci::WORKSPACE);
@@ -187,13 +203,49 @@ pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<
             .and_then(|(root, rest)| root.walk(&rest, "".as_ref(), stop));
         !walked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
-    let places = [own].into_iter().chain(has_both.then_some(other)).filter(exists);
-    Ok(places.map(|path| path.to_string_lossy().into_owned()).collect())
+    let linked = view.image.as_ref().map(|image| image.resolve_links(&own));
+    let linked = linked.filter(|linked| *linked != own && view.locate(run, linked).is_ok());
+    let mut places: Vec<_> = [own]
+        .into_iter()
+        .chain(linked)
+        .chain(has_both.then_some(other))
+        .filter(exists)
+        .collect();
+    places.dedup();
+    Ok(places.iter().map(|path| path.to_string_lossy().into_owned()).collect())
+}
+
+/// Returns a file that a run's image has below a path, and that is not among those that the workload has written.
+pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<PathBuf> {
+    let (view, mut found) = (view(parts, run, Layers::Written).ok()?, None);
+    let top = view.absolute(path);
+    let is_written = |path: &Path| view.locate(run, path).is_ok_and(|(root, rest)| root.has(&rest));
+    // The first one ends the walk. So does a path that the image lacks.
+    let _ = view.image.as_ref()?.walk(
+        top.strip_prefix("/").ok()?,
+        top.strip_prefix("/").ok()?,
+        &mut |entry, _| {
+            let path = Path::new("/").join(entry.path);
+            if !matches!(entry.kind, tree::Kind::File(1..)) || is_written(&path) {
+                return Ok(());
+            }
+            found = Some(path);
+            Err(io::ErrorKind::Interrupted.into())
+        },
+    );
+    found
 }
 
 /// As [`Dir::walk`] for one of a run's paths, with the inputs that are mounted below it.
-pub(crate) fn walk(parts: &Parts, run: RunKey, path: &str, shown: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
-    let view = view(parts, run)?;
+pub(crate) fn walk(
+    parts: &Parts,
+    run: RunKey,
+    layers: Layers,
+    path: &str,
+    shown: &Path,
+    visit: &mut Visit<'_>,
+) -> io::Result<()> {
+    let view = view(parts, run, layers)?;
     let top = view.absolute(path);
     let mut mounts: Vec<_> = view
         .inputs
@@ -268,7 +320,7 @@ async fn streamed(
 pub(crate) async fn scratch(parts: Arc<Parts>, lease: LeaseId, path: String) -> Result<Archive, JobError> {
     streamed(parts, move |parts, out| {
         let (run, top) = (last_run(parts, lease)?, tree::top_name(path.as_ref()));
-        tree::pack(out, |visit| walk(parts, run, &path, top, visit))
+        tree::pack(out, |visit| walk(parts, run, Layers::All, &path, top, visit))
     })
     .await
 }

@@ -25,7 +25,7 @@ use crate::bucket::Bucket;
 use crate::context::{PUBLIC_DIR, Parts};
 use crate::secret::Values;
 use crate::tree::{Kind, Visit};
-use crate::{failed, files, lock, prepare, stored_as, voter};
+use crate::{failed, files, lock, oci, prepare, stored_as, voter};
 
 const SYNC_INTERVAL_DEFAULT: Span = Span(60_000);
 /// Longest time for the last upload, during which the lease keeps its GPUs.
@@ -57,6 +57,7 @@ pub(crate) struct Member {
     rank: u32,
     requested: Arc<LeaseRequested>,
     job: Job,
+    workspace_outputs: Vec<String>,
     uploaded: Mutex<Uploaded>,
     /// When the last upload must be done.
     deadline_ms: OnceLock<u64>,
@@ -81,6 +82,11 @@ impl Member {
             rank: lease.placement.as_ref()?.member(parts.node)?.allocation.rank,
             requested: lease.requested.clone(),
             job,
+            workspace_outputs: state
+                .lease_fields(run.lease)
+                .workspace_outputs
+                .clone()
+                .unwrap_or_default(),
             uploaded: Mutex::default(),
             deadline_ms: OnceLock::new(),
             saved: tokio::sync::OnceCell::new(),
@@ -200,7 +206,16 @@ impl Member {
                 .report(self.run, &format!("Warning: output {} does not exist", output.path));
         }
         for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
-            if let Ok([saved, other]) = files::places_of(&self.parts, self.run, &output.path).as_deref() {
+            let places = files::places_of(&self.parts, self.run, &self.path_of(output)).unwrap_or_default();
+            if let Some(left) = places
+                .first()
+                .and_then(|path| files::left_in_image(&self.parts, self.run, path))
+            {
+                let (path, left) = (&output.path, left.display());
+                let text = format!("Warning: output {path} omits the image's unchanged files, such as {left}");
+                self.parts.report(self.run, &text);
+            }
+            if let [saved, other, ..] = &*places {
                 let text = format!(
                     "Warning: output {} is {saved}; {other} is not saved, but `holdfast cp` can fetch it",
                     output.path
@@ -211,13 +226,28 @@ impl Member {
         true
     }
 
+    fn path_of(&self, output: &Output) -> String {
+        match self.workspace_outputs.contains(&output.path) {
+            true => format!("{}/{}", oci::WORKSPACE, output.path),
+            false => output.path.clone(),
+        }
+    }
+
     /// Visits an output with paths relative to the working directory. One that does not exist has no entries.
     fn walk(&self, output: &Output, visit: &mut Visit<'_>) -> io::Result<()> {
         // Files that are gone with their root are an error.
-        files::locate(&self.parts, self.run, &output.path)?;
-        let places = files::places_of(&self.parts, self.run, &output.path)?;
-        let path = places.first().unwrap_or(&output.path);
-        match files::walk(&self.parts, self.run, path, &base(output), visit) {
+        let path = self.path_of(output);
+        files::locate(&self.parts, self.run, &path)?;
+        let places = files::places_of(&self.parts, self.run, &path)?;
+        let path = places.first().unwrap_or(&path);
+        match files::walk(
+            &self.parts,
+            self.run,
+            files::Layers::Written,
+            path,
+            &base(output),
+            visit,
+        ) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             walked => walked,
         }

@@ -133,6 +133,13 @@ impl Dir {
             })
     }
 
+    /// Whether anything is at a path below this directory.
+    pub(crate) fn has(&self, path: &Path) -> bool {
+        let (parent, name) = (self.descend(path.parent().unwrap_or(path)), path.file_name());
+        parent
+            .is_ok_and(|parent| name.is_none_or(|name| fs::statat(&parent.fd, name, AtFlags::SYMLINK_NOFOLLOW).is_ok()))
+    }
+
     /// Opens a regular file below this directory.
     pub fn read(&self, path: &Path) -> io::Result<File> {
         let parent = self.descend(path.parent().unwrap_or(path))?;

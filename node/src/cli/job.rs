@@ -38,8 +38,8 @@ pub struct JobArgs {
     #[arg(long, value_name = "s3://BUCKET/KEY:PATH", value_parser = input)]
     input: Vec<Input>,
     /// Keep a path: in another zone at the end, or in a bucket periodically and at the end; repeatable.
-    #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output)]
-    pub(super) output: Vec<Output>,
+    #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output_arg)]
+    pub(super) output: Vec<OutputArg>,
     /// Copy each checkpoint to a bucket too; implies --checkpoints.
     #[arg(long, value_name = "s3://BUCKET/PREFIX", value_parser = url)]
     checkpoint_mirror: Option<String>,
@@ -55,6 +55,13 @@ pub struct JobArgs {
     /// Program the leased FPGAs with this file from the working directory.
     #[arg(long, value_name = "PATH", value_parser = path)]
     bitstream: Option<String>,
+}
+
+/// An output as it was written.
+#[derive(Debug, Clone)]
+pub(super) struct OutputArg {
+    pub(super) output: Output,
+    pub(super) in_workspace: bool,
 }
 
 fn url(text: &str) -> Result<String, String> {
@@ -101,6 +108,11 @@ fn output(text: &str) -> Result<Output, String> {
     }
 }
 
+fn output_arg(text: &str) -> Result<OutputArg, String> {
+    let in_workspace = text.starts_with("/workspace/");
+    output(text).map(|output| OutputArg { output, in_workspace })
+}
+
 fn volume(text: &str) -> Result<Volume, String> {
     let mut parts: Vec<_> = text.split(':').collect();
     let writable = parts
@@ -129,12 +141,19 @@ impl JobArgs {
     }
 
     /// How the image is run.
-    pub(super) fn options(&self) -> Result<LeaseOptions, CliError> {
+    pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         if self.image.is_none() && (self.args || self.entrypoint.is_some()) {
             return Err(CliError::Usage("--entrypoint and --args need --image".to_owned()));
         }
         let mut options = LeaseOptions::default();
         (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
+        let has_program = command.first().is_some_and(|program| !program.starts_with('-'));
+        // Otherwise the working directory is /workspace, and a cluster of an earlier release can take the lease.
+        if self.image.is_some() && (!has_program || self.args || self.entrypoint.is_some()) {
+            let named = self.output.iter().filter(|output| output.in_workspace);
+            let paths: Vec<_> = named.map(|named| named.output.path.clone()).collect();
+            options.workspace_outputs = (!paths.is_empty()).then_some(paths);
+        }
         Ok(options)
     }
 
@@ -164,7 +183,7 @@ impl JobArgs {
             }),
             secrets: self.secret,
             inputs: self.input,
-            outputs: self.output,
+            outputs: self.output.into_iter().map(|named| named.output).collect(),
             checkpoint_mirror: self.checkpoint_mirror,
             sync_interval: self.sync_interval,
             volumes: self.volume,

@@ -8,7 +8,6 @@ use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
-use holdfast_client::wire::options::LeaseOptions;
 use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
@@ -258,10 +257,10 @@ pub(super) async fn submit(
     }
     let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
-    let lease_options = args.job.options()?;
+    let lease_options = args.job.options(&args.command)?;
     let mut order = args.order(console)?;
     // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
-    let is_shell = is_session && lease_options == LeaseOptions::default();
+    let is_shell = is_session && lease_options.entrypoint.is_none() && lease_options.image_args.is_none();
     let interactive = is_shell && !detach && (console.is_terminal || order.command.is_empty());
     let beside = (interactive || (is_shell && order.command.is_empty()))
         .then(|| std::mem::replace(&mut order.command, vec!["sh".to_owned()]));

@@ -128,9 +128,12 @@ pub(super) fn apply(
         .or(options.image.clone().filter(|_| !is_simulated));
     lease.job.image = image.filter(|image| image != "none");
     lease.checkpoint_dir = options.checkpoint_dir.clone();
-    let kept = options.output.iter().map(|path| Output {
-        path: path.clone(),
-        url: None,
+    let kept = options.output.iter().map(|path| super::job::OutputArg {
+        output: Output {
+            path: path.clone(),
+            url: None,
+        },
+        in_workspace: false,
     });
     lease.job.output.extend(kept);
     options

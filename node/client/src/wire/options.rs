@@ -58,6 +58,8 @@ options! {
         entrypoint: String => entrypoint;
         /// Passes `command` to the image's `ENTRYPOINT`, in place of its `CMD`.
         image_args: bool => image_args;
+        /// Those of the outputs whose paths are relative to `/workspace`, and not to the image's `WORKDIR`.
+        workspace_outputs: Vec<String> => workspace_outputs;
     }
 }
 

@@ -119,6 +119,11 @@ def build(gpus: str, duration: Duration, command: Command, options: Options) -> 
         if value is not None:
             member, convert = MEMBERS[option]
             (order["job"] if member.startswith("job.") else order)[member.removeprefix("job.")] = convert(value)
+    has_program = order["command"] and not order["command"][0].startswith("-")
+    if options.get("image") and (not has_program or order.keys() & {"entrypoint", "image_args"}):
+        # The working directory is the image's.
+        named = [text for text in strings(options.get("outputs") or []) if text.startswith("/workspace/")]
+        order |= {"workspace_outputs": [_output(text)["path"] for text in named]} if named else {}
     if "spot_ceiling_micros" in order and not options.get("spot"):
         raise ValueError("max_price applies only to spot leases; add spot=True")
     # One node needs no even split, so it also suits an elastic lease.
