@@ -88,7 +88,10 @@ fn hold_filter(filter: &Filter) -> io::Result<()> {
 fn start_slirp(slirp: &Path) -> io::Result<()> {
     let (mut ready, tell_ready) = io::pipe()?;
     fcntl(&tell_ready, FcntlArg::F_SETFD(FdFlag::empty()))?;
-    Command::new(slirp)
+    let mut command = Command::new(slirp);
+    // SAFETY: this process has one thread. A shutdown signals every process, and the workload needs its network in the grace period.
+    unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
+    command
         .args([
             "--configure",
             "--mtu=65520",
