@@ -55,7 +55,8 @@ impl Writer {
 
     fn put(&mut self, chunk: Chunk, data: &[u8]) -> Result<()> {
         if self.store.needs(&self.pin, chunk) {
-            self.context.check_room(&self.store.directory, data.len() as u64)?;
+            self.context
+                .check_room(&self.store, &self.store.directory, data.len() as u64)?;
             self.pack.append(&[chunk], data)?;
             self.pack_bytes += data.len() as u64;
         }
@@ -180,6 +181,11 @@ impl Engine {
             store,
             pack_bytes: 0,
         })
+    }
+
+    /// Has `free_space` called with a tenant and the bytes that it needs, before a write fails for lack of them. It may block.
+    pub fn on_shortage(&self, free_space: impl Fn(&TenantId, u64) + Send + Sync + 'static) {
+        self.context.free_space.get_or_init(|| Box::new(free_space));
     }
 
     /// Returns the size of a tenant's store on this node: its uploads, outputs and checkpoints. Blocks.

@@ -127,6 +127,7 @@ impl Capture {
     /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
     fn copy(&self, pieces: &[Piece]) -> Result<Vec<(usize, Chunk)>> {
         self.context.check_room(
+            &self.store,
             &self.store.directory,
             pieces.iter().map(|piece| u64::from(piece.bytes)).sum(),
         )?;

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use holdfast_base::env::Clock;
@@ -77,7 +77,11 @@ pub(crate) struct Context {
     pub(crate) sending: Arc<Semaphore>,
     /// Running and recent transfers, oldest first.
     pub(crate) transfers: Mutex<Vec<Arc<Mutex<Transfer>>>>,
+    pub(crate) free_space: OnceLock<Box<FreeSpace>>,
 }
+
+/// Tries to make room on the disk for this many bytes of a tenant. Blocks.
+pub(crate) type FreeSpace = dyn Fn(&TenantId, u64) + Send + Sync;
 
 impl Deref for Context {
     type Target = Setup;
@@ -103,6 +107,7 @@ impl Context {
             setup,
             open: Mutex::default(),
             holds: Holds::default(),
+            free_space: OnceLock::new(),
             receiving: Semaphore::new(READS_MAX),
             sending: Arc::new(Semaphore::new(READS_MAX)),
             transfers: Mutex::default(),
@@ -153,7 +158,18 @@ impl Context {
         self.blocking(move |context| context.open_store(&tenant)).await
     }
 
-    pub(crate) fn check_room(&self, directory: &Path, needed: u64) -> Result<()> {
+    /// Fails unless a directory has room, or can be given it, for data of this store's tenant. Blocks.
+    pub(crate) fn check_room(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
+        if self.platform.room(directory) < needed
+            && let Some(free_space) = self.free_space.get()
+            && let Some(Ok(tenant)) = store
+                .directory
+                .file_name()
+                .and_then(|name| name.to_str())
+                .map(str::parse)
+        {
+            free_space(&tenant, needed);
+        }
         match self.platform.room(directory) {
             room if room < needed => Err(Error::Full(needed, room)),
             _ => Ok(()),

@@ -122,7 +122,7 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
     let missing = fetcher.context.blocking(move |context| {
         let chunks = files.into_iter().flat_map(|file| file.chunks);
         let missing: Vec<_> = chunks.filter(|chunk| store.needs(&pinned, *chunk)).collect();
-        context.check_room(&store.directory, total(&missing))?;
+        context.check_room(&store, &store.directory, total(&missing))?;
         claim.map_or(Ok(()), |claim| store.claim(claim))?;
         // The file list goes first, so that a collection keeps what arrives of an interrupted transfer.
         if list.iter().filter(|chunk| store.needs(&pinned, **chunk)).count() > 0 {

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READS_AT_ONCE};
 use crate::rdma::READ_BYTES;
 use crate::record::{Origin, Record};
-use crate::store::{batches, total};
+use crate::store::{Store, batches, total};
 use crate::tree::{self, Merged};
 
 /// Tries, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
@@ -133,9 +133,9 @@ pub(crate) async fn write(fetcher: &Fetcher, checkpoint: &ShardedCheckpoint, ran
     let context = &fetcher.context;
     let (files, batches) = layout(fetcher, checkpoint, rank).await?;
     let target = Arc::new((run.join(CHECKPOINTS_DIR), files));
-    let shared = target.clone();
+    let (shared, store) = (target.clone(), fetcher.store.clone());
     context
-        .blocking(move |context| create(context, &shared.0, &shared.1))
+        .blocking(move |context| create(context, &store, &shared.0, &shared.1))
         .await?;
     let fill = |batch: Batch| {
         let shared = target.clone();
@@ -158,13 +158,13 @@ pub(crate) async fn write(fetcher: &Fetcher, checkpoint: &ShardedCheckpoint, ran
 }
 
 /// Starts from an empty directory, so that no path leads through a symlink.
-fn create(context: &Context, directory: &Path, files: &[Merged]) -> Result<()> {
+fn create(context: &Context, store: &Store, directory: &Path, files: &[Merged]) -> Result<()> {
     let disk = &context.disk;
     let emptied = disk.create_dir(directory).and_then(|()| disk.remove_all(directory));
     emptied
         .and_then(|()| disk.create_dir(directory))
         .map_err(Error::at(directory))?;
-    context.check_room(directory, size(files))?;
+    context.check_room(store, directory, size(files))?;
     for merged in files {
         let path = directory.join(&merged.file.path);
         disk.create_dir(path.parent().unwrap_or(directory))

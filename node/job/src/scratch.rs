@@ -14,6 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Weak;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_executor::assignment::RunKey;
@@ -35,6 +36,9 @@ const IDLE_TICK: Duration = Duration::from_millis(500);
 const TIDY_EVERY_MS: u64 = 5_000;
 /// What a workload writes in its run's directory, least valuable first.
 const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
+
+/// What ended runs take of the disk, as of the last housekeeping. It is counted only as far as a run could need it.
+static EVICTABLE: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Disk {
@@ -91,6 +95,11 @@ impl Disk {
         self.free < (self.total / 5).min(20 << 30)
     }
 
+    /// Below this, a sandboxed tenant that is over its allowance may write no more. It leaves time to stop a fast writer.
+    fn margin(self) -> u64 {
+        (self.total / 10).min(4 << 30)
+    }
+
     /// Below this, a workload is killed. It is within the reserve that checkpoints and uploads leave.
     fn floor(self) -> u64 {
         (self.total / 25).min(800 << 20)
@@ -100,7 +109,8 @@ impl Disk {
 /// The largest file that a container may create. `fallocate` could otherwise take the whole disk between two looks.
 pub(crate) fn file_bytes_max(parts: &Parts) -> u64 {
     let disk = Disk::of(parts);
-    disk.free.saturating_sub(disk.floor()).max(disk.floor())
+    let available = disk.free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
+    available.saturating_sub(disk.floor()).max(disk.floor())
 }
 
 /// Protects an image or a cache from eviction for as long as the run that holds `link` is live, and marks it as recently used.
@@ -224,6 +234,7 @@ fn empty_trash(parts: &Parts) {
 
 /// Removes what is never needed again: runs that were prepared but not launched, and the secrets of a supervisor that was killed.
 fn tidy(parts: &Parts) {
+    let (disk, mut evictable) = (Disk::of(parts), 0);
     for directory in runs(parts)
         .into_iter()
         .flat_map(|(_, ended)| ended)
@@ -233,7 +244,17 @@ fn tidy(parts: &Parts) {
             true => drop(fs::remove_file(directory.join(SECRETS_FILE))),
             false => discard(parts, &directory),
         }
+        if disk.free.saturating_add(evictable) < disk.limit(parts) {
+            let written = WRITTEN_DIRS.map(|name| directory.join(name));
+            let has_files = |path: &&PathBuf| fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
+            evictable += written
+                .iter()
+                .filter(has_files)
+                .map(|path| storage::size_of(parts, path))
+                .sum::<u64>();
+        }
     }
+    EVICTABLE.store(evictable, Ordering::Relaxed);
     empty_trash(parts);
 }
 
@@ -316,13 +337,8 @@ pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
 
 /// Discards a path unless a live run claims it. No claim can come in between.
 pub(crate) fn discard_unused(parts: &Parts, path: &Path) -> bool {
-    discard_unclaimed(parts, path, None)
-}
-
-fn discard_unclaimed(parts: &Parts, path: &Path, except: Option<RunKey>) -> bool {
     let _eviction = lock(&EVICTION);
-    let is_other = |(run, claimed): &(RunKey, PathBuf)| claimed == path && Some(*run) != except;
-    let is_unused = claims(parts).is_some_and(|claims| !claims.iter().any(is_other));
+    let is_unused = claims(parts).is_some_and(|claims| claims.iter().all(|(_, claimed)| claimed != path));
     if is_unused {
         discard(parts, path);
     }
@@ -357,6 +373,12 @@ pub(crate) fn admit_upload(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::
         }
     }
     free_up(parts, tenant, bytes, 0)
+}
+
+/// Fails unless the disk has room for a checkpoint, an output or a replica. Nothing is evicted for what would still not fit.
+pub(crate) fn admit_stored(parts: &Parts, tenant: &TenantId, bytes: u64) -> io::Result<()> {
+    let would_fit = bytes < Disk::of(parts).free.saturating_add(EVICTABLE.load(Ordering::Relaxed));
+    free_up(parts, tenant, bytes, if would_fit { bytes } else { 0 })
 }
 
 /// Evicts for `evicted` bytes. If `bytes` do not fit then on a nearly full disk, another tenant that is over its allowance is stopped.

@@ -58,6 +58,13 @@ impl Jobs {
                 .name(name.to_owned())
                 .spawn(move || task(&parts))?;
         }
+        let owner = Arc::downgrade(&parts);
+        parts.engine.on_shortage(move |tenant, bytes| {
+            // The engine looks at the disk again, and reports what it finds.
+            let _ = owner
+                .upgrade()
+                .map(|parts| scratch::admit_stored(&parts, tenant, bytes));
+        });
         parts.runtime.spawn(probe::run(parts.clone(), host));
         Ok(Arc::new(Self {
             parts,

@@ -1,8 +1,10 @@
 //! Stops workloads for the disk's sake: at their own limits, and under pressure those of the tenant that is furthest over its share.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
 use holdfast_executor::assignment::RunKey;
@@ -133,18 +135,22 @@ fn is_evicting(parts: &Parts, except: Option<&TenantId>) -> bool {
     lock(&STOPPED).as_ref().is_some_and(recent)
 }
 
-/// Records that a tenant is stopped. Returns the run to kill, and why.
+/// Returns the run to kill of a tenant that is over its allowance, and why.
 fn choose_victim(parts: &Parts, tenants: &Tenants, (tenant, excess): (&TenantId, u64)) -> Option<(RunKey, String)> {
     let run = tenants
         .get(tenant)?
         .largest_run()
         .filter(|_| !is_evicting(parts, Some(tenant)))?;
+    Some((run, stopped(parts, tenant, excess)))
+}
+
+/// Records that a tenant is stopped, and returns why.
+fn stopped(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
     *lock(&STOPPED) = Some((tenant.clone(), parts.clock.boot_ms()));
-    let why = format!(
+    format!(
         "this workload was filling it: its tenant's files and cache were {} over their share",
         size(excess)
-    );
-    Some((run, why))
+    )
 }
 
 fn nearly_full(why: &str) -> String {
@@ -163,6 +169,9 @@ pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let reason = nearly_full(&why);
     kill(run, &parts.directory(run), &reason);
     parts.report(run, &format!("The workload was {reason}"));
+    if let Some(cache) = large_cache(parts, disk, &tenants, run) {
+        empty_cache(&cache);
+    }
     let deadline_ms = parts.clock.boot_ms() + END_WAIT_MS;
     while super::runs(parts).is_some_and(|(live, _)| live.contains(&run)) && parts.clock.boot_ms() < deadline_ms {
         std::thread::sleep(BUSY_TICK);
@@ -186,7 +195,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
 
 #[derive(Default)]
 struct Meter {
-    /// Each run's usage, with its tenant's cache, when the disk was last above the floor.
+    /// Each run's usage, with its tenant's cache, when the disk was last above its margin.
     baseline: BTreeMap<RunKey, u64>,
     /// What could still be written before any limit, at the last measurement.
     headroom: u64,
@@ -241,29 +250,79 @@ impl Meter {
         }
         let with_cache = |usage: &Usage| Vec::from_iter(usage.runs.iter().map(|(run, own)| (*run, own + usage.cache)));
         let measured: BTreeMap<_, _> = tenants.values().flat_map(with_cache).collect();
-        let culprit = (disk.free < disk.floor())
-            .then(|| self.culprit(parts, disk, &tenants, &measured))
-            .flatten();
-        if let Some((run, why)) = &culprit {
+        // Measuring takes time, in which a fast writer goes on. The next look would find it as far ahead again.
+        let free = Disk::of(parts).free;
+        let is_late = free.saturating_sub(2 * disk.free.saturating_sub(free)) < disk.floor();
+        let mut culprits = match free < disk.margin() || is_late {
+            true => self.hoarders(parts, disk, &tenants, &measured, is_late),
+            false => Vec::new(),
+        };
+        if culprits.is_empty() && disk.free < disk.floor() {
+            culprits.extend(self.culprit(parts, disk, &tenants, &measured));
+        }
+        for (run, why) in &culprits {
             let (run, reason) = (*run, nearly_full(why));
             // Also through the log, because the disk may have no room for the workload's output. The kill must not wait for it.
             let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
             parts.runtime.spawn_blocking(move || reporter.report(run, &text));
             kill(run, &parts.directory(run), &reason);
-            let has_large_cache = |usage: &Usage| usage.runs.contains_key(&run) && usage.cache >= disk.floor();
-            if tenants.values().any(has_large_cache) {
-                evict_cache(parts, run);
-            }
             self.critical_since_ms = None;
         }
-        if culprit.is_some() || disk.free >= disk.floor() {
+        if let Some(cache) = culprits
+            .first()
+            .and_then(|(run, _)| large_cache(parts, disk, &tenants, *run))
+        {
+            evict_cache(parts, cache);
+        }
+        if !culprits.is_empty() || disk.free >= disk.margin() {
             self.baseline = measured;
         }
-        // In steps, so that a run just below its limit or a disk just above the floor is not measured without pause.
+        // In steps, so that a run just below its limit or a disk near its margin is not measured without pause.
         self.headroom = headroom
-            .min(disk.free.saturating_sub(disk.floor()))
+            .min(disk.free.saturating_sub(disk.margin()) / 2)
             .max(disk.floor().min(limit) / 32);
         (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), now_ms + MEASURE_EVERY_MS);
+    }
+
+    /// The runs that have grown since the baseline, the one that has grown most first.
+    fn growing(&self, parts: &Parts, disk: Disk, measured: &BTreeMap<RunKey, u64>) -> Vec<RunKey> {
+        let growth =
+            |(run, now): (&RunKey, &u64)| (now.saturating_sub(self.baseline.get(run).copied().unwrap_or(0)), *run);
+        let mut grown: Vec<_> = measured
+            .iter()
+            .map(growth)
+            .filter(|(grown, _)| *grown > disk.floor() / 32)
+            .collect();
+        // A cache grows for all of its tenant's runs alike.
+        grown.sort_by_cached_key(|(grown, run)| Reverse((*grown, written(&parts.directory(*run)), *run)));
+        grown.into_iter().map(|(_, run)| run).collect()
+    }
+
+    /// The writer to kill of a sandboxed tenant that is furthest over its allowance, or with `all` every one that could be a writer.
+    fn hoarders(
+        &self,
+        parts: &Parts,
+        disk: Disk,
+        tenants: &Tenants,
+        measured: &BTreeMap<RunKey, u64>,
+        all: bool,
+    ) -> Vec<(RunKey, String)> {
+        // What eviction is about to free counts as free.
+        let evictable = super::EVICTABLE.load(Ordering::Relaxed);
+        let over = furthest_over(tenants, other_space(parts, disk), disk.floor());
+        let over = over.filter(|_| disk.free < disk.floor() || evictable < disk.margin());
+        let Some((tenant, excess)) = over.filter(|(tenant, _)| (parts.state)().sandbox_uid(tenant).is_some()) else {
+            return Vec::new();
+        };
+        let mut own = self.growing(parts, disk, measured);
+        own.retain(|run| tenants[tenant].runs.contains_key(run));
+        // One that has written less than a floor's worth is not why the disk is full.
+        let mut others = own.split_off(own.len().min(1));
+        others.retain(|run| all && written(&parts.directory(*run)) >= disk.floor());
+        own.into_iter()
+            .chain(others)
+            .map(|run| (run, stopped(parts, tenant, excess)))
+            .collect()
     }
 
     /// The run to kill for the sake of the Raft log, and why.
@@ -274,14 +333,7 @@ impl Meter {
         tenants: &Tenants,
         measured: &BTreeMap<RunKey, u64>,
     ) -> Option<(RunKey, String)> {
-        let growth =
-            |(run, now): (&RunKey, &u64)| (now.saturating_sub(self.baseline.get(run).copied().unwrap_or(0)), *run);
-        let growing = measured
-            .iter()
-            .map(growth)
-            .max()
-            .filter(|(grown, _)| *grown > disk.floor() / 32);
-        let growing = growing.map(|(_, run)| run);
+        let growing = self.growing(parts, disk, measured).first().copied();
         // Other data may have filled the disk. Nobody is stopped for that while no workload writes.
         let over = furthest_over(tenants, other_space(parts, disk), disk.floor()).filter(|_| growing.is_some());
         // Among a tenant's own workloads, the one that writes is killed.
@@ -304,20 +356,43 @@ impl Meter {
     }
 }
 
-/// Deletes a killed run's cache unless another run uses it. Ordinary eviction waits for the run's end to be committed, and a
-/// neighbour that writes meanwhile would be killed too.
-fn evict_cache(parts: &Arc<Parts>, run: RunKey) {
-    let [_, link] = USED_LINKS;
-    let cache = parts.directory(run).join(link).read_link();
-    if cache.is_ok_and(|cache| super::discard_unclaimed(parts, &cache, Some(run))) {
-        let owner = parts.clone();
-        parts.runtime.spawn_blocking(move || super::empty_trash(&owner));
-        // The next look would find the disk as full as before. The last of its space is not risked for that.
-        let (deadline_ms, floor) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts).floor());
-        while (floor / 16..floor).contains(&Disk::of(parts).free) && parts.clock.boot_ms() < deadline_ms {
-            std::thread::sleep(BUSY_TICK / 10);
-        }
+/// The cache of a killed run, if deleting it would relieve the disk.
+fn large_cache(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> Option<PathBuf> {
+    let ([_, link], is_large) = (USED_LINKS, |usage: &Usage| {
+        usage.runs.contains_key(&run) && usage.cache >= disk.floor()
+    });
+    let cache = parts.directory(run).join(link).read_link().ok();
+    cache.filter(|_| tenants.values().any(is_large))
+}
+
+/// Empties a cache in place. Its tenant's other workloads may have it mounted, and would otherwise keep the disk full.
+fn empty_cache(cache: &Path) {
+    children(cache).chunks(256).for_each(super::delete);
+    storage::changed(cache);
+}
+
+/// Ordinary eviction waits for the run's end to be committed, and a neighbour that writes meanwhile would be killed too.
+fn evict_cache(parts: &Parts, cache: PathBuf) {
+    let emptying = parts.runtime.spawn_blocking(move || empty_cache(&cache));
+    // The next look would find the disk as full as before. The last of its space is not risked for that.
+    let (deadline_ms, disk) = (parts.clock.boot_ms() + END_WAIT_MS, Disk::of(parts));
+    while (disk.floor() / 16..disk.margin()).contains(&Disk::of(parts).free)
+        && !emptying.is_finished()
+        && parts.clock.boot_ms() < deadline_ms
+    {
+        std::thread::sleep(BUSY_TICK / 10);
     }
+}
+
+/// The bytes that a run's processes and their ended children have passed to `write`.
+fn written(directory: &Path) -> u64 {
+    let of = |pid| {
+        let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        counters
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok())
+    };
+    enter::pids(directory).into_iter().filter_map(of).sum()
 }
 
 /// Whether a workload runs that has not been measured, and whose tenant's quota may be the nearest limit.

@@ -36,7 +36,7 @@ fn measure(parts: &Parts, path: &Path) -> u64 {
     bytes
 }
 
-/// The size of a cache or an image when it was last measured.
+/// The size of a cache, an image or an ended run's directory when it was last measured.
 pub(crate) fn size_of(parts: &Parts, path: &Path) -> u64 {
     let known = lock(&SIZES).get(path).copied();
     known.map_or_else(|| measure(parts, path), |(bytes, _)| bytes)
