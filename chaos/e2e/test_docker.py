@@ -1,5 +1,6 @@
 """Images run as they do under Docker: their command, user and directory, root's files, and `/workspace`."""
 
+import json
 import os
 import stat
 
@@ -99,12 +100,19 @@ def test_the_upload_lies_over_the_images_workspace(tenant, rental, application):
     assert "omits the image's unchanged files, such as /workspace/code/kept" in rental.ok("events")
 
 
-def test_an_output_is_found_through_the_images_symlink(tenant, rental, application):
-    script = "echo 1 >link/result"
-    lease = tenant.ok(*RUN, *application, "--detach", "--entrypoint=sh", "--output=link", "--", "-c", script).strip()
+def test_an_output_is_found_through_symlinks_and_none_leads_to_the_host(tenant, rental, application, tmp_path):
+    (tmp_path / "marker").write_text("host")
+    script = f"""
+        mkdir run /tmp/run; ln -s run latest; ln -s /tmp/run far; ln -s loop loop; ln -s {tmp_path} host
+        for name in link latest far; do echo $name >$name/result; done
+    """
+    outputs = [f"--output={name}" for name in ("link", "latest", "far", "loop", "host")]
+    lease = tenant.ok(*RUN, *application, "--detach", "--entrypoint=sh", *outputs, "--", "-ec", script).strip()
     assert rental.reaches(lease, "ended")["exit_code"] == 0
-    tenant.ok("cp", f"{lease}:link", "got")
-    assert (tenant.project / "got/result").read_text() == "1\n"
+    assert json.loads(tenant.ok("--json", "storage", "show"))["output_bytes"] == len("link latest far ")
+    for name in ("link", "latest", "far"):
+        tenant.ok("cp", f"{lease}:{name}", name)
+        assert (tenant.project / name / "result").read_text() == f"{name}\n"
 
 
 def test_the_images_own_command_gets_its_stop_signal(tenant, rental, application):

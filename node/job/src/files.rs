@@ -25,6 +25,8 @@ use crate::tree::{self, Dir, Entry, Visit, normal};
 use crate::{oci, upload};
 
 const PIECE_BYTES: usize = 256 << 10;
+/// Most symlinks in one path, as in Linux.
+const LINKS_MAX: usize = 40;
 
 /// The last run of a lease that was launched on this node.
 pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
@@ -85,8 +87,8 @@ fn roots_of(parts: &Parts, directory: &Path, container: &Container, layers: Laye
     let path = |value: &serde_json::Value| PathBuf::from(value.as_str().unwrap_or_default());
     let mounts = container.config["mounts"].as_array().into_iter().flatten();
     let upper = directory.join(LAYER_DIR).join(UPPER_DIR);
-    let image = upper
-        .exists()
+    // A release without writable layers made none. A layer that was deleted is reported when it is opened.
+    let image = (upper.exists() || (container.image.is_some() && !directory.join(WORK_DIR).exists()))
         .then(|| ("/".into(), Some(whole(overlay(ROOT_MOUNT, upper)))));
     let mounts = mounts.map(|mount| (path(&mount["destination"]), on_node(path(&mount["source"]))));
     mounts.chain(image).collect()
@@ -157,6 +159,31 @@ impl View {
         normal(&self.cwd.join(path.strip_prefix("~/").unwrap_or(path)))
     }
 
+    /// Returns a path without symlinks, the workload's or else the image's. Each target is a path of the workload's again, so none
+    /// leads to the host. `None` for a loop, or for a place that cannot be copied.
+    fn resolve(&self, run: RunKey, path: &Path) -> Option<PathBuf> {
+        let target_of = |link: &Path| {
+            let written = self.locate(run, link).ok().filter(|(root, rest)| root.has(rest));
+            match (written, &self.image) {
+                (Some((root, rest)), _) => root.read_link(&rest),
+                (None, image) => image.as_ref()?.read_link(link.strip_prefix("/").ok()?),
+            }
+        };
+        let mut path = path.to_owned();
+        for _ in 0..LINKS_MAX {
+            let ancestors: Vec<_> = path.ancestors().collect();
+            let Some((link, target)) = ancestors
+                .into_iter()
+                .rev()
+                .find_map(|link| Some((link, target_of(link)?)))
+            else {
+                return self.locate(run, &path).is_ok().then_some(path);
+            };
+            path = normal(&link.parent()?.join(target).join(path.strip_prefix(link).ok()?));
+        }
+        None
+    }
+
     fn locate(&self, run: RunKey, wanted: &Path) -> io::Result<(Dir, PathBuf)> {
         let inside = self
             .roots
@@ -189,8 +216,8 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
     view.locate(run, &view.absolute(path))
 }
 
-/// Returns where an output was written: in the working directory, where the image's symlinks lead from there, then in `/workspace`
-/// if an image has another `WORKDIR`. An input is one file in both.
+/// Returns where an output was written: in the working directory, then in `/workspace` if an image has another `WORKDIR`. An input
+/// is one file in both. Symlinks on the way are followed as the workload would.
 pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {
     let view = view(parts, run, Layers::Written)?;
     let (own, other) = (view.absolute(output), normal(&Path::new(oci::WORKSPACE).join(output)));
@@ -203,13 +230,12 @@ pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<
             .and_then(|(root, rest)| root.walk(&rest, "".as_ref(), stop));
         !walked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
-    let linked = view.image.as_ref().map(|image| image.resolve_links(&own));
-    let linked = linked.filter(|linked| *linked != own && view.locate(run, linked).is_ok());
+    // A symlink that leads nowhere is saved as such.
+    let found = |path: PathBuf| view.resolve(run, &path).filter(exists).or(Some(path).filter(exists));
     let mut places: Vec<_> = [own]
         .into_iter()
-        .chain(linked)
         .chain(has_both.then_some(other))
-        .filter(exists)
+        .filter_map(found)
         .collect();
     places.dedup();
     Ok(places.iter().map(|path| path.to_string_lossy().into_owned()).collect())
@@ -320,7 +346,16 @@ async fn streamed(
 pub(crate) async fn scratch(parts: Arc<Parts>, lease: LeaseId, path: String) -> Result<Archive, JobError> {
     streamed(parts, move |parts, out| {
         let (run, top) = (last_run(parts, lease)?, tree::top_name(path.as_ref()));
-        tree::pack(out, |visit| walk(parts, run, Layers::All, &path, top, visit))
+        // A path that is an output is copied as it would be saved.
+        let state = (parts.state)();
+        let mut outputs = state.job_of(lease).into_iter().flat_map(|job| &job.outputs);
+        let is_output = outputs.any(|output| Path::new(&output.path) == Path::new(&path));
+        drop(state);
+        let view = view(parts, run, Layers::All)?;
+        let target = is_output.then(|| view.resolve(run, &view.absolute(&path))).flatten();
+        let target = target.filter(|target| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest)));
+        let source = target.as_deref().and_then(Path::to_str).unwrap_or(&path);
+        tree::pack(out, |visit| walk(parts, run, Layers::All, source, top, visit))
     })
     .await
 }

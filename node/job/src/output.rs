@@ -207,6 +207,18 @@ impl Member {
         }
         for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
             let places = files::places_of(&self.parts, self.run, &self.path_of(output)).unwrap_or_default();
+            let mut first = None;
+            // The first entry ends the walk.
+            let _ = self.walk(output, &mut |entry, _| {
+                first = Some(entry.kind);
+                Err(io::ErrorKind::Interrupted.into())
+            });
+            if let Some(Kind::Link(target)) = first {
+                let (path, target) = (&output.path, target.display());
+                let text =
+                    format!("Warning: output {path} is a symlink to {target}, which has no files that can be saved");
+                self.parts.report(self.run, &text);
+            }
             if let Some(left) = places
                 .first()
                 .and_then(|path| files::left_in_image(&self.parts, self.run, path))

@@ -140,6 +140,12 @@ impl Dir {
             .is_ok_and(|parent| name.is_none_or(|name| fs::statat(&parent.fd, name, AtFlags::SYMLINK_NOFOLLOW).is_ok()))
     }
 
+    /// Returns the target of a symlink below this directory.
+    pub(crate) fn read_link(&self, path: &Path) -> Option<PathBuf> {
+        let target = fs::readlinkat(&self.descend(path.parent()?).ok()?.fd, path.file_name()?, Vec::new());
+        Some(OsString::from_vec(target.ok()?.into_bytes()).into())
+    }
+
     /// Opens a regular file below this directory.
     pub fn read(&self, path: &Path) -> io::Result<File> {
         let parent = self.descend(path.parent().unwrap_or(path))?;

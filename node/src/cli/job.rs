@@ -109,8 +109,16 @@ fn output(text: &str) -> Result<Output, String> {
 }
 
 fn output_arg(text: &str) -> Result<OutputArg, String> {
-    let in_workspace = text.starts_with("/workspace/");
-    output(text).map(|output| OutputArg { output, in_workspace })
+    let rest = text
+        .strip_prefix("/workspace")
+        .filter(|rest| rest.is_empty() || rest.starts_with(['/', ':']));
+    // All of it is `.` there.
+    let whole = rest
+        .map(|rest| rest.trim_start_matches('/'))
+        .filter(|rest| rest.is_empty() || rest.starts_with(':'));
+    let in_workspace = rest.is_some();
+    output(&whole.map_or_else(|| text.to_owned(), |url| format!(".{url}")))
+        .map(|output| OutputArg { output, in_workspace })
 }
 
 fn volume(text: &str) -> Result<Volume, String> {
