@@ -201,6 +201,8 @@ async fn delete(args: DeleteArgs, client: &Client, console: &mut Console<'_>) ->
                 format!("{line}, except {why} {}", names(nodes))
             })
         });
-        leases.chain(nodes).collect::<Vec<_>>().join("\n")
+        let is_partial = deleted.nodes.values().any(|left| *left != StorageDeleted::default());
+        let advice = is_partial.then(|| "to delete what is left, run this again later".to_owned());
+        leases.chain(nodes).chain(advice).collect::<Vec<_>>().join("\n")
     })
 }
