@@ -32,6 +32,7 @@ mod preparation;
 mod prepare;
 mod probe;
 mod registry;
+mod registry_watch;
 mod scratch;
 mod secret;
 mod service;

@@ -2,7 +2,6 @@
 
 mod egress;
 mod head;
-pub(crate) mod outage;
 mod resolve;
 mod tags;
 

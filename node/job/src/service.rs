@@ -51,7 +51,7 @@ impl Jobs {
             ("scratch-collect", scratch::collect as fn(&_)),
             ("scratch-watch", scratch::watch),
             ("device-reset", fpga::sweep),
-            ("registry-watch", crate::registry::outage::watch),
+            ("registry-watch", crate::registry_watch::watch),
         ] {
             let parts = Arc::downgrade(&parts);
             std::thread::Builder::new()

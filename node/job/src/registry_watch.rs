@@ -14,7 +14,7 @@ use holdfast_storage::machine::State;
 use crate::context::Parts;
 use crate::voter::{self, Request};
 
-/// A failing registry is asked less often than this; see [`super::resolve`].
+/// A failing registry is asked less often than this; see `registry::resolve`.
 const TICK: Duration = Duration::from_secs(5);
 
 /// The waiting leases by tenant, pinned reference, and whether that is from the catalog.
