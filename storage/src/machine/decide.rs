@@ -5,6 +5,7 @@
 
 mod access;
 mod account;
+mod admission;
 mod attempt;
 mod billing;
 mod checkpoint;

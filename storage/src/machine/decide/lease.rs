@@ -23,7 +23,7 @@ use super::super::state::Lease;
 use super::attempt::wrong_state;
 use super::fields::set;
 use super::settle::end;
-use super::{account, shape};
+use super::{account, admission, shape};
 
 /// Most stores that one checkpoint may name.
 const HOLDERS_MAX: usize = 64;
@@ -126,7 +126,7 @@ fn request(
         None => limits(draft, create, billed_milli)?,
     }
     if billed {
-        account::admit_lease(draft, project, create, conditions)?;
+        admission::admit_lease(draft, project, create, conditions)?;
     }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {
         // The id is the log index, so two replicas cannot name one lease differently.

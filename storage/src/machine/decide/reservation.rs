@@ -26,7 +26,7 @@ use super::super::calendar::{Reserved, peak};
 use super::super::draft::{Draft, owns};
 use super::super::state::Slot;
 use super::gang::Gang;
-use super::{account, settle, shape};
+use super::{admission, settle, shape};
 
 pub(super) fn decide(
     draft: &mut Draft,
@@ -109,8 +109,8 @@ fn reserve(
     bounds(draft, asked, window, &own, &slots, micros_per_hour)?;
     // A limited account must cover the first month.
     let first = amount_micros(window.length().min(STANDARD_MONTH), micros_per_hour).unwrap_or(u64::MAX);
-    account::admit(draft, tenant, project, Some(first.saturating_sub(1)))?;
-    account::cover_reservations(draft, tenant, first)?;
+    admission::admit(draft, tenant, project, Some(first.saturating_sub(1)))?;
+    admission::cover_reservations(draft, tenant, first)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),

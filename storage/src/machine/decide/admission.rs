@@ -1,0 +1,119 @@
+//! Decides whether a tenant's account can pay for a new lease or reservation.
+
+use holdfast_proto::billing::account::{Cause, Scope};
+use holdfast_proto::billing::money::signed;
+use holdfast_proto::billing::month::STANDARD_MONTH;
+use holdfast_proto::billing::policy::billed_grace;
+use holdfast_proto::command::CreateLease;
+use holdfast_proto::condition::{self, Condition};
+use holdfast_proto::id::{ProjectId, TenantId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tariff::amount_micros;
+use holdfast_proto::time::Span;
+
+use super::super::draft::Draft;
+use super::account::shown;
+use super::shape;
+
+/// Checks a new lease's grace period against the policy and its cap, and that the account can pay for it.
+pub(super) fn admit_lease(
+    draft: &Draft,
+    project: Option<&ProjectId>,
+    create: &CreateLease,
+    conditions: &[Condition],
+) -> Result<(), Rejection> {
+    let (state, terms, tariff) = (draft.state(), &create.terms, draft.state().cluster.tariff);
+    shape::within("grace", terms.grace, Span(0)..=state.current_policy().grace_max)?;
+    if condition::claimed(conditions).is_some() {
+        return admit(draft, &create.tenant, project, None);
+    }
+    let mut grace_micros = 0;
+    if billed_grace(terms.grace) > Span(0) {
+        let accepts = |model: &_| create.request.models.is_empty() || create.request.models.contains(model);
+        let dearest = state
+            .models()
+            .into_iter()
+            .filter(accepts)
+            .filter_map(|model| state.price(tariff, &model, terms.plan))
+            .max();
+        let whole = dearest.unwrap_or(0).saturating_mul(create.request.devices_max.into());
+        let billed = state.billed_range(&create.request, conditions, None);
+        let rate = state.billed_rate(tariff, &create.tenant, whole, *billed.end());
+        grace_micros = amount_micros(billed_grace(terms.grace), rate).unwrap_or(u64::MAX);
+    }
+    if let Some(cap) = terms.cap_micros.filter(|cap| *cap <= grace_micros) {
+        let shown = |micros: u64| shown(micros.into(), state.currency(tariff));
+        let allowed = format!(
+            "above {}, which a grace period of {} can cost",
+            shown(grace_micros),
+            terms.grace
+        );
+        return Err(shape::out_of_range("cap", shown(cap), &allowed));
+    }
+    admit(draft, &create.tenant, project, Some(grace_micros))
+}
+
+/// Checks that a tenant is active and, unless the request is free, has more than `micros` left of every hard limit.
+pub(super) fn admit(
+    draft: &Draft,
+    tenant: &TenantId,
+    project: Option<&ProjectId>,
+    micros: Option<u64>,
+) -> Result<(), Rejection> {
+    let state = draft.state();
+    let short = |micros: u64| {
+        // The alerts are current within a second, which spares most requests a pass over the running leases.
+        let limited = state
+            .books
+            .accounts
+            .get(tenant)
+            .is_some_and(|account| account.is_limited());
+        if !limited || (micros == 0 && state.blocked(tenant, project, false).is_none()) {
+            return None;
+        }
+        let mut gauges = state
+            .funds_of(tenant, draft.at())
+            .gauges
+            .into_iter()
+            .filter(|gauge| gauge.binds(project));
+        gauges.find_map(|gauge| match gauge.scope {
+            Scope::Funds => {
+                (i128::from(gauge.left_micros) <= state.with_tax(tenant, micros.into())).then_some(Cause::Funds)
+            }
+            _ => (gauge.left_micros <= signed(micros)).then_some(Cause::Budget),
+        })
+    };
+    match state.blocked(tenant, project, true).or_else(|| short(micros?)) {
+        Some(cause) => Err(Rejection::AccountBlocked {
+            tenant: tenant.clone(),
+            cause,
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Returns what a tenant's reservations will still cost with tax, counting at most a month of each, plus `more_micros`.
+pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128 {
+    let costs = draft.state().reservations_of(tenant).map(|reserved| {
+        let made = &reserved.made;
+        let left = made.window.until.since(draft.at().max(made.window.from));
+        amount_micros(left.min(STANDARD_MONTH), made.micros_per_hour).unwrap_or(u64::MAX)
+    });
+    draft
+        .state()
+        .with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
+}
+
+/// Checks that a tenant's funds cover a new reservation together with those that it has.
+pub(super) fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
+    let gauges = draft.state().funds_of(tenant, draft.at()).gauges;
+    match gauges.iter().find(|gauge| gauge.scope == Scope::Funds) {
+        Some(funds) if i128::from(funds.left_micros) < booked(draft, tenant, micros) => {
+            Err(Rejection::AccountBlocked {
+                tenant: tenant.clone(),
+                cause: Cause::Funds,
+            })
+        }
+        _ => Ok(()),
+    }
+}
