@@ -41,8 +41,10 @@ pub const RECIPES: u32 = 16;
 pub const FLEET_HEALTH: u32 = 17;
 /// Prices by the largest share of a node, storage quotas, private networks for gangs, and the commands of images.
 pub const TENANCY: u32 = 18;
+/// Billing for every process that holds GPUs, commitments through outages, invoice settings and confirmed clock jumps.
+pub const ACCOUNTING: u32 = 19;
 /// The newest version that this build supports.
-pub const LATEST: u32 = TENANCY;
+pub const LATEST: u32 = ACCOUNTING;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
