@@ -17,6 +17,8 @@ pub mod ledger;
 pub mod money;
 pub mod month;
 pub mod policy;
+pub mod tax;
+pub mod zone;
 
 use serde::{Deserialize, Serialize};
 

@@ -50,6 +50,10 @@ positional! {
         Payment,
         /// Money paid back to the tenant.
         Payout,
+        /// A credit for work between the last checkpoint and a fault of the platform.
+        LostWorkCredit,
+        /// Takes the tax that a closed month's prices included out of its revenue.
+        IncludedTax,
     }
 
     /// What is billed.
@@ -100,9 +104,9 @@ positional! {
         pub from: Timestamp,
         /// End of that period.
         pub until: Timestamp,
-        /// Milliseconds billed; byte-months for storage; bytes for transfer; otherwise 0.
+        /// Milliseconds billed; byte-months for storage; bytes for transfer; 1 for a refund that includes tax; otherwise 0.
         pub quantity: u64,
-        /// The price of an hour of all its GPUs, of a GB-month or of a GB; otherwise 0.
+        /// The price of an hour of all its GPUs, of a GB-month or of a GB; a refund's tax rate; otherwise 0.
         pub unit_micros: u64,
         /// The exact amount: positive when the tenant owes more.
         pub amount_micros: i64,
@@ -220,7 +224,10 @@ impl Kind {
     /// Whether it is a line of the invoice, rather than its rounding, its tax or a payment.
     #[must_use]
     pub fn is_line(self) -> bool {
-        !matches!(self, Self::Rounding | Self::Tax | Self::Payment | Self::Payout)
+        !matches!(
+            self,
+            Self::Rounding | Self::Tax | Self::IncludedTax | Self::Payment | Self::Payout
+        )
     }
 }
 

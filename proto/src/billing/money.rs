@@ -42,6 +42,12 @@ pub fn decimals(currency: &str) -> u32 {
     }
 }
 
+/// Returns the micro-units in a cent, or whatever the currency's minor unit is.
+#[must_use]
+pub fn minor_unit(currency: &str) -> i64 {
+    10_i64.pow(6 - decimals(currency))
+}
+
 /// Rounds micro-units to whole cents, or whatever the currency's minor unit is. A tie goes to the even one.
 #[must_use]
 pub fn round(micros: i64, currency: &str) -> i64 {
@@ -58,8 +64,8 @@ pub fn tax(subtotal_micros: i64, ppm: u32, currency: &str) -> i64 {
     )
 }
 
-fn round_ratio(numerator: i128, denominator: i128, currency: &str) -> i64 {
-    let unit = 10_i128.pow(6 - decimals(currency));
+pub(super) fn round_ratio(numerator: i128, denominator: i128, currency: &str) -> i64 {
+    let unit = i128::from(minor_unit(currency));
     let step = unit * denominator;
     let (below, rest) = (numerator.div_euclid(step), numerator.rem_euclid(step));
     let up = rest * 2 > step || (rest * 2 == step && below % 2 != 0);

@@ -1,4 +1,4 @@
-//! Calendar months in UTC, the billing periods.
+//! Calendar months, the billing periods. Their bounds here are in UTC; the books know those in the billing time zone.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ const DAY_MS: u64 = 86_400_000;
 /// The month of commitments and storage prices: 730 hours, a twelfth of 365 days.
 pub const STANDARD_MONTH: Span = Span(730 * 3_600_000);
 
-/// A calendar month in UTC, counted from January 1970 and written `2027-01`.
+/// A calendar month, counted from January 1970 and written `2027-01`.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]

@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
+use super::tax::TaxRate;
+use super::zone::{UtcOffset, Zone};
 use crate::device::ModelName;
 use crate::id::TenantId;
 use crate::json_archive::{self, archive_as_json};
 use crate::tariff::Tariff;
 use crate::time::{Span, Timestamp};
+use crate::version::{ACCOUNTING, BILLING};
 
 /// The part of every grace period that is free.
 pub const FREE_GRACE: Span = Span::seconds(10);
@@ -17,11 +21,17 @@ pub const FREE_GRACE: Span = Span::seconds(10);
 pub const FIRST_HOUR: Span = Span::seconds(3_600);
 /// The lowest floating spot price, as a share of the on-demand price.
 pub const SPOT_FLOOR_PPM: u32 = 200_000;
-/// The discounts that a commitment can have.
+/// The discounts that a commitment can have below cluster version 19.
 pub const COMMITMENT_DISCOUNT_PPM: RangeInclusive<u32> = 300_000..=500_000;
 /// The longest commitment, five years.
 pub const COMMITMENT_MONTHS_MAX: u32 = 60;
-/// The availability objective, 99.95 %.
+/// The longest payment term.
+pub const DUE_DAYS_MAX: u32 = 365;
+/// Most SLA credit tiers.
+pub const SLA_TIERS_MAX: usize = 16;
+/// The highest bound on credited lost work, a week.
+pub const LOST_WORK_MAX: Span = Span::seconds(7 * 86_400);
+/// The default availability objective, 99.95 %.
 pub const SLA_OBJECTIVE_PPM: u32 = 999_500;
 /// Availability below the first figure earns the second as a credit; the lowest tier that applies counts.
 pub const SLA_TIERS: [(u32, u32); 3] = [(950_000, 1_000_000), (990_000, 250_000), (SLA_OBJECTIVE_PPM, 100_000)];
@@ -59,7 +69,7 @@ pub struct Policy {
     pub sla_credits: bool,
     /// How long workloads are warned before funds or a budget run out. The current policy's value counts.
     pub stop_notice: Span,
-    /// What the tax is called. This and the following members count as they are when a month closes.
+    /// What the tax is called. It counts as it is when a month closes, like the seller and the retention.
     pub tax_name: String,
     /// The tax rate.
     pub tax_ppm: u32,
@@ -70,6 +80,82 @@ pub struct Policy {
     pub seller: String,
     /// How many closed months keep their records; unset for all.
     pub keep_months: Option<u32>,
+    /// Whether prices include the tax.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tax_included: bool,
+    /// The availability objective; unset for 99.95 %.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sla_objective_ppm: Option<u32>,
+    /// The SLA credits, lowest availability first; empty for 10, 25 and 100 % below the objective, 99 and 95 %.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sla_tiers: Vec<SlaTier>,
+    /// The most work that is credited when a fault loses what was done since the last checkpoint; 0 for none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lost_work_max: Span,
+    /// The credit limit that a new tenant gets: 0 for prepaid, unset for no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub new_tenant_credit_limit_micros: Option<u64>,
+    /// The GPU quota of a tenant that is created without one; unset for no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub new_tenant_devices_max: Option<u32>,
+    /// The IANA time zone of months and invoice dates; empty for UTC. This and the following members count as they are when
+    /// a month closes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub time_zone: String,
+    /// The zone's offsets. The API fills them in, and leaves them out of the tariff that it returns.
+    #[serde(skip_serializing_if = "is_default")]
+    pub utc_offsets: Vec<UtcOffset>,
+    /// The language of invoices.
+    #[serde(skip_serializing_if = "is_default")]
+    pub language: Language,
+    /// Starts consecutive invoice numbers, such as `INV-000001`; empty for numbers made of month, tenant and currency.
+    #[serde(skip_serializing_if = "is_default")]
+    pub first_invoice_number: String,
+    /// The operator's tax ID.
+    #[serde(skip_serializing_if = "is_default")]
+    pub seller_tax_id: String,
+    /// Tenants' tax IDs.
+    #[serde(skip_serializing_if = "is_default")]
+    #[cfg_attr(feature = "schema", schema(value_type = BTreeMap<String, String>))]
+    pub tenant_tax_ids: BTreeMap<TenantId, String>,
+    /// Days from an invoice's issue to its due date; unset for no due date, amount due or paid mark.
+    #[serde(skip_serializing_if = "is_default")]
+    pub due_days: Option<u32>,
+    /// Whether a negative invoice is a credit note, and refunds name the invoices that they correct.
+    #[serde(skip_serializing_if = "is_default")]
+    pub credit_notes: bool,
+    /// Whether invoice lines give GPU hours at the price of one GPU, rather than hours of the whole lease.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gpu_hours: bool,
+    /// Whether CSV starts with the byte-order mark by which Excel recognises UTF-8. It always does in Chinese.
+    #[serde(skip_serializing_if = "is_default")]
+    pub csv_bom: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The language of an invoice.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = InvoiceLanguage))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Language {
+    /// English.
+    #[default]
+    En,
+    /// Simplified Chinese.
+    Zh,
+}
+
+/// The credit for a month's availability below a threshold.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlaTier {
+    /// The threshold, at most the objective.
+    pub below_ppm: u32,
+    /// The share of the month's fee.
+    pub credit_ppm: u32,
 }
 
 impl Default for Policy {
@@ -94,6 +180,22 @@ impl Default for Policy {
             tenant_tax: BTreeMap::new(),
             seller: String::new(),
             keep_months: None,
+            tax_included: false,
+            sla_objective_ppm: None,
+            sla_tiers: Vec::new(),
+            lost_work_max: Span(0),
+            new_tenant_credit_limit_micros: None,
+            new_tenant_devices_max: None,
+            time_zone: String::new(),
+            utc_offsets: Vec::new(),
+            language: Language::En,
+            first_invoice_number: String::new(),
+            seller_tax_id: String::new(),
+            tenant_tax_ids: BTreeMap::new(),
+            due_days: None,
+            credit_notes: false,
+            gpu_hours: false,
+            csv_bom: false,
         }
     }
 }
@@ -111,6 +213,62 @@ impl Policy {
         self.tenant_tax.get(tenant).copied().unwrap_or(self.tax_ppm)
     }
 
+    /// Returns a tenant's tax rate, and whether prices include it.
+    #[must_use]
+    pub fn tax_rate(&self, tenant: &TenantId) -> TaxRate {
+        let ppm = self.tax_of(tenant);
+        let included = self.tax_included && ppm > 0;
+        TaxRate { ppm, included }
+    }
+
+    /// Returns the availability objective in parts per million.
+    #[must_use]
+    pub fn sla_objective(&self) -> u32 {
+        self.sla_objective_ppm.unwrap_or(SLA_OBJECTIVE_PPM)
+    }
+
+    /// Returns the share of a month's fee that an availability earns if SLA credits are granted.
+    #[must_use]
+    pub fn sla_credit(&self, availability_ppm: u32) -> u32 {
+        if availability_ppm >= self.sla_objective() {
+            return 0;
+        }
+        if self.sla_tiers.is_empty() {
+            // The mildest default tier reaches up to the objective, wherever that is.
+            return sla_credit_ppm(availability_ppm.min(SLA_OBJECTIVE_PPM - 1));
+        }
+        let tier = self.sla_tiers.iter().find(|tier| availability_ppm < tier.below_ppm);
+        tier.map_or(0, |tier| tier.credit_ppm)
+    }
+
+    /// Returns the billing time zone.
+    #[must_use]
+    pub fn zone(&self) -> Zone<'_> {
+        Zone(&self.utc_offsets)
+    }
+
+    /// Returns the name and value of every member that JSON omits while it has its default.
+    #[must_use]
+    pub fn optional_members(&self) -> Vec<(&'static str, Value)> {
+        macro_rules! named {
+            ($($member:ident)*) => { vec![$((stringify!($member), json!(self.$member))),*] };
+        }
+        named! {
+            tax_included sla_objective_ppm sla_tiers lost_work_max new_tenant_credit_limit_micros
+            new_tenant_devices_max time_zone utc_offsets language first_invoice_number seller_tax_id tenant_tax_ids
+            due_days credit_notes gpu_hours csv_bom
+        }
+    }
+
+    /// Returns the cluster version that can decode it.
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        match self.optional_members() == Self::default().optional_members() {
+            true => BILLING,
+            false => ACCOUNTING,
+        }
+    }
+
     /// Returns the discount of a commitment; `None` if it is shorter than any on offer.
     #[must_use]
     pub fn commitment_discount(&self, months: u32) -> Option<u32> {
@@ -119,13 +277,25 @@ impl Policy {
     }
 }
 
+/// Splits an invoice number into its prefix and its counter. `None` unless it has at most 40 letters, digits and `-_./`, and
+/// ends in 1 to 18 digits.
+#[must_use]
+pub fn split_invoice_number(number: &str) -> Option<(&str, u64)> {
+    let prefix = number.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    let digits = &number[prefix.len()..];
+    let is_plain = prefix
+        .chars()
+        .all(|letter| letter.is_alphanumeric() || "-_./".contains(letter));
+    (is_plain && number.chars().count() <= 40 && digits.len() <= 18).then_some((prefix, digits.parse().ok()?))
+}
+
 /// Returns the part of a grace period that is billed if the workload uses it.
 #[must_use]
 pub fn billed_grace(grace: Span) -> Span {
     Span(grace.0.saturating_sub(FREE_GRACE.0))
 }
 
-/// Returns the share of a lease's monthly fee that an availability earns as a credit.
+/// Returns the share of a lease's monthly fee that an availability earns as a credit by default.
 #[must_use]
 pub fn sla_credit_ppm(availability_ppm: u32) -> u32 {
     let tier = SLA_TIERS.iter().find(|(below, _)| availability_ppm < *below);
@@ -167,3 +337,30 @@ positional! {
 
 archive_as_json!(Policy, json_archive::exact);
 archive_as_json!(TariffChange, json_archive::exact);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credits_follow_the_objective_and_the_tiers() {
+        let credits = |sla_objective_ppm, tiers: &[(u32, u32)]| {
+            let tiers = tiers
+                .iter()
+                .map(|&(below_ppm, credit_ppm)| SlaTier { below_ppm, credit_ppm });
+            let policy = Policy {
+                sla_objective_ppm,
+                sla_tiers: tiers.collect(),
+                ..Policy::default()
+            };
+            [999_900, 999_500, 999_499, 989_999, 949_999].map(|ppm| policy.sla_credit(ppm) / 10_000)
+        };
+        assert_eq!(credits(None, &[]), [0, 0, 10, 25, 100]);
+        assert_eq!(credits(Some(999_900), &[]), [0, 10, 10, 25, 100]);
+        assert_eq!(credits(Some(980_000), &[]), [0, 0, 0, 0, 100]);
+        assert_eq!(
+            credits(None, &[(950_000, 300_000), (990_000, 50_000)]),
+            [0, 0, 0, 5, 30]
+        );
+    }
+}

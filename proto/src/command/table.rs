@@ -133,6 +133,10 @@ impl Command {
                 } => Some(template.fields.version()),
                 _ => None,
             },
+            Self::Billing { action } => match &**action {
+                crate::billing::Action::SetTariff(change) => Some(change.policy.version()),
+                _ => None,
+            },
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),
             Self::SetLimits { limits, .. } => limits.iter().map(Limit::level).max(),
             Self::DisplaceLease { cause, .. } => Some(cause.level()),

@@ -89,6 +89,8 @@ fn names(kind: Kind) -> (&'static str, &'static str) {
         Kind::Transfer => ("transfer", "Cross-zone transfer"),
         Kind::SpotCredit => ("spot-credit", "Credit for reclaimed spot GPUs"),
         Kind::SlaCredit => ("sla-credit", "SLA credit"),
+        Kind::LostWorkCredit => ("lost-work-credit", "Credit for work lost in a failover"),
+        Kind::IncludedTax => ("included-tax", "Tax included in prices"),
         Kind::Refund => ("refund", "Refund"),
         Kind::Adjustment => ("adjustment", "Adjustment"),
         Kind::Rounding => ("rounding", "Rounding"),

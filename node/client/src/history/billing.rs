@@ -45,6 +45,8 @@ fn posted(entry: &Entry) -> String {
         Kind::Transfer => "charged for transfer between zones",
         Kind::SpotCredit => "credited for a spot lease reclaimed in its first hour",
         Kind::SlaCredit => "credited for missed availability",
+        Kind::LostWorkCredit => "credited for work lost in a failover",
+        Kind::IncludedTax => "of tax was included in prices",
         Kind::Refund => "refunded",
         Kind::Adjustment => "charged by an operator",
         Kind::Rounding => "of rounding",
