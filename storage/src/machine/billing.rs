@@ -8,6 +8,7 @@ mod accrual;
 pub mod funds;
 pub mod import;
 mod journal;
+mod period;
 mod price;
 pub(super) mod review;
 pub(super) mod share;
@@ -52,6 +53,7 @@ macro_rules! book_maps {
         $each!(12, stores);
         $each!(13, journal);
         $each!(14, segments);
+        $each!(20, month_starts);
     };
 }
 pub(super) use book_maps;
@@ -84,6 +86,8 @@ pub struct Books {
     pub(super) segments: Map<u64, Segment>,
     /// The content of each segment; hashed through the segment's digest.
     pub(super) blobs: Map<u64, Blob>,
+    /// The starts that differ from UTC, up to the end of the open month.
+    pub(super) month_starts: Map<Month, Timestamp>,
 }
 
 stored! {

@@ -109,9 +109,14 @@ impl State {
         });
         macro_rules! add {
             ($offset:literal, $map:ident) => {
-                hasher.update(&sum(&self.books.$map, |key, value| {
-                    desk.digest(&owned(key, value))
-                }));
+                // Maps above 14 are unknown to older builds, whose hash must hold while they are empty.
+                let is_later = $offset > 14;
+                if !(is_later && self.books.$map.is_empty()) {
+                    hasher.update(if is_later { &[$offset][..] } else { &[] });
+                    hasher.update(&sum(&self.books.$map, |key, value| {
+                        desk.digest(&owned(key, value))
+                    }));
+                }
             };
         }
         book_maps!(add);

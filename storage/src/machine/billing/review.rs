@@ -4,7 +4,6 @@
 
 use holdfast_proto::billing::account::{Alert, Cause, Level, Notice, Scope, Status};
 use holdfast_proto::billing::money::scale;
-use holdfast_proto::billing::month::Month;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::silence::SILENCE_MS_MIN;
@@ -57,7 +56,7 @@ impl State {
     #[must_use]
     pub fn is_date_due(&self, now: Timestamp) -> bool {
         let books = &self.books;
-        books.month().is_some_and(|month| month < Month::of(now))
+        books.month().is_some_and(|month| month < books.month_of(now))
             || books.scheduled().is_some_and(|change| change.effective <= Some(now))
             || books
                 .spot

@@ -50,12 +50,12 @@ fn tick(draft: &mut Draft) {
 }
 
 fn close_months(draft: &mut Draft) {
-    let current = Month::of(draft.at());
+    let current = draft.state().books.month_of(draft.at());
     for closed in 1..=MONTHS_MAX {
         let Some(month) = draft.state().books.month().filter(|month| *month < current) else {
             return;
         };
-        let end = month.end();
+        let end = draft.state().books.month_end(month);
         post(
             draft,
             draft.state().accruals_at(end, metered_at(end, draft.at()), &|_| true),
@@ -86,8 +86,8 @@ fn closing_entries(draft: &Draft, month: Month, taxed: bool) -> Vec<Entry> {
         for (kind, micros) in [(Kind::Rounding, rounding), (Kind::Tax, if taxed { tax } else { 0 })] {
             let item = Item::account(tenant.clone(), currency.to_owned());
             entries.extend((micros != 0).then(|| Entry {
-                from: month.start(),
-                ..Entry::new(item, month, kind, month.end(), 0, micros)
+                from: state.books.month_start(month),
+                ..Entry::new(item, month, kind, state.books.month_end(month), 0, micros)
             }));
         }
     }

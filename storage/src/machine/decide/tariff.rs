@@ -2,14 +2,18 @@
 
 use holdfast_proto::billing::money::{WHOLE_PPM, part};
 use holdfast_proto::billing::policy::{
-    COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, FREE_GRACE, Policy, SPOT_FLOOR_PPM, SpotPrice, TariffChange,
+    COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, Policy, SLA_TIERS_MAX,
+    SPOT_FLOOR_PPM, SpotPrice, TariffChange, split_invoice_number,
 };
+use holdfast_proto::billing::zone::{OFFSET_SECONDS_MAX, OFFSETS_MAX};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
 use holdfast_proto::lease::Plan;
+use holdfast_proto::limits::CAP_MICROS_MAX;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
 
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
@@ -88,7 +92,11 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
         shape::within(
             "commitment discount in parts per million",
             term.discount_ppm,
-            COMMITMENT_DISCOUNT_PPM,
+            if draft.level() >= ACCOUNTING {
+                0..=WHOLE_PPM
+            } else {
+                COMMITMENT_DISCOUNT_PPM
+            },
         )?;
         shortest = term.months + 1;
     }
@@ -98,7 +106,68 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
     }
     shape::within("tax in parts per million", policy.tax_ppm, 0..=WHOLE_PPM)?;
     shape::text("name of the tax", &policy.tax_name)?;
-    account::check_address("seller", &policy.seller)
+    account::check_address("seller", &policy.seller)?;
+    shape::level(draft.level(), policy.version(), "this tariff")?;
+    let limit = policy.new_tenant_credit_limit_micros.unwrap_or(0);
+    shape::within("credit limit in micro-units", limit, 0..=CAP_MICROS_MAX)?;
+    check_credits(policy)?;
+    check_zone(policy)?;
+    check_invoicing(draft, policy)
+}
+
+fn check_credits(policy: &Policy) -> Result<(), Rejection> {
+    let objective = policy.sla_objective();
+    shape::within("credited lost work", policy.lost_work_max, Span(0)..=LOST_WORK_MAX)?;
+    shape::within("SLA objective in parts per million", objective, 0..=WHOLE_PPM)?;
+    shape::within("number of SLA tiers", policy.sla_tiers.len(), 0..=SLA_TIERS_MAX)?;
+    // Better availability never earns a larger credit.
+    let (mut lowest, mut most) = (1, WHOLE_PPM);
+    for tier in &policy.sla_tiers {
+        shape::within("SLA tier in parts per million", tier.below_ppm, lowest..=objective)?;
+        shape::within("SLA credit in parts per million", tier.credit_ppm, 0..=most)?;
+        (lowest, most) = (tier.below_ppm + 1, tier.credit_ppm);
+    }
+    Ok(())
+}
+
+fn check_zone(policy: &Policy) -> Result<(), Rejection> {
+    shape::text("time zone", &policy.time_zone)?;
+    let count = if policy.time_zone.is_empty() {
+        0..=0
+    } else {
+        1..=OFFSETS_MAX
+    };
+    shape::within("number of UTC offsets", policy.utc_offsets.len(), count)?;
+    let mut earliest = 0;
+    for offset in &policy.utc_offsets {
+        shape::within("start of a UTC offset", offset.from.0, earliest..=u64::MAX)?;
+        shape::within(
+            "UTC offset in seconds",
+            offset.seconds,
+            -OFFSET_SECONDS_MAX..=OFFSET_SECONDS_MAX,
+        )?;
+        earliest = offset.from.0.saturating_add(1);
+    }
+    Ok(())
+}
+
+fn check_invoicing(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
+    shape::within(
+        "days until payment is due",
+        policy.due_days.unwrap_or(0),
+        0..=DUE_DAYS_MAX,
+    )?;
+    shape::text("tax ID", &policy.seller_tax_id)?;
+    for (tenant, id) in &policy.tenant_tax_ids {
+        draft.tenant(tenant)?;
+        shape::text("tax ID", id)?;
+    }
+    let first = &policy.first_invoice_number;
+    if !first.is_empty() && split_invoice_number(first).is_none() {
+        let allowed = "up to 40 letters, digits and -_./ that end in digits, such as INV-000001";
+        return Err(shape::out_of_range("first invoice number", first, allowed));
+    }
+    Ok(())
 }
 
 fn apply(draft: &mut Draft, change: &TariffChange) {

@@ -63,7 +63,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::TariffScheduled { change } if let Some(head) = &mut books.head => {
             head.scheduled = change.as_deref().cloned().map(Arc::new);
         }
-        Event::PolicySet(policy) => drop(books.policies.insert(state.cluster.tariff, Arc::from(policy.clone()))),
+        Event::PolicySet(policy) => {
+            books.policies.insert(state.cluster.tariff, Arc::from(policy.clone()));
+            books.follow_zone(at);
+        }
         Event::SpotPriceAnnounced(price) => update(&mut books.spot, price.model.clone(), |spot| {
             spot.next = Some((**price).clone())
         }),
@@ -339,7 +342,8 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
 }
 
 fn closed(state: &mut State, month: Month, next: Month) {
-    let (end, policy) = (month.end(), state.current_policy().clone());
+    let (end, policy) = (state.books.month_end(month), state.current_policy().clone());
+    let next_start = state.books.month_start(next);
     let mut records: Vec<Record> = state.lease_months(end).map(Record::Lease).collect();
     let mut billed: Vec<&TenantId> = state
         .books
@@ -366,7 +370,7 @@ fn closed(state: &mut State, month: Month, next: Month) {
                     before_month_micros: lease.meter.charged_micros.saturating_add(tab.accrued.micros),
                     down: tab.down_later,
                     down_later: Span(0),
-                    down_since: tab.down_since.map(|since| since.max(next.start())),
+                    down_since: tab.down_since.map(|since| since.max(next_start)),
                     outages: u32::from(tab.down_since.is_some() || tab.down_later > Span(0)),
                     ..*tab
                 };
@@ -392,6 +396,7 @@ fn closed(state: &mut State, month: Month, next: Month) {
         .filter(|((_, scope), _)| *scope == Scope::Funds)
         .map(|(key, level)| (key.clone(), *level))
         .collect();
+    books.record_bounds(month, next);
     if let Some(head) = &mut books.head {
         head.month = next;
     }
