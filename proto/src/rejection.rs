@@ -528,9 +528,7 @@ fn device_range(min: u32, max: u32) -> String {
 
 /// Micro-units as people read money: two decimals, more where there are any.
 fn units(micros: u64) -> String {
-    let exact = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
-    let kept = exact.trim_end_matches('0').len().max(exact.len() - 4);
-    exact[..kept].to_owned()
+    crate::billing::display::exact(micros, "")
 }
 
 fn devices(count: u32) -> String {
