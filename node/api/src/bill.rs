@@ -87,6 +87,7 @@ pub async fn bill(
     Ok(reading.answer(&FullBill {
         bill,
         other_entries: other.iter().map(BillEntry::from).collect(),
+        other_rounded_micros: other.iter().map(|entry| entry.rounded_micros).collect(),
         other_micros: sum(other.iter().map(|entry| entry.amount_micros)),
     }))
 }

@@ -7,6 +7,7 @@ mod billing;
 mod fields;
 mod service;
 
+use holdfast_proto::billing::display::{amount, exact, price};
 use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
 use holdfast_proto::condition::{Condition, Only};
 use holdfast_proto::displacement::Cause;
@@ -26,20 +27,18 @@ pub type NodeLabel<'a> = &'a dyn Fn(NodeId) -> Option<String>;
 /// The sentence of an event. `currency` is that of the lease's prices; empty where it is not known.
 pub fn sentence(event: &Event, label: NodeLabel<'_>, currency: &str) -> String {
     let named = |node: NodeId| label(node).unwrap_or_else(|| node.to_string());
-    let price = |amount: u64| format!("{} {currency}", micros(amount)).trim_end().to_owned();
-    lease_sentence(event, &named, &price)
-        .or_else(|| placement_sentence(event, &named, &price))
-        .or_else(|| reservation_sentence(event, &named, &price))
-        .or_else(|| billing::told(event, &price))
+    lease_sentence(event, &named, currency)
+        .or_else(|| placement_sentence(event, &named, currency))
+        .or_else(|| reservation_sentence(event, &named, currency))
+        .or_else(|| billing::told(event, currency))
         .or_else(|| service::sentence(event))
         .or_else(|| node_sentence(event, &named))
-        .unwrap_or_else(|| cluster_sentence(event, &named))
+        .unwrap_or_else(|| cluster_sentence(event, &named, currency))
 }
 
 type Named<'a> = &'a dyn Fn(NodeId) -> String;
-type Priced<'a> = &'a dyn Fn(u64) -> String;
 
-fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<String> {
+fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<String> {
     Some(match event {
         Event::LeaseRequested(requested) => {
             let request = &requested.request;
@@ -94,8 +93,8 @@ fn lease_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<
             };
             format!(
                 "{} charged for {charged}{what} at {} per hour{free}",
-                price(line.amount_micros),
-                price(line.micros_per_hour)
+                amount(line.amount_micros, currency),
+                price(line.micros_per_hour, currency)
             )
         }
         Event::CheckpointCommitted { checkpoint, .. } => {
@@ -158,7 +157,7 @@ fn demanded(only: &Only) -> String {
     )
 }
 
-fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<String> {
+fn reservation_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<String> {
     let places = |members: &[Allocation]| {
         let places = members.iter().map(|member| place(member, named));
         list(&places.collect::<Vec<_>>())
@@ -171,7 +170,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
             places(&made.allocations),
             made.window.from,
             made.window.until,
-            price(made.micros_per_hour)
+            price(made.micros_per_hour, currency)
         ),
         Event::ReservationConditioned {
             reservation,
@@ -193,7 +192,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
         Event::ReservationCharged(charge) => format!(
             "{} charged {} for holding its devices for {}",
             charge.reservation,
-            price(charge.amount_micros),
+            amount(charge.amount_micros, currency),
             charge.had
         ),
         Event::ReservationEnded {
@@ -221,7 +220,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> O
     })
 }
 
-fn placement_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Option<String> {
+fn placement_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<String> {
     Some(match event {
         Event::PlacementCommitted {
             epoch,
@@ -242,7 +241,7 @@ fn placement_sentence(event: &Event, named: Named<'_>, price: Priced<'_>) -> Opt
                         .map(|member| place(member, named))
                         .collect::<Vec<_>>()
                 ),
-                price(*micros_per_hour)
+                price(*micros_per_hour, currency)
             )
         }
         Event::AllocationPrepared { node, .. } => format!("{} is ready to start the workload", named(*node)),
@@ -320,7 +319,7 @@ fn node_sentence(event: &Event, named: Named<'_>) -> Option<String> {
     })
 }
 
-fn cluster_sentence(event: &Event, named: Named<'_>) -> String {
+fn cluster_sentence(event: &Event, named: Named<'_>, currency: &str) -> String {
     match event {
         Event::ClusterInitialized { cluster, era } => format!("cluster {cluster} initialized, era {era}"),
         Event::VotersChanged { voters } => {
@@ -335,7 +334,7 @@ fn cluster_sentence(event: &Event, named: Named<'_>) -> String {
         Event::TenantSet { tenant, quota } => {
             format!("quota of tenant {tenant} set to {}", allowance(Some(quota.devices_max)))
         }
-        Event::LimitsSet { tenant, limits } => format!("limits of tenant {tenant}: {}", limited(limits)),
+        Event::LimitsSet { tenant, limits } => format!("limits of tenant {tenant}: {}", limited(limits, currency)),
         Event::TariffSet(tariff) => format!("prices updated to version {}", tariff.version),
         Event::StateHashRecorded { at, .. } => format!("state hash recorded at {at}"),
         Event::MachineLevelRaised { level } => format!("cluster version set to {level}"),
@@ -455,9 +454,7 @@ pub fn plan_word(plan: Plan) -> &'static str {
 
 /// An amount of micro-units with its point, at least two decimals and no rounding.
 pub fn micros(amount: u64) -> String {
-    let fraction = format!("{:06}", amount % 1_000_000);
-    let kept = fraction.trim_end_matches('0').len().max(2);
-    format!("{}.{}", amount / 1_000_000, &fraction[..kept])
+    exact(amount, "")
 }
 
 fn place(member: &Allocation, named: Named<'_>) -> String {
@@ -481,11 +478,11 @@ pub fn allowance(devices_max: Option<u32>) -> String {
 }
 
 /// A tenant's limits, in words.
-fn limited(limits: &[Limit]) -> String {
+fn limited(limits: &[Limit], currency: &str) -> String {
     let words = limits.iter().map(|limit| match limit {
         Limit::Model(limit) => format!("{} of {}", allowance(Some(limit.devices_max)), limit.model),
         Limit::Spend(limit) => match limit.micros_per_hour_max {
-            Some(most) => format!("{} per hour", micros(most)),
+            Some(most) => format!("{} per hour", exact(most, currency)),
             None => "no hourly spending limit".to_owned(),
         },
         Limit::Priority(limit) => match limit.priority_max {

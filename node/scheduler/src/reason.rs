@@ -6,6 +6,7 @@
 use std::fmt;
 
 use holdfast_proto::billing::account::Cause;
+use holdfast_proto::billing::display;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
 use holdfast_proto::time::Timestamp;
@@ -263,13 +264,8 @@ fn kinds(nodes: &[u32; 3]) -> String {
 /// What limits leave, in words.
 fn left_words(models: &[(ModelName, u32)], micros_left: Option<u64>) -> String {
     let models = models.iter().map(|(model, left)| format!("{left} {model}"));
-    let money = micros_left.map(|left| format!("{} an hour", money_words(left)));
+    let money = micros_left.map(|left| format!("{} an hour", display::exact(left, "")));
     models.chain(money).collect::<Vec<_>>().join(", ")
-}
-
-/// Micro-units as money, rounded down to hundredths.
-fn money_words(micros: u64) -> String {
-    format!("{}.{:02}", micros / 1_000_000, micros % 1_000_000 / 10_000)
 }
 
 fn list(models: &[ModelName]) -> String {

@@ -7,7 +7,6 @@ pub(super) mod status;
 
 use clap::Args;
 use holdfast_base::money::Money;
-use holdfast_client::history::micros;
 use holdfast_client::wire::cluster::{Applied, TariffView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
@@ -89,10 +88,4 @@ async fn parse_amount(text: &str, currency: Option<&str>, client: &Client) -> Re
     }
     .map_err(invalid)?;
     Ok(money.micros)
-}
-
-/// An amount that may be negative, with its currency.
-fn signed(amount: i64, currency: &str) -> String {
-    let sign = if amount < 0 { "-" } else { "" };
-    format!("{sign}{} {currency}", micros(amount.unsigned_abs()))
 }

@@ -4,8 +4,9 @@ use clap::{ArgMatches, Command};
 use holdfast_base::decimal::Decimal;
 use holdfast_base::money::Money;
 pub use holdfast_base::size::{gpu_mib as card_memory, host_mib as memory};
+use holdfast_client::Client;
 use holdfast_client::wire::cluster::TariffView;
-use holdfast_proto::billing::money::{decimals, round, signed};
+pub(super) use holdfast_proto::billing::display::rounded;
 
 use super::console::Console;
 use super::error::CliError;
@@ -55,12 +56,10 @@ pub(super) fn check_currencies(
     Ok(())
 }
 
-/// Formats an amount in whole cents, or whatever the currency's minor unit is.
-pub(super) fn rounded(micros: u64, currency: &str) -> String {
-    let micros = round(signed(micros), currency);
-    let exact = format!("{}.{:06}", micros / 1_000_000, micros % 1_000_000);
-    let kept = exact.len() - 6 + decimals(currency) as usize;
-    exact[..kept].trim_end_matches('.').to_owned()
+/// Returns the tariff's currency for display; empty if it cannot be read.
+pub(super) async fn currency(client: &Client) -> String {
+    let view = client.get::<TariffView>("/v1/tariff").await;
+    view.map(|view| view.body.tariff.currency).unwrap_or_default()
 }
 
 /// Parses a percentage into parts per million. Only 0 may omit the sign, because 0.2 could be 20% or 0.2%.

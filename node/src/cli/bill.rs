@@ -4,13 +4,14 @@ use clap::Args;
 use holdfast_api::report::words;
 use holdfast_client::Client;
 use holdfast_client::wire::bill::{Bill, BillEntry, BillLine, FullBill};
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
+use holdfast_proto::billing::money::{round, signed};
 use holdfast_proto::time::Span;
 
 use super::console::Console;
 use super::error::CliError;
 use super::render;
-use super::show::money;
 use super::which::{self, Which};
 
 /// Which lease, and how much to tell.
@@ -39,6 +40,21 @@ pub async fn bill(args: BillArgs, client: &Client, console: &mut Console<'_>) ->
     })
 }
 
+/// Rounds the running total instead of each line, as an invoice does, so that the lines add up.
+struct RunningTotal<'a> {
+    micros: i64,
+    currency: &'a str,
+}
+
+impl RunningTotal<'_> {
+    /// Adds a line and returns its rounded amount.
+    fn add(&mut self, micros: i64) -> i64 {
+        let before = round(self.micros, self.currency);
+        self.micros = self.micros.saturating_add(micros);
+        round(self.micros, self.currency).saturating_sub(before)
+    }
+}
+
 fn what(line: &BillLine) -> String {
     match line.meter.as_str() {
         GRACE_TIME => format!("grace period (epoch {})", line.epoch),
@@ -56,20 +72,24 @@ fn other_entries(console: &Console<'_>, full: &FullBill, explain: bool) -> Strin
     let amount = format!("amount {currency}");
     let mut head = vec!["other entries", "invoice", "quantity", "rate", &amount];
     head.extend(explain.then_some("posted at"));
+    let running = bill.open.map_or(0, |open| open.so_far_micros);
+    let mut all = round(signed(bill.total_micros.saturating_add(running)), currency);
+    // An older node reports only exact amounts.
+    let mut invoiced = full.other_rounded_micros.iter().copied();
     let row = |entry: &BillEntry| {
+        let micros = round(invoiced.next().unwrap_or(entry.amount_micros), currency);
+        all = all.saturating_add(micros);
         let what = words::annotated(words::title(entry.kind), &entry.reference, &entry.note);
         let mut cells = vec![what, entry.month.to_string()];
         cells.extend(words::metered(entry.kind, entry.quantity, entry.unit_micros, currency));
-        cells.push(words::amount(entry.amount_micros, currency));
+        cells.push(display::rounded(micros, currency));
         cells.extend(explain.then(|| entry.posted_at.map(|at| at.to_string()).unwrap_or_default()));
         cells
     };
-    let running = bill.open.map_or(0, |open| open.so_far_micros);
-    let all = i128::from(bill.total_micros) + i128::from(running) + i128::from(full.other_micros);
     let table = render::table(console.width, &head, full.other_entries.iter().map(row));
     format!(
         "\n{table}with other entries {} {currency}\n",
-        words::amount(all, currency)
+        display::rounded(all, currency)
     )
 }
 
@@ -82,6 +102,10 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
     if explain {
         head.extend(["opened at", "charged at"]);
     }
+    let mut total = RunningTotal {
+        micros: 0,
+        currency: &bill.currency,
+    };
     let row = |line: &BillLine| {
         let span = line.until_ms.saturating_sub(line.from_ms);
         let mut cells = vec![
@@ -89,8 +113,8 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
             render::when(line.from_ms, &console.zone),
             Span(span).to_string(),
             Span(line.unpaid_ms).to_string(),
-            money(line.micros_per_hour, ""),
-            money(line.amount_micros, ""),
+            display::exact(line.micros_per_hour, &bill.currency),
+            display::rounded(total.add(signed(line.amount_micros)), &bill.currency),
         ];
         if explain {
             cells.push(line.opened_at.to_string());
@@ -102,13 +126,11 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
         true => String::new(),
         false => render::table(console.width, &head, bill.lines.iter().map(row)),
     };
-    let mut so_far = bill.total_micros;
     if let Some(open) = &bill.open {
-        so_far = so_far.saturating_add(open.so_far_micros);
         text.push_str(&format!(
             "running since {}: {}",
             render::when(open.from_ms, &console.zone),
-            money(open.so_far_micros, &bill.currency)
+            display::amount(total.add(signed(open.so_far_micros)), &bill.currency)
         ));
         if open.unpaid_ms > 0 {
             text.push_str(&format!(" ({} of it free)", Span(open.unpaid_ms)));
@@ -125,12 +147,26 @@ fn told(console: &Console<'_>, bill: &Bill, explain: bool) -> String {
         );
     }
     text.push_str(&match bill.is_final {
-        true => format!("total {}\n", money(bill.total_micros, &bill.currency)),
+        true => format!("total {}\n", display::amount(bill.total_micros, &bill.currency)),
         false => format!(
             "so far {}, as of {}\n",
-            money(so_far, &bill.currency),
+            display::amount(total.micros, &bill.currency),
             render::when(bill.as_of_ms, &console.zone)
         ),
     });
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounded_lines_add_up_to_the_rounded_total() {
+        let mut total = RunningTotal {
+            micros: 0,
+            currency: "USD",
+        };
+        assert_eq!([4_000; 4].map(|micros| total.add(micros)), [0, 10_000, 0, 10_000]);
+    }
 }

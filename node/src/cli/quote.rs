@@ -8,6 +8,8 @@ use holdfast_client::wire::options::{ComparisonOptions, WithOptions};
 use holdfast_client::wire::pricing::PricingView;
 use holdfast_client::wire::pricing::{Comparison, ComparisonOrder, Fees, PlanCost};
 use holdfast_device::catalog;
+use holdfast_proto::billing::display;
+use holdfast_proto::billing::money::scale;
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Span;
@@ -108,9 +110,7 @@ pub(super) fn plan_name(plan: Plan, months: Option<u32>) -> String {
 type Column = (&'static str, fn(&PlanCost) -> u64);
 
 fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder) -> String {
-    let Comparison {
-        currency, fees, plans, ..
-    } = comparison;
+    let Comparison { currency, plans, .. } = comparison;
     let parts: [Column; 6] = [
         ("gpu time", |cost| cost.gpu_micros),
         ("grace", |cost| cost.grace_micros),
@@ -135,11 +135,27 @@ fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder
             share.as_deref().unwrap_or_default()
         );
         let amounts = columns.iter().map(|(_, of)| rounded(of(cost), currency));
-        let start = [gpus, plan_name(cost.plan, cost.months), money(cost.micros_per_hour, "")];
-        start.into_iter().chain(amounts).collect()
+        let each = (order.devices > 1).then(|| per_gpu(cost.micros_per_hour, order.devices));
+        let rates = each
+            .into_iter()
+            .chain([cost.micros_per_hour])
+            .map(|rate| display::exact(rate, currency));
+        let start = [gpus, plan_name(cost.plan, cost.months)];
+        start.into_iter().chain(rates).chain(amounts).collect()
     };
     let titles = columns.iter().map(|(title, _)| *title);
-    let head: Vec<&str> = ["gpus", "plan", "per hour"].into_iter().chain(titles).collect();
+    let rates = (order.devices > 1)
+        .then_some("per gpu-hour")
+        .into_iter()
+        .chain(["per hour"]);
+    let head: Vec<&str> = ["gpus", "plan"].into_iter().chain(rates).chain(titles).collect();
+    render::table(console.width, &head, plans.iter().map(row)) + "\n" + &notes(comparison, order)
+}
+
+fn notes(comparison: &Comparison, order: &ComparisonOrder) -> String {
+    let Comparison {
+        currency, fees, plans, ..
+    } = comparison;
     let mut notes = vec![format!("Amounts are in {currency}, for {}.", Span(order.duration_ms))];
     if plans.iter().any(|cost| cost.plan == Plan::Reserved) {
         notes.push("Reservations and commitments are billed for their whole term, used or not.".to_owned());
@@ -152,10 +168,32 @@ fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder
     notes.extend(
         (!plans.iter().all(is_fixed)).then(|| "Spot prices float, and can rise to the on-demand price.".to_owned()),
     );
+    // An older node reports no highest rate.
+    let spot = plans
+        .iter()
+        .filter(|cost| cost.plan == Plan::Spot && cost.most_micros_per_hour > 0);
+    notes.extend(spot.map(|cost| {
+        let highest = hourly(cost.most_micros_per_hour, order.devices, currency);
+        format!("Spot {} costs at most {highest}.", cost.model)
+    }));
     notes.extend(time_notes(fees).chain(fee_notes(fees, currency)));
     notes.extend((fees.tax_ppm > 0).then(|| format!("Totals include {}.", tax_name(fees))));
     let notes: Vec<String> = notes.iter().map(|note| render::plain(note)).collect();
-    render::table(console.width, &head, plans.iter().map(row)) + "\n" + &notes.join("\n")
+    notes.join("\n")
+}
+
+fn per_gpu(micros_per_hour: u64, devices: u32) -> u64 {
+    scale(micros_per_hour, 1, devices.into())
+}
+
+/// Formats the rate of all GPUs and, if there are several, of one: `5.80 USD per hour (2.90 per GPU)`.
+fn hourly(micros_per_hour: u64, devices: u32, currency: &str) -> String {
+    let all = money(micros_per_hour, currency);
+    let each = display::exact(per_gpu(micros_per_hour, devices), currency);
+    match devices {
+        1 => format!("{all} per hour"),
+        _ => format!("{all} per hour ({each} per GPU)"),
+    }
 }
 
 fn share_note(share: BilledShare, model: &Name, devices: u32) -> String {
@@ -198,7 +236,7 @@ pub(super) fn fee_notes(fees: &Fees, currency: &str) -> impl Iterator<Item = Str
 pub(super) fn plus_tax(tax_micros: u64, fees: Option<&Fees>, currency: &str) -> String {
     let taxed = fees.filter(|fees| fees.tax_ppm > 0);
     taxed.map_or_else(String::new, |fees| {
-        format!(" plus {} ({})", money(tax_micros, currency), tax_name(fees))
+        format!(" plus {} ({})", display::amount(tax_micros, currency), tax_name(fees))
     })
 }
 
@@ -237,7 +275,7 @@ pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
     let has_extras = fees.is_some_and(|fees| fees.storage_micros_per_gb_month > 0 || fees.transfer_micros_per_gb > 0);
     lines.push(format!(
         "At most {}{}{}, billed per second.",
-        money(quote.most_micros, currency),
+        display::amount(quote.most_micros, currency),
         plus_tax(quote.tax_micros, fees, currency),
         if has_extras { " for GPU time" } else { "" }
     ));
@@ -249,11 +287,12 @@ fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
         Some(most) => format!("with all {most}x{}", offer.model),
         None => format!("{}x{}", order.devices, offer.model),
     };
+    let devices = order.devices_max.unwrap_or(order.devices);
     let (rate, total) = (
-        money(offer.micros_per_hour, currency),
-        money(offer.total_micros, currency),
+        hourly(offer.micros_per_hour, devices, currency),
+        display::amount(offer.total_micros, currency),
     );
-    text += &format!(": {rate} per hour, {total} for {}", Span(order.duration_ms));
+    text += &format!(": {rate}, {total} for {}", Span(order.duration_ms));
     if let Some(ms) = offer.capped_after_ms {
         text += &format!(", the cap ends it after {}", render::length(ms));
     }
@@ -265,8 +304,8 @@ fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
             "the spot price floats"
         };
         text += &format!(
-            "; {why}, up to {} per hour",
-            money(offer.most_micros_per_hour, currency)
+            "; {why}, up to {}",
+            hourly(offer.most_micros_per_hour, devices, currency)
         );
     }
     if order

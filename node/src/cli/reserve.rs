@@ -9,6 +9,7 @@ use holdfast_client::wire::preview::PreviewMember;
 use holdfast_client::wire::reservation::{
     ReservationAccepted, ReservationCancelled, ReservationList, ReservationOrder, ReservationQuote, ReservationView,
 };
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
 use holdfast_proto::id::{Name, ReservationId};
 use holdfast_proto::lease::Plan;
@@ -127,7 +128,7 @@ fn order(args: &ReserveArgs, console: &Console<'_>) -> Result<ReservationOrder, 
 }
 
 fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
-    let price = |amount| money(amount, &quote.currency);
+    let price = |micros| display::amount(micros, &quote.currency);
     let cancelling = match quote.months {
         Some(months) => format!("cancelling this {months}-month commitment owes the remaining term"),
         None => format!("at least {} if cancelled", price(quote.cancelled_micros)),
@@ -137,7 +138,7 @@ fn offered(quote: &ReservationQuote, console: &Console<'_>) -> String {
         places(&quote.members),
         render::when(quote.from_ms, &console.zone),
         render::when(quote.until_ms, &console.zone),
-        price(quote.micros_per_hour),
+        money(quote.micros_per_hour, &quote.currency),
         price(quote.total_micros),
         plus_tax(quote.tax_micros, quote.fees.as_ref(), &quote.currency)
     )
@@ -217,14 +218,14 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
     console.show(&done, |_, done| match done.charged_micros {
         Some(amount) => format!(
             "{id} ended; charged {}",
-            money(amount, found.map_or("", |one| &one.currency))
+            display::amount(amount, found.map_or("", |one| &one.currency))
         ),
         None => format!("{id} ended"),
     })
 }
 
 fn confirm_cancel(commitment: &ReservationView, console: &mut Console<'_>) -> Result<(), CliError> {
-    let price = |micros| format!("{} {}", rounded(micros, &commitment.currency), commitment.currency);
+    let price = |micros| display::amount(micros, &commitment.currency);
     let cost = format!(
         "{} is a {}: cancelling gives up its GPUs and still owes the remaining term, {} of {} in all, before tax",
         commitment.id,

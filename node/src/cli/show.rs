@@ -3,11 +3,11 @@
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::Client;
-use holdfast_client::history::micros;
 use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView};
+use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 use holdfast_proto::time::Span;
 use reqwest::Method;
@@ -152,9 +152,9 @@ pub async fn resize(args: ResizeArgs, client: &Client, console: &mut Console<'_>
     })
 }
 
-/// An amount with its currency.
+/// A unit price or a limit with its currency, not rounded.
 pub fn money(amount: u64, currency: &str) -> String {
-    format!("{} {currency}", micros(amount)).trim_end().to_owned()
+    display::price(amount, currency)
 }
 
 fn is_over(lease: &LeaseView) -> bool {
@@ -164,7 +164,7 @@ fn is_over(lease: &LeaseView) -> bool {
 /// What a lease costs; of one that is not over it says so.
 fn so_far(lease: &LeaseView) -> String {
     // A node of an earlier version tells what is charged, and no more.
-    let amount = money(lease.so_far_micros.max(lease.charged_micros), &lease.currency);
+    let amount = display::amount(lease.so_far_micros.max(lease.charged_micros), &lease.currency);
     match is_over(lease) {
         true => amount,
         false => format!("{amount} so far"),
@@ -259,7 +259,7 @@ fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
         (
             "charged",
             match is_over(lease) {
-                true => money(lease.charged_micros, &lease.currency),
+                true => display::amount(lease.charged_micros, &lease.currency),
                 false => format!("{}, as of {}", so_far(lease), when(lease.as_of_ms)),
             },
         ),

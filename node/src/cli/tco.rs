@@ -7,6 +7,7 @@ use holdfast_base::money::Money;
 use holdfast_client::credentials::CredentialsError;
 use holdfast_client::wire::pricing::{Comparison, PlanCost};
 use holdfast_device::catalog::{self, GpuModel};
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::money::{WHOLE_PPM, less};
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::Policy;
@@ -309,7 +310,7 @@ fn table(console: &Console<'_>, report: &Report) -> String {
         let sign = if rent.total_micros < own.total_micros { '-' } else { '+' };
         vec![
             plan_name(rent.rate.plan, rent.rate.months),
-            money(rent.rate.micros_per_gpu_hour, ""),
+            display::exact(rent.rate.micros_per_gpu_hour, currency),
             amount(rent.total_micros),
             format!("{sign}{}", amount(rent.total_micros.abs_diff(own.total_micros))),
             match rent.break_even {

@@ -1,13 +1,14 @@
 //! `holdfast tenant`: makes and lists tenants.
 
 use clap::{Args, Subcommand};
-use holdfast_client::history::{allowance, micros};
+use holdfast_client::history::allowance;
 use holdfast_client::wire::account::{TenantStatusList, TenantWithStatus};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::options::{TenantOptions, TenantRequest};
 use holdfast_client::wire::token::{LimitsOrder, TenantOrder, TenantView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::billing::account::Status;
+use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 use holdfast_proto::limits::STORAGE_BYTES_MAX;
 use reqwest::Method;
@@ -170,6 +171,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
         TenantCommand::Account(command) => status::change(command, client, console).await,
         TenantCommand::List => {
             let list: TenantStatusList = client.get("/v1/tenants").await?.body;
+            let currency = amount::currency(client).await;
             console.show(&list, |console, list| {
                 let rows = list.tenants.iter().map(|TenantWithStatus { tenant, status }| {
                     let mode = if tenant.trusted { "trusted" } else { "sandboxed" };
@@ -177,7 +179,7 @@ pub async fn tenant(command: TenantCommand, client: &Client, console: &mut Conso
                         tenant.tenant.to_string(),
                         allowance(tenant.devices_max),
                         has(tenant),
-                        limits(tenant),
+                        limits(tenant, &currency),
                         match status {
                             Status::Active => mode.to_owned(),
                             _ => format!("{mode}, {}", render::word(status)),
@@ -223,14 +225,15 @@ fn has(tenant: &TenantView) -> String {
 }
 
 /// What bounds a tenant beyond its number of devices, and what it has of that.
-fn limits(tenant: &TenantView) -> String {
+fn limits(tenant: &TenantView, currency: &str) -> String {
+    let rate = |micros| display::exact(micros, currency);
     let models = tenant
         .models
         .iter()
         .map(|limit| format!("{} of {} {}", limit.devices_held, limit.devices_max, limit.model));
     let money = tenant
         .micros_per_hour_max
-        .map(|most| format!("{} of {} per hour", micros(tenant.micros_per_hour), micros(most)));
+        .map(|most| format!("{} of {} per hour", rate(tenant.micros_per_hour), rate(most)));
     let priority = tenant.priority_max.map(|most| format!("max priority {most}"));
     let storage = tenant
         .storage_bytes_max

@@ -166,7 +166,7 @@ impl Usage<'_> {
         let highest = rate(highest_price(state, model, plan)?, most);
         let time = |rate| TimeCost::of_lease(rate, Span(order.duration_ms), &self.fees);
         let times = time(now).zip(time(highest)).ok_or_else(too_costly);
-        Some(times.and_then(|times| self.cost(model, (plan, None), now, times)))
+        Some(times.and_then(|times| self.cost(model, (plan, None), (now, highest), times)))
     }
 
     /// Returns the lengths of the commitments that cover the usage, after `None` if a plain reservation has its own price.
@@ -204,14 +204,14 @@ impl Usage<'_> {
             })
         };
         let times = time(rate).zip(time(highest)).ok_or_else(too_costly);
-        Some(times.and_then(|times| self.cost(model, (Plan::Reserved, months), rate, times)))
+        Some(times.and_then(|times| self.cost(model, (Plan::Reserved, months), (rate, highest), times)))
     }
 
     fn cost(
         &self,
         model: &ModelName,
         (plan, months): (Plan, Option<u32>),
-        micros_per_hour: u64,
+        (micros_per_hour, most_micros_per_hour): (u64, u64),
         (time, highest): (TimeCost, TimeCost),
     ) -> Result<PlanCost, Rejection> {
         let currency = self.state.currency(self.state.cluster.tariff);
@@ -231,6 +231,7 @@ impl Usage<'_> {
             plan,
             months,
             micros_per_hour,
+            most_micros_per_hour,
             billed_share: BilledShare::of(&self.billed(model), self.order.share_milli.unwrap_or(DEVICE_MILLI)),
             gpu_micros: time.gpu,
             grace_micros: time.grace,

@@ -1,12 +1,12 @@
 //! Billing events as text.
 
 use holdfast_proto::billing::account::{Alert, Level, Scope, Status};
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::{Entry, Kind};
 use holdfast_proto::event::Event;
 
-use super::{Priced, micros};
-
-pub(super) fn told(event: &Event, price: Priced<'_>) -> Option<String> {
+pub(super) fn told(event: &Event, currency: &str) -> Option<String> {
+    let price = |micros: u64| display::price(micros, currency);
     Some(match event {
         Event::LedgerPosted(entry) => posted(entry),
         Event::MonthClosed { month, .. } => format!("the invoices of {month} are final"),
@@ -54,7 +54,11 @@ fn posted(entry: &Entry) -> String {
         Kind::Payment => "received",
         Kind::Payout => "paid back",
     };
-    let (amount, item) = (micros(entry.amount_micros.unsigned_abs()), &entry.item);
+    let (micros, item) = (entry.amount_micros.unsigned_abs(), &entry.item);
+    let amount = match entry.kind {
+        Kind::Rounding => display::exact(micros, &item.currency),
+        _ => display::rounded(micros, &item.currency),
+    };
     format!("tenant {}: {amount} {} {what}", item.tenant, item.currency)
 }
 
@@ -64,7 +68,10 @@ fn alerted(alert: &Alert) -> String {
         Scope::Budget => "its budget".to_owned(),
         Scope::Project(project) => format!("the budget of project {project}"),
     };
-    let (tenant, left) = (&alert.tenant, micros(alert.left_micros.max(0).unsigned_abs()));
+    let (tenant, left) = (
+        &alert.tenant,
+        display::rounded(alert.left_micros.max(0), &alert.currency),
+    );
     match alert.level {
         Level::Exhausted => format!("tenant {tenant} has used up {what}"),
         Level::Ok => format!("tenant {tenant} has {left} {} left of {what}", alert.currency),

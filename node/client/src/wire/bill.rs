@@ -78,6 +78,9 @@ pub struct FullBill {
     /// Their sum.
     #[serde(default)]
     pub other_micros: i64,
+    /// What each of them comes to on its invoice.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_rounded_micros: Vec<i64>,
 }
 
 /// A ledger entry.

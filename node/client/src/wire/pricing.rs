@@ -159,6 +159,9 @@ pub struct PlanCost {
     pub months: Option<u32>,
     /// Price of all GPUs for one hour, after the tenant's discount.
     pub micros_per_hour: u64,
+    /// The highest that this rate can be; see `most_micros`.
+    #[serde(default)]
+    pub most_micros_per_hour: u64,
     /// The running time, or the whole term.
     pub gpu_micros: u64,
     /// The billed part of the grace period.

@@ -4,8 +4,9 @@ use clap::Args;
 use holdfast_client::Client;
 use holdfast_client::wire::account::{AccountList, AccountView, SpendLimitKind, SpendLimitView};
 use holdfast_proto::billing::account::{Level, Status};
+use holdfast_proto::billing::display;
 
-use super::{Tenant, signed};
+use super::Tenant;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render::{self, word};
@@ -40,7 +41,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
         let limits = account.limits.iter().map(|limit| {
             let (name, left) = (
                 name(limit, &account.currency),
-                signed(limit.left_micros, &account.currency),
+                display::amount(limit.left_micros, &account.currency),
             );
             format!("{name}: {left} left ({})", word(&limit.level))
         });
@@ -48,7 +49,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
             account.tenant.to_string(),
             word(&account.status),
             balances(account),
-            signed(account.spent_micros, &account.currency),
+            display::amount(account.spent_micros, &account.currency),
             money(account.micros_per_hour, &account.currency),
             lasts(account.lasts_ms),
             limits.collect::<Vec<_>>().join(", "),
@@ -68,7 +69,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
 
 fn details(console: &Console<'_>, account: &AccountView) -> String {
     let currency = &account.currency;
-    let spent = signed(account.spent_micros, currency);
+    let spent = display::amount(account.spent_micros, currency);
     let text = render::fields(&[
         ("tenant", account.tenant.to_string()),
         ("status", word(&account.status)),
@@ -86,7 +87,7 @@ fn details(console: &Console<'_>, account: &AccountView) -> String {
     let rows = account.limits.iter().map(|limit| {
         vec![
             name(limit, currency),
-            signed(limit.left_micros, currency),
+            display::amount(limit.left_micros, currency),
             lasts(limit.lasts_ms),
             word(&limit.level),
             if limit.stop { "stops workloads" } else { "warns" }.to_owned(),
@@ -113,7 +114,9 @@ fn lasts(ms: Option<u64>) -> String {
 /// The balance, followed by any in earlier currencies.
 pub(super) fn balances(account: &AccountView) -> String {
     let all = std::iter::once((&account.currency, &account.balance_micros)).chain(&account.other_balances_micros);
-    let amounts: Vec<_> = all.map(|(currency, micros)| signed(*micros, currency)).collect();
+    let amounts: Vec<_> = all
+        .map(|(currency, micros)| display::amount(*micros, currency))
+        .collect();
     amounts.join(" and ")
 }
 

@@ -1,12 +1,13 @@
 //! `holdfast budget`: monthly budgets of tenants and projects.
 
 use clap::Subcommand;
-use holdfast_client::history::micros;
 use holdfast_client::wire::account::BudgetOrder;
 use holdfast_client::{Client, segment};
+use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
 
 use super::{Tenant, TenantAmount, parse_amount};
+use crate::cli::amount;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 
@@ -56,13 +57,17 @@ pub(in crate::cli) async fn budget(
         None => ("budget".to_owned(), format!("tenant {}", tenant.name())),
     };
     let done = tenant.set(&resource, order.as_ref(), client).await?;
+    let currency = amount::currency(client).await;
     console.show(&done, |_, _| match order {
         Some(BudgetOrder { amount_micros, stop }) => {
             let effect = match stop {
                 true => "workloads stop when it is spent",
                 false => "it only warns (`--stop` also stops workloads)",
             };
-            format!("{whose} has a budget of {} per month; {effect}", micros(amount_micros))
+            format!(
+                "{whose} has a budget of {} per month; {effect}",
+                display::exact(amount_micros, &currency)
+            )
         }
         None => format!("{whose} has no budget"),
     })

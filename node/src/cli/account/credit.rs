@@ -2,13 +2,14 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use holdfast_client::Client;
-use holdfast_client::history::micros;
 use holdfast_client::wire::account::{AccountView, CreditLimitOrder, TransactionKind, TransactionOrder};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::month::Month;
 use reqwest::Method;
 
 use super::{Tenant, TenantAmount, balance, parse_amount};
+use crate::cli::amount;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::which::{self, Which};
@@ -97,7 +98,11 @@ pub(in crate::cli) async fn credit(
         TransactionKind::Adjustment => "charge",
         TransactionKind::Refund => "refund",
     };
-    let text = format!("{what} of {} recorded", micros(order.amount_micros));
+    let currency = match order.currency {
+        Some(currency) => currency,
+        None => amount::currency(client).await,
+    };
+    let text = format!("{what} of {} recorded", display::exact(order.amount_micros, &currency));
     report(&done, &text, &tenant, client, console).await
 }
 
@@ -113,7 +118,10 @@ async fn set_limit(target: TenantAmount, client: &Client, console: &mut Console<
     let text = match limit {
         None => "credit limit removed".to_owned(),
         Some(0) => "account set to prepaid".to_owned(),
-        Some(limit) => format!("credit limit set to {}", micros(limit)),
+        Some(limit) => format!(
+            "credit limit set to {}",
+            display::exact(limit, &amount::currency(client).await)
+        ),
     };
     report(&done, &text, &tenant, client, console).await
 }

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use holdfast_client::Client;
-use holdfast_client::history::{end_sentence, ended_how, memory_advice, micros};
+use holdfast_client::history::{end_sentence, ended_how, memory_advice};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::node::GpuList;
 use holdfast_proto::billing::account::Cause;
+use holdfast_proto::billing::display;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, Name};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::placement::{Allocation, Exit};
 
 use crate::cli::event::Labels;
-use crate::cli::show::money;
 use crate::cli::{render, resource};
 
 /// Nodes that a status line names; the others are counted.
@@ -168,7 +168,7 @@ impl Status {
             .exit_code
             .map(|code| format!("exit code {code}, "))
             .unwrap_or_default();
-        let cost = price(view.charged_micros, &view.currency);
+        let cost = in_currency(&display::rounded(view.charged_micros, &view.currency), &view.currency);
         let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
         self.failures
             .push(format!("{} {outcome} after {after} ({code}{cost}){cause}", self.lease));
@@ -209,13 +209,14 @@ impl Status {
             .to_uppercase();
         let models = if models.is_empty() { "GPU" } else { &models };
         let currency = self.view.as_ref().map_or("", |view| &view.currency);
-        format!("{nodes} ({count} × {models}, {}/h)", price(micros_per_hour, currency))
+        let rate = in_currency(&display::exact(micros_per_hour, currency), currency);
+        format!("{nodes} ({count} × {models}, {rate}/h)")
     }
 }
 
-fn price(amount: u64, currency: &str) -> String {
+fn in_currency(number: &str, currency: &str) -> String {
     match currency {
-        "USD" => format!("${}", micros(amount)),
-        _ => money(amount, currency),
+        "USD" => format!("${number}"),
+        _ => format!("{number} {currency}").trim_end().to_owned(),
     }
 }

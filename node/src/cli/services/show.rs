@@ -1,6 +1,7 @@
 //! Services as text.
 
 use holdfast_client::wire::service::{KeyView, ServiceList, ServiceView};
+use holdfast_proto::billing::display;
 use holdfast_proto::service::RequestCounts;
 
 use super::super::console::Console;
@@ -147,7 +148,7 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
             "cost",
             format!(
                 "{} so far, {} per hour now",
-                price(view.cost_micros),
+                display::amount(view.cost_micros, &view.currency),
                 price(view.micros_per_hour)
             ),
         ),

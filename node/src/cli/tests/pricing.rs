@@ -71,7 +71,8 @@ async fn a_confirmation_names_every_fee() {
     assert_has(
         &asked.err,
         &[
-            "1.80 USD per hour, 1.80 USD for 1h; the spot price floats, up to 3.60 USD per hour",
+            "1.80 USD per hour (0.90 per GPU), 1.80 USD for 1h",
+            "the spot price floats, up to 3.60 USD per hour (1.80 per GPU)",
             "Up to 6m of the grace period is billed",
             "at least 1m",
             "discount of 10%",
@@ -94,12 +95,31 @@ async fn a_confirmation_names_every_fee() {
     assert_has(
         &compared.out,
         &[
-            "GPU TIME STORAGE TAX TOTAL AT MOST",
-            "2xh100 on demand 4.50 45.00 2.00 9.40 56.40 56.40",
-            "2xh100 spot 1.80 18.00 2.00 4.00 24.00 56.40",
-            "2xh100 1-month commitment 3.15 2299.50 2.00 460.30 2761.80",
+            "Spot h100 costs at most 4.50 USD per hour (2.25 per GPU).",
+            "PER GPU-HOUR PER HOUR GPU TIME STORAGE TAX TOTAL AT MOST",
+            "2xh100 on demand 2.25 4.50 45.00 2.00 9.40 56.40 56.40",
+            "2xh100 spot 0.90 1.80 18.00 2.00 4.00 24.00 56.40",
+            "2xh100 1-month commitment 1.575 3.15 2299.50 2.00 460.30 2761.80",
         ],
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn amounts_have_the_decimals_of_the_currency() {
+    for (currency, rate, total, balance) in [("JPY", "450.5", "53", "500"), ("KWD", "450.500", "52.558", "500.000")] {
+        let (_world, mut person) = operator_with_fees().await;
+        let file = format!("currency = '{currency}'\ngpus.h100 = 450.5");
+        assert_eq!(apply(&person, &file, "--replace").await.code, code::DONE);
+        assert_has(
+            &person.run("credit add default 500 --reference wire").await.out,
+            &[&format!("payment of {balance} recorded; balance {balance} {currency}")],
+        );
+        person.is_terminal = true;
+        assert_has(
+            &person.run("lease 1xh100 --for 7m -- true").await.err,
+            &[&format!("{rate} {currency} per hour, {total} {currency} for 7m")],
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
