@@ -1,10 +1,12 @@
-"""The console reads amounts as node/base/src/money.rs does. Runs web/amount.ts in Node.js."""
+"""The console reads and shows amounts as the CLI does. Runs web/amount.ts and web/format.ts in Node.js."""
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
 CONSOLE = Path(__file__).parents[2] / "node/console"
+PROTO = Path(__file__).parents[2] / "proto"
 # The parts of a browser that the translations read.
 BROWSER = """
 const localStorage = { getItem() {} }, navigator = { language: "en" }, matchMedia = () => ({});
@@ -39,6 +41,7 @@ def evaluate(expression, items):
     """Returns the expression's value, or its error, for each `item`."""
     source = f"""
         import {{ amountText, parseAmount }} from "./web/amount";
+        import {{ money }} from "./web/format";
         const run = (item) => {{ try {{ return {expression}; }} catch (error) {{ return error.message; }} }};
         console.log(JSON.stringify({json.dumps(items)}.map(run)));
     """
@@ -60,3 +63,12 @@ def test_a_rejected_amount_names_its_cause():
 def test_an_amount_in_a_form_is_read_back_unchanged():
     amounts = list(ACCEPTED.values())
     assert evaluate("parseAmount(amountText(item))", amounts) == amounts
+
+
+def test_amounts_are_shown_as_in_the_cli():
+    cases = [line.split() for line in (PROTO / "tests/amounts.txt").read_text().splitlines()[1:]]
+    for codes, places in re.findall(r'((?:"[A-Z]{3}"[\s|]*)+)=> (\d)', (PROTO / "src/billing/money.rs").read_text()):
+        cases += [["1000000", code, *[f"{1:.{places}f}"] * 2] for code in re.findall(r"\w+", codes)]
+    assert ["1000000", "XPF", "1", "1"] in cases
+    shown = evaluate("[false, true].map((exact) => money(Number(item[0]), item[1], exact))", cases)
+    assert [[re.sub(r"[^-\d.]", "", text) for text in pair] for pair in shown] == [case[2:] for case in cases]

@@ -11,14 +11,29 @@ export function number(value: number, options: Intl.NumberFormatOptions = {}): s
   return format.format(value);
 }
 
-/** Shows whole cents, or with `exact` every micro-unit. An amount below a cent keeps its digits. */
-export function money(micros: number, currency: string, exact = false): string {
-  const digits = exact || (micros !== 0 && Math.abs(micros) < 10_000) ? { maximumFractionDigits: 6 } : {};
-  return number(micros / 1e6, { style: "currency", currency, roundingMode: "halfEven", ...digits });
+/** ISO 4217's decimals, as in proto/src/billing/money.rs. Those of `Intl` differ, for example for IQD and RSD. */
+function decimals(currency: string): number {
+  if (/BIF|CLP|DJF|GNF|ISK|JPY|KMF|KRW|PYG|RWF|UGX|VND|VUV|XAF|XOF|XPF/.test(currency)) return 0;
+  return /BHD|IQD|JOD|KWD|LYD|OMR|TND/.test(currency) ? 3 : 2;
+}
+
+/** Rounds micro-units to the currency's minor unit. A tie goes to the even one. */
+export function round(micros: number, currency: string): number {
+  const unit = 10 ** (6 - decimals(currency));
+  const below = Math.floor(micros / unit);
+  const twice = 2 * (micros - below * unit);
+  return (below + Number(twice > unit || (twice === unit && below % 2 !== 0))) * unit;
+}
+
+/** Shows the currency's decimals, and with `exact` any further ones, as proto/src/billing/display.rs does. */
+export function money(micros: number, currency: string, exact = false, options: Intl.NumberFormatOptions = {}): string {
+  const digits = { minimumFractionDigits: decimals(currency), maximumFractionDigits: 6 };
+  const units = (exact ? micros : round(micros, currency)) / 1e6;
+  return number(units, { style: "currency", currency, signDisplay: "negative", ...digits, ...options });
 }
 
 export function rate(microsPerHour: number, currency: string): string {
-  return t("{amount}/h", { amount: money(microsPerHour, currency) });
+  return t("{amount}/h", { amount: money(microsPerHour, currency, true) });
 }
 
 export function time(ms: number): string {

@@ -115,12 +115,12 @@ export function Limits({
             <>
               {limitName(limit)}
               <div class="narrow muted">
-                {money(limit.limit_micros, currency)} · {word(limit.level)}
+                {money(limit.limit_micros, currency, true)} · {word(limit.level)}
               </div>
             </>
           ),
         },
-        { title: t("Amount"), numeric: true, minor: true, cell: (limit) => money(limit.limit_micros, currency) },
+        { title: t("Amount"), numeric: true, minor: true, cell: (limit) => money(limit.limit_micros, currency, true) },
         {
           title: t("Remaining"),
           numeric: true,

@@ -1,7 +1,7 @@
 // Texts, links and tables that the billing pages share.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
-import { money, number } from "../format";
+import { money, number, round } from "../format";
 import { link } from "../location";
 import { language } from "../preferences";
 import { type Text, t } from "../text";
@@ -87,7 +87,7 @@ export function byCurrency<T extends { currency: string }>(rows: readonly T[]): 
 }
 
 export function Balance({ micros, currency }: { micros: number; currency: string }): JSX.Element {
-  return <span class={micros < 0 ? "owed" : ""}>{money(micros, currency)}</span>;
+  return <span class={round(micros, currency) < 0 ? "owed" : ""}>{money(micros, currency)}</span>;
 }
 
 export function Finality({ final }: { final: boolean }): JSX.Element {

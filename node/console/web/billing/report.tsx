@@ -57,7 +57,7 @@ function Columns({ rows, currency }: { rows: Row[]; currency: string }): JSX.Ele
         const value = index === months.length - 1 ? "" : month;
         const label = `${monthName(month)}: ${money(micros, currency)}`;
         const size = micros < 1e8 ? {} : ({ notation: "compact", maximumSignificantDigits: 3 } as const);
-        const short = number(micros / 1e6, { style: "currency", currency, currencyDisplay: "narrowSymbol", ...size });
+        const short = money(micros, currency, false, { currencyDisplay: "narrowSymbol", ...size });
         return (
           <li key={month}>
             <button

@@ -69,7 +69,7 @@ export function Revenue(): JSX.Element {
       <Card title={t("Revenue by month")}>
         <Months />
       </Card>
-      <div class="columns">
+      <div class="columns breakdowns">
         <Card title={t("Revenue by tenant")}>
           <Breakdown by="tenant" title="Revenue" />
         </Card>

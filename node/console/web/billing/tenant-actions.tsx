@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { amountText, parseAmount } from "../amount";
 import { api, body, type Schemas } from "../api/client";
-import { money } from "../format";
+import { money, round } from "../format";
 import { link } from "../location";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
@@ -158,7 +158,7 @@ export function SetCreditLimit({ account, done }: Props): JSX.Element {
         hint={t("How far the balance may go below zero; 0 for prepaid.")}
         initial={amountText(limits.find(({ kind }) => kind === "funds")?.limit_micros)}
       />
-      {balance_micros < 0 && (
+      {round(balance_micros, currency) < 0 && (
         <p class="banner">
           {t("This tenant owes {amount}. A limit below that stops its workloads at once.", {
             amount: money(-balance_micros, currency),

@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
-import { duration, money, rate, time } from "../format";
+import { duration, money, rate, round, time } from "../format";
 import { type Text, t, word } from "../text";
 import { Card } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -35,13 +35,19 @@ export function useBill(lease: string, live: boolean): Query<Bill> {
   return useQuery(lease, () => body(api.GET("/v1/leases/{lease}/bill", { params })), refresh);
 }
 
-function charges({ lines, open, as_of_ms = 0, other_entries = [] }: Bill): Charge[] {
+function charges({ currency, lines, open, as_of_ms = 0, other_entries = [], other_rounded_micros }: Bill): Charge[] {
+  // The running total of GPU time is rounded, as on an invoice, so that the rows add up.
+  let sum = 0;
+  const add = (micros: number): number => {
+    sum += micros;
+    return round(sum, currency) - round(sum - micros, currency);
+  };
   const closed = lines.map((line) => ({
     what: word(METERS[line.meter] ?? line.meter),
     from: line.from_ms,
     billedMs: line.until_ms - line.from_ms - line.unpaid_ms,
     microsPerHour: line.micros_per_hour,
-    micros: line.amount_micros,
+    micros: add(line.amount_micros),
     events: [line.opened_at, line.charged_at],
   }));
   const running = (open ? [open] : []).map((open) => ({
@@ -49,13 +55,13 @@ function charges({ lines, open, as_of_ms = 0, other_entries = [] }: Bill): Charg
     from: open.from_ms,
     billedMs: as_of_ms - open.from_ms - open.unpaid_ms,
     microsPerHour: open.micros_per_hour,
-    micros: open.so_far_micros,
+    micros: add(open.so_far_micros),
     events: [open.opened_at],
   }));
-  const other = other_entries.map((entry) => ({
+  const other = other_entries.map((entry, index) => ({
     what: [word(entry.kind), entry.note].filter(Boolean).join(": "),
     from: entry.from_ms,
-    micros: entry.amount_micros,
+    micros: other_rounded_micros?.[index] ?? round(entry.amount_micros, currency),
     events: [entry.opened_at, entry.posted_at],
   }));
   return [...closed, ...running, ...other];
@@ -84,7 +90,7 @@ function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }
       <ul class="muted">{[...new Set(events)].map((cursor) => cursor && explain(cursor))}</ul>
     </div>
   );
-  const total = bill.total_micros + (bill.open?.so_far_micros ?? 0) + (bill.other_micros ?? 0);
+  const total = rows.reduce((sum, row) => sum + row.micros, 0);
   return (
     <>
       <Table
@@ -107,13 +113,13 @@ function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }
             numeric: true,
             minor: true,
           },
-          { title: t("Amount"), cell: ({ micros }) => money(micros, currency, true), numeric: true },
+          { title: t("Amount"), cell: ({ micros }) => money(micros, currency), numeric: true },
         ]}
       />
       {rows.length > 0 && (
         <p class="row end">
           {t(bill.is_final ? "Total before tax" : "Total so far, before tax")}
-          <strong>{money(total, currency, true)}</strong>
+          <strong>{money(total, currency)}</strong>
         </p>
       )}
     </>

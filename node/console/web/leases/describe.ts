@@ -105,7 +105,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
         ? t("Ended: {reason}", { reason: word(reason) })
         : t("Ended: {reason}, exit code {code}", { reason: word(reason), code: data.exit_code }),
     "lease-charged": () =>
-      currency ? t("Charged {amount}", { amount: money(data.amount_micros, currency, true) }) : t("Charged"),
+      currency ? t("Charged {amount}", { amount: money(data.amount_micros, currency) }) : t("Charged"),
     "checkpoint-committed": () =>
       t("Checkpoint at step {step} stored on {nodes}", {
         step: data.checkpoint.step,

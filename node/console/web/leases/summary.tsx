@@ -100,7 +100,7 @@ export function Details({ lease }: { lease: LeaseView }): JSX.Element {
           lease.status === "ended"
             ? row(t("Ended at"), lease.since_ms, time)
             : row(t("Expires"), lease.expires_ms, time),
-          row(t("Cost cap"), lease.cap_micros, (micros) => money(micros, lease.currency)),
+          row(t("Cost cap"), lease.cap_micros, (micros) => money(micros, lease.currency, true)),
           row(t("Reservation"), lease.reservation),
           row(t("Image"), job?.image?.name),
           row(t("Secrets"), job?.secrets?.join(", ")),
