@@ -21,6 +21,11 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Milliseconds of UTC since 1970; may step either way at any moment.
     fn wall_ms(&self) -> u64;
+
+    /// Whether an NTP client keeps the wall clock synchronized.
+    fn is_synchronized(&self) -> bool {
+        false
+    }
 }
 
 /// Random bytes that nobody can guess.
@@ -65,6 +70,19 @@ impl Clock for OsClock {
         // Through libc, like TLS, so that both see the same clock under libfaketime.
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn is_synchronized(&self) -> bool {
+        use nix::libc;
+        // SAFETY: `timex` holds only integers, so zeros are valid. With `modes` zero the call changes nothing.
+        let (state, kernel) = unsafe {
+            let mut timex: libc::timex = std::mem::zeroed();
+            (libc::adjtimex(&raw mut timex), timex.time)
+        };
+        // The status describes the kernel's clock, which a preloaded library may hide from this process.
+        let is_ours = u64::try_from(kernel.tv_sec).is_ok_and(|seconds| seconds.abs_diff(self.wall_ms() / 1_000) <= 2);
+        is_ours && !matches!(state, -1 | libc::TIME_ERROR)
     }
 }
 

@@ -19,7 +19,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::ResolvesServerCert;
 
-use self::ca::{Authority, AuthorityError, NodeKey, fingerprint};
+use self::ca::{Authority, AuthorityError, NODE_VALIDITY, NodeKey, fingerprint};
 use self::certificate::{CertificateError, Subject, node_id_of, spki_of};
 use self::data_dir::{DataFolder, FolderError, NodeFile, write_durably};
 use self::resolver::Shown;
@@ -200,9 +200,25 @@ impl Identity {
         }
     }
 
-    /// Whether the certificate is so old that a new one is due: half of its time has passed.
+    /// Whether the certificate must be replaced: it is not yet valid, or half of its lifetime has passed.
     pub fn is_renewal_due(&self, wall_ms: u64) -> Result<bool, IdentityError> {
-        Ok(self.certificate_left(wall_ms)? < 50)
+        self.is_renewal_due_at(wall_ms, wall_ms)
+    }
+
+    /// Like [`Self::is_renewal_due`], when cluster time may disagree with the wall clock. The earlier of them decides its age.
+    pub fn is_renewal_due_at(&self, wall_ms: u64, cluster_ms: u64) -> Result<bool, IdentityError> {
+        let (valid, year_ms) = (self.validity_ms()?, NODE_VALIDITY.as_secs() * 1_000);
+        let is_old = valid.end.saturating_sub(wall_ms.min(cluster_ms)) < year_ms / 2;
+        // It was issued to span a clock that has been corrected since.
+        let is_overlong = valid.end.saturating_sub(wall_ms.max(cluster_ms)) > year_ms + year_ms / 2;
+        Ok(!valid.contains(&wall_ms) || is_old || is_overlong)
+    }
+
+    /// When the certificate is valid, in Unix milliseconds.
+    pub fn validity_ms(&self) -> Result<std::ops::Range<u64>, IdentityError> {
+        let subject = Subject::read(&self.certificate())?;
+        let ms = |seconds: i64| seconds.max(0).unsigned_abs().saturating_mul(1_000);
+        Ok(ms(subject.not_before_s)..ms(subject.not_after_s))
     }
 
     /// How much of its time the certificate has left, in per cent; 0 when it has run out.
@@ -427,5 +443,30 @@ mod tests {
             hex::encode(sha256(b"abc")),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
+    }
+
+    #[test]
+    fn a_certificate_is_replaced_only_when_it_must_be_and_then_suits_both_clocks() {
+        let (cluster, key) = (ClusterId([1; 16]), NodeKey::generate().unwrap());
+        let authority = Authority::found(cluster, NOW_MS).unwrap();
+        let day = |day: i64| NOW_MS.saturating_add_signed(day * 86_400_000);
+        let issued = |days: [i64; 2]| {
+            let certificate = authority.issue_spanning(&key.spki(), cluster, &[], days.map(day));
+            Identity::assemble(&key, certificate.unwrap(), authority.certificate().clone()).unwrap()
+        };
+        for (spans, wall, time, due) in [
+            ([0, 0], 180, 180, false),
+            ([0, 0], 185, 185, true),
+            ([0, 0], 200, 0, false),
+            ([0, 0], 400, 0, true),
+            ([0, 0], -30_000, 0, true),
+            ([200, 200], 0, 200, true),
+            ([0, 3_650], 0, 0, true),
+        ] {
+            let is_due = |identity: &Identity| identity.is_renewal_due_at(day(wall), day(time)).unwrap();
+            assert_eq!(is_due(&issued(spans)), due, "{spans:?} at {wall} and {time}");
+            let renewed = issued([wall, time]);
+            assert!(!is_due(&renewed) && renewed.validity_ms().unwrap().contains(&day(time)));
+        }
     }
 }

@@ -22,7 +22,7 @@ use crate::env::{Entropy, OsEntropy};
 /// Certificates begin this long before they are issued, so that a peer whose clock is behind accepts them.
 const BACKDATE: Duration = Duration::from_secs(3_600);
 /// How long a node's certificate lasts.
-const NODE_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
+pub(super) const NODE_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
 /// How long the authority lasts.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
 
@@ -152,6 +152,17 @@ impl Authority {
         hosts: &[String],
         wall_ms: u64,
     ) -> Result<CertificateDer<'static>, AuthorityError> {
+        self.issue_spanning(spki, cluster, hosts, [wall_ms; 2])
+    }
+
+    /// Like [`Self::issue`], for two clocks that may disagree: the certificate is valid whichever is right.
+    pub fn issue_spanning(
+        &self,
+        spki: &[u8],
+        cluster: ClusterId,
+        hosts: &[String],
+        [one_ms, other_ms]: [u64; 2],
+    ) -> Result<CertificateDer<'static>, AuthorityError> {
         let public = SubjectPublicKeyInfo::from_der(spki).map_err(AuthorityError::ReadPublicKey)?;
         let node = node_id_of(spki);
         let own_name = node_name(node, cluster);
@@ -175,7 +186,8 @@ impl Authority {
             }
         }
         params.serial_number = Some(random_serial());
-        valid(&mut params, wall_ms, NODE_VALIDITY);
+        let skew = Duration::from_millis(one_ms.abs_diff(other_ms));
+        valid(&mut params, one_ms.min(other_ms), NODE_VALIDITY + skew);
         Ok(params
             .signed_by(&public, &self.issuer)
             .map_err(AuthorityError::Sign)?
