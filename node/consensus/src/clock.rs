@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_base::env::Clock;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 
 use crate::stamp::{Reading, Stamper};
 
@@ -71,6 +71,10 @@ impl ClusterClock {
             if stamp <= heard.stamp {
                 return;
             }
+            // A system call, so not for every entry.
+            if live && stamp.0 / 1_000 != heard.stamp.0 / 1_000 {
+                self.read_ntp_status();
+            }
             heard.stamp = stamp;
             live
         };
@@ -79,6 +83,7 @@ impl ClusterClock {
 
     /// Begins to lead.
     pub fn lead(&self, median_wall_ms: Option<u64>) {
+        self.read_ntp_status();
         self.with(|stamper, now| stamper.lead(median_wall_ms, now));
     }
 
@@ -89,6 +94,7 @@ impl ClusterClock {
 
     /// Compares this machine's wall clock with the voters' median.
     pub fn judge(&self, median_wall_ms: Option<u64>) {
+        self.read_ntp_status();
         self.with(|stamper, now| stamper.judge(median_wall_ms, now));
     }
 
@@ -102,10 +108,43 @@ impl ClusterClock {
         self.with(|stamper, now| stamper.time(now))
     }
 
+    /// Cluster time, once a leader has set it since the daemon started.
+    pub fn live_time(&self) -> Option<Timestamp> {
+        self.with(|stamper, now| stamper.is_live().then(|| stamper.time(now)))
+    }
+
+    /// States that cluster time is the boot clock plus `anchor_ms`, so that a jump up to there needs no confirmation.
+    pub fn anchor(&self, anchor_ms: u64) {
+        self.with(|stamper, _| stamper.anchor(anchor_ms));
+    }
+
+    fn read_ntp_status(&self) {
+        let synchronized = self.clock.is_synchronized();
+        self.with(|stamper, _| stamper.set_synchronized(synchronized));
+    }
+
     fn with<T>(&self, work: impl FnOnce(&mut Stamper, Reading) -> T) -> T {
         let now = reading(&*self.clock);
         work(&mut self.stamper.lock().unwrap_or_else(PoisonError::into_inner), now)
     }
+}
+
+/// A smaller difference between cluster time and the wall clock is not reported.
+pub const SKEW_MS_MAX: u64 = 60_000;
+
+/// Returns a warning's code and message if cluster time differs from the voters' wall clock.
+pub fn skew_warning(time: Timestamp, wall: Timestamp) -> Option<(&'static str, String)> {
+    let skew_ms = Some(time.0.abs_diff(wall.0)).filter(|skew| *skew > SKEW_MS_MAX)?;
+    let skew = Span::seconds((skew_ms + 30_000) / 60_000 * 60);
+    let (code, relation, flag) = match time < wall {
+        true => ("cluster-time-behind", "behind", ""),
+        false => ("cluster-time-ahead", "ahead of", " --rewind"),
+    };
+    let message = format!(
+        "cluster time is {skew} {relation} the voters' clocks, which show {wall}: if they are wrong, correct them; if \
+         they are right, run `holdfast cluster set-time{flag}`"
+    );
+    Some((code, message))
 }
 
 fn reading(clock: &dyn Clock) -> Reading {
@@ -172,7 +211,7 @@ mod tests {
     #[test]
     fn after_a_stop_of_the_whole_cluster_the_new_leaders_first_entry_is_no_living_stamp() {
         let (clock, _, applied) = clock(10);
-        applied.store(NOON - 86_400_000, SeqCst);
+        applied.store(NOON - 600_000, SeqCst);
         clock.applied(10);
         clock.applied(11);
         clock.lead(Some(NOON));

@@ -15,6 +15,7 @@ use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
 use holdfast_storage::types::{Reply, Types};
 use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, Instant as _, Raft, ReadPolicy};
@@ -118,6 +119,14 @@ where
     /// The cluster's time here.
     pub fn clock(&self) -> &Arc<ClusterClock> {
         &self.clock
+    }
+
+    /// The median of the voters' wall clocks, if a quorum responds.
+    pub async fn wall_time(&self) -> Option<Timestamp> {
+        let members = self.raft.metrics().borrow_watched().membership_config.clone();
+        let voters: Vec<NodeId> = members.voter_ids().map(NodeId).collect();
+        let walls = Walls::<RT>::new(self.me, self.transport.clone(), self.clock.clone());
+        walls.median(&voters).await.map(Timestamp)
     }
 
     /// Milliseconds since this replica last heard its leader; on the leader, since a quorum last answered it.

@@ -4,6 +4,9 @@
 //! follower feeds it the stamps that it applies; the leader takes stamps from it. The one rule: time goes on at the boot clock's rate,
 //! bent towards the wall clock by at most 500 ppm, and never goes back. So a wall clock that steps an hour moves no expiry by more than
 //! a second and no bill at all: an untrusted wall clock is not followed.
+//!
+//! After a stop of the whole cluster, only wall clocks know how long it lasted. Time jumps to them if the gap is plausible. Otherwise
+//! it runs on from the last stamp until the clocks are corrected or an operator sets it.
 
 use holdfast_proto::time::Timestamp;
 
@@ -12,6 +15,20 @@ const SLEW_HALF_US_PER_MS: u64 = 1;
 
 /// A wall clock further than this from the voters' median, or one that has stepped by more than this, is not followed.
 pub const TRUST_MS: u64 = 2_000;
+
+/// Longest stop that is believed of any wall clock: enough for a slow reboot, and less than a wrong time zone.
+pub const JUMP_MS_MAX: u64 = 25 * 60_000;
+
+/// Longest stop that is believed of a synchronized wall clock. A time server can be wrong too.
+const SYNCHRONIZED_JUMP_MS_MAX: u64 = 7 * 86_400_000;
+
+/// The best wall clock that cluster time has agreed with since the daemon started. Time jumps only to a better one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Quality {
+    None,
+    Unsynchronized,
+    Synchronized,
+}
 
 /// Readings of both clocks of this machine, taken together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +54,11 @@ pub struct Stamper {
     /// Whether the estimate rests on a stamp of a living leader, and not on what the disk remembers.
     live: bool,
     leading: bool,
+    /// Whether NTP keeps the wall clock of this machine.
+    synchronized: bool,
+    checked_against: Quality,
+    /// Cluster time less the boot clock, if that is known from before the daemon started.
+    anchor_ms: Option<u64>,
 }
 
 impl Stamper {
@@ -50,7 +72,22 @@ impl Stamper {
             agrees: true,
             live: false,
             leading: false,
+            synchronized: false,
+            checked_against: Quality::None,
+            anchor_ms: None,
         }
+    }
+
+    pub(crate) fn set_synchronized(&mut self, synchronized: bool) {
+        self.synchronized = synchronized;
+    }
+
+    pub(crate) fn anchor(&mut self, anchor_ms: u64) {
+        self.anchor_ms = Some(anchor_ms);
+    }
+
+    pub(crate) fn is_live(&self) -> bool {
+        self.live
     }
 
     /// Takes over the stamp of an entry that was just applied. `live` tells an entry of a living leader from one that the disk held
@@ -64,20 +101,20 @@ impl Stamper {
             self.time_us = stamp_us;
             self.at_boot_ms = now.boot_ms;
         }
+        if live && stamp.0.abs_diff(now.wall_ms) <= TRUST_MS {
+            self.checked_against = self.checked_against.max(self.quality(now.wall_ms, now));
+        }
     }
 
     /// Begins to lead. `median_wall_ms` is the median of the voters' wall clocks, when a quorum told it.
-    ///
-    /// After a stop of the whole cluster no boot clock knows how long it lasted, so time goes on from the wall clocks then; never back.
     pub fn lead(&mut self, median_wall_ms: Option<u64>, now: Reading) {
         if self.leading {
             return;
         }
-        let mut time_us = self.at(now.boot_ms);
         if !self.live {
-            time_us = time_us.max(median_wall_ms.unwrap_or(now.wall_ms).saturating_mul(1_000));
+            self.catch_up(median_wall_ms.unwrap_or(now.wall_ms), now);
         }
-        self.time_us = time_us;
+        self.time_us = self.at(now.boot_ms);
         self.at_boot_ms = now.boot_ms;
         self.leading = true;
         self.live = true;
@@ -95,6 +132,42 @@ impl Stamper {
         if median_wall_ms.is_some() && self.agrees {
             // A quorum agrees with the wall clock as it stands, whatever it did before.
             self.trusted_offset = offset(now);
+        }
+        if let Some(median) = median_wall_ms.filter(|_| self.leading) {
+            self.catch_up(median, now);
+        }
+    }
+
+    /// Jumps forward to the voters' wall clock, as far as that is believed.
+    fn catch_up(&mut self, wall_ms: u64, now: Reading) {
+        let (quality, time_ms) = (self.quality(wall_ms, now), self.time(now).0);
+        if quality <= self.checked_against {
+            return;
+        }
+        // An anchor may be outdated, so it only vouches for time that the wall clock shows too.
+        let anchored_ms = self.anchor_ms.map_or(0, |anchor| anchor.saturating_add(now.boot_ms));
+        let known_ms = time_ms.max(anchored_ms.min(wall_ms));
+        let most_ms = match quality {
+            _ if self.floor_ms == 0 && !self.live => u64::MAX,
+            Quality::Synchronized => SYNCHRONIZED_JUMP_MS_MAX,
+            _ => JUMP_MS_MAX,
+        };
+        let is_plausible = wall_ms.checked_sub(known_ms).is_some_and(|gap| gap <= most_ms);
+        let target_ms = if is_plausible { wall_ms } else { known_ms };
+        // A running cluster slews a small difference away.
+        if !self.live || target_ms - time_ms > TRUST_MS {
+            (self.time_us, self.at_boot_ms) = (target_ms.saturating_mul(1_000), now.boot_ms);
+        }
+        if target_ms.abs_diff(wall_ms) <= TRUST_MS {
+            self.checked_against = quality;
+        }
+    }
+
+    /// This machine's NTP status speaks for a wall clock only if its own agrees.
+    fn quality(&self, wall_ms: u64, now: Reading) -> Quality {
+        match self.synchronized && wall_ms.abs_diff(now.wall_ms) <= TRUST_MS {
+            true => Quality::Synchronized,
+            false => Quality::Unsynchronized,
         }
     }
 
@@ -255,8 +328,8 @@ mod tests {
     fn after_a_stop_of_the_whole_cluster_time_goes_on_from_the_voters_median() {
         let mut stamper = Stamper::new(Timestamp(NOON), at(5, NOON + 24 * HOUR));
         stamper.applied(Timestamp(NOON), false, at(6, NOON + 24 * HOUR));
-        stamper.lead(Some(NOON + 23 * HOUR), at(1_000, NOON + 24 * HOUR));
-        assert_eq!(stamper.take(at(1_000, NOON + 24 * HOUR)), Timestamp(NOON + 23 * HOUR));
+        stamper.lead(Some(NOON + HOUR / 4), at(1_000, NOON + 24 * HOUR));
+        assert_eq!(stamper.take(at(1_000, NOON + 24 * HOUR)), Timestamp(NOON + HOUR / 4));
         // And never back, when all wall clocks are behind the log.
         let mut stamper = Stamper::new(Timestamp(NOON), at(5, NOON - HOUR));
         stamper.lead(Some(NOON - HOUR), at(1_000, NOON - HOUR));
@@ -286,5 +359,78 @@ mod tests {
         assert_eq!(median(vec![5]), Some(5));
         assert_eq!(median(vec![5, 1_000_000, 6]), Some(6));
         assert_eq!(median(vec![1, 2, 3, 4]), Some(2));
+    }
+
+    const DAY: u64 = 24 * HOUR;
+
+    /// The first leader after a stop at noon.
+    fn restarted(wall_ms: u64, synchronized: bool, anchor_ms: Option<u64>) -> Stamper {
+        let mut stamper = Stamper::new(Timestamp(NOON), at(0, wall_ms));
+        (stamper.synchronized, stamper.anchor_ms) = (synchronized, anchor_ms);
+        stamper.lead(Some(wall_ms), at(0, wall_ms));
+        stamper
+    }
+
+    /// The stamp after the voters were found to show `wall_ms`.
+    fn judged(stamper: &mut Stamper, wall_ms: u64, synchronized: bool) -> u64 {
+        stamper.set_synchronized(synchronized);
+        stamper.judge(Some(wall_ms), at(0, wall_ms));
+        stamper.take(at(0, wall_ms)).0
+    }
+
+    #[test]
+    fn only_a_plausible_jump_is_taken_at_start() {
+        for (gap, synchronized, by_boot_clock, taken) in [
+            (JUMP_MS_MAX, false, None, JUMP_MS_MAX),
+            (JUMP_MS_MAX + 1, false, None, 0),
+            (8 * HOUR, false, None, 0),
+            (3 * DAY, true, None, 3 * DAY),
+            (10 * DAY, true, None, 0),
+            (200 * DAY, false, Some(200 * DAY), 200 * DAY),
+            (2 * DAY, false, Some(HOUR), HOUR),
+            (HOUR, false, Some(200 * DAY), HOUR),
+        ] {
+            let mut stamper = restarted(NOON + gap, synchronized, by_boot_clock.map(|gap| NOON + gap));
+            assert_eq!(judged(&mut stamper, NOON + gap, synchronized) - NOON, taken, "{gap}");
+        }
+    }
+
+    #[test]
+    fn a_corrected_clock_ends_the_wait_and_later_steps_are_ignored() {
+        for wrong in [NOON + 200 * DAY, NOON - 200 * DAY] {
+            let mut stamper = restarted(wrong, false, None);
+            assert_eq!(judged(&mut stamper, NOON + 60_000, false), NOON + 60_000);
+            assert_eq!(judged(&mut stamper, NOON + 120_000, false), NOON + 60_000);
+        }
+    }
+
+    #[test]
+    fn a_weekend_passes_when_ntp_synchronizes_after_the_start() {
+        // With a working hardware clock, with a dead one, and with the time that was saved at shutdown.
+        for booted in [NOON + 3 * DAY, 0, NOON] {
+            let mut stamper = restarted(booted, false, None);
+            assert_eq!(judged(&mut stamper, booted, false), NOON);
+            assert_eq!(judged(&mut stamper, NOON + 3 * DAY, true), NOON + 3 * DAY);
+            assert_eq!(judged(&mut stamper, NOON + 4 * DAY, true), NOON + 3 * DAY);
+        }
+    }
+
+    #[test]
+    fn a_new_leader_continues_the_wait_but_starts_none() {
+        for (wall_ms, then_ms) in [(NOON + 2 * DAY, NOON + 60_000), (NOON, NOON)] {
+            let mut stamper = Stamper::new(Timestamp(NOON - 1), at(0, wall_ms));
+            stamper.applied(Timestamp(NOON), true, at(0, wall_ms));
+            stamper.lead(Some(wall_ms), at(0, wall_ms));
+            assert_eq!(judged(&mut stamper, wall_ms, false), NOON);
+            assert_eq!(judged(&mut stamper, NOON + 60_000, false), then_ms);
+        }
+    }
+
+    #[test]
+    fn a_synchronized_leader_does_not_vouch_for_other_clocks() {
+        let mut stamper = Stamper::new(Timestamp(NOON), at(0, NOON));
+        stamper.set_synchronized(true);
+        stamper.lead(Some(NOON + DAY), at(0, NOON));
+        assert_eq!(stamper.take(at(0, NOON)), Timestamp(NOON));
     }
 }
