@@ -12,8 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_base::env::Clock;
-use holdfast_base::identity::Identity;
 use holdfast_base::identity::certificate::node_id_of;
+use holdfast_base::identity::{Identity, IdentityError};
+use holdfast_consensus::clock::ClusterClock;
 use holdfast_net::{Class, Refusal, Service};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
@@ -24,8 +25,10 @@ use rustls::pki_types::CertificateDer;
 
 use crate::context::Shared;
 
-/// How often the certificate is looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(3_600);
+/// How often the certificate is checked. Clients cannot connect for this long after a step of the clock invalidates it.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Wait after a renewal that did not help, because the signer's clock disagrees with this node's.
+const SKEWED_WAIT: Duration = Duration::from_secs(300);
 /// Wait before the voters are asked again.
 const AGAIN: Duration = Duration::from_secs(10);
 /// Time for one of them to answer.
@@ -65,6 +68,7 @@ pub struct Signer {
     clock: Arc<dyn Clock>,
     /// Set once the node has started.
     state: OnceLock<ReadState>,
+    cluster_clock: OnceLock<Arc<ClusterClock>>,
 }
 
 impl Signer {
@@ -76,16 +80,18 @@ impl Signer {
             host,
             clock,
             state: OnceLock::new(),
+            cluster_clock: OnceLock::new(),
         })
     }
 
     /// Renews this node's own certificate whenever that is due, until the node ends.
     pub fn start(self: Arc<Self>, shared: &Shared) {
         let (me, state, transport) = (shared.me, shared.state.clone(), shared.transport.clone());
+        self.cluster_clock.get_or_init(|| shared.replica.clock().clone());
         self.state.get_or_init(|| state.clone());
         tokio::spawn(async move {
             loop {
-                match self.identity.is_renewal_due(self.clock.wall_ms()) {
+                match self.is_due() {
                     Ok(true) => {}
                     Ok(false) => {
                         tokio::time::sleep(LOOK_EVERY).await;
@@ -107,6 +113,12 @@ impl Signer {
                 }
                 let renewed = signed.and_then(|new| self.identity.renew(&self.folder, new).map_err(refusal));
                 match renewed {
+                    Ok(()) if self.is_due().unwrap_or(true) => {
+                        tracing::warn!(
+                            "the renewed node certificate does not match this node's clock; check the clock"
+                        );
+                        tokio::time::sleep(SKEWED_WAIT).await;
+                    }
                     Ok(()) => tracing::info!("node certificate renewed"),
                     Err(why) => {
                         let left = self.identity.certificate_left(self.clock.wall_ms()).unwrap_or(0);
@@ -118,6 +130,19 @@ impl Signer {
         });
     }
 
+    fn is_due(&self) -> Result<bool, IdentityError> {
+        let wall_ms = self.clock.wall_ms();
+        match self.cluster_ms() {
+            Some(cluster_ms) => self.identity.is_renewal_due_at(wall_ms, cluster_ms),
+            None => Ok(!self.identity.validity_ms()?.contains(&wall_ms)),
+        }
+    }
+
+    /// Cluster time, once a leader has been heard.
+    fn cluster_ms(&self) -> Option<u64> {
+        Some(self.cluster_clock.get()?.live_time()?.0)
+    }
+
     fn sign_own(&self) -> Result<CertificateDer<'static>, Refusal> {
         self.sign(&self.identity.public_key().map_err(refusal)?, &self.host)
     }
@@ -126,7 +151,10 @@ impl Signer {
         let authority = self.identity.load_authority(&self.folder).map_err(refusal)?;
         let authority = authority.ok_or_else(|| Refusal("this node does not have the CA key".into()))?;
         let hosts = [host.to_owned()];
-        let signed = authority.issue(public_key, self.identity.cluster, &hosts, self.clock.wall_ms());
+        // Without a leader, the start of the current certificate is the only other evidence of the date.
+        let issued_ms = self.identity.validity_ms().map_err(refusal)?.start;
+        let times = [self.clock.wall_ms(), self.cluster_ms().unwrap_or(issued_ms)];
+        let signed = authority.issue_spanning(public_key, self.identity.cluster, &hosts, times);
         signed.map_err(refusal)
     }
 

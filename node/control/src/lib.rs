@@ -5,6 +5,7 @@
 
 mod bill_import;
 pub mod certificate;
+pub mod clock;
 pub mod context;
 pub mod discovery;
 pub mod duplicate;

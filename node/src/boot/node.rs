@@ -89,6 +89,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
     let consensus = link
         .start_consensus(&config, &beginning, &mut storage, &clock, &stopper, &signer)
         .await?;
+    holdfast_control::clock::start(&consensus.replica, beginning.folder.part("clock"), beginning.founds);
     let shared = Shared {
         me: beginning.identity.node,
         incarnation: draw_incarnation(&*entropy),
