@@ -72,6 +72,7 @@ def closed():
             del cluster.env[name]
         for node in cluster.nodes:
             node.start()
+        wait(lambda: cluster.cli("cluster", "set-time", "--yes").returncode == 0, "the date to be confirmed")
         wait(lambda: '"is_final":true' in cluster.cli("--json", "invoices").stdout, "the month to close")
         yield cluster, leases, draft
 

@@ -57,6 +57,8 @@ def close_month(cluster: Cluster, flags: list[Arg]) -> str:
     for node in cluster.nodes:
         node.serve_flags = flags
         node.start()
+    if "set-time" in cluster.ok("cluster", "--help"):
+        wait(lambda: cluster.cli("cluster", "set-time", "--yes").returncode == 0, "the date to be confirmed")
     wait(lambda: '"is_final":true' in cluster.cli("--json", "invoices").stdout, "the month to close")
     wait(lambda: all(node["status"] == "ready" for node in cluster.view().values()), "all nodes")
     return f"{start:%Y-%m}"

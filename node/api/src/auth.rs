@@ -18,6 +18,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use holdfast_base::bearer::Bearer;
 use holdfast_client::wire::problem::code;
+use holdfast_consensus::stamp::JUMP_MS_MAX;
 use holdfast_proto::id::{ProjectId, TenantId, TokenId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::{Principal, Role};
@@ -195,9 +196,16 @@ fn missing() -> Failure {
     Failure::new(StatusCode::UNAUTHORIZED, code::TOKEN_MISSING, detail)
 }
 
+/// The time by which tokens expire: the wall clock, unless it has jumped far ahead of cluster time.
+pub(crate) fn token_time(api: &Api) -> Timestamp {
+    let wall = Timestamp(api.parts().clock.wall_ms());
+    let time = api.parts().standing.live_time();
+    time.filter(|time| wall.since(*time).0 > JUMP_MS_MAX).unwrap_or(wall)
+}
+
 /// Finds who the token speaks for.
 pub(crate) async fn identify(api: &Api, bearer: &Bearer) -> Result<Caller, Failure> {
-    let now = Timestamp(api.parts().clock.wall_ms());
+    let now = token_time(api);
     judge(&*state_with(api, bearer.id).await, bearer, now)
 }
 

@@ -145,6 +145,16 @@ pub trait Standing: Send + Sync + 'static {
 
     /// The cluster's time, as this replica believes it: between two entries it goes on.
     fn time(&self) -> Timestamp;
+
+    /// The same, once a leader has set it since the daemon started.
+    fn live_time(&self) -> Option<Timestamp> {
+        Some(self.time())
+    }
+
+    /// The median of the voters' wall clocks, if a quorum responds.
+    fn wall_time(&self) -> BoxFuture<'_, Option<Timestamp>> {
+        Box::pin(std::future::ready(self.live_time()))
+    }
 }
 
 impl Standing for Replica<TokioRuntime, Adapter<TokioRuntime>> {
@@ -159,6 +169,14 @@ impl Standing for Replica<TokioRuntime, Adapter<TokioRuntime>> {
 
     fn time(&self) -> Timestamp {
         self.clock().time()
+    }
+
+    fn live_time(&self) -> Option<Timestamp> {
+        self.clock().live_time()
+    }
+
+    fn wall_time(&self) -> BoxFuture<'_, Option<Timestamp>> {
+        Box::pin(Replica::wall_time(self))
     }
 }
 

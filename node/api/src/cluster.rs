@@ -14,13 +14,13 @@ use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::State as Machine;
 
-use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::problem::Failure;
 use crate::read::Reading;
+use crate::{Api, clock};
 
 /// Returns the cluster status.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster",
@@ -35,9 +35,11 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
 /// The part of the status that any token may read.
 pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
     let warning = too_few_nodes(state).or_else(|| no_spare_voter(state));
+    let clock = clock::view(api).await;
     ClusterStatus {
         cluster: view(api, state).await,
-        warnings: warning.into_iter().collect(),
+        warnings: clock.iter().filter_map(clock::warning).chain(warning).collect(),
+        clock,
         backup: None,
     }
 }

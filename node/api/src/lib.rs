@@ -15,6 +15,7 @@ pub mod backup;
 pub mod bill;
 pub mod body;
 mod checkpoint;
+mod clock;
 pub mod cluster;
 pub mod command;
 #[doc(hidden)]

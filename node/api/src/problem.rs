@@ -53,6 +53,12 @@ impl Failure {
     /// The rules refused a command, at a log index; or the edge refused it the same way, before it was proposed.
     pub fn refused(rejection: Rejection, index: Option<u64>) -> Self {
         let mut failure = Self::new(status_of(&rejection), rejection.code(), rejection.to_string());
+        if matches!(
+            rejection,
+            Rejection::RequestTooOld { .. } | Rejection::RequestFromFuture { .. }
+        ) {
+            failure = failure.saying("; `holdfast cluster status` shows whether cluster time is wrong");
+        }
         failure.0.index = index;
         failure.0.rejection = Some(rejection);
         failure

@@ -8,17 +8,16 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
-use holdfast_proto::time::Timestamp;
 
 use crate::Api;
-use crate::auth::{Caller, holds_for};
+use crate::auth::{Caller, holds_for, token_time};
 
 /// How often a silent stream checks its token. Waking every stream for every commit would cost more.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 fn is_valid(api: &Api, caller: &Caller) -> bool {
     let parts = api.parts();
-    holds_for(&parts.committed.state(), caller, Timestamp(parts.clock.wall_ms())).is_some()
+    holds_for(&parts.committed.state(), caller, token_time(api)).is_some()
 }
 
 /// Completes when the caller's token is no longer valid.

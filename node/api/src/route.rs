@@ -31,7 +31,7 @@ use crate::{
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, storage, upload};
-use crate::{audit, fleet, gpu_hours, offer, recipe, replica, service, telemetry};
+use crate::{audit, clock, fleet, gpu_hours, offer, recipe, replica, service, telemetry};
 
 /// One endpoint.
 pub struct Route {
@@ -229,6 +229,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<cluster::__path_tariff, _, _>(Needs::AnyToken, cluster::tariff),
         route::<cluster::__path_set_tariff, _, _>(Needs::Operator, cluster::set_tariff),
         route::<cluster::__path_set_preemption, _, _>(Needs::Operator, cluster::set_preemption),
+ route::<clock::__path_set_time, _, _>(Needs::Operator, clock::set_time),
         route::<token::__path_create, _, _>(Needs::Leases, token::create),
         route::<token::__path_list_managed, _, _>(Needs::Leases, token::list_managed),
         route::<token::__path_revoke, _, _>(Needs::Leases, token::revoke),

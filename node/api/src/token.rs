@@ -20,11 +20,11 @@ use holdfast_proto::limits::{JOIN_TOKEN_MS_DEFAULT, JOIN_TOKEN_MS_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::setting::Setting;
 use holdfast_proto::tenant::{AccessToken, Role};
-use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::{Access, Join, State as Machine};
 
 use crate::Api;
-use crate::auth::Caller;
+use crate::auth::{Caller, token_time};
 use crate::body::{Named, Posted};
 use crate::command::{Done, issue};
 use crate::problem::Failure;
@@ -76,7 +76,7 @@ pub async fn create(
             life_ms,
         } => {
             let token = Bearer::draw(parts.entropy.as_ref());
-            let expires = life_ms.map(|life| Timestamp(parts.clock.wall_ms()).plus(Span(life)));
+            let expires = life_ms.map(|life| token_time(&api).plus(Span(life)));
             let access = AccessToken {
                 token: token.id,
                 secret: token.digest(),
@@ -143,7 +143,7 @@ pub(crate) async fn list_managed(
     if caller.role == Role::Operator {
         return list(State(api), reading).await;
     }
-    let (state, now) = (&reading.state, api.parts().clock.wall_ms());
+    let (state, now) = (&reading.state, token_time(&api).0);
     let all = state.access_tokens.values();
     let managed = all.filter(|other| state.manages_token(caller.token, other.token.token));
     let tokens = managed.map(|token| access(state, token, now)).collect();
@@ -152,7 +152,7 @@ pub(crate) async fn list_managed(
 
 /// Lists every token, for an operator.
 pub async fn list(State(api): State<Api>, reading: Reading) -> Result<Response, Failure> {
-    let now = api.parts().clock.wall_ms();
+    let now = token_time(&api).0;
     let state = &reading.state;
     let mut tokens: Vec<TokenView> = state
         .access_tokens

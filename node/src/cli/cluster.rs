@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use futures_util::future::join_all;
 use holdfast_base::duration;
 use holdfast_client::wire::cluster::{
-    Applied, BackupView, ClusterStatus, ClusterView, Disk, LEADER_SILENT_MS, NoteOrder, PreemptionOrder,
+    Applied, BackupView, ClusterStatus, ClusterView, Disk, LEADER_SILENT_MS, NoteOrder, PreemptionOrder, TimeOrder,
 };
 use holdfast_client::wire::node::{NodeList, NodeView};
 use holdfast_client::wire::state::StateView;
@@ -58,6 +58,18 @@ pub enum ClusterCommand {
     /// Stop all nodes, then run this on the survivor, voter or learner, with the most recent log (see `--dry-run`). Entries that it
     /// has not received are lost. Never restart a lost voter.
     Recover(RecoverArgs),
+    /// Set cluster time to the voters' clocks, after `cluster status` has warned that they differ.
+    ///
+    /// After a long stop, cluster time runs on from where it stopped until you confirm the date. Whatever was due in between then
+    /// expires, and past months close. This machine's clock must agree with the voters'.
+    SetTime {
+        /// Allow cluster time to go back. Months that closed early reopen, and time that never passed is credited.
+        #[arg(long)]
+        rewind: bool,
+        /// Skip confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 /// Who gives way to whom, for `--help`.
@@ -128,8 +140,26 @@ pub async fn cluster(command: ClusterCommand, client: &Client, console: &mut Con
         ClusterCommand::State => state(client, console).await,
         ClusterCommand::Preemption { keeps } => preemption(keeps, client, console).await,
         ClusterCommand::Backup { file } => backup::backup(&file, client, console).await,
+        ClusterCommand::SetTime { rewind, yes } => set_time(rewind, yes, client, console).await,
         other => unreachable!("{other:?} is not a client command"),
     }
+}
+
+async fn set_time(rewind: bool, yes: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    if !yes {
+        let status: ClusterStatus = client.get("/v1/cluster").await?.body;
+        let times = [status.cluster.time_ms, console.clock.wall_ms()];
+        let [from, to] = times.map(|ms| render::when(ms, &console.zone));
+        if !console.ask(&format!("Move cluster time from {from} to {to}?"))? {
+            return Err(CliError::Usage(
+                "nothing was changed; pass --yes to skip confirmation".to_owned(),
+            ));
+        }
+    }
+    let mut order = TimeOrder::default();
+    (order.time_ms, order.rewind) = (console.clock.wall_ms(), rewind);
+    let done: Applied = client.command(Method::PUT, "/v1/cluster/time", &order).await?.body;
+    console.show(&done, |_, _| "cluster time agrees with the voters' clocks".to_owned())
 }
 
 async fn preemption(Kept(run): Kept, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

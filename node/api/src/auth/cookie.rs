@@ -64,7 +64,7 @@ impl Cookie {
 
 /// Returns the `Set-Cookie` value that starts a session.
 pub(crate) fn session(api: &Api, bearer: &Bearer, expires_ms: Option<u64>) -> String {
-    let left_s = expires_ms.map(|at| at.saturating_sub(api.parts().clock.wall_ms()) / 1_000);
+    let left_s = expires_ms.map(|at| at.saturating_sub(super::token_time(api).0) / 1_000);
     Cookie::Session.set(api, bearer.reveal().expose(), left_s.map(|left| left + EXPIRED_KEPT_S))
 }
 

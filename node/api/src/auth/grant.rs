@@ -15,7 +15,6 @@ use holdfast_net::Class;
 use holdfast_proto::frame;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
 use holdfast_proto::node::NodeStatus;
-use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
 use serde::{Deserialize, Serialize};
 
@@ -166,7 +165,7 @@ pub(super) fn take(api: &Api, request: &Request) -> Option<Result<TokenId, Failu
 pub(super) async fn caller(api: &Api, token: TokenId) -> Result<Caller, Failure> {
     let state = state_with(api, token).await;
     let caller = state.access_tokens.get(&token).map(|access| Caller::of(access));
-    let now = Timestamp(api.parts().clock.wall_ms());
+    let now = super::token_time(api);
     caller
         .filter(|caller| holds_for(&state, caller, now).is_some())
         .ok_or_else(invalid)

@@ -20,7 +20,6 @@ use holdfast_client::wire::event::StreamNote;
 use holdfast_proto::event::Event;
 use holdfast_proto::frame;
 use holdfast_proto::id::Cursor;
-use holdfast_proto::time::Timestamp;
 use holdfast_storage::event_log::RawEvent;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -30,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::ring::Line;
 use super::{Filter, far};
 use crate::Api;
-use crate::auth::holds_for;
+use crate::auth::{holds_for, token_time};
 use crate::backend::HistoryError;
 use crate::problem::Failure;
 use crate::read::stale;
@@ -223,7 +222,7 @@ impl Feed {
         let bookmark_every = self.api.limits().bookmark_every;
         let mut told_ms = clock.boot_ms();
         loop {
-            let Some(token_left) = self.token_left(&*clock) else {
+            let Some(token_left) = self.token_left() else {
                 return Stop::TokenEnded;
             };
             let left = bookmark_every.saturating_sub(quiet(&*clock, told_ms));
@@ -268,9 +267,9 @@ impl Feed {
     }
 
     /// How long the token that opened the stream still holds; `None` when it does not.
-    fn token_left(&self, clock: &dyn Clock) -> Option<Duration> {
+    fn token_left(&self) -> Option<Duration> {
         let state = self.api.parts().committed.state();
-        holds_for(&state, self.filter.caller(), Timestamp(clock.wall_ms()))
+        holds_for(&state, self.filter.caller(), token_time(&self.api))
     }
 
     /// Sends what passes the filter; tells whether that was anything.

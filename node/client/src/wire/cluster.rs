@@ -78,6 +78,31 @@ pub struct ClusterStatus {
     /// Scheduled backups of the node that responds; only for operators, and only if it has a destination.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupView>,
+    /// Cluster time and wall time; absent without a quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock: Option<ClockView>,
+}
+
+/// Cluster time beside the wall clock, in Unix milliseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClockView {
+    /// The time by which leases expire and are billed.
+    pub cluster_ms: u64,
+    /// The median of the voters' clocks.
+    pub wall_ms: u64,
+}
+
+/// Sets cluster time to the voters' clocks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TimeOrder {
+    /// The caller's clock in Unix milliseconds. The voters' must be within five minutes of it.
+    pub time_ms: u64,
+    /// Whether cluster time may go back.
+    #[serde(default)]
+    pub rewind: bool,
 }
 
 /// The response of `/v1/join`.

@@ -1,0 +1,77 @@
+//! `/v1/cluster/time`: compares cluster time with the voters' clocks, and sets it to them.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use holdfast_client::wire::cluster::{Applied, ClockView, ClusterWarning, TimeOrder};
+use holdfast_consensus::ReadError;
+use holdfast_consensus::clock::{SKEW_MS_MAX, skew_warning};
+use holdfast_proto::command::Command;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State as Machine;
+
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::command::issue_again;
+use crate::problem::Failure;
+use crate::{Api, read};
+
+/// How far the caller's clock may be from the voters'.
+const CALLER_SKEW_MS_MAX: u64 = 300_000;
+
+pub(crate) async fn view(api: &Api) -> Option<ClockView> {
+    let (standing, mut view) = (&api.parts().standing, ClockView::default());
+    view.wall_ms = standing.wall_time().await?.0;
+    view.cluster_ms = standing.live_time()?.0;
+    Some(view)
+}
+
+pub(crate) fn warning(view: &ClockView) -> Option<ClusterWarning> {
+    let (code, message) = skew_warning(Timestamp(view.cluster_ms), Timestamp(view.wall_ms))?;
+    let code = code.to_owned();
+    Some(ClusterWarning { code, message })
+}
+
+/// Sets cluster time to the voters' clocks. A difference of up to a minute is left to slewing, so a retry is safe.
+#[utoipa::path(put, path = "/v1/cluster/time", tag = "cluster", request_body = TimeOrder,
+    responses((status = 200, description = "Cluster time agrees with the voters' clocks", body = Applied)))]
+pub(crate) async fn set_time(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Posted(order): Posted<TimeOrder>,
+) -> Result<Response, Failure> {
+    let state = read::fresh(&api).await?.state;
+    let view = view(&api).await.ok_or_else(|| ReadError {
+        reason: "a quorum of voters has not reported its clocks".to_owned(),
+    })?;
+    let (time, wall) = (Timestamp(view.cluster_ms), Timestamp(view.wall_ms));
+    if order.time_ms.abs_diff(wall.0) > CALLER_SKEW_MS_MAX {
+        let own = Timestamp(order.time_ms);
+        let detail = format!("the voters' clocks show {wall}, but yours shows {own}; correct the wrong one first");
+        return Err(Failure::new(StatusCode::CONFLICT, "clocks-disagree", detail));
+    }
+    // Without request ids, which are dated by the very clock that cluster time disagrees with.
+    if wall.since(time).0 > SKEW_MS_MAX {
+        check_no_restart(&state, time)?;
+        issue_again(&api, &caller, request, Command::SetTime { time: wall }).await?;
+    }
+    // A later time applies from the next entry, which ends the gap in the log.
+    let note = Command::Annotate {
+        subject: "clock".parse().expect("it is a valid name"),
+        text: format!("{} confirmed the time {wall} at cluster time {time}", caller.token),
+    };
+    Ok(issue_again(&api, &caller, request, note).await?.applied())
+}
+
+/// A restarting node's workloads run until a deadline in cluster time. After a jump past it, a new leader could start them twice.
+fn check_no_restart(state: &Machine, time: Timestamp) -> Result<(), Failure> {
+    let restarting = state.present_nodes().find(|node| node.quiet_until > Some(time));
+    restarting.map_or(Ok(()), |node| {
+        let detail = format!(
+            "node {} is restarting; start it, or retry in two minutes",
+            node.spec.label
+        );
+        Err(Failure::new(StatusCode::CONFLICT, "node-restarting", detail))
+    })
+}
