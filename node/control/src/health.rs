@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use holdfast_consensus::clock::SKEW_MS_MAX;
 use holdfast_device::Sample;
 use holdfast_device::risk::{History, Signal, behind_peers};
 use holdfast_device::telemetry::Telemetry;
@@ -39,9 +40,13 @@ struct Watch(BTreeMap<DeviceId, Watched>);
 
 /// Runs until it is dropped.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, maintainable: bool) {
-    let mut watch = Watch::default();
+    let (mut watch, mut last) = (Watch::default(), Timestamp(0));
     loop {
         let (state, now, now_ms) = ((shared.state)(), shared.replica.clock().time(), telemetry.now_ms());
+        // A step of cluster time is not idle time.
+        if std::mem::replace(&mut last, now).0.abs_diff(now.0) > LOOK_MS + SKEW_MS_MAX {
+            watch.0.values_mut().for_each(|watched| watched.busy = now);
+        }
         watch.observe(&state, shared.me, &telemetry.lock(), (now, now_ms));
         let risks = watch
             .0
