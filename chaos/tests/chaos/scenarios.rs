@@ -228,6 +228,23 @@ fn wall_clocks_that_jump_by_an_hour_change_nothing() {
     assert_eq!((counts.leader_changes, counts.losses), (0, 0), "{counts:?}");
 }
 
+#[test]
+fn a_start_with_fast_clocks_moves_no_stamp_under_any_leader() {
+    let (by_ms, down_ms) = (200 * 86_400_000, 1_000);
+    let all = || (0..3).map(Target::Replica);
+    let mut steps = Vec::from_iter(all().map(|target| (2_000, Fault::ClockStep { target, by_ms })));
+    steps.extend(all().map(|target| (2_500, Fault::Kill { target, down_ms })));
+    let target = Target::Leader;
+    steps.push((8_000, Fault::Kill { target, down_ms: 3_000 }));
+    let report = run(14_000, &steps, true);
+    assert!(report.counts.leader_changes >= 2, "{:?}", report.counts);
+    let (first, last) = (report.log[0].1.at, report.log.last().unwrap().1.at);
+    assert!(
+        (10_000..=report.simulated_ms).contains(&last.since(first).0),
+        "{first} to {last}"
+    );
+}
+
 /// A node that cannot be seen now and then is not lost, however often.
 #[test]
 fn node_that_is_unheard_again_and_again_is_not_lost() {
