@@ -112,6 +112,7 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/gpus/{gpu}/grade") => Some(json!({ "grade": "quarantined", "reason": "smells" })),
         ("post", "/v1/drills/leader-kill") => Some(json!({ "term": 1 })),
         ("post", "/v1/notes") => Some(json!({ "subject": "tests", "text": "a note" })),
+        ("put", "/v1/cluster/time") => Some(json!({ "time_ms": OsClock.wall_ms() })),
         ("put", "/v1/tariff") => Some(json!({ "tariff": { "version": 2, "currency": "EUR", "prices": [
             { "model": "h100", "plan": "on-demand", "micros_per_device_hour": 1 } ] } })),
         ("put", "/v1/pricing") => Some(json!({ "tariff": { "version": 2, "currency": "USD", "prices": [] },
