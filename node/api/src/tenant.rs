@@ -48,10 +48,11 @@ pub(crate) async fn set_with_options(
     let tenant: TenantId = name.parse()?;
     let state = fresh(&api).await?.state;
     let known = state.tenants.get(&tenant);
+    let initial = state.current_policy().new_tenant_devices_max.unwrap_or(u32::MAX);
     let devices_max = match order.devices_max {
         Some(said) => said.unwrap_or(u32::MAX),
         // What was not named stays as it is.
-        None => known.map_or(u32::MAX, |known| known.quota.devices_max),
+        None => known.map_or(initial, |known| known.quota.devices_max),
     };
     let has_sandboxes = state.cluster.level >= version::JOBS;
     let is_stranger = has_sandboxes && known.is_none() && tenant.as_str() != "default";

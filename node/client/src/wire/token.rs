@@ -143,7 +143,7 @@ pub struct TokenList {
 #[serde(deny_unknown_fields)]
 pub struct TenantOrder {
     /// Most devices in all its live leases together; `null` for any number. When it is left out, what the tenant may hold
-    /// stays as it is, and a new tenant may hold any number.
+    /// stays as it is, and a new tenant gets the tariff's quota for new tenants.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "said")]
     #[schema(value_type = Option<u32>)]
     pub devices_max: Option<Option<u32>>,

@@ -1,5 +1,6 @@
 //! Decides tenants, their limits, and prices.
 
+use holdfast_proto::billing::account::AccountChange;
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::event::Event;
@@ -11,7 +12,7 @@ use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::Limit;
 
 use super::super::draft::Draft;
-use super::{shape, token};
+use super::{account, shape, token};
 
 /// Most prices of one tariff.
 const PRICES_MAX: usize = 1024;
@@ -32,11 +33,15 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
         Command::RevokeToken { token } => token::revoke(draft, *token),
         Command::SetTenant { tenant, quota } => {
             shape::name(draft.level(), "tenant", tenant)?;
+            let is_new = !draft.state().tenants.contains_key(tenant);
             draft.emit(Event::TenantSet {
                 tenant: tenant.clone(),
                 quota: *quota,
             });
-            Ok(())
+            match draft.state().current_policy().new_tenant_credit_limit_micros {
+                Some(limit) if is_new => account::set(draft, tenant, &AccountChange::CreditLimit(Some(limit))),
+                _ => Ok(()),
+            }
         }
         Command::SetLimits { tenant, limits } => set_limits(draft, tenant, limits),
         Command::SetTariff(tariff) => {
