@@ -7,11 +7,13 @@
 mod accrual;
 pub mod funds;
 pub mod import;
+mod issue;
 mod journal;
 mod period;
 mod price;
 pub(super) mod review;
 pub(super) mod share;
+pub mod tally;
 mod uptime;
 
 use std::ops::RangeInclusive;
@@ -26,6 +28,7 @@ use holdfast_proto::id::{Cursor, LeaseId, ProjectId, ReservationId, TenantId};
 use holdfast_proto::time::{Span, Timestamp};
 
 pub(super) use self::journal::{Blob, SEGMENT_KIND, Segment};
+use self::tally::Tally;
 use super::map::Map;
 
 /// Declares values that are stored in snapshots, whose layout is frozen once released.
@@ -54,6 +57,11 @@ macro_rules! book_maps {
         $each!(13, journal);
         $each!(14, segments);
         $each!(20, month_starts);
+        $each!(21, policy_starts);
+        $each!(22, tallies);
+        $each!(23, closings);
+        $each!(24, numbers);
+        $each!(25, series);
     };
 }
 pub(super) use book_maps;
@@ -88,6 +96,16 @@ pub struct Books {
     pub(super) blobs: Map<u64, Blob>,
     /// The starts that differ from UTC, up to the end of the open month.
     pub(super) month_starts: Map<Month, Timestamp>,
+    /// The tariff version whose policy is in force from each log index on, since cluster version 19.
+    pub(super) policy_starts: Map<u64, u32>,
+    /// The lines of each statement by tax rate, since then.
+    pub(super) tallies: Map<(Month, TenantId, String), Tally>,
+    /// The tariff version under which each month has closed since then.
+    pub(super) closings: Map<Month, u32>,
+    /// Consecutive invoice numbers.
+    pub(super) numbers: Map<(Month, TenantId, String), String>,
+    /// The last counter after each prefix of those numbers.
+    pub(super) series: Map<String, u64>,
 }
 
 stored! {
@@ -318,6 +336,11 @@ impl Books {
         }
         let add = |sum: &mut i64, micros: i64| *sum = sum.saturating_add(micros);
         let key = (entry.month, tenant.clone(), currency.clone());
+        debug_assert!(!self.closings.contains_key(&entry.month), "{} is closed", entry.month);
+        if entry.kind.is_line() && self.is_tallied(entry.month) {
+            let rate = self.tax_on(entry);
+            update(&mut self.tallies, key.clone(), |tally| tally.add(rate, entry));
+        }
         update(&mut self.statements, key, |totals| {
             add(&mut totals.posted_micros, amount);
             if entry.kind.is_line() {

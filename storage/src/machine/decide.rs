@@ -23,6 +23,7 @@ mod maintenance;
 mod node;
 mod placement;
 mod preempt;
+mod refund;
 mod reservation;
 mod service;
 mod settle;

@@ -3,10 +3,11 @@
 //! Tests run them after every entry; the simulator and a replica that has loaded a snapshot may run them too. A
 //! violation is a defect of the rules, never an input error. The numbers are those of the design's list.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use holdfast_proto::billing::ledger::Book;
+use holdfast_proto::billing::money::minor_unit;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::id::{DeviceId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
@@ -83,6 +84,7 @@ pub fn check(state: &State) -> Vec<Violation> {
         money(lease, &mut found);
     }
     books(state, &mut found);
+    invoices(state, &mut found);
     loss(state, &mut found);
     reservations(state, &mut found);
     subscriptions(state, &mut found);
@@ -283,6 +285,39 @@ fn books(state: &State, found: &mut Found) {
     let booked = books.month().is_none() || books.bookings.keys().eq(state.reservations.keys());
     found.unless(booked, 7, || {
         "the reservations are not those that are billed".to_owned()
+    });
+}
+
+/// 7: an invoice's bands hold all its lines, closing it posted exactly its total, and no number is used twice.
+fn invoices(state: &State, found: &mut Found) {
+    let books = &state.books;
+    for (month, tenant, currency, totals) in books.statements().filter(|(month, ..)| books.is_tallied(*month)) {
+        let tally = books.tally(month, tenant, currency).cloned().unwrap_or_default();
+        let lines = tally.bands().iter().fold((0_i64, 0_i64), |(exact, rounded), band| {
+            (
+                exact.saturating_add(band.exact_micros),
+                rounded.saturating_add(band.rounded_micros),
+            )
+        });
+        let sums = tally.sums(currency);
+        let posted = match Some(month) == books.month() {
+            true => (totals.lines_micros, 0),
+            false => (sums.gross_micros(), sums.tax_micros),
+        };
+        let holds = lines == (totals.lines_micros, totals.rounded_micros)
+            && posted
+                == (
+                    totals.posted_micros.saturating_add(totals.paid_micros),
+                    totals.tax_micros,
+                )
+            && sums.gross_micros() % minor_unit(currency) == 0;
+        found.unless(holds, 7, || {
+            format!("the {month} invoice of {tenant} has {tally:?}, but {totals:?}")
+        });
+    }
+    let numbers: BTreeSet<_> = books.numbers.values().collect();
+    found.unless(numbers.len() == books.numbers.len(), 7, || {
+        "two invoices share a number".to_owned()
     });
 }
 

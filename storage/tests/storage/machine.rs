@@ -5,6 +5,7 @@ mod books;
 mod checkpoint;
 mod examples;
 mod forged;
+mod invoices;
 mod random;
 mod randomized;
 mod script;

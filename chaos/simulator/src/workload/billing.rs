@@ -4,6 +4,7 @@ use holdfast_proto::billing::Action;
 use holdfast_proto::billing::account::{AccountChange, Budget, Movement, Status, Transaction};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{Policy, TariffChange};
+use holdfast_proto::billing::zone::UtcOffset;
 use holdfast_proto::command::Command;
 use holdfast_proto::time::{Span, Timestamp};
 
@@ -75,6 +76,16 @@ fn tariff(number: u64, client_ms: u64) -> TariffChange {
     (policy.spot_floating, policy.spot_notice, policy.reclaim_notice) = (true, Span::seconds(1), Span(number));
     (policy.storage_micros_per_gb_month, policy.transfer_micros_per_gb) = (1 << 39, 1 << 30);
     (policy.sla_credits, policy.free_first_hour, policy.tax_ppm) = (true, true, 190_000);
+    if number % 2 == 1 {
+        (policy.tax_ppm, policy.tax_included) = (60_000, number.is_multiple_of(3));
+        // The offset is small enough to move a month's end within a run.
+        let seconds = i32::try_from(number % 7).unwrap_or(0) - 3;
+        policy.utc_offsets = vec![UtcOffset {
+            from: Timestamp(0),
+            seconds,
+        }];
+        (policy.time_zone, policy.first_invoice_number) = ("Simulated".to_owned(), "INV-01".to_owned());
+    }
     TariffChange {
         // The client does not know the version in force, so many of these are rejected.
         tariff: setup::tariff(2 + u32::from(number.is_multiple_of(5))),

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::billing::account::{Level, Scope};
-use holdfast_proto::billing::money::{WHOLE_PPM, signed};
+use holdfast_proto::billing::ledger::Entry;
+use holdfast_proto::billing::money::signed;
 use holdfast_proto::id::{ProjectId, TenantId};
 use holdfast_proto::tariff::{affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 
+use super::tally::Tally;
 use crate::machine::state::State;
 
 /// Funds that last less than this are low.
@@ -61,7 +63,7 @@ impl Gauge {
 /// A tenant's money at one moment, in the current currency.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Funds {
-    /// Payments less all charges so far and the tax on them; negative when the tenant owes money.
+    /// Payments less all charges so far and their tax, as the draft invoice has it; negative when the tenant owes money.
     pub balance_micros: i64,
     /// This month's charges so far, before tax.
     pub spent_micros: i64,
@@ -78,6 +80,9 @@ struct Flow {
     /// What the billed grace periods of running workloads can still cost.
     reserved: i128,
     rate: i128,
+    /// These two with the tax of each lease and reservation.
+    gross_reserved: i128,
+    gross_rate: i128,
 }
 
 type Flows = BTreeMap<(TenantId, Option<ProjectId>), Flow>;
@@ -91,22 +96,31 @@ impl State {
     #[must_use]
     pub fn funds(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<TenantId, Funds> {
         let tenants: Vec<_> = self.tenants.keys().filter(|tenant| of(tenant)).collect();
-        let flows = if tenants.is_empty() {
-            Flows::new()
-        } else {
-            self.flows(at, of)
+        if tenants.is_empty() {
+            return BTreeMap::new();
+        }
+        let accruals = self.accruals(at, of);
+        let (flows, drafts) = (self.flows(at, &accruals, of), self.books.drafts(&accruals, of));
+        let currency = self.currency(self.cluster.tariff);
+        let funds = |tenant: &TenantId| {
+            let draft = drafts.get(&(tenant.clone(), currency.to_owned()));
+            (
+                tenant.clone(),
+                self.funds_from(tenant, &flows, draft.unwrap_or(&Tally::default())),
+            )
         };
-        let funds = |tenant: &TenantId| (tenant.clone(), self.funds_from(tenant, &flows));
         tenants.into_iter().map(funds).collect()
     }
 
     /// Returns one tenant's funds.
     #[must_use]
     pub fn funds_of(&self, tenant: &TenantId, at: Timestamp) -> Funds {
-        self.funds_from(tenant, &self.flows(at, &|other| other == tenant))
+        self.funds(at, &|other| other == tenant)
+            .remove(tenant)
+            .unwrap_or_default()
     }
 
-    fn flows(&self, at: Timestamp, of: &dyn Fn(&TenantId) -> bool) -> Flows {
+    fn flows(&self, at: Timestamp, accruals: &[Entry], of: &dyn Fn(&TenantId) -> bool) -> Flows {
         let (mut flows, currency) = (Flows::new(), self.currency(self.cluster.tariff));
         let mut add = |tenant: &TenantId, project: &Option<ProjectId>, change: &dyn Fn(&mut Flow)| {
             change(flows.entry((tenant.clone(), None)).or_default());
@@ -114,11 +128,7 @@ impl State {
                 change(flows.entry((tenant.clone(), project.clone())).or_default());
             }
         };
-        for entry in self
-            .accruals(at, of)
-            .iter()
-            .filter(|entry| entry.item.currency == currency)
-        {
+        for entry in accruals.iter().filter(|entry| entry.item.currency == currency) {
             add(&entry.item.tenant, &entry.item.project, &|flow| {
                 flow.accrued += i128::from(entry.amount_micros)
             });
@@ -131,17 +141,23 @@ impl State {
                     .as_ref()
                     .map_or(0, |placement| placement.micros_per_hour);
                 let grace = amount_micros(self.billed_grace(lease), rate).unwrap_or(u64::MAX);
+                let tax = self.books.tax_at(&requested.tenant, lease.id().index);
+                let rate = if lease.meter.runs() { i128::from(rate) } else { 0 };
                 add(&requested.tenant, &requested.project, &|flow| {
                     flow.reserved += i128::from(grace);
-                    flow.rate += if lease.meter.runs() { i128::from(rate) } else { 0 };
+                    flow.rate += rate;
+                    flow.gross_reserved += tax.gross(grace.into());
+                    flow.gross_rate += tax.gross(rate);
                 });
             }
         }
         for made in self.reservations.values().map(|reserved| &reserved.made) {
             let is_billed = made.window.has(at) && !made.allocations.is_empty();
             if is_billed && of(&made.tenant) && self.reservation_currency(made.reservation) == currency {
+                let tax = self.books.tax_at(&made.tenant, made.reservation.0);
                 add(&made.tenant, &made.project, &|flow| {
-                    flow.rate += i128::from(made.micros_per_hour)
+                    flow.rate += i128::from(made.micros_per_hour);
+                    flow.gross_rate += tax.gross(made.micros_per_hour.into());
                 });
             }
         }
@@ -150,10 +166,10 @@ impl State {
 
     /// Adds a tenant's current tax to an amount, without rounding to cents.
     pub(in crate::machine) fn with_tax(&self, tenant: &TenantId, micros: i128) -> i128 {
-        micros + micros * i128::from(self.current_policy().tax_of(tenant)) / i128::from(WHOLE_PPM)
+        self.current_policy().tax_rate(tenant).gross(micros)
     }
 
-    fn funds_from(&self, tenant: &TenantId, flows: &Flows) -> Funds {
+    fn funds_from(&self, tenant: &TenantId, flows: &Flows, draft: &Tally) -> Funds {
         let (books, currency) = (&self.books, self.currency(self.cluster.tariff));
         let flow_of = |project: Option<&ProjectId>| {
             flows
@@ -168,7 +184,14 @@ impl State {
                 .lines_micros,
         );
         let spent = posted + flow.accrued;
-        let balance = -(books.owed(tenant, currency) - posted + self.with_tax(tenant, spent));
+        let (invoiced, exposure, gross_rate) = if books.is_tallied(books.month().unwrap_or_default()) {
+            let exposure = draft.exposure(currency) + flow.gross_reserved;
+            (draft.sums(currency).gross_micros().into(), exposure, flow.gross_rate)
+        } else {
+            let [spent, reserved, rate] = [spent, flow.reserved, flow.rate].map(|net| self.with_tax(tenant, net));
+            (spent, spent + reserved, rate)
+        };
+        let settled = books.settled(tenant, currency);
         let gauge = |scope, limit_micros: u64, used: i128, rate: i128, stops| Gauge {
             scope,
             limit_micros,
@@ -176,10 +199,9 @@ impl State {
             micros_per_hour: narrow(rate).unsigned_abs(),
             stops,
         };
-        let funds = account.credit_limit_micros.map(|limit| {
-            let (reserved, rate) = (self.with_tax(tenant, flow.reserved), self.with_tax(tenant, flow.rate));
-            gauge(Scope::Funds, limit, reserved - balance, rate, true)
-        });
+        let funds = account
+            .credit_limit_micros
+            .map(|limit| gauge(Scope::Funds, limit, exposure - settled, gross_rate, true));
         let budget = account.budget.map(|budget| {
             gauge(
                 Scope::Budget,
@@ -204,7 +226,7 @@ impl State {
             )
         });
         Funds {
-            balance_micros: narrow(balance),
+            balance_micros: narrow(settled - invoiced),
             spent_micros: narrow(spent),
             micros_per_hour: narrow(flow.rate).unsigned_abs(),
             gauges: funds.into_iter().chain(budget).chain(projects).collect(),

@@ -13,12 +13,13 @@ use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::ACCOUNTING;
 
 use super::super::billing::Refunded;
 use super::super::billing::review::Step;
 use super::super::draft::Draft;
 use super::admission::booked;
-use super::{checkpoint, fees, settle, shape};
+use super::{checkpoint, fees, refund, settle, shape};
 
 /// The largest balance that payments and corrections may bring about: a hundred of the largest, far from overflow.
 const BALANCE_MICROS_MAX: i128 = 100 * CAP_MICROS_MAX as i128;
@@ -189,7 +190,10 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction) -> Result<(), Rej
         }
         _ => {}
     }
-    fees::post(draft, [entry]);
+    match kind == Kind::Refund && draft.level() >= ACCOUNTING {
+        true => fees::post(draft, refund::split(draft, asked, &entry)),
+        false => fees::post(draft, [entry]),
+    }
     review(draft, Some(tenant));
     Ok(())
 }
@@ -200,18 +204,24 @@ fn most(draft: &Draft, asked: &Transaction) -> (i128, &'static str) {
     let books = &state.books;
     let owed = books.owed(tenant, currency);
     let refundable = |months, most: u64| {
-        let left = books
-            .refundable(tenant, currency, months)
-            .map(|(_, left)| i128::from(left));
-        (
-            left.sum::<i128>().min(most.into()),
-            "which is what was charged and not yet refunded",
-        )
+        let left: i128 = match draft.level() >= ACCOUNTING {
+            true => refund::sources(books, asked)
+                .iter()
+                .map(|(.., left)| i128::from(*left))
+                .sum(),
+            false => books
+                .refundable(tenant, currency, months)
+                .map(|(_, left)| i128::from(left))
+                .sum(),
+        };
+        (left.min(most.into()), "which is what was charged and not yet refunded")
     };
     match asked.movement {
         Movement::Payment => (BALANCE_MICROS_MAX + owed, "or the balance would be too large"),
         Movement::Adjustment => (BALANCE_MICROS_MAX - owed, "or the debt would be too large"),
-        Movement::Payout if currency != state.currency(state.cluster.tariff) => (-owed, "the balance"),
+        Movement::Payout if currency != state.currency(state.cluster.tariff) => {
+            (state.balance_in(tenant, currency, draft.at()), "the balance")
+        }
         Movement::Payout => {
             let (balance, booked) = (
                 state.funds_of(tenant, draft.at()).balance_micros,

@@ -35,7 +35,7 @@ pub(super) fn decide(draft: &mut Draft, action: &Action) -> Result<(), Rejection
 }
 
 fn tick(draft: &mut Draft) {
-    // First, so that a tariff which applies from a month's first moment does not tax the month before.
+    // First, so that a tariff which applies from a month's first moment does not change the invoices of the month before.
     close_months(draft);
     tariff::apply_due(draft);
     let (state, month) = (draft.state(), draft.state().books.month().unwrap_or_default());
@@ -82,8 +82,28 @@ fn closing_entries(draft: &Draft, month: Month, taxed: bool) -> Vec<Entry> {
     let mut entries = Vec::new();
     for (_, tenant, currency, totals) in state.books.statements().filter(|(of, ..)| *of == month) {
         let rounding = totals.rounded_micros.saturating_sub(totals.lines_micros);
-        let tax = tax(totals.rounded_micros, state.current_policy().tax_of(tenant), currency);
-        for (kind, micros) in [(Kind::Rounding, rounding), (Kind::Tax, if taxed { tax } else { 0 })] {
+        let (rounding, included, tax) = match state
+            .books
+            .tally(month, tenant, currency)
+            .map(|tally| tally.sums(currency))
+        {
+            Some(sums) => (
+                rounding.saturating_add(sums.rounding_micros),
+                sums.included_micros,
+                sums.tax_micros,
+            ),
+            None if taxed => (
+                rounding,
+                0,
+                tax(totals.rounded_micros, state.current_policy().tax_of(tenant), currency),
+            ),
+            None => (rounding, 0, 0),
+        };
+        for (kind, micros) in [
+            (Kind::Rounding, rounding),
+            (Kind::IncludedTax, -included),
+            (Kind::Tax, tax),
+        ] {
             let item = Item::account(tenant.clone(), currency.to_owned());
             entries.extend((micros != 0).then(|| Entry {
                 from: state.books.month_start(month),

@@ -16,7 +16,7 @@ use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::ReservationCharge;
 use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::BILLING;
+use holdfast_proto::version::{ACCOUNTING, BILLING};
 
 use super::super::billing::import::{past_end, past_entry};
 use super::super::billing::{Accrued, Books, Head, Refunded, Store, Tab, update};
@@ -63,9 +63,15 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::TariffScheduled { change } if let Some(head) = &mut books.head => {
             head.scheduled = change.as_deref().cloned().map(Arc::new);
         }
+        Event::MachineLevelRaised { level: ACCOUNTING } => {
+            books.start_tallies(record.cursor.index, state.cluster.tariff)
+        }
         Event::PolicySet(policy) => {
             books.policies.insert(state.cluster.tariff, Arc::from(policy.clone()));
             books.follow_zone(at);
+            if books.is_tallied(month) {
+                books.policy_starts.insert(record.cursor.index, state.cluster.tariff);
+            }
         }
         Event::SpotPriceAnnounced(price) => update(&mut books.spot, price.model.clone(), |spot| {
             spot.next = Some((**price).clone())
@@ -312,9 +318,15 @@ fn refunded(books: &mut Books, entry: &Entry) {
     if let Subject::Lease(lease) = entry.item.subject {
         parts.push((Refunded::Lease(lease), rest));
     }
-    for (month, left) in books.refundable(tenant, currency, Month::of(entry.from)..=Month::of(entry.until)) {
-        parts.push((Refunded::Month(month, currency.clone()), left.min(rest)));
-        rest -= left.min(rest);
+    let (first, rate) = (books.month_of(entry.from), books.tax_on(entry));
+    if let Some(tally) = books.tallies.get_mut(&(first, tenant.clone(), currency.clone())) {
+        let band = tally.band(rate);
+        band.refunded_micros = band.refunded_micros.saturating_add(rest);
+    } else {
+        for (month, left) in books.refundable(tenant, currency, first..=books.month_of(entry.until)) {
+            parts.push((Refunded::Month(month, currency.clone()), left.min(rest)));
+            rest -= left.min(rest);
+        }
     }
     for (against, micros) in parts.into_iter().filter(|(_, micros)| *micros > 0) {
         update(&mut books.refunded, (tenant.clone(), against), |sum| {
@@ -378,6 +390,7 @@ fn closed(state: &mut State, month: Month, next: Month) {
         }
         books.post(record);
     }
+    books.issue(month, state.cluster.tariff, &policy);
     books.seal();
     if let Some(keep) = policy.keep_months {
         books.expire(Month(next.0.saturating_sub(keep)));

@@ -1,0 +1,276 @@
+//! What an invoice comes to. The balance, the draft and the closing of a month all take their figures from here.
+//!
+//! From cluster version 19, a charge is taxed at the rate in force when its lease or reservation was requested, and a refund at
+//! the rate of what it refunds. An invoice therefore has one band of lines per rate.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::billing::ledger::{Entry, Kind, Subject};
+use holdfast_proto::billing::money::minor_unit;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::policy::Policy;
+use holdfast_proto::billing::tax::{TaxRate, billed};
+use holdfast_proto::id::TenantId;
+use holdfast_proto::time::Timestamp;
+
+use super::{Books, Refunded, Statement};
+use crate::machine::state::State;
+
+/// The lines of one invoice at one tax rate. Its layout is stored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Band {
+    /// The rate.
+    pub rate: TaxRate,
+    pub(in crate::machine) exact_micros: i64,
+    pub(in crate::machine) rounded_micros: i64,
+    /// The refunds among the lines, as a negative amount.
+    refunds_micros: i64,
+    /// What has been refunded of its charges, on this invoice or a later one.
+    pub(in crate::machine) refunded_micros: u64,
+}
+
+/// What some lines come to, in whole minor units.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sums {
+    /// What is added to the rounded lines so that their errors do not add up.
+    pub rounding_micros: i64,
+    /// The total without tax.
+    pub net_micros: i64,
+    /// The tax.
+    pub tax_micros: i64,
+    /// The part of the tax that the lines include.
+    pub included_micros: i64,
+}
+
+impl Sums {
+    /// Returns the total with tax.
+    #[must_use]
+    pub fn gross_micros(&self) -> i64 {
+        self.net_micros.saturating_add(self.tax_micros)
+    }
+}
+
+impl Band {
+    /// Returns what it comes to.
+    #[must_use]
+    pub fn sums(&self, currency: &str) -> Sums {
+        let billed = billed(self.exact_micros, self.rounded_micros, currency);
+        let tax_micros = self.rate.tax(billed, currency);
+        let included_micros = if self.rate.included { tax_micros } else { 0 };
+        Sums {
+            rounding_micros: billed.saturating_sub(self.rounded_micros),
+            net_micros: billed.saturating_sub(included_micros),
+            tax_micros,
+            included_micros,
+        }
+    }
+
+    /// Returns how much of its charges, exact or as billed, has not been refunded.
+    fn refundable(&self, currency: &str) -> u64 {
+        let lines = billed(self.exact_micros, self.rounded_micros, currency).max(self.exact_micros);
+        let charged = lines.saturating_sub(self.refunds_micros).max(0);
+        charged.unsigned_abs().saturating_sub(self.refunded_micros)
+    }
+}
+
+/// The bands of one invoice, in order of rate. Its layout is stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Tally(Vec<Band>);
+
+impl Tally {
+    /// Returns the bands.
+    #[must_use]
+    pub fn bands(&self) -> &[Band] {
+        &self.0
+    }
+
+    pub(in crate::machine) fn band(&mut self, rate: TaxRate) -> &mut Band {
+        let at = self.0.partition_point(|band| band.rate < rate);
+        if self.0.get(at).is_none_or(|band| band.rate != rate) {
+            self.0.insert(
+                at,
+                Band {
+                    rate,
+                    ..Band::default()
+                },
+            );
+        }
+        &mut self.0[at]
+    }
+
+    /// Adds an entry that is a line of the invoice.
+    pub fn add(&mut self, rate: TaxRate, entry: &Entry) {
+        debug_assert!(entry.kind.is_line(), "{:?} is not taxed", entry.kind);
+        let band = self.band(rate);
+        band.exact_micros = band.exact_micros.saturating_add(entry.amount_micros);
+        band.rounded_micros = band.rounded_micros.saturating_add(entry.rounded_micros);
+        if entry.kind == Kind::Refund {
+            band.refunds_micros = band.refunds_micros.saturating_add(entry.amount_micros);
+        }
+    }
+
+    /// Returns what all bands come to.
+    #[must_use]
+    pub fn sums(&self, currency: &str) -> Sums {
+        let bands = self.0.iter().map(|band| band.sums(currency));
+        bands.fold(Sums::default(), |all, band| Sums {
+            rounding_micros: all.rounding_micros.saturating_add(band.rounding_micros),
+            net_micros: all.net_micros.saturating_add(band.net_micros),
+            tax_micros: all.tax_micros.saturating_add(band.tax_micros),
+            included_micros: all.included_micros.saturating_add(band.included_micros),
+        })
+    }
+
+    /// Returns what counts against a credit limit. Unlike the total it grows smoothly, so the moment when funds run out can be
+    /// computed; and it is less than a minor unit below the total, so rounding overdraws no account.
+    pub(super) fn exposure(&self, currency: &str) -> i128 {
+        let unit = i128::from(minor_unit(currency));
+        let (mut exact, mut error) = (0, 0);
+        for band in self.0.iter().filter(|band| band.exact_micros != 0) {
+            exact += band.rate.gross(band.exact_micros.into());
+            error += band.rate.gross(unit * 9 / 10) + if band.rate.added_ppm() > 0 { unit / 2 } else { 0 };
+        }
+        exact + (error - unit * 9 / 10).max(0)
+    }
+}
+
+impl Books {
+    /// Whether a month's invoices have bands. Earlier ones were taxed as a whole, at the rate in force when they closed.
+    #[must_use]
+    pub fn is_tallied(&self, month: Month) -> bool {
+        self.closings.contains_key(&month) || (Some(month) == self.month() && !self.policy_starts.is_empty())
+    }
+
+    /// Returns the posted lines of an invoice, if its month [is tallied](Self::is_tallied) and it has any.
+    #[must_use]
+    pub fn tally(&self, month: Month, tenant: &TenantId, currency: &str) -> Option<&Tally> {
+        self.tallies.get(&(month, tenant.clone(), currency.to_owned()))
+    }
+
+    /// Returns a tariff version with the policy in force at a log index; `None` before cluster version 19.
+    fn tariff_at(&self, index: u64) -> Option<u32> {
+        let earlier = self.policy_starts.iter().take_while(|(start, _)| **start <= index);
+        earlier.last().map(|(_, tariff)| *tariff)
+    }
+
+    /// Returns the tax on what was requested at a log index, which is the ID of a lease or reservation.
+    pub(in crate::machine) fn tax_at(&self, tenant: &TenantId, index: u64) -> TaxRate {
+        // What precedes version 19 keeps the rate that its balance showed at the upgrade.
+        let first = self.policy_starts.first().map_or(u32::MAX, |(_, tariff)| *tariff);
+        let tariff = self.tariff_at(index).unwrap_or(first);
+        let earlier = self.policies.iter().take_while(|(first, _)| **first <= tariff);
+        earlier
+            .last()
+            .map(|(_, policy)| policy.tax_rate(tenant))
+            .unwrap_or_default()
+    }
+
+    /// Returns the tax on an entry of a month that [is tallied](Self::is_tallied).
+    #[must_use]
+    pub fn tax_on(&self, entry: &Entry) -> TaxRate {
+        let (tenant, posted) = (&entry.item.tenant, entry.posted_at.map_or(u64::MAX, |at| at.index));
+        match entry.item.subject {
+            _ if entry.kind == Kind::Refund && self.tariff_at(posted).is_some() => TaxRate {
+                ppm: u32::try_from(entry.unit_micros).unwrap_or(0),
+                included: entry.quantity > 0,
+            },
+            Subject::Lease(lease) => self.tax_at(tenant, lease.index),
+            Subject::Reservation(reservation) => self.tax_at(tenant, reservation.0),
+            Subject::Account => self.tax_at(tenant, posted),
+        }
+    }
+
+    /// Puts what the open month has posted so far into bands, at the upgrade to version 19.
+    pub(in crate::machine) fn start_tallies(&mut self, index: u64, tariff: u32) {
+        self.policy_starts.insert(index, tariff);
+        for (key @ (month, tenant, currency), totals) in &self.statements.clone() {
+            let has_lines = [totals.lines_micros, totals.rounded_micros, totals.refunds_micros] != [0; 3];
+            if Some(*month) == self.month() && has_lines {
+                let refunded = self
+                    .refunded
+                    .get(&(tenant.clone(), Refunded::Month(*month, currency.clone())));
+                let band = Band {
+                    rate: self.tax_at(tenant, index),
+                    exact_micros: totals.lines_micros,
+                    rounded_micros: totals.rounded_micros,
+                    refunds_micros: totals.refunds_micros,
+                    refunded_micros: refunded.copied().unwrap_or(0),
+                };
+                self.tallies.insert(key.clone(), Tally(vec![band]));
+            }
+        }
+    }
+
+    /// Returns what is left to refund of a month's charges at each tax rate.
+    pub(in crate::machine) fn refundable_by_rate(
+        &self,
+        month: Month,
+        tenant: &TenantId,
+        currency: &str,
+    ) -> Vec<(TaxRate, u64)> {
+        if let Some(tally) = self.tally(month, tenant, currency) {
+            return tally
+                .0
+                .iter()
+                .map(|band| (band.rate, band.refundable(currency)))
+                .collect();
+        }
+        let rate = self.untallied_rate(tenant, currency, self.statement(month, tenant, currency));
+        let left = self.refundable(tenant, currency, month..=month);
+        left.map(|(_, left)| (rate, left)).collect()
+    }
+
+    /// The rate of a month without bands is in its sealed records, which no rule reads. It is that of the latest policy before
+    /// the upgrade that yields the month's tax.
+    fn untallied_rate(&self, tenant: &TenantId, currency: &str, totals: Statement) -> TaxRate {
+        let upgraded = self.policy_starts.first().map_or(u32::MAX, |(_, tariff)| *tariff);
+        let earlier = self.policies.iter().take_while(|(first, _)| **first <= upgraded);
+        let rates = earlier.map(|(_, policy)| policy.tax_rate(tenant));
+        let fitting = rates.filter(|rate| rate.tax(totals.rounded_micros, currency) == totals.tax_micros);
+        fitting.last().unwrap_or_default()
+    }
+
+    /// Returns the open month's invoices of the chosen tenants by currency, with their `accruals`.
+    #[must_use]
+    pub fn drafts(&self, accruals: &[Entry], of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<(TenantId, String), Tally> {
+        let posted = self
+            .tallies
+            .iter()
+            .filter(|((month, tenant, _), _)| Some(*month) == self.month() && of(tenant));
+        let mut drafts: BTreeMap<_, _> = posted
+            .map(|((_, tenant, currency), tally)| ((tenant.clone(), currency.clone()), tally.clone()))
+            .collect();
+        for entry in accruals.iter().filter(|entry| self.is_tallied(entry.month)) {
+            let key = (entry.item.tenant.clone(), entry.item.currency.clone());
+            drafts.entry(key).or_default().add(self.tax_on(entry), entry);
+        }
+        drafts
+    }
+
+    /// Returns a tenant's payments less its closed invoices.
+    pub(super) fn settled(&self, tenant: &TenantId, currency: &str) -> i128 {
+        let open = self.statement(self.month().unwrap_or_default(), tenant, currency);
+        i128::from(open.lines_micros) - self.owed(tenant, currency)
+    }
+}
+
+impl State {
+    /// Returns the closing balance of a tenant's draft invoice in any currency; below cluster version 19, its posted balance.
+    #[must_use]
+    pub fn balance_in(&self, tenant: &TenantId, currency: &str, at: Timestamp) -> i128 {
+        let (books, own) = (&self.books, |other: &TenantId| other == tenant);
+        let drafts = books.drafts(&self.accruals(at, &own), &own);
+        match drafts.get(&(tenant.clone(), currency.to_owned())) {
+            Some(draft) => books.settled(tenant, currency) - i128::from(draft.sums(currency).gross_micros()),
+            None => -books.owed(tenant, currency),
+        }
+    }
+
+    /// Returns the policy whose settings a month's invoices follow; `None` unless the month [is tallied](Books::is_tallied).
+    #[must_use]
+    pub fn invoice_policy(&self, month: Month) -> Option<&Policy> {
+        let tariff = self.books.closings.get(&month).unwrap_or(&self.cluster.tariff);
+        self.books.is_tallied(month).then(|| self.policy(*tariff))
+    }
+}

@@ -1,0 +1,51 @@
+//! Divides a refund among the months and tax rates of what it refunds, so that it returns the tax that was charged.
+
+use holdfast_proto::billing::account::{Movement, Transaction};
+use holdfast_proto::billing::ledger::Entry;
+use holdfast_proto::billing::money::{round, signed};
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::tax::TaxRate;
+
+use super::super::billing::Books;
+use super::super::draft::Draft;
+
+/// Returns the charges that a transaction can refund, oldest first.
+pub(super) fn sources(books: &Books, asked: &Transaction) -> Vec<(Month, TaxRate, u64)> {
+    let (tenant, currency) = (&asked.tenant, asked.currency.as_str());
+    let (months, own) = match asked.movement {
+        Movement::RefundMonth(month) => (month..=month, None),
+        Movement::RefundLease { lease, months, .. } => (months.0..=months.1, Some(books.tax_at(tenant, lease.index))),
+        _ => return Vec::new(),
+    };
+    let billed = books
+        .statements()
+        .filter(|(month, of, used, _)| months.contains(month) && *of == tenant && *used == currency);
+    let bands = billed.flat_map(|(month, ..)| {
+        let bands = books.refundable_by_rate(month, tenant, currency).into_iter();
+        bands.map(move |(rate, left)| (month, rate, left))
+    });
+    bands
+        .filter(|(month, rate, _)| !books.is_tallied(*month) || own.is_none_or(|own| own == *rate))
+        .collect()
+}
+
+/// Returns one part of the `whole` entry for each source that it draws on.
+pub(super) fn split(draft: &Draft, asked: &Transaction, whole: &Entry) -> Vec<Entry> {
+    let (books, mut done, mut parts) = (&draft.state().books, 0, Vec::new());
+    let rounded = |micros| round(signed(micros), &asked.currency);
+    for (month, rate, left) in sources(books, asked) {
+        let micros = left.min(asked.micros - done);
+        parts.extend((micros > 0).then(|| Entry {
+            from: books.month_start(month),
+            until: books.month_end(month).min(draft.at()),
+            quantity: rate.included.into(),
+            unit_micros: rate.ppm.into(),
+            amount_micros: -signed(micros),
+            rounded_micros: rounded(done) - rounded(done + micros),
+            ..whole.clone()
+        }));
+        done += micros;
+    }
+    debug_assert_eq!(done, asked.micros, "a refund is checked against its sources");
+    parts
+}
