@@ -1,6 +1,8 @@
 //! `/v1/pricing`: the whole tariff, with its policy and any scheduled change.
 
-use axum::extract::State;
+mod zone;
+
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
@@ -13,10 +15,11 @@ use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::BILLING;
 use holdfast_storage::machine::state::State as Machine;
+use serde_json::{Value, json};
 
 use crate::Api;
 use crate::auth::Caller;
-use crate::body::Named;
+use crate::body::{self, Named};
 use crate::cluster::tariff_of;
 use crate::command::{issue, rehearse};
 use crate::order::alias::Resolved;
@@ -67,7 +70,26 @@ fn visible(policy: &Policy, caller: &Caller) -> Policy {
     let mut policy = policy.clone();
     policy.discounts.retain(|tenant, _| caller.sees(tenant));
     policy.tenant_tax.retain(|tenant, _| caller.sees(tenant));
+    policy.tenant_tax_ids.retain(|tenant, _| caller.sees(tenant));
+    policy.utc_offsets.clear();
     policy
+}
+
+/// Adds the settings in force that a request does not name and that its client may not know, and the time zone's offsets.
+fn complete(policy: &Policy, named: &Value, reading: &Reading) -> Result<Policy, Failure> {
+    let (current, mut members) = (reading.state.current_policy(), json!(policy));
+    for (name, value) in current.optional_members() {
+        if named.get(name).is_none() {
+            members[name] = value;
+        }
+    }
+    let mut policy: Policy = serde_json::from_value(members).expect("every member comes from a policy");
+    (policy.time_zone, policy.utc_offsets) = match zone::resolve(&policy.time_zone, reading.now) {
+        // A node without a tz database can still change prices.
+        Err(_) if policy.time_zone == current.time_zone => (current.time_zone.clone(), current.utc_offsets.clone()),
+        resolved => resolved.map_err(|rejection| Failure::refused(rejection, None))?,
+    };
+    Ok(policy)
 }
 
 /// Replaces prices and policy for new leases and reservations, now or at a later date.
@@ -77,17 +99,19 @@ pub(crate) async fn set(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Resolved(order): Resolved<PricingOrder>,
+    http: Request,
 ) -> Result<Response, Failure> {
+    let bytes = body::read(&api, http).await?;
+    let Resolved(order) = Resolved::new(&api, body::parse::<PricingOrder>(&bytes)?);
+    let reading = fresh(&api).await?;
     let action = Action::SetTariff(Box::new(TariffChange {
         tariff: order.tariff,
-        policy: order.policy,
+        policy: complete(&order.policy, &body::parse::<Value>(&bytes)?["policy"], &reading)?,
         effective: order.effective_ms.map(Timestamp),
     }));
     if !order.dry_run {
         return Ok(issue(&api, &caller, request, action.into()).await?.applied());
     }
-    let reading = fresh(&api).await?;
     let mut state = Machine::clone(&reading.state);
     // The last entry of an idle cluster is old, and a date since then is backdated too.
     state.applied.stamp = reading.now;

@@ -226,6 +226,13 @@ pub(super) fn fee_notes(fees: &Fees, currency: &str) -> impl Iterator<Item = Str
     );
     let notes = [
         (fees.discount_ppm > 0).then(|| format!("Rates include a discount of {}.", percent(fees.discount_ppm))),
+        (fees.included_tax_ppm > 0).then(|| {
+            format!(
+                "Prices include {} at {}.",
+                fees.tax_name,
+                percent(fees.included_tax_ppm)
+            )
+        }),
         storage.map(|price| format!("Stored checkpoints and outputs cost {price} per GB-month.")),
         transfer.map(|price| format!("Copying checkpoints to another zone costs {price} per GB.")),
     ];

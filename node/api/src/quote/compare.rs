@@ -13,6 +13,7 @@ use holdfast_client::wire::pricing::{
 use holdfast_proto::billing::money::{GB, round, scale, signed, tax};
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
+use holdfast_proto::billing::tax::billed;
 use holdfast_proto::checkpoint::{KEPT, RETENTION_DEFAULT, RETENTION_MAX};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::TenantId;
@@ -220,6 +221,8 @@ impl Usage<'_> {
         let invoice = |time| {
             let mut rounded = lines(time).into_iter().map(|line| round(signed(line), currency));
             let net = rounded.try_fold(0_i64, i64::checked_add)?;
+            let exact = lines(time).into_iter().fold(0, u64::saturating_add);
+            let net = billed(signed(exact), net, currency);
             let tax = tax(net, self.fees.tax_ppm, currency);
             let total = net.checked_add(tax).filter(|total| *total < i64::MAX)?;
             Some((tax.unsigned_abs(), total.unsigned_abs()))

@@ -19,7 +19,8 @@ pub(crate) fn fees(state: &Machine, tenant: &TenantId, grace: Span) -> Option<Fe
         storage_micros_per_gb_month: policy.storage_micros_per_gb_month,
         transfer_micros_per_gb: policy.transfer_micros_per_gb,
         tax_name: policy.tax_name.clone(),
-        tax_ppm: policy.tax_of(tenant),
+        tax_ppm: policy.tax_rate(tenant).added_ppm(),
+        included_tax_ppm: if policy.tax_included { policy.tax_of(tenant) } else { 0 },
     })
 }
 

@@ -6,7 +6,7 @@ use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::month::Month;
-use holdfast_proto::billing::policy::{COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, FREE_GRACE};
+use holdfast_proto::billing::policy::{COMMITMENT_MONTHS_MAX, DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, SLA_TIERS_MAX};
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::condition::{PREFERRED_MAX, WEIGHT_MAX};
 use holdfast_proto::id::{ClusterId, Cursor, DeviceId, Digest, LeaseId, Name, NodeId, ReservationId, TokenId};
@@ -111,7 +111,7 @@ fn pricing_rules() -> Vec<Rule> {
     let by_tenant = json!({ "propertyNames": named("Name"), "additionalProperties": { "type": "integer", "minimum": 0, "maximum": WHOLE_PPM } });
     vec![
         ("ReservationOrder CommitmentTerm", "months", range(1, COMMITMENT_MONTHS_MAX)),
-        ("CommitmentTerm", "discount_ppm", range((*COMMITMENT_DISCOUNT_PPM.start()).into(), COMMITMENT_DISCOUNT_PPM.end())),
+        ("CommitmentTerm", "discount_ppm", range(0, WHOLE_PPM)),
         ("ComparisonOrder", "devices", range(1, LEASE_DEVICES_MAX)),
         ("ComparisonOrder", "share_milli", range(1, DEVICE_MILLI - 1)),
         ("ComparisonOrder", "models", json!({ "maxItems": REQUEST_MODELS_MAX, "items": model() })),
@@ -125,10 +125,18 @@ fn pricing_rules() -> Vec<Rule> {
         ("BillingPolicy", "grace_max", range(FREE_GRACE.0, 3_600_000)),
         ("BillingPolicy", "spot_notice", range(1_000, 86_400_000)),
         ("BillingPolicy", "reclaim_notice", range(0, 3_600_000)),
-        ("BillingPolicy", "tax_ppm", range(0, WHOLE_PPM)),
+        ("BillingPolicy", "tax_ppm sla_objective_ppm", range(0, WHOLE_PPM)),
+        ("BillingPolicy", "sla_tiers", json!({ "maxItems": SLA_TIERS_MAX })),
+        ("SlaTier", "below_ppm", range(1, WHOLE_PPM)),
+        ("SlaTier", "credit_ppm", range(0, WHOLE_PPM)),
+        ("BillingPolicy", "lost_work_max", range(0, LOST_WORK_MAX.0)),
+        ("BillingPolicy", "new_tenant_credit_limit_micros", range(0, CAP_MICROS_MAX)),
+        ("BillingPolicy", "new_tenant_devices_max", range(0, u32::MAX)),
+        ("BillingPolicy", "due_days", range(0, DUE_DAYS_MAX)),
+        ("BillingPolicy", "tenant_tax_ids", json!({ "propertyNames": named("Name") })),
         ("BillingPolicy", "keep_months", range(1, u32::MAX)),
         ("BillingPolicy", "discounts tenant_tax", by_tenant),
-        ("BillingPolicy", "tax_name", text()),
+        ("BillingPolicy", "tax_name seller_tax_id time_zone first_invoice_number", text()),
         ("BillingPolicy", "seller", json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x09\x0b-\x1f\x7f-\x9f]*$" })),
     ]
 }

@@ -59,7 +59,8 @@ pub struct PricingOrder {
     /// All prices; the version is one more than that in force.
     #[serde(deserialize_with = "typed_tariff")]
     pub tariff: Tariff,
-    /// The whole policy; an absent member takes its default.
+    /// The whole policy. An absent member takes its default, except that those which responses omit at their default, from
+    /// `tax_included` on, keep the value in force: an older client does not know them.
     #[serde(deserialize_with = "strict_policy")]
     pub policy: Policy,
     /// When it applies, at most 400 days ahead; now when absent.
@@ -70,13 +71,32 @@ pub struct PricingOrder {
     pub dry_run: bool,
 }
 
+impl PricingOrder {
+    /// Returns the JSON body that replaces the `current` policy entirely: it also names the members that return to their default.
+    #[must_use]
+    pub fn replacing(&self, current: &Policy) -> Value {
+        let mut body = json!(self);
+        for ((name, new), (_, old)) in self
+            .policy
+            .optional_members()
+            .into_iter()
+            .zip(current.optional_members())
+        {
+            if new != old {
+                body["policy"][name] = new;
+            }
+        }
+        body
+    }
+}
+
 /// Rejects unknown members: a misspelt one would silently reset a fee.
 fn strict_policy<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Policy, D::Error> {
     let members = Map::deserialize(from)?;
     for (name, value) in &members {
         let alone = Policy::deserialize(json!({ name: value }));
         let alone = alone.map_err(|error| D::Error::custom(format!("`{name:.64}`: {error}")))?;
-        if json!(alone).get(name).is_none() {
+        if json!(alone).get(name).is_none() && alone.optional_members().iter().all(|(known, _)| known != name) {
             return Err(D::Error::custom(format!("unknown field `{name:.64}`")));
         }
     }
@@ -98,8 +118,11 @@ pub struct Fees {
     pub transfer_micros_per_gb: u64,
     /// What the tax is called.
     pub tax_name: String,
-    /// The tenant's tax rate in parts per million.
+    /// The rate of the tax that is added to the tenant's prices, in parts per million.
     pub tax_ppm: u32,
+    /// The rate of the tax that its prices include.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub included_tax_ppm: u32,
 }
 
 /// The usage to price under every plan.
