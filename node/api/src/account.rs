@@ -7,7 +7,7 @@ pub(crate) mod notice;
 mod tests;
 pub(crate) mod transaction;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::StatusCode;
@@ -187,19 +187,32 @@ pub(crate) fn views(
     chosen: &dyn Fn(&TenantId) -> bool,
 ) -> Result<Vec<AccountView>, Failure> {
     let (month, currency) = (open_month(state)?, state.currency(state.cluster.tariff));
+    let accruals = state.accruals(now, chosen);
     let mut others: BTreeMap<&TenantId, BTreeMap<String, i64>> = BTreeMap::new();
-    for (book, other, owed) in state.books.balances() {
-        if let (Book::Tenant(tenant), Ok(balance)) = (book, i64::try_from(-owed))
-            && other != currency
+    let posted = state.books.balances().filter_map(|(book, other, _)| match book {
+        Book::Tenant(tenant) => Some((tenant, other)),
+        _ => None,
+    });
+    let running = accruals
+        .iter()
+        .map(|entry| (&entry.item.tenant, entry.item.currency.as_str()));
+    for (tenant, other) in posted.chain(running).collect::<BTreeSet<_>>() {
+        if other != currency
+            && chosen(tenant)
+            && let Ok(balance) = i64::try_from(state.balance_in(tenant, other, now))
             && balance != 0
         {
             others.entry(tenant).or_default().insert(other.to_owned(), balance);
         }
     }
+    let drafts = state.books.drafts(&accruals, chosen);
     let accounts = state.funds(now, chosen).into_iter().map(|(tenant, funds)| {
         let account = state.books.account(&tenant);
         let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge)).collect();
         let stopping = limits.iter().filter(|limit| limit.stop && limit.project.is_none());
+        let sums = drafts
+            .get(&(tenant.clone(), currency.to_owned()))
+            .map(|draft| draft.sums(currency));
         AccountView {
             status: account.status,
             address: account.address.clone(),
@@ -208,6 +221,7 @@ pub(crate) fn views(
             other_balances_micros: others.remove(&tenant).unwrap_or_default(),
             month,
             spent_micros: funds.spent_micros,
+            billed_micros: sums.map(|sums| sums.net_micros.saturating_add(sums.included_micros)),
             micros_per_hour: funds.micros_per_hour,
             lasts_ms: stopping.filter_map(|limit| limit.lasts_ms).min(),
             limits,

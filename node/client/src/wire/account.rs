@@ -22,7 +22,7 @@ pub struct AccountView {
     pub address: String,
     /// The currency of the amounts.
     pub currency: String,
-    /// Payments less all charges and the tax on them; negative when the tenant owes money.
+    /// Payments less all charges and their tax, which is the draft invoice's closing balance; negative when the tenant owes money.
     pub balance_micros: i64,
     /// Balances in the currencies of earlier tariffs, where they are not zero.
     pub other_balances_micros: BTreeMap<String, i64>,
@@ -30,6 +30,9 @@ pub struct AccountView {
     pub month: Month,
     /// That month's charges, before tax.
     pub spent_micros: i64,
+    /// The same as the draft invoice rounds it; absent without charges and below cluster version 19.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub billed_micros: Option<i64>,
     /// The rate of its running leases and reservations, before tax.
     pub micros_per_hour: u64,
     /// Time until its funds or its own budget stop its workloads at this rate; null if neither will.

@@ -49,7 +49,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
             account.tenant.to_string(),
             word(&account.status),
             balances(account),
-            display::amount(account.spent_micros, &account.currency),
+            display::amount(account.billed_micros.unwrap_or(account.spent_micros), &account.currency),
             money(account.micros_per_hour, &account.currency),
             lasts(account.lasts_ms),
             limits.collect::<Vec<_>>().join(", "),
@@ -69,7 +69,7 @@ fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
 
 fn details(console: &Console<'_>, account: &AccountView) -> String {
     let currency = &account.currency;
-    let spent = display::amount(account.spent_micros, currency);
+    let spent = display::amount(account.billed_micros.unwrap_or(account.spent_micros), currency);
     let text = render::fields(&[
         ("tenant", account.tenant.to_string()),
         ("status", word(&account.status)),
