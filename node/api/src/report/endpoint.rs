@@ -63,7 +63,10 @@ fn respond(reading: &Reading, format: Format, name: &str, body: String) -> Respo
         Format::Focus => ("text/csv; charset=utf-8", "attachment", "focus.csv"),
         Format::Hledger => ("text/plain; charset=utf-8", "attachment", "journal"),
     };
-    let disposition = format!("{disposition}; filename*=UTF-8''{}.{ending}", segment(name));
+    let disposition = format!(
+        "{disposition}; filename*=UTF-8''{}.{ending}",
+        segment(&name.replace('/', "-"))
+    );
     let headers = [
         (CONTENT_TYPE, media),
         (CONTENT_DISPOSITION, &disposition),
@@ -163,11 +166,14 @@ pub(crate) async fn invoices(
             &scope,
             query.month.map(|month| ledger.begun(month)).transpose()?,
         );
-        let rows = list.invoices.iter().map(totals::cells);
+        let (columns, rows) = totals::sheet(&list);
         let (format, text) = match query.format {
             ListFormat::Json => (Format::Json, json(&list)),
-            ListFormat::Table => (Format::Table, sheet::table(&totals::COLUMNS, rows)),
-            ListFormat::Csv => (Format::Csv, sheet::csv(&totals::COLUMNS, rows)),
+            ListFormat::Table => (Format::Table, sheet::table(columns, rows)),
+            ListFormat::Csv => (
+                Format::Csv,
+                sheet::marked(sheet::csv(columns, rows), reading.state.current_policy()),
+            ),
         };
         Ok(respond(&reading, format, "invoices", text))
     })
@@ -223,7 +229,10 @@ pub(crate) async fn usage(
         let (format, text) = match query.format {
             ListFormat::Json => (Format::Json, json(&report)),
             ListFormat::Table => (Format::Table, usage::table(&report, &by)),
-            ListFormat::Csv => (Format::Csv, usage::csv(&report, &by)),
+            ListFormat::Csv => (
+                Format::Csv,
+                sheet::marked(usage::csv(&report, &by), reading.state.current_policy()),
+            ),
         };
         Ok(respond(&reading, format, &format!("usage-{first}"), text))
     })
@@ -261,7 +270,10 @@ pub(crate) async fn sla(caller: Caller, reading: Reading, Query(query): Query<Sl
         let (format, text) = match query.format {
             ListFormat::Json => (Format::Json, json(&report)),
             ListFormat::Table => (Format::Table, sla::table(&report)),
-            ListFormat::Csv => (Format::Csv, sla::csv(&report)),
+            ListFormat::Csv => (
+                Format::Csv,
+                sheet::marked(sla::csv(&report), reading.state.current_policy()),
+            ),
         };
         Ok(respond(&reading, format, "sla", text))
     })

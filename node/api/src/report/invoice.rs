@@ -3,17 +3,22 @@
 pub(super) mod focus;
 pub(super) mod html;
 pub(super) mod journal;
+pub(super) mod style;
 pub(super) mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::StatusCode;
-use holdfast_client::wire::report::{Invoice, InvoiceLine, InvoicePayment};
-use holdfast_proto::billing::ledger::{Entry, InvoiceHead, Kind, Record, Subject};
-use holdfast_proto::billing::money::tax;
+use holdfast_client::wire::report::{Invoice, InvoiceGpuHours, InvoiceLine, InvoicePayment, InvoiceTax};
+use holdfast_proto::billing::ledger::{Entry, InvoiceHead, Item, Kind, Record, Subject};
+use holdfast_proto::billing::money::{round, scale, tax};
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::tax::TaxRate;
 use holdfast_proto::id::TenantId;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::billing::tally::{Band, Sums, Tally};
 
+use self::style::Style;
 use super::InvoiceRequest;
 use super::ledger::{Ledger, Scope, sum};
 use crate::problem::Failure;
@@ -31,6 +36,16 @@ pub(super) struct Source {
     /// The month is open, so its rounding and tax are not posted.
     is_open: bool,
     is_rebuilt: bool,
+    pub(super) style: Style,
+    /// The tax on each entry; empty for a month that is taxed as a whole.
+    rates: Vec<TaxRate>,
+    /// The consecutive numbers of this invoice and of the tenant's earlier ones in its currency.
+    numbers: BTreeMap<Month, String>,
+}
+
+/// Returns the month that starts at a moment in some time zone.
+fn month_from(start_ms: u64) -> Month {
+    Month::of(Timestamp(start_ms.saturating_add(86_400_000)))
 }
 
 impl Source {
@@ -63,7 +78,13 @@ impl Source {
         let other_currencies = others.map(str::to_owned).collect();
         entries.retain(|entry| entry.item.currency == currency);
         let posted = earlier.iter().filter(|(of, _)| *of == currency);
+        let taxed = entries.iter().filter(|_| books.is_tallied(month));
+        let number = |of| Some((of, books.invoice_number(of, tenant, &currency)?.to_owned()));
+        let months = books.first_month().unwrap_or(month).0..=month.0;
         Ok(Self {
+            style: Style::of(ledger.state, month),
+            rates: taxed.map(|entry| books.tax_on(entry)).collect(),
+            numbers: months.map(Month).filter_map(number).collect(),
             head,
             other_currencies,
             entries,
@@ -77,21 +98,33 @@ impl Source {
 
     pub(super) fn invoice(&self, explain: bool) -> Invoice {
         let (head, currency) = (self.head.clone(), self.currency.clone());
-        let lines = lines(&self.entries, explain);
+        let (tally, policy) = (self.tally(), &self.style.policy);
+        let (bands, sums) = (tally.bands(), tally.sums(&currency));
+        let mut lines = self.lines(bands.len() > 1, explain);
+        lines.extend(self.closing_lines(sums));
         let of = |kind: Kind| self.entries.iter().filter(move |entry| entry.kind == kind);
         let total_micros = sum(lines.iter().map(|line| line.amount_micros));
         let subtotal_micros = sum(lines.iter().map(|line| line.rounded_micros));
         let tax_micros = match self.is_open {
-            true => tax(subtotal_micros, head.tax_ppm, &currency),
+            true if bands.is_empty() => tax(subtotal_micros, head.tax_ppm, &currency),
+            true => sums.tax_micros,
             false => sum(of(Kind::Tax).map(|entry| entry.amount_micros)),
         };
         let gross_micros = subtotal_micros.saturating_add(tax_micros);
         let is_payment = |entry: &&Entry| matches!(entry.kind, Kind::Payment | Kind::Payout);
         let payments: Vec<_> = self.entries.iter().filter(is_payment).map(payment).collect();
         let paid = sum(payments.iter().map(|payment| payment.amount_micros));
-        let number = format!("{}-{}-{currency}", head.month, head.tenant);
+        let closing_balance_micros = sum([self.opening_balance_micros, paid, gross_micros.saturating_neg()]);
+        let debt = round(closing_balance_micros.saturating_neg(), &currency);
+        let itemised = bands.iter().filter(|band| bands.len() > 1 || band.rate.included);
         Invoice {
-            number: number.trim_end_matches('-').to_owned(),
+            number: self.number(head.month),
+            taxes: itemised.map(|band| tax_of(band, &currency)).collect(),
+            time_zone: policy.time_zone.clone(),
+            seller_tax_id: policy.seller_tax_id.clone(),
+            buyer_tax_id: policy.tenant_tax_ids.get(&head.tenant).cloned().unwrap_or_default(),
+            is_credit_note: policy.credit_notes && gross_micros < 0,
+            due: self.style.due(gross_micros, debt).filter(|_| self.as_of_ms.is_none()),
             tenant: head.tenant,
             month: head.month,
             currency,
@@ -105,13 +138,97 @@ impl Source {
             total_micros,
             subtotal_micros,
             tax_name: head.tax_name,
-            tax_ppm: head.tax_ppm,
+            tax_ppm: if let [band] = bands {
+                band.rate.ppm
+            } else {
+                head.tax_ppm
+            },
             tax_micros,
             gross_micros,
             opening_balance_micros: self.opening_balance_micros,
             payments,
-            closing_balance_micros: sum([self.opening_balance_micros, paid, gross_micros.saturating_neg()]),
+            closing_balance_micros,
         }
+    }
+
+    fn number(&self, month: Month) -> String {
+        let derived = format!("{month}-{}-{}", self.head.tenant, self.currency);
+        let number = self.numbers.get(&month);
+        number.map_or(derived.trim_end_matches('-'), String::as_str).to_owned()
+    }
+
+    fn tally(&self) -> Tally {
+        let (mut tally, taxed) = (Tally::default(), self.entries.iter().zip(&self.rates));
+        for (entry, rate) in taxed.filter(|(entry, _)| entry.kind.is_line()) {
+            tally.add(*rate, entry);
+        }
+        tally
+    }
+
+    fn lines(&self, has_several_rates: bool, explain: bool) -> Vec<InvoiceLine> {
+        let (policy, mut groups) = (&self.style.policy, BTreeMap::<_, Vec<&Entry>>::new());
+        for (at, entry) in self
+            .entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| entry.kind.is_line())
+        {
+            let rate = self.rates.get(at).copied().unwrap_or_default();
+            // Each correction has a reference and a note of its own.
+            let key = (
+                entry.item.subject,
+                entry.kind,
+                entry.unit_micros,
+                &entry.reference,
+                rate,
+            );
+            groups.entry(key).or_default().push(entry);
+        }
+        let lines = groups.into_iter().map(|((_, kind, .., rate), entries)| {
+            let refunds = entries.iter().filter(|_| policy.credit_notes && kind == Kind::Refund);
+            let corrected = refunds
+                .map(|entry| month_from(entry.from.0))
+                .filter(|month| *month < self.head.month);
+            let is_time = matches!(kind, Kind::Gpu | Kind::Grace | Kind::Minimum | Kind::Reservation);
+            InvoiceLine {
+                tax_ppm: has_several_rates.then_some(rate.ppm),
+                tax_included: rate.included,
+                gpu_hours: (policy.gpu_hours && is_time).then(|| gpu_hours(&entries)),
+                corrects: corrected.map(|month| self.number(month)).collect(),
+                ..line(&entries, explain)
+            }
+        });
+        lines.collect()
+    }
+
+    /// Returns the lines that take the others' rounded amounts to the subtotal. Their exact amount is zero.
+    fn closing_lines(&self, sums: Sums) -> impl Iterator<Item = InvoiceLine> {
+        let amounts = [
+            (Kind::Rounding, sums.rounding_micros),
+            (Kind::IncludedTax, -sums.included_micros),
+        ];
+        amounts
+            .into_iter()
+            .filter(|(_, micros)| *micros != 0)
+            .map(|(kind, rounded_micros)| {
+                let item = Item::account(self.head.tenant.clone(), self.currency.clone());
+                let entry = Entry::new(item, self.head.month, kind, Timestamp(self.style.end_ms), 0, 0);
+                InvoiceLine {
+                    from_ms: self.style.start_ms,
+                    rounded_micros,
+                    ..line(&[&entry], false)
+                }
+            })
+    }
+}
+
+fn tax_of(band: &Band, currency: &str) -> InvoiceTax {
+    let sums = band.sums(currency);
+    InvoiceTax {
+        ppm: band.rate.ppm,
+        included: band.rate.included,
+        net_micros: sums.net_micros,
+        tax_micros: sums.tax_micros,
     }
 }
 
@@ -159,20 +276,32 @@ fn payment(entry: &Entry) -> InvoicePayment {
     }
 }
 
-fn lines(entries: &[Entry], explain: bool) -> Vec<InvoiceLine> {
-    let mut groups: BTreeMap<_, Vec<&Entry>> = BTreeMap::new();
-    for entry in entries.iter().filter(|entry| entry.kind.is_line()) {
-        // Each correction has a reference and a note of its own.
-        let key = (entry.item.subject, entry.kind, entry.unit_micros, &entry.reference);
-        groups.entry(key).or_default().push(entry);
+/// Divides a line's rate among its GPUs.
+fn gpu_hours(entries: &[&Entry]) -> InvoiceGpuHours {
+    let most = entries.iter().map(|entry| entry.item.gpu_milli).fold(0, u32::max);
+    // Entries at one rate differ in size only where that is free, or after a move to another model.
+    let milli = |entry: &Entry| {
+        if entry.unit_micros == 0 {
+            entry.item.gpu_milli
+        } else {
+            most
+        }
+    };
+    let times = entries
+        .iter()
+        .map(|entry| scale(entry.quantity, milli(entry).into(), 1_000));
+    InvoiceGpuHours {
+        gpu_ms: times.fold(0, u64::saturating_add),
+        unit_micros: scale(entries[0].unit_micros, 1_000, most.into()),
     }
-    groups.values().map(|entries| line(entries, explain)).collect()
 }
 
 /// Adds up the entries of one line; there is at least one.
 fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
     let (first, item, all) = (entries[0], &entries[0].item, || entries.iter().copied());
     let models: BTreeSet<_> = all().flat_map(|entry| &entry.item.models).collect();
+    // A refund keeps its tax rate in its quantity and rate.
+    let metered = |value| if first.kind == Kind::Refund { 0 } else { value };
     InvoiceLine {
         kind: first.kind,
         lease: item.lease(),
@@ -188,14 +317,18 @@ fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
         discount_ppm: item.discount_ppm,
         from_ms: all().map(|entry| entry.from.0).fold(u64::MAX, u64::min),
         until_ms: all().map(|entry| entry.until.0).fold(0, u64::max),
-        quantity: all().map(|entry| entry.quantity).fold(0, u64::saturating_add),
-        unit_micros: first.unit_micros,
+        quantity: all().map(|entry| metered(entry.quantity)).fold(0, u64::saturating_add),
+        unit_micros: metered(first.unit_micros),
         amount_micros: sum(all().map(|entry| entry.amount_micros)),
         rounded_micros: sum(all().map(|entry| entry.rounded_micros)),
         reference: first.reference.clone(),
         note: first.note.clone(),
         entries: all().filter(|_| explain).map(Into::into).collect(),
         events_command: explain.then(|| events_command(first)),
+        tax_ppm: None,
+        tax_included: false,
+        gpu_hours: None,
+        corrects: Vec::new(),
     }
 }
 

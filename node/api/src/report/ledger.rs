@@ -59,7 +59,7 @@ impl<'a> Ledger<'a> {
             );
             Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail)
         })?;
-        let now = now.min(month.end());
+        let now = now.min(state.books.month_end(month));
         Ok(Self { state, month, now })
     }
 

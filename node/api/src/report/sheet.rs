@@ -1,6 +1,7 @@
 //! Rows and columns, as aligned text or as CSV. Text stays text in a terminal and in a spreadsheet.
 
 use holdfast_base::text::plain;
+use holdfast_proto::billing::policy::{Language, Policy};
 use unicode_width::UnicodeWidthStr;
 
 /// A column's title and content.
@@ -60,6 +61,14 @@ pub(super) fn csv(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<Str
     }
     let bytes = writer.into_inner().expect("writing to memory cannot fail");
     String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Starts CSV with a byte-order mark if the policy asks for one. Without it, Excel reads the system's code page.
+pub(super) fn marked(mut csv: String, policy: &Policy) -> String {
+    if policy.csv_bom || policy.language == Language::Zh {
+        csv.insert(0, '\u{feff}');
+    }
+    csv
 }
 
 /// Puts an apostrophe before whatever a spreadsheet could take for a formula, also in locales that split cells at `;`.

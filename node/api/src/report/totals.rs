@@ -3,15 +3,19 @@
 use std::collections::BTreeMap;
 
 use holdfast_client::wire::report::{InvoiceList, InvoiceTotals};
-use holdfast_proto::billing::money::tax;
+use holdfast_proto::billing::money::{round, tax};
 use holdfast_proto::billing::month::Month;
 use holdfast_storage::machine::billing::Statement;
 
+use super::invoice::style::Style;
 use super::ledger::{Ledger, Scope, sum};
 use super::sheet::Column::{self, Number, Text};
-use super::words::{amount, status};
+use super::words::{amount, optional, status};
 
-pub(super) const COLUMNS: [Column<'static>; 8] = [
+/// The columns of a list without consecutive numbers or due dates.
+const PLAIN_COLUMNS: usize = 8;
+
+const COLUMNS: [Column<'static>; 12] = [
     Text("month"),
     Text("tenant"),
     Text("status"),
@@ -20,6 +24,10 @@ pub(super) const COLUMNS: [Column<'static>; 8] = [
     Number("tax"),
     Number("paid"),
     Number("closing_balance"),
+    Text("number"),
+    Text("due_date"),
+    Number("amount_due"),
+    Text("payment"),
 ];
 
 /// Lists the invoices of one month or of all, oldest first.
@@ -36,16 +44,30 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
         totals.posted_micros = totals.posted_micros.saturating_add(entry.amount_micros);
         totals.rounded_micros = totals.rounded_micros.saturating_add(entry.rounded_micros);
     }
+    let drafts = books.drafts(&accruals, &|tenant| scope.has_tenant(tenant));
     let (mut balances, mut invoices) = (BTreeMap::<_, i64>::new(), Vec::new());
     for ((month, tenant, currency), totals) in statements {
-        let (subtotal, mut posted, mut tax_micros) = (totals.rounded_micros, totals.posted_micros, totals.tax_micros);
-        if month == ledger.month {
-            tax_micros = tax(subtotal, ledger.state.current_policy().tax_of(tenant), currency);
+        let is_open = month == ledger.month;
+        let tally = match is_open {
+            true => drafts.get(&(tenant.clone(), currency.to_owned())),
+            false => books.tally(month, tenant, currency),
+        };
+        let rounded = totals.rounded_micros;
+        let (subtotal, tax_micros) = match tally.map(|tally| tally.sums(currency)) {
+            Some(sums) => (sums.net_micros, sums.tax_micros),
+            None if is_open => (
+                rounded,
+                tax(rounded, ledger.state.current_policy().tax_of(tenant), currency),
+            ),
+            None => (rounded, totals.tax_micros),
+        };
+        let mut posted = totals.posted_micros;
+        if is_open {
             posted = sum([posted, subtotal.saturating_sub(totals.lines_micros), tax_micros]);
         }
         let balance = balances.entry((tenant, currency)).or_default();
         *balance = balance.saturating_sub(posted);
-        invoices.extend(only.is_none_or(|only| only == month).then(|| InvoiceTotals {
+        invoices.push(InvoiceTotals {
             month,
             tenant: tenant.clone(),
             currency: currency.to_owned(),
@@ -55,12 +77,55 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
             tax_micros,
             paid_micros: totals.paid_micros,
             closing_balance_micros: *balance,
-        }));
+            number: books.invoice_number(month, tenant, currency).map(str::to_owned),
+            due: None,
+            is_overdue: false,
+        });
     }
+    mark_due(ledger, &mut invoices);
+    invoices.retain(|totals| only.is_none_or(|only| only == totals.month));
     InvoiceList { invoices }
 }
 
-pub(super) fn cells(totals: &InvoiceTotals) -> Vec<String> {
+/// Payments and credits settle the oldest invoice first, so what a tenant owes now is on its newest ones.
+fn mark_due(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
+    let (mut debts, mut styles) = (BTreeMap::new(), BTreeMap::new());
+    for totals in invoices.iter_mut().rev() {
+        let owed = round(totals.closing_balance_micros.saturating_neg(), &totals.currency);
+        let debt = debts
+            .entry((totals.tenant.clone(), totals.currency.clone()))
+            .or_insert(owed);
+        let style = styles
+            .entry(totals.month)
+            .or_insert_with(|| Style::of(ledger.state, totals.month));
+        let gross = totals.subtotal_micros.saturating_add(totals.tax_micros);
+        totals.due = style.due(gross, *debt).filter(|_| totals.is_final);
+        totals.is_overdue = totals
+            .due
+            .as_ref()
+            .is_some_and(|due| due.amount_micros > 0 && due.date < style.day(ledger.now.0));
+        *debt = debt.saturating_sub(gross.max(0));
+    }
+}
+
+/// Returns the list's columns and rows.
+pub(super) fn sheet(list: &InvoiceList) -> (&'static [Column<'static>], impl Iterator<Item = Vec<String>>) {
+    let is_plain = list
+        .invoices
+        .iter()
+        .all(|one| one.number.is_none() && one.due.is_none());
+    let count = if is_plain { PLAIN_COLUMNS } else { COLUMNS.len() };
+    let rows = list.invoices.iter().map(move |totals| cells(totals)[..count].to_vec());
+    (&COLUMNS[..count], rows)
+}
+
+fn cells(totals: &InvoiceTotals) -> Vec<String> {
+    let due = totals.due.as_ref();
+    let payment = due.map(|due| match due.amount_micros {
+        0 => "paid",
+        _ if totals.is_overdue => "overdue",
+        _ => "unpaid",
+    });
     vec![
         totals.month.to_string(),
         totals.tenant.to_string(),
@@ -70,5 +135,9 @@ pub(super) fn cells(totals: &InvoiceTotals) -> Vec<String> {
         amount(totals.tax_micros, &totals.currency),
         amount(totals.paid_micros, &totals.currency),
         amount(totals.closing_balance_micros, &totals.currency),
+        optional(totals.number.as_ref()),
+        optional(due.map(|due| &due.date)),
+        optional(due.map(|due| amount(due.amount_micros, &totals.currency))),
+        optional(payment),
     ]
 }

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use holdfast_client::wire::report::{UsageReport, UsageRow};
-use holdfast_proto::billing::ledger::{Entry, Kind, Record, Subject};
-use holdfast_proto::billing::money::scale;
+use holdfast_proto::billing::ledger::{Entry, Item, Kind, Record, Subject};
+use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::Month;
+use holdfast_storage::machine::billing::tally::Tally;
 
 use super::ledger::{Ledger, Scope};
 use super::sheet;
@@ -68,6 +69,47 @@ fn usage_of(entry: &Entry) -> UsageRow {
     }
 }
 
+/// Visits a month's lines without the tax that they include, and then for each invoice what takes them to its subtotal.
+fn net_lines(ledger: &Ledger<'_>, month: Month, scope: &Scope, mut visit: impl FnMut(Entry)) -> Result<(), Failure> {
+    let (books, mut invoices) = (&ledger.state.books, BTreeMap::<_, (Tally, i64)>::new());
+    ledger.visit(month, scope, |record| match record {
+        Record::Entry(mut entry) if entry.kind.is_line() && books.is_tallied(month) => {
+            let (rate, item) = (books.tax_on(&entry), &entry.item);
+            let (tally, shown) = invoices
+                .entry((item.tenant.clone(), item.currency.clone()))
+                .or_default();
+            tally.add(rate, &entry);
+            if rate.included {
+                let net = scale(
+                    entry.amount_micros.unsigned_abs(),
+                    WHOLE_PPM.into(),
+                    (WHOLE_PPM + rate.ppm).into(),
+                );
+                entry.amount_micros = signed(net) * entry.amount_micros.signum();
+                entry.rounded_micros -= rate.tax(entry.rounded_micros, &item.currency);
+            }
+            *shown = shown.saturating_add(entry.rounded_micros);
+            visit(entry);
+        }
+        Record::Entry(entry) if entry.kind.is_line() => visit(entry),
+        _ => {}
+    })?;
+    for ((tenant, currency), (tally, shown)) in invoices {
+        let rounded_micros = tally.sums(&currency).net_micros.saturating_sub(shown);
+        if rounded_micros != 0 {
+            let item = Item {
+                project: scope.project.clone(),
+                ..Item::account(tenant, currency)
+            };
+            visit(Entry {
+                rounded_micros,
+                ..Entry::new(item, month, Kind::Rounding, ledger.now, 0, 0)
+            });
+        }
+    }
+    Ok(())
+}
+
 /// Blocks on the disk.
 pub(super) fn report(
     ledger: &Ledger<'_>,
@@ -79,13 +121,9 @@ pub(super) fn report(
     let billed = books.statements().map(|(month, ..)| month).chain([ledger.month]);
     let mut groups: BTreeMap<(Vec<String>, String), UsageRow> = BTreeMap::new();
     for month in billed.filter(|month| months.contains(month)).collect::<BTreeSet<_>>() {
-        ledger.visit(month, scope, |record| {
-            if let Record::Entry(entry) = record
-                && entry.kind.is_line()
-            {
-                let (values, usage) = (by.iter().map(|(_, value)| value(&entry)).collect(), usage_of(&entry));
-                add(groups.entry((values, entry.item.currency)).or_default(), &usage);
-            }
+        net_lines(ledger, month, scope, |entry| {
+            let (values, usage) = (by.iter().map(|(_, value)| value(&entry)).collect(), usage_of(&entry));
+            add(groups.entry((values, entry.item.currency)).or_default(), &usage);
         })?;
     }
     let rows = groups.into_iter().map(|((values, currency), row)| UsageRow {

@@ -112,13 +112,15 @@ pub struct BillEntry {
 
 impl From<&Entry> for BillEntry {
     fn from(entry: &Entry) -> Self {
+        // A refund keeps its tax rate in these two.
+        let metered = |value| if entry.kind == Kind::Refund { 0 } else { value };
         Self {
             kind: entry.kind,
             month: entry.month,
             from_ms: entry.from.0,
             until_ms: entry.until.0,
-            quantity: entry.quantity,
-            unit_micros: entry.unit_micros,
+            quantity: metered(entry.quantity),
+            unit_micros: metered(entry.unit_micros),
             amount_micros: entry.amount_micros,
             opened_at: entry.opened_at,
             posted_at: entry.posted_at,

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::bill::BillEntry;
+use super::lease::is_default;
 
 /// A month as a request names it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -23,7 +24,7 @@ pub enum Period {
     Current,
     /// The month before it.
     Last,
-    /// A calendar month in UTC.
+    /// A calendar month in the billing time zone.
     Month(Month),
 }
 
@@ -67,7 +68,7 @@ impl fmt::Display for Period {
 /// A tenant's invoice for one month and currency.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Invoice {
-    /// Unique in the cluster, such as `2027-01-blue-USD`.
+    /// Unique in the cluster, such as `2027-01-blue-USD`, or a consecutive number once the month is closed.
     pub number: String,
     /// Who pays.
     pub tenant: TenantId,
@@ -87,7 +88,7 @@ pub struct Invoice {
     pub seller: String,
     /// The tenant's name and address.
     pub buyer: String,
-    /// One per subject, kind and rate, and one per correction.
+    /// One per subject, kind and rate, and one per correction. Any rounding difference and included tax come last.
     pub lines: Vec<InvoiceLine>,
     /// The exact sum of the lines, before rounding and tax.
     pub total_micros: i64,
@@ -95,7 +96,7 @@ pub struct Invoice {
     pub subtotal_micros: i64,
     /// What the tax is called.
     pub tax_name: String,
-    /// Its rate, in parts per million.
+    /// Its rate, in parts per million; see `taxes` if there are several.
     pub tax_ppm: u32,
     /// The tax on the subtotal.
     pub tax_micros: i64,
@@ -107,6 +108,55 @@ pub struct Invoice {
     pub payments: Vec<InvoicePayment>,
     /// The balance after this invoice and its payments.
     pub closing_balance_micros: i64,
+    /// The tax by rate, if there are several or prices include it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub taxes: Vec<InvoiceTax>,
+    /// The IANA time zone of the month and its dates; empty for UTC.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub time_zone: String,
+    /// The operator's tax ID.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub seller_tax_id: String,
+    /// The tenant's tax ID.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub buyer_tax_id: String,
+    /// The total is negative, and the tariff issues credit notes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_credit_note: bool,
+    /// What was left to pay when it was issued, if the tariff has a payment term.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub due: Option<InvoiceDue>,
+}
+
+/// The tax at one rate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoiceTax {
+    /// The rate, in parts per million.
+    pub ppm: u32,
+    /// Whether the prices of its lines include it.
+    pub included: bool,
+    /// The amount that is taxed.
+    pub net_micros: i64,
+    /// The tax.
+    pub tax_micros: i64,
+}
+
+/// What is left to pay of an invoice. Payments settle the oldest invoice first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoiceDue {
+    /// The last day for payment in the billing time zone, such as `2027-03-03`.
+    pub date: String,
+    /// The amount; 0 if the invoice is paid.
+    pub amount_micros: i64,
+}
+
+/// A line's quantity and rate for one GPU.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InvoiceGpuHours {
+    /// GPU-milliseconds billed.
+    pub gpu_ms: u64,
+    /// The price of one GPU for one hour, after the tenant's discount.
+    pub unit_micros: u64,
 }
 
 /// One line of an invoice.
@@ -153,6 +203,18 @@ pub struct InvoiceLine {
     /// With `explain`: the command that prints their events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events_command: Option<String>,
+    /// Its tax rate, if the invoice has several.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tax_ppm: Option<u32>,
+    /// Its amount includes tax.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tax_included: bool,
+    /// Set if the tariff bills in GPU hours.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub gpu_hours: Option<InvoiceGpuHours>,
+    /// The earlier invoices that a refund corrects, if the tariff issues credit notes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub corrects: Vec<String>,
 }
 
 /// Money received from a tenant or paid back.
@@ -198,6 +260,15 @@ pub struct InvoiceTotals {
     pub paid_micros: i64,
     /// The balance after this invoice, its tax and its payments; negative when the tenant owes money.
     pub closing_balance_micros: i64,
+    /// Its consecutive number.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub number: Option<String>,
+    /// What is left to pay now, if it was issued with a payment term.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub due: Option<InvoiceDue>,
+    /// Its due date has passed, and it is not paid.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_overdue: bool,
 }
 
 /// GPU time and cost over some months.

@@ -1,12 +1,14 @@
-//! An invoice as a FOCUS 1.2 dataset (<https://focus.finops.org>): one row per line, and one for the tax.
+//! An invoice as a FOCUS 1.2 dataset (<https://focus.finops.org>): one row per line, and one per tax rate.
 //!
 //! A reservation is billed as its time passes, so it is usage of a resource and is not amortised over its leases.
 
 use holdfast_client::wire::report::{Invoice, InvoiceLine};
 use holdfast_proto::billing::ledger::Kind;
 use holdfast_proto::billing::money::{WHOLE_PPM, scale};
+use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::lease::Plan;
 
+use super::style::Style;
 use super::text;
 use crate::report::sheet;
 use crate::report::sheet::Column::{self, Number, Text};
@@ -132,7 +134,7 @@ impl Priced {
     }
 }
 
-fn account(invoice: &Invoice) -> Vec<String> {
+fn account(invoice: &Invoice, style: &Style) -> Vec<String> {
     let name = |address: &str| {
         address
             .lines()
@@ -145,8 +147,8 @@ fn account(invoice: &Invoice) -> Vec<String> {
         invoice.tenant.to_string(),
         name(&invoice.buyer).unwrap_or_else(|| invoice.tenant.to_string()),
         invoice.currency.clone(),
-        moment(invoice.month.start().0),
-        moment(invoice.month.end().0),
+        moment(style.start_ms),
+        moment(style.end_ms),
         optional(invoice.is_final.then_some(&invoice.number)),
         seller.clone(),
         seller.clone(),
@@ -170,20 +172,25 @@ fn resource(line: &InvoiceLine) -> [String; 5] {
     ]
 }
 
-pub(in crate::report) fn csv(invoice: &Invoice) -> String {
-    let (account, month) = (account(invoice), invoice.month);
+pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
+    // Programs read this format, so it is always in English.
+    let style = &Style {
+        policy: Policy::default(),
+        ..*style
+    };
+    let account = account(invoice, style);
     let (mut rows, mut contracted, mut list) = (Vec::new(), 0_i128, 0_i128);
     for line in &invoice.lines {
         let (priced, billed) = (Priced::of(line), i128::from(line.rounded_micros) * i128::from(NANO));
         let charge = Charge {
             category: match line.kind {
                 _ if priced.is_some() => "Usage",
-                Kind::Cancellation | Kind::Adjustment => "Adjustment",
+                Kind::Cancellation | Kind::Adjustment | Kind::Rounding | Kind::IncludedTax => "Adjustment",
                 _ => "Credit",
             },
-            corrects: line.kind == Kind::Refund && line.from_ms < month.start().0,
+            corrects: line.kind == Kind::Refund && line.from_ms < style.start_ms,
             // Some readers take only ASCII.
-            description: text::description(line).replace(" × ", " x "),
+            description: text::description(line, invoice, style).replace(" × ", " x "),
             period_ms: (line.from_ms, line.until_ms),
             billed_micros: line.rounded_micros,
             contracted: priced
@@ -199,15 +206,18 @@ pub(in crate::report) fn csv(invoice: &Invoice) -> String {
         let own = ["", "", words::key(line.kind), words::plan(line.plan)].map(str::to_owned);
         rows.push([&account[..], &charge.cells(), &resource(line), &priced, &own].concat());
     }
-    if let Some(description) = text::tax_title(invoice) {
-        // FOCUS derives each cost of a tax from the same cost of the taxed charges.
-        let tax = |cost: i128| (cost / i128::from(WHOLE_PPM)).saturating_mul(invoice.tax_ppm.into());
+    for (description, band) in text::taxes(invoice, style) {
+        // FOCUS derives each cost of a tax from the same cost of the taxed charges. Only a single added rate has those.
+        let tax = |cost: i128| match invoice.taxes.is_empty() {
+            true => (cost / i128::from(WHOLE_PPM)).saturating_mul(band.ppm.into()),
+            false => i128::from(band.tax_micros) * i128::from(NANO),
+        };
         let charge = Charge {
             category: "Tax",
             corrects: false,
             description,
-            period_ms: (month.start().0, month.end().0),
-            billed_micros: invoice.tax_micros,
+            period_ms: (style.start_ms, style.end_ms),
+            billed_micros: band.tax_micros,
             contracted: tax(contracted),
             list: tax(list),
         };

@@ -3,14 +3,20 @@
 use holdfast_base::text::plain;
 use holdfast_client::wire::report::Invoice;
 
+use super::style::Style;
 use super::text::{self, COLUMNS};
 use crate::report::sheet::Column;
-use crate::report::words::{amount, day};
+use crate::report::words::{amount, optional};
 
 /// The Content Security Policy. The page repeats it, because a saved file has no headers.
 pub(in crate::report) const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
 
 const STYLE: &str = include_str!("invoice.css");
+
+/// Rules that only some pages have. [`STYLE`] is part of every closed invoice, so it cannot change.
+const PAID_STYLE: &str = "mark { background: none; color: #17703a; border: 1.5pt solid; border-radius: 3pt; padding: 1pt 7pt; \
+                          margin-left: 3mm; font-size: 12pt; vertical-align: middle; }\n";
+const CHINESE_STYLE: &str = ".lines th, .lines td:nth-child(-n+2) { word-break: keep-all; }\n";
 
 fn escape(text: &str) -> String {
     let text = plain(text).replace('&', "&amp;");
@@ -48,37 +54,54 @@ fn sums(rows: Vec<(String, i64)>, currency: &str) -> String {
     format!("<table class=\"sums\">\n{}</table>", rows.collect::<String>())
 }
 
-pub(in crate::report) fn page(invoice: &Invoice) -> String {
-    let (heading, number, currency) = (text::heading(invoice), escape(&invoice.number), &invoice.currency);
-    let parties = party("From", &invoice.seller) + &party("Bill to", text::buyer(invoice));
-    let issued = match invoice.is_final {
-        true => format!("<br>Issued {}", day(invoice.month.end().0)),
-        false => String::new(),
-    };
-    let (period, tenant) = (text::period(invoice), escape(invoice.tenant.as_str()));
-    let head = row("th", COLUMNS.map(Column::title));
-    let lines = invoice.lines.iter().map(|line| row("td", text::cells(line, currency)));
-    let lines: String = lines.collect();
-    let (totals, account) = (
-        sums(text::totals(invoice), currency),
-        sums(text::account(invoice), currency),
+pub(in crate::report) fn page(invoice: &Invoice, style: &Style) -> String {
+    let (heading, number, currency) = (
+        text::heading(invoice, style),
+        escape(&invoice.number),
+        &invoice.currency,
     );
-    let notes = text::notes(invoice).into_iter();
+    let [seller, buyer] = text::parties(invoice, style);
+    let fact = |name, value: &str| format!("\n{} {value}", style.say(name));
+    let mut period = text::period(invoice, style) + &fact("Tenant", invoice.tenant.as_str());
+    period.extend(invoice.is_final.then(|| fact("Issued", &style.day(style.end_ms))));
+    period.extend(invoice.due.as_ref().map(|due| fact("Due", &due.date)));
+    let parties = [("From", seller), ("Bill to", buyer), ("Period", period)];
+    let parties = parties.map(|(role, lines)| party(style.say(role), &lines)).concat();
+    let paid = optional(text::paid_mark(invoice, style).map(|mark| format!("<mark>{mark}</mark> ")));
+    let paid_style = if paid.is_empty() { "" } else { PAID_STYLE };
+    let (language, language_style) = if style.is_chinese() {
+        ("zh-CN", CHINESE_STYLE)
+    } else {
+        ("en", "")
+    };
+    let account_title = style.say("Account");
+    let head = row("th", COLUMNS.map(|column| style.say(column.title())));
+    let lines = text::cells(invoice, style).map(|cells| row("td", cells));
+    let mut lines: String = lines.collect();
+    if style.policy.gpu_hours || !invoice.taxes.is_empty() {
+        // These descriptions are long enough to wrap.
+        lines = lines.replace(" %", "&nbsp;%");
+    }
+    let (totals, account) = (
+        sums(text::totals(invoice, style), currency),
+        sums(text::account(invoice, style), currency),
+    );
+    let notes = text::notes(invoice, style).into_iter();
     let notes: String = notes.map(|note| format!("<p>{}</p>\n", escape(&note))).collect();
     format!(
         r#"<!DOCTYPE html>
-<html lang="en">
+<html lang="{language}">
 <head>
 <meta charset="utf-8">
 <meta http-equiv="Content-Security-Policy" content="{POLICY}">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{heading} {number}</title>
 <style>
-{STYLE}</style>
+{STYLE}{paid_style}{language_style}</style>
 </head>
 <body>
-<h1>{heading} <small>{number}</small></h1>
-<table class="parties"><tr>{parties}<td><h2>Period</h2>{period}<br>Tenant {tenant}{issued}</td></tr></table>
+<h1>{heading} {paid}<small>{number}</small></h1>
+<table class="parties"><tr>{parties}</tr></table>
 <table class="lines">
 <thead>{head}</thead>
 <tbody>
@@ -86,7 +109,7 @@ pub(in crate::report) fn page(invoice: &Invoice) -> String {
 </table>
 {totals}
 <section>
-<h2>Account</h2>
+<h2>{account_title}</h2>
 {account}
 </section>
 {notes}</body>

@@ -8,8 +8,9 @@ use holdfast_base::text::plain;
 use holdfast_client::wire::report::Invoice;
 use holdfast_proto::billing::ledger::{Book, Entry, Subject};
 
+use super::style::Style;
 use super::text::heading;
-use crate::report::words::{self, annotated, day, decimal, title};
+use crate::report::words::{self, annotated, decimal, title};
 
 /// Names contain no spaces, colons or semicolons, so they are valid parts of an account name.
 fn account(book: &Book) -> String {
@@ -21,16 +22,16 @@ fn account(book: &Book) -> String {
     }
 }
 
-pub(in crate::report) fn journal(invoice: &Invoice, entries: &[Entry]) -> String {
-    let (month, currency) = (invoice.month, &invoice.currency);
-    let mut text = format!("; {} {}\n", heading(invoice), invoice.number);
+pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[Entry]) -> String {
+    let currency = &invoice.currency;
+    let mut text = format!("; {} {}\n", heading(invoice, style), invoice.number);
     if !entries.is_empty() {
         text += &format!("\ncommodity 1000.000000 {currency}\n");
     }
     let books: BTreeSet<Book> = entries.iter().flat_map(Entry::postings).map(|(book, _)| book).collect();
     text.extend(books.iter().map(|book| format!("account {}\n", account(book))));
     // What is posted at the month's end belongs to its last day.
-    let date = |entry: &Entry| entry.until.0.clamp(month.start().0, month.end().0 - 1);
+    let date = |entry: &Entry| entry.until.0.clamp(style.start_ms, style.end_ms - 1);
     let mut entries: Vec<&Entry> = entries.iter().collect();
     entries.sort_by_key(|entry| date(entry));
     for entry in entries {
@@ -40,13 +41,17 @@ pub(in crate::report) fn journal(invoice: &Invoice, entries: &[Entry]) -> String
             Subject::Account => String::new(),
         };
         // A semicolon would start a comment, in which text can become tags.
-        let what = plain(&annotated(title(entry.kind), &entry.reference, &entry.note)).replace(';', ",");
+        let what = plain(&annotated(style.say(title(entry.kind)), &entry.reference, &entry.note)).replace(';', ",");
         let mark = if invoice.is_final || entry.posted_at.is_some() {
             '*'
         } else {
             '!'
         };
-        text += &format!("\n{} {mark} {} | {subject}{what}", day(date(entry)), invoice.tenant);
+        text += &format!(
+            "\n{} {mark} {} | {subject}{what}",
+            style.day(date(entry)),
+            invoice.tenant
+        );
         text.extend(entry.posted_at.map(|at| format!("  ; event:{at}")));
         for (book, micros) in entry.postings() {
             text += &format!("\n    {}  {} {currency}", account(&book), decimal(micros, 6, 6));

@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
-use holdfast_proto::billing::ledger::Item;
+use holdfast_proto::billing::policy::{Language, Policy};
+use holdfast_proto::billing::zone::UtcOffset;
 use holdfast_proto::id::{Cursor, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Span;
@@ -81,7 +82,44 @@ fn source() -> Source {
         as_of_ms: None,
         is_open: false,
         is_rebuilt: false,
+        style: Style { policy: Policy::default(), start_ms: MONTH.start().0, end_ms: MONTH.end().0 },
+        rates: Vec::new(),
+        numbers: BTreeMap::new(),
     }
+}
+
+/// The same entries with every setting, prices that include tax, and a refund at an earlier rate.
+fn chinese() -> Source {
+    let mut source = source();
+    let policy = &mut source.style.policy;
+    (policy.language, policy.time_zone) = (Language::Zh, "Asia/Shanghai".to_owned());
+    policy.utc_offsets = vec![UtcOffset {
+        from: Timestamp(0),
+        seconds: 8 * 3_600,
+    }];
+    (policy.due_days, policy.credit_notes, policy.gpu_hours) = (Some(30), true, true);
+    policy.seller_tax_id = "91110000000000000X".to_owned();
+    policy.tenant_tax_ids.insert(name("研发部"), "<i>".to_owned());
+    source.style.start_ms -= 8 * HOUR;
+    source.style.end_ms -= 8 * HOUR;
+    source.numbers = [
+        (Month(MONTH.0 - 1), "HF-0007".to_owned()),
+        (MONTH, "HF-0012".to_owned()),
+    ]
+    .into();
+    let rate = |entry: &Entry| match entry.kind {
+        Kind::Refund => TaxRate {
+            ppm: 130_000,
+            included: false,
+        },
+        _ => TaxRate {
+            ppm: 60_000,
+            included: true,
+        },
+    };
+    source.rates = source.entries.iter().map(rate).collect();
+    source.entries.last_mut().unwrap().amount_micros = 25_070_000 - 1_620_000;
+    source
 }
 
 #[test]
@@ -107,14 +145,17 @@ fn lines_add_up_and_the_balance_follows_the_postings() {
 
 #[test]
 fn every_format_matches_its_sample() {
-    let source = source();
-    let invoice = source.invoice(false);
+    let (source, chinese) = (source(), chinese());
+    let (invoice, style) = (source.invoice(false), &source.style);
     for (file, rendered) in [
-        ("invoice.txt", text::table(&source.invoice(true))),
-        ("invoice.html", html::page(&invoice)),
-        ("invoice.csv", text::csv(&invoice)),
-        ("focus.csv", focus::csv(&invoice)),
-        ("invoice.journal", journal::journal(&invoice, &source.entries)),
+        ("invoice.txt", text::table(&source.invoice(true), style)),
+        ("invoice.html", html::page(&invoice, style)),
+        ("invoice.csv", text::csv(&invoice, style)),
+        ("focus.csv", focus::csv(&invoice, style)),
+        ("invoice.journal", journal::journal(&invoice, style, &source.entries)),
+        ("invoice-zh.txt", text::table(&chinese.invoice(false), &chinese.style)),
+        ("invoice-zh.html", html::page(&chinese.invoice(false), &chinese.style)),
+        ("focus-zh.csv", focus::csv(&chinese.invoice(false), &chinese.style)),
     ] {
         let path = format!("{}/src/report/invoice/samples/{file}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_DOCS").is_some() {
@@ -133,7 +174,7 @@ fn text_stays_text_on_the_page() {
     let mut source = source();
     (source.head.seller, source.head.tax_name) = (MARKUP.to_owned(), MARKUP.to_owned());
     source.entries[0].note = MARKUP.to_owned();
-    let page = html::page(&source.invoice(false));
+    let page = html::page(&source.invoice(false), &source.style);
     assert_eq!(page.matches("&lt;script&gt;alert(\"&amp;\")").count(), 4);
     assert!(
         !["<script", "<b>", "\u{202e}"]

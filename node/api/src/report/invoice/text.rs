@@ -1,14 +1,16 @@
 //! An invoice as a table and as CSV, and the wording that all its formats share.
 
 use holdfast_base::text::plain;
-use holdfast_client::wire::report::{Invoice, InvoiceLine};
+use holdfast_client::wire::report::{Invoice, InvoiceLine, InvoiceTax};
 use holdfast_proto::billing::ledger::Kind;
-use holdfast_proto::billing::month::Month;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::billing::money::{WHOLE_PPM, scale};
+use unicode_width::UnicodeWidthStr;
 
+use super::month_from;
+use super::style::Style;
 use crate::report::sheet;
 use crate::report::sheet::Column::{self, Number, Text};
-use crate::report::words::{self, amount, annotated, day, decimal, moment, optional, percent, title};
+use crate::report::words::{self, amount, annotated, decimal, moment, optional, percent, title};
 
 /// The columns of [`cells`].
 pub(super) const COLUMNS: [Column<'static>; 6] = [
@@ -25,142 +27,258 @@ pub(super) fn subject(line: &InvoiceLine) -> String {
     optional(line.lease) + &optional(line.reservation)
 }
 
-pub(super) fn description(line: &InvoiceLine) -> String {
+pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) -> String {
     let what = match line.kind {
-        Kind::Refund if line.lease.is_none() => format!("Refund for {}", Month::of(Timestamp(line.from_ms))),
-        kind => title(kind).to_owned(),
+        Kind::Refund if line.lease.is_none() => style.fill("Refund for {}", &[&month_from(line.from_ms).to_string()]),
+        kind => style.say(title(kind)).to_owned(),
     };
-    let mut text = annotated(&what, &line.reference, &line.note);
+    let mut parts = vec![annotated(&what, &line.reference, &line.note)];
     if matches!(line.kind, Kind::Gpu | Kind::Reservation) {
         let models = Some(words::models(&line.models)).filter(|models| !models.is_empty());
         let (count, models) = (decimal(line.gpu_milli, 3, 0), models.as_deref().unwrap_or("GPU"));
-        text += &format!(", {count} × {models}");
+        parts.push(format!("{count} × {models}"));
         if line.kind == Kind::Gpu {
-            text += &format!(", {}", words::plan(line.plan));
+            parts.push(style.say(words::plan(line.plan)).to_owned());
         }
         if line.discount_ppm > 0 && line.unit_micros > 0 {
-            text += &format!(", {} discount", percent(line.discount_ppm));
+            let (discount, kept) = (percent(line.discount_ppm), WHOLE_PPM - line.discount_ppm);
+            let listed = line
+                .gpu_hours
+                .as_ref()
+                .map(|one| scale(one.unit_micros, WHOLE_PPM.into(), kept.into()));
+            parts.push(match listed {
+                Some(listed) => style.fill("{} off {}", &[&discount, &amount(listed, &invoice.currency)]),
+                None => style.fill("{} discount", &[&discount]),
+            });
         }
     }
-    text
+    parts.extend(line.corrects.iter().map(|number| style.fill("corrects {}", &[number])));
+    if let Some(ppm) = line.tax_ppm {
+        let tax = format!("{} {}", style.say(&invoice.tax_name), percent(ppm));
+        parts.push(if line.tax_included {
+            style.fill("{} included", &[&tax])
+        } else {
+            tax
+        });
+    }
+    parts.join(style.say(", "))
 }
 
-pub(super) fn cells(line: &InvoiceLine, currency: &str) -> Vec<String> {
-    let [quantity, rate] = words::metered(line.kind, line.quantity, line.unit_micros, currency);
-    let label = optional(line.label.as_ref().map(|label| format!(" ({label})")));
-    let (project, total) = (optional(line.project.as_ref()), amount(line.rounded_micros, currency));
-    vec![
-        subject(line) + &label,
-        project,
-        description(line),
-        quantity,
-        rate,
-        total,
-    ]
+/// Returns a line's quantity, unit and rate, if it is metered.
+fn measure(line: &InvoiceLine, currency: &str) -> Option<[String; 3]> {
+    let (quantity, unit, micros) = match &line.gpu_hours {
+        Some(one) => (one.gpu_ms, "GPU-h", one.unit_micros),
+        None => (line.quantity, words::unit(line.kind)?.0, line.unit_micros),
+    };
+    Some([
+        words::units(line.kind, quantity),
+        unit.to_owned(),
+        amount(micros, currency),
+    ])
 }
 
-/// Returns the tax's name and rate, unless the invoice has none.
-pub(super) fn tax_title(invoice: &Invoice) -> Option<String> {
-    (invoice.tax_ppm > 0).then(|| format!("{} ({})", invoice.tax_name, percent(invoice.tax_ppm)))
-}
-
-/// Returns the subtotal and the tax, if there is one, and the total.
-pub(super) fn totals(invoice: &Invoice) -> Vec<(String, i64)> {
-    let taxed = tax_title(invoice).map(|tax| {
-        [
-            ("Subtotal".to_owned(), invoice.subtotal_micros),
-            (tax, invoice.tax_micros),
+/// Returns the cells of each printed line. Included tax is left to the totals.
+pub(super) fn cells(invoice: &Invoice, style: &Style) -> impl Iterator<Item = Vec<String>> {
+    let printed = invoice.lines.iter().filter(|line| line.kind != Kind::IncludedTax);
+    printed.map(|line| {
+        let metered = measure(line, &invoice.currency).map(|[quantity, unit, rate]| {
+            let unit = style.say(&unit);
+            [format!("{quantity} {unit}"), format!("{rate}/{unit}")]
+        });
+        let [quantity, rate] = metered.unwrap_or_default();
+        let label = optional(line.label.as_ref().map(|label| format!(" ({label})")));
+        vec![
+            subject(line) + &label,
+            optional(line.project.as_ref()),
+            description(line, invoice, style),
+            quantity,
+            rate,
+            amount(line.rounded_micros, &invoice.currency),
         ]
+    })
+}
+
+/// Returns the title and the figures of the tax at each rate.
+pub(super) fn taxes(invoice: &Invoice, style: &Style) -> Vec<(String, InvoiceTax)> {
+    let only = (invoice.taxes.is_empty() && invoice.tax_ppm > 0).then_some(InvoiceTax {
+        ppm: invoice.tax_ppm,
+        included: false,
+        net_micros: invoice.subtotal_micros,
+        tax_micros: invoice.tax_micros,
     });
-    let total = ("Total".to_owned(), invoice.gross_micros);
-    taxed.into_iter().flatten().chain([total]).collect()
+    let titled = |tax: InvoiceTax| {
+        let title = format!("{} ({})", style.say(&invoice.tax_name), percent(tax.ppm));
+        match invoice.taxes.len() {
+            ..=1 => (title, tax),
+            _ => (
+                style.fill("{} on {}", &[&title, &amount(tax.net_micros, &invoice.currency)]),
+                tax,
+            ),
+        }
+    };
+    invoice.taxes.iter().cloned().chain(only).map(titled).collect()
+}
+
+/// Returns the subtotal and the taxes, if there are any, the total, and what is due of it.
+pub(super) fn totals(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
+    let (row, taxes) = (
+        |name, micros| (style.say(name).to_owned(), micros),
+        taxes(invoice, style),
+    );
+    let subtotal = match taxes.iter().any(|(_, tax)| tax.included) {
+        true => "Subtotal without tax",
+        false => "Subtotal",
+    };
+    let mut rows = Vec::from_iter((!taxes.is_empty()).then(|| row(subtotal, invoice.subtotal_micros)));
+    rows.extend(taxes.into_iter().map(|(title, tax)| (title, tax.tax_micros)));
+    rows.push(row("Total", invoice.gross_micros));
+    if let Some(due) = &invoice.due {
+        let paid = invoice.gross_micros - due.amount_micros;
+        rows.extend((paid > 0).then(|| row("Paid from the balance", -paid)));
+        rows.push(row("Amount due", due.amount_micros));
+    }
+    rows
 }
 
 /// Returns the rows that lead from the opening to the closing balance.
-pub(super) fn account(invoice: &Invoice) -> Vec<(String, i64)> {
+pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
     let payments = invoice.payments.iter().map(|payment| {
         let kind = if payment.amount_micros < 0 {
             Kind::Payout
         } else {
             Kind::Payment
         };
-        let what = annotated(title(kind), &payment.reference, &payment.note);
-        (format!("{} {what}", day(payment.at_ms)), payment.amount_micros)
+        let what = annotated(style.say(title(kind)), &payment.reference, &payment.note);
+        (format!("{} {what}", style.day(payment.at_ms)), payment.amount_micros)
     });
     let closing = match invoice.closing_balance_micros {
         ..0 => "Closing balance (owed)",
         _ => "Closing balance",
     };
-    let mut rows = vec![("Opening balance".to_owned(), invoice.opening_balance_micros)];
+    let this = if invoice.is_credit_note {
+        "This credit note"
+    } else {
+        "This invoice"
+    };
+    let mut rows = vec![(style.say("Opening balance").to_owned(), invoice.opening_balance_micros)];
     rows.extend(payments);
-    rows.push(("This invoice".to_owned(), invoice.gross_micros.saturating_neg()));
-    rows.push((closing.to_owned(), invoice.closing_balance_micros));
+    rows.push((style.say(this).to_owned(), invoice.gross_micros.saturating_neg()));
+    rows.push((style.say(closing).to_owned(), invoice.closing_balance_micros));
     rows
 }
 
-pub(super) fn heading(invoice: &Invoice) -> &'static str {
-    if invoice.is_final { "Invoice" } else { "Draft invoice" }
+pub(super) fn heading(invoice: &Invoice, style: &Style) -> &'static str {
+    let is_unnumbered = invoice.lines.is_empty() && !style.policy.first_invoice_number.is_empty();
+    style.say(match (invoice.is_final, invoice.is_credit_note) {
+        (true, _) if is_unnumbered => "Statement",
+        (true, false) => "Invoice",
+        (true, true) => "Credit note",
+        (false, false) => "Draft invoice",
+        (false, true) => "Draft credit note",
+    })
 }
 
-pub(super) fn period(invoice: &Invoice) -> String {
-    let month = invoice.month;
-    format!("{} to {} (UTC)", day(month.start().0), day(month.end().0 - 1))
+pub(super) fn period(invoice: &Invoice, style: &Style) -> String {
+    let zone = Some(&*invoice.time_zone)
+        .filter(|zone| !zone.is_empty())
+        .unwrap_or("UTC");
+    style.fill(
+        "{} to {} ({})",
+        &[&style.day(style.start_ms), &style.day(style.end_ms - 1), zone],
+    )
 }
 
-/// Returns the lines of the tenant's address, or else its name.
-pub(super) fn buyer(invoice: &Invoice) -> &str {
-    match invoice.buyer.as_str() {
+/// Returns the lines of the seller and of the buyer: the address, or else the tenant's name, and any tax ID.
+pub(super) fn parties(invoice: &Invoice, style: &Style) -> [String; 2] {
+    let buyer = match invoice.buyer.as_str() {
         "" => invoice.tenant.as_str(),
         address => address,
-    }
+    };
+    [
+        (&*invoice.seller, &*invoice.seller_tax_id),
+        (buyer, &*invoice.buyer_tax_id),
+    ]
+    .map(|party| match party {
+        (address, "") => address.to_owned(),
+        (address, id) => format!("{}\n{} {id}", address.trim_end(), style.say("Tax ID"))
+            .trim_start()
+            .to_owned(),
+    })
+}
+
+/// Returns the paid mark of an invoice that the tenant's balance covered when it was issued.
+pub(super) fn paid_mark(invoice: &Invoice, style: &Style) -> Option<&'static str> {
+    (invoice.due.as_ref()?.amount_micros == 0).then(|| style.say("Paid"))
 }
 
 /// Returns what a reader must know beyond the figures.
-pub(super) fn notes(invoice: &Invoice) -> Vec<String> {
-    let mut notes = Vec::from_iter(
-        (invoice.as_of_ms).map(|at| format!("This draft is as of {} and can still change.", moment(at))),
-    );
+pub(super) fn notes(invoice: &Invoice, style: &Style) -> Vec<String> {
+    let draft = |at| style.fill("This draft is as of {} and can still change.", &[&style.moment(at)]);
+    let mut notes = Vec::from_iter(invoice.as_of_ms.map(draft));
+    if matches!(&invoice.taxes[..], [only] if only.included) {
+        notes.push(style.say("Prices include tax.").to_owned());
+    }
     if invoice.is_rebuilt {
         notes.push("This month precedes the ledger: it is rebuilt from retained events and has no tax.".to_owned());
     }
     if !invoice.other_currencies.is_empty() {
         let others = invoice.other_currencies.join(", ");
-        notes.push(format!(
-            "Other currencies have separate invoices for this month: {others}."
+        notes.push(style.fill(
+            "Other currencies have separate invoices for this month: {}.",
+            &[&others],
         ));
     }
     notes
 }
 
-pub(in crate::report) fn table(invoice: &Invoice) -> String {
-    let currency = invoice.currency.as_str();
-    let mut text = format!("{} {}\n", heading(invoice), invoice.number);
-    let period = period(invoice);
-    for (name, value) in [("Period", &*period), ("From", &invoice.seller), ("To", buyer(invoice))] {
+/// Writes the heading, the dates and the parties.
+fn head(invoice: &Invoice, style: &Style) -> String {
+    let mut text = format!("{} {}\n", heading(invoice, style), invoice.number);
+    let ([seller, buyer], due) = (parties(invoice, style), invoice.due.as_ref());
+    let is_dated =
+        invoice.is_final && (style.policy.due_days.is_some() || !style.policy.first_invoice_number.is_empty());
+    let width = if style.is_chinese() { 10 } else { 8 };
+    for (name, value) in [
+        ("Period", period(invoice, style)),
+        ("Issued", optional(is_dated.then(|| style.day(style.end_ms)))),
+        ("Due", optional(due.map(|due| &due.date))),
+        ("Status", optional(paid_mark(invoice, style))),
+        ("From", seller),
+        ("To", buyer),
+    ] {
         for (at, line) in value.lines().enumerate() {
-            text += &format!("{:8}{}\n", if at == 0 { name } else { "" }, plain(line));
+            let name = if at == 0 { style.say(name) } else { "" };
+            text += &format!("{name}{}{}\n", " ".repeat(width - name.width()), plain(line));
         }
     }
+    text
+}
+
+pub(in crate::report) fn table(invoice: &Invoice, style: &Style) -> String {
+    let (currency, mut text) = (invoice.currency.as_str(), head(invoice, style));
     let total = |(name, micros): (String, i64)| {
         let mut row = vec![String::new(); COLUMNS.len()];
         (row[2], row[5]) = (name, amount(micros, currency));
         row
     };
-    let lines = invoice.lines.iter().map(|line| cells(line, currency));
-    let rows = lines.chain([vec![String::new(); COLUMNS.len()]]);
-    let (mut columns, in_currency) = (COLUMNS, format!("Amount {currency}"));
+    let rows = cells(invoice, style).chain([vec![String::new(); COLUMNS.len()]]);
+    let in_currency = format!("{} {currency}", style.say("Amount"));
+    let mut columns = COLUMNS.map(|column| match column {
+        Text(title) => Text(style.say(title)),
+        Number(title) => Number(style.say(title)),
+    });
     columns[5] = Number(in_currency.trim_end());
     text += "\n";
-    text += &sheet::table(&columns, rows.chain(totals(invoice).into_iter().map(total)));
-    let rows = account(invoice).into_iter();
+    text += &sheet::table(&columns, rows.chain(totals(invoice, style).into_iter().map(total)));
+    let rows = account(invoice, style).into_iter();
     let rows = rows.map(|(name, micros)| vec![name, amount(micros, currency)]);
     text += "\n";
-    text += &sheet::table(&[Text("Account"), columns[5]], rows);
+    text += &sheet::table(&[Text(style.say("Account")), columns[5]], rows);
     if invoice.lines.iter().any(|line| !line.entries.is_empty()) {
         text += "\n";
         text += &explanation(invoice);
     }
-    let notes = notes(invoice);
+    let notes = notes(invoice, style);
     if !notes.is_empty() {
         text += &format!("\n{}\n", notes.join("\n"));
     }
@@ -203,8 +321,8 @@ const CSV_COLUMNS: [Column<'static>; 20] = [
     Number("gpus"), Text("from"), Text("until"), Number("quantity"), Text("unit"), Number("rate"),
 ];
 
-/// One row per line and one for the tax, so that `amount` adds up to the invoice's total.
-pub(in crate::report) fn csv(invoice: &Invoice) -> String {
+/// One row per line and one per tax rate, so that `amount` adds up to the invoice's total.
+pub(in crate::report) fn csv(invoice: &Invoice, style: &Style) -> String {
     let currency = invoice.currency.as_str();
     let start = |kind: Kind, description: String, rounded: i64, exact: i64| {
         vec![
@@ -220,8 +338,12 @@ pub(in crate::report) fn csv(invoice: &Invoice) -> String {
         ]
     };
     let lines = invoice.lines.iter().map(|line| {
-        let mut row = start(line.kind, description(line), line.rounded_micros, line.amount_micros);
-        let unit = words::unit(line.kind).map(|(unit, _)| unit);
+        let mut row = start(
+            line.kind,
+            description(line, invoice, style),
+            line.rounded_micros,
+            line.amount_micros,
+        );
         row.extend([
             subject(line),
             optional(line.label.as_ref()),
@@ -229,16 +351,14 @@ pub(in crate::report) fn csv(invoice: &Invoice) -> String {
             words::plan(line.plan).to_owned(),
             words::models(&line.models),
             optional((line.gpu_milli > 0).then(|| decimal(line.gpu_milli, 3, 0))),
-            moment(line.from_ms),
-            moment(line.until_ms),
-            words::units(line.kind, line.quantity),
-            optional(unit),
-            optional(unit.map(|_| amount(line.unit_micros, currency))),
+            style.moment(line.from_ms),
+            style.moment(line.until_ms),
         ]);
+        row.extend(measure(line, currency).unwrap_or_default());
         row
     });
-    let tax = tax_title(invoice).map(|title| {
-        let mut row = start(Kind::Tax, title, invoice.tax_micros, invoice.tax_micros);
+    let tax = taxes(invoice, style).into_iter().map(|(title, tax)| {
+        let mut row = start(Kind::Tax, title, tax.tax_micros, tax.tax_micros);
         row.resize(CSV_COLUMNS.len(), String::new());
         row
     });
