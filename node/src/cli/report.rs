@@ -50,7 +50,7 @@ pub struct InvoiceArgs {
     /// Tenant [default: the token's].
     #[arg(long)]
     tenant: Option<Name>,
-    /// Month in UTC, such as 2027-01, or `last`; the current one is a draft.
+    /// Billing month, such as 2027-01, or `last`; the current one is a draft.
     #[arg(long, value_parser = month, default_value = "current")]
     month: Period,
     /// Select one invoice of a month that has several currencies.
@@ -87,7 +87,7 @@ pub struct UsageArgs {
     /// Filter by project.
     #[arg(long)]
     project: Option<Name>,
-    /// Month in UTC, such as 2027-01 or `last`, or a range such as 2027-01..2027-03.
+    /// Billing month, such as 2027-01 or `last`, or a range such as 2027-01..2027-03.
     #[arg(long, value_name = "MONTHS", value_parser = months, default_value = "current")]
     month: (Period, Period),
     /// Group by these, comma-separated.
@@ -113,7 +113,7 @@ pub struct SlaArgs {
     /// Filter by tenant.
     #[arg(long)]
     tenant: Option<Name>,
-    /// Month in UTC, such as 2027-01 or `last` [default: the current one, or all months of LEASE].
+    /// Billing month, such as 2027-01 or `last` [default: the current one, or all months of LEASE].
     #[arg(long, value_parser = month)]
     month: Option<Period>,
     /// Output format [default: table].

@@ -11,7 +11,6 @@ use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::pricing::{PricingOrder, PricingView, ScheduledTariff};
 use holdfast_proto::time::{Span, Timestamp};
-use jiff::tz::TimeZone;
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
@@ -24,7 +23,8 @@ use super::resource;
 
 const APPLY_HELP: &str = "\
 Start from `holdfast tariff show > tariff.toml`. A key that the file omits keeps its value, and \"none\" removes a price,
-a commitment, a discount or a tenant's tax rate. Existing leases and reservations keep their prices.
+a commitment, an SLA tier, or a tenant's discount, tax rate or tax ID. Existing leases and reservations keep their
+prices and tax rate.
 
 At most one tariff is scheduled: applying a change drops the one that was scheduled before.";
 
@@ -52,7 +52,7 @@ pub struct ApplyArgs {
     /// Check the file and print the changes without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// When it applies, in UTC unless an offset is given: now, 2027-02-01 or a delay such as 30d; overrides the file's date.
+    /// When it applies, in the billing time zone unless an offset is given: now, 2027-02-01 or a delay such as 30d; overrides the file's date.
     #[arg(long, value_name = "DATE", value_parser = moment::parse)]
     effective: Option<Moment>,
     /// Remove the prices, commitments and tenants' terms that the file omits, and reset the other omitted keys to their defaults.
@@ -119,8 +119,9 @@ async fn apply(args: ApplyArgs, view: PricingView, client: &Client, console: &mu
     let effective_ms = match args.effective.or(dated) {
         None | Some(Moment::After(Span(0))) => None,
         Some(moment) => {
-            // Billing months are in UTC, and a file must mean the same on every machine.
-            let ms = moment.ms(console.clock.wall_ms(), &TimeZone::UTC);
+            // Never the local zone: a file must mean the same on every machine.
+            let zone = settings::zone(&new.policy.time_zone).map_err(CliError::Usage)?;
+            let ms = moment.ms(console.clock.wall_ms(), &zone);
             Some(ms.ok_or_else(|| CliError::Usage("the effective date is out of range".to_owned()))?)
         }
     };
@@ -139,7 +140,9 @@ async fn apply(args: ApplyArgs, view: PricingView, client: &Client, console: &mu
             effective_ms,
             dry_run: args.dry_run,
         };
-        client.command::<Applied>(Method::PUT, "/v1/pricing", &order).await?;
+        client
+            .command::<Applied>(Method::PUT, "/v1/pricing", &order.replacing(&view.policy))
+            .await?;
     }
     let outcome = Outcome {
         changes: if is_done { Vec::new() } else { changes },
@@ -157,6 +160,9 @@ fn report(outcome: &Outcome) -> String {
     let mut text: String = outcome.changes.iter().map(|change| format!("{change}\n")).collect();
     if let Some(ms) = outcome.drops_scheduled_ms {
         text += &format!("- the tariff scheduled for {}\n", Timestamp(ms));
+    }
+    if outcome.changes.iter().any(Change::is_about_invoices) {
+        text += "invoice settings apply to the whole open month; closed invoices do not change\n";
     }
     text + &match (outcome.applied, outcome.effective_ms.map(Timestamp)) {
         (true, None) => "applied to leases and reservations requested from now on".to_owned(),

@@ -8,14 +8,14 @@ use holdfast_base::moment::{self, Moment};
 use holdfast_client::history::micros;
 use holdfast_device::catalog;
 use holdfast_proto::billing::money::WHOLE_PPM;
-use holdfast_proto::billing::policy::{COMMITMENT_DISCOUNT_PPM, COMMITMENT_MONTHS_MAX, CommitmentTerm, Policy};
+use holdfast_proto::billing::policy::{COMMITMENT_MONTHS_MAX, CommitmentTerm, Policy, SlaTier};
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tariff::{Price, Tariff};
 use serde::Serialize;
 use toml::de::{DeTable, DeValue};
 
-use super::settings::{is_none, price, quoted, settings, share, within};
+use super::settings::{is_none, price, printable, quoted, settings, share, within};
 use crate::cli::amount::percent;
 use crate::cli::job::text::scalar;
 use crate::cli::{render, resource};
@@ -27,12 +27,17 @@ const PLANS: [(&str, Plan); 3] = [
 ];
 
 /// The tables of a file, in the order in which they are printed.
-const TABLES: [&str; 8] = [
+const TABLES: [&str; 13] = [
     "fees",
     "spot",
     "billing",
+    "invoice",
     "tax",
     "tax.tenants",
+    "tax.ids",
+    "sla",
+    "sla.tiers",
+    "new_tenants",
     "discounts",
     "commitments",
     "gpus",
@@ -52,6 +57,21 @@ pub(super) struct Change {
     key: String,
     from: Option<String>,
     to: Option<String>,
+}
+
+impl Change {
+    /// Whether it counts when a month closes, rather than when a lease is requested.
+    pub(super) fn is_about_invoices(&self) -> bool {
+        let keys = [
+            "invoice.",
+            "tax.ids.",
+            "tax.name",
+            "tax.seller_id",
+            "billing.seller",
+            "billing.time_zone",
+        ];
+        keys.iter().any(|key| self.key.starts_with(key))
+    }
 }
 
 impl fmt::Display for Change {
@@ -167,6 +187,18 @@ fn set_share(shares: &mut BTreeMap<TenantId, u32>, tenant: &str, text: &str) -> 
     Ok(tenant)
 }
 
+/// Sets or removes the credit below an availability, and returns that.
+fn set_tier(tiers: &mut Vec<SlaTier>, below: &str, text: &str) -> Result<String, String> {
+    let below_ppm = share(below, 1..=WHOLE_PPM).map_err(|_| "expected an availability such as \"99.5%\" as the key")?;
+    tiers.retain(|tier| tier.below_ppm != below_ppm);
+    if !is_none(text) {
+        let credit_ppm = share(text, 0..=WHOLE_PPM)?;
+        tiers.push(SlaTier { below_ppm, credit_ppm });
+        tiers.sort_by_key(|tier| tier.below_ppm);
+    }
+    Ok(percent(below_ppm))
+}
+
 impl Terms {
     pub(super) fn new(tariff: &Tariff, policy: &Policy) -> Self {
         let entry = |price: &Price| ((price.model.clone(), price.plan), price.micros_per_device_hour);
@@ -195,13 +227,24 @@ impl Terms {
         self.prices.keys().map(|(model, _)| model)
     }
 
-    /// Rejects a file that would relabel the old amounts or leave nothing for rent.
+    /// Rejects a file that would relabel the old amounts, contradict its SLA objective or leave nothing for rent.
     pub(super) fn check_against(&self, old: &Self, replace: bool) -> Result<(), String> {
         if self.currency != old.currency && !replace {
             return Err(format!(
                 "`currency`: changing it would keep the omitted {} amounts as {}; list every price and pass --replace",
                 old.currency, self.currency
             ));
+        }
+        let (tiers, objective) = (&self.policy.sla_tiers, self.policy.sla_objective());
+        if let Some(tier) = tiers.iter().find(|tier| tier.below_ppm > objective) {
+            return Err(format!(
+                "`sla.tiers`: {} is above the objective of {}",
+                percent(tier.below_ppm),
+                percent(objective)
+            ));
+        }
+        if !tiers.is_sorted_by(|lower, higher| lower.credit_ppm >= higher.credit_ppm) {
+            return Err("`sla.tiers`: a lower availability must not earn a smaller credit".to_owned());
         }
         match self.prices.is_empty() && !old.prices.is_empty() {
             true => Err("`gpus`: no price would remain".to_owned()),
@@ -231,7 +274,7 @@ impl Terms {
                 let months = within(months, 1..=COMMITMENT_MONTHS_MAX).map_err(|why| format!("the months {why}"))?;
                 policy.commitments.retain(|term| term.months != months);
                 if !is_none(text) {
-                    let discount_ppm = share(text, COMMITMENT_DISCOUNT_PPM)?;
+                    let discount_ppm = share(text, 0..=WHOLE_PPM)?;
                     policy.commitments.push(CommitmentTerm { months, discount_ppm });
                     policy.commitments.sort_by_key(|term| term.months);
                 }
@@ -239,6 +282,20 @@ impl Terms {
             }
             ["discounts", _] => format!("discounts.{}", set_share(&mut policy.discounts, &path[1], text)?),
             ["tax", "tenants", _] => format!("tax.tenants.{}", set_share(&mut policy.tenant_tax, &path[2], text)?),
+            ["tax", "ids", _] => {
+                let tenant = path[2].parse::<TenantId>().map_err(|error| error.to_string())?;
+                match is_none(text) || text.trim().is_empty() {
+                    true => policy.tenant_tax_ids.remove(&tenant),
+                    false => policy
+                        .tenant_tax_ids
+                        .insert(tenant.clone(), printable(text.trim(), "")?),
+                };
+                format!("tax.ids.{tenant}")
+            }
+            ["sla", "tiers", _, ..] => format!(
+                "sla.tiers.{}",
+                set_tier(&mut policy.sla_tiers, &path[2..].join("."), text)?
+            ),
             [table, key] => {
                 let found = settings(policy)
                     .into_iter()
@@ -281,6 +338,16 @@ impl Terms {
                     .iter()
                     .map(|(tenant, ppm)| (table, bare(tenant), quoted(percent(*ppm)))),
             );
+        }
+        for (tenant, id) in &policy.tenant_tax_ids {
+            entries.push(("tax.ids", bare(tenant), quoted(id)));
+        }
+        for tier in policy.sla_tiers.iter().rev() {
+            entries.push((
+                "sla.tiers",
+                quoted(percent(tier.below_ppm)),
+                quoted(percent(tier.credit_ppm)),
+            ));
         }
         let term = |term: &CommitmentTerm| {
             (
@@ -339,8 +406,13 @@ mod tests {
     const EVERYTHING: &str = r#"
         fees = { storage_per_gb_month = "$0.023", transfer_per_gb = 0.000001, minimum = "1 min", grace_max = "5m" }
         spot = { floating = true, price_notice = "90s", reclaim_notice = "2m", free_first_hour = "yes" }
-        Billing = { seller = "Käufer \"A\"\n1 Road\\", sla-credits = true, stop_notice = 0, keep_months = 84 }
-        tax = { name = "VAT", rate = "8.875%", tenants = { blue = "0%" } }
+        Billing.seller = "Käufer \"A\"\n1 Road\\"
+        billing = { sla-credits = true, stop_notice = 0, keep_months = 84, lost_work_max = "1h", time_zone = "america/new york" }
+        Invoice = { language = "zh_CN", first_number = "INV/0042", due_days = "Net 30" }
+        invoice = { credit_notes = true, gpu_hours = true, csv_bom = true }
+        tax = { name = "VAT", rate = "8.875%", tenants = { blue = "0%" }, included = true, seller_id = "DE1", ids.blue = "FR2" }
+        sla = { objective = "99.9%", tiers = { "99.9%" = "5%", "98%" = "50%" } }
+        new-tenants = { credit_limit = "prepaid", devices = 8 }
         discounts = { blue = "12.5 %" }
         commitments = { 6 = "35%", 36 = "none" }
         gpus = { H100 = "3.10 USD", "RTX 4090".on-demand = 1_000, t4 = "none", a100.spot = "none" }
@@ -362,6 +434,13 @@ mod tests {
         for (member, value) in policy.as_object().unwrap() {
             assert_ne!(*value, default[member], "{member}");
         }
+        for (member, _) in terms.policy.optional_members() {
+            assert_eq!(policy.get(member).is_some(), member != "utc_offsets", "{member}");
+        }
+        assert_eq!(
+            (&*terms.policy.time_zone, terms.policy.due_days),
+            ("America/New_York", Some(30))
+        );
         assert_eq!(
             (terms.policy.tax_ppm, terms.policy.storage_micros_per_gb_month),
             (88_750, 23_000)
@@ -427,7 +506,15 @@ mod tests {
             ("tax.rate = '101%'", "`tax.rate`: must be 0% to 100%"),
             ("tax.name = \"\\u001b\"", "`tax.name`: must be at most"),
             ("discounts.blue = '-5%'", "`discounts.blue`: must not be negative"),
-            ("commitments.12 = '60%'", "`commitments.12`: must be 30% to 50%"),
+            ("commitments.12 = '101%'", "`commitments.12`: must be 0% to 100%"),
+            ("billing.time_zone = 'UTC+8'", "expected an IANA name"),
+            ("invoice.language = 'de'", "`invoice.language`: expected \"en\""),
+            ("invoice.first_number = 'INV-'", "that end in digits"),
+            ("invoice.due_days = 366", "`invoice.due_days`: must be 0 to 365"),
+            ("new_tenants.devices = -1", "expected a number of GPUs"),
+            ("sla.tiers.99.5 = '5%'", "expected an availability"),
+            ("sla.tiers.'99.99%' = '5%'", "99.99% is above the objective of 99.95%"),
+            ("sla.tiers = { '99%' = '9%', '90%' = '5%' }", "a smaller credit"),
             ("commitments.61 = '50%'", "`commitments.61`: the months must be 1 to 60"),
             (
                 "billing.keep_months = 0",

@@ -9,9 +9,12 @@ use holdfast_base::duration;
 use holdfast_base::money::Money;
 use holdfast_client::history::micros;
 use holdfast_proto::billing::money::WHOLE_PPM;
-use holdfast_proto::billing::policy::{FREE_GRACE, Policy};
-use holdfast_proto::limits::TEXT_BYTES_MAX;
+use holdfast_proto::billing::policy::{
+    DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, Language, Policy, SLA_OBJECTIVE_PPM, split_invoice_number,
+};
+use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::time::Span;
+use jiff::tz::TimeZone;
 
 use crate::cli::amount::{percent, ppm};
 
@@ -28,11 +31,18 @@ pub(super) enum Setting<'a> {
     Line(&'a mut String),
     Lines(&'a mut String),
     Months(&'a mut Option<u32>),
+    Days(&'a mut Option<u32>),
+    Quota(&'a mut Option<u32>),
+    CreditLimit(&'a mut Option<u64>),
+    Objective(&'a mut Option<u32>),
+    Zone(&'a mut String),
+    Locale(&'a mut Language),
+    InvoiceNumber(&'a mut String),
 }
 
 /// Returns the table, key and member of each setting, in the order of the file.
 #[rustfmt::skip]
-pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 14] {
+pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 27] {
     use Setting::*;
     [
         ("fees", "storage_per_gb_month", Price(&mut policy.storage_micros_per_gb_month)),
@@ -47,8 +57,21 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("billing", "sla_credits", Switch(&mut policy.sla_credits)),
         ("billing", "stop_notice", Duration(&mut policy.stop_notice, Span(0)..=DAY)),
         ("billing", "keep_months", Months(&mut policy.keep_months)),
+        ("billing", "lost_work_max", Duration(&mut policy.lost_work_max, Span(0)..=LOST_WORK_MAX)),
+        ("billing", "time_zone", Zone(&mut policy.time_zone)),
+        ("invoice", "language", Locale(&mut policy.language)),
+        ("invoice", "first_number", InvoiceNumber(&mut policy.first_invoice_number)),
+        ("invoice", "due_days", Days(&mut policy.due_days)),
+        ("invoice", "credit_notes", Switch(&mut policy.credit_notes)),
+        ("invoice", "gpu_hours", Switch(&mut policy.gpu_hours)),
+        ("invoice", "csv_bom", Switch(&mut policy.csv_bom)),
+        ("sla", "objective", Objective(&mut policy.sla_objective_ppm)),
+        ("new_tenants", "credit_limit", CreditLimit(&mut policy.new_tenant_credit_limit_micros)),
+        ("new_tenants", "devices", Quota(&mut policy.new_tenant_devices_max)),
         ("tax", "name", Line(&mut policy.tax_name)),
         ("tax", "rate", Percent(&mut policy.tax_ppm)),
+        ("tax", "included", Switch(&mut policy.tax_included)),
+        ("tax", "seller_id", Line(&mut policy.seller_tax_id)),
     ]
 }
 
@@ -57,7 +80,7 @@ impl Setting<'_> {
         match self {
             Self::Price(member) => *member = price(text, currency)?,
             Self::Duration(member, range) => {
-                let span = if text == "0" {
+                let span = if text == "0" || is_none(text) {
                     Span(0)
                 } else {
                     duration::parse(unsigned(text)?)?
@@ -79,6 +102,42 @@ impl Setting<'_> {
                 let months = text.trim().parse().ok().filter(|months| *months > 0);
                 *member = Some(months.ok_or("expected a number of months above 0, or \"all\"")?);
             }
+            Self::Days(member) if is_none(text) => *member = None,
+            Self::Days(member) => {
+                let lower = text.trim().to_lowercase();
+                let number = ["days", "day", "d"].iter().find_map(|unit| lower.strip_suffix(unit));
+                let days = number.unwrap_or(&lower).trim_start_matches("net").trim().parse();
+                let days = days.map_err(|_| "expected a number of days, or \"none\"")?;
+                *member = Some(within(days, 0..=DUE_DAYS_MAX)?);
+            }
+            Self::Quota(member) if is_unlimited(text) => *member = None,
+            Self::Quota(member) => {
+                *member = Some(
+                    text.trim()
+                        .parse()
+                        .map_err(|_| "expected a number of GPUs, or \"none\"")?,
+                )
+            }
+            Self::CreditLimit(member) if is_unlimited(text) => *member = None,
+            Self::CreditLimit(member) if text.trim().eq_ignore_ascii_case("prepaid") => *member = Some(0),
+            Self::CreditLimit(member) => *member = Some(amount(text, currency, CAP_MICROS_MAX)?),
+            Self::Objective(member) => {
+                *member = Some(share(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
+            }
+            Self::Zone(member) => {
+                *member = zone(text)?
+                    .iana_name()
+                    .filter(|name| *name != "UTC")
+                    .unwrap_or_default()
+                    .to_owned()
+            }
+            Self::Locale(member) => *member = language(text)?,
+            Self::InvoiceNumber(member) if is_none(text) || text.is_empty() => member.clear(),
+            Self::InvoiceNumber(member) => {
+                let expected = "expected up to 40 letters, digits and -_./ that end in digits, such as INV-000001";
+                split_invoice_number(text.trim()).ok_or(expected)?;
+                text.trim().clone_into(member);
+            }
         }
         Ok(())
     }
@@ -90,7 +149,16 @@ impl Setting<'_> {
             Self::Duration(member, _) => quoted(member),
             Self::Percent(member) => quoted(percent(**member)),
             Self::Switch(member) => member.to_string(),
-            Self::Line(member) | Self::Lines(member) => quoted(member),
+            Self::Zone(member) if member.is_empty() => quoted("UTC"),
+            Self::InvoiceNumber(member) if member.is_empty() => quoted("none"),
+            Self::Line(member) | Self::Lines(member) | Self::Zone(member) | Self::InvoiceNumber(member) => {
+                quoted(member)
+            }
+            Self::Days(member) | Self::Quota(member) => member.map_or(quoted("none"), |count| count.to_string()),
+            Self::CreditLimit(Some(0)) => quoted("prepaid"),
+            Self::CreditLimit(member) => member.map_or(quoted("none"), micros),
+            Self::Objective(member) => quoted(percent(member.unwrap_or(SLA_OBJECTIVE_PPM))),
+            Self::Locale(member) => serde_json::json!(member).to_string(),
             Self::Months(member) => member.map_or(quoted("all"), |months| months.to_string()),
         }
     }
@@ -106,11 +174,40 @@ pub(super) fn is_none(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("none")
 }
 
+fn is_unlimited(text: &str) -> bool {
+    is_none(text) || text.trim().eq_ignore_ascii_case("unlimited")
+}
+
+/// Looks up a time zone in any letter case; no name is UTC.
+pub(super) fn zone(name: &str) -> Result<TimeZone, String> {
+    match name.trim().replace(' ', "_") {
+        name if name.is_empty() => Ok(TimeZone::UTC),
+        name => TimeZone::get(&name)
+            .ok()
+            .filter(|zone| !zone.is_unknown())
+            .ok_or_else(|| {
+                format!("{name:.64} is not in this machine's tz database; expected an IANA name such as Asia/Shanghai")
+            }),
+    }
+}
+
+fn language(text: &str) -> Result<Language, String> {
+    match &*text.trim().to_lowercase().replace('_', "-") {
+        "en" | "en-us" | "en-gb" | "english" => Ok(Language::En),
+        "zh" | "zh-cn" | "zh-hans" | "chinese" | "中文" | "简体中文" => Ok(Language::Zh),
+        _ => Err("expected \"en\" for English or \"zh\" for Simplified Chinese".to_owned()),
+    }
+}
+
 pub(super) fn price(text: &str, currency: &str) -> Result<u64, String> {
+    amount(text, currency, PRICE_MICROS_MAX)
+}
+
+fn amount(text: &str, currency: &str, most: u64) -> Result<u64, String> {
     let money: Money = unsigned(text)?.parse()?;
     money.check(currency)?;
-    match money.micros > PRICE_MICROS_MAX {
-        true => Err(format!("must be at most {}", micros(PRICE_MICROS_MAX))),
+    match money.micros > most {
+        true => Err(format!("must be at most {}", micros(most))),
         false => Ok(money.micros),
     }
 }
@@ -135,7 +232,7 @@ pub(super) fn within<T: PartialOrd + Display>(value: T, range: RangeInclusive<T>
     }
 }
 
-fn printable(text: &str, allowed: &str) -> Result<String, String> {
+pub(super) fn printable(text: &str, allowed: &str) -> Result<String, String> {
     let is_plain = text
         .chars()
         .all(|letter| !letter.is_control() || allowed.contains(letter));
