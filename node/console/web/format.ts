@@ -36,8 +36,13 @@ export function rate(microsPerHour: number, currency: string): string {
   return t("{amount}/h", { amount: money(microsPerHour, currency, true) });
 }
 
-export function time(ms: number): string {
-  return new Date(ms).toLocaleString(language.value, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+export function time(ms: number, timeZone?: string): string {
+  return new Date(ms).toLocaleString(language.value, {
+    dateStyle: "medium",
+    timeStyle: "medium",
+    hourCycle: "h23",
+    timeZone,
+  });
 }
 
 const UNITS = [

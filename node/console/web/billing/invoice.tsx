@@ -5,12 +5,13 @@ import { api, body, type Schemas } from "../api/client";
 import { type Query, useAction, useQuery } from "../api/query";
 import { money, number, time } from "../format";
 import { link, parameter } from "../location";
-import { t, word } from "../text";
+import { type Text, t, word } from "../text";
 import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Failure, Loaded } from "../ui/states";
 import { Explanation } from "./explain";
 import { chosenTenant, found, Search } from "./inputs";
-import { Balance, Finality, kindTitle, metered, monthName, PagedTable, percent, Subject } from "./parts";
+import { useInvoices } from "./invoices";
+import { Balance, Due, Finality, kindTitle, metered, monthName, PagedTable, percent, Subject } from "./parts";
 import { apiLink } from "./report";
 
 type Document = Schemas["Invoice"];
@@ -48,17 +49,45 @@ function useInvoice(month: string): [Query<Document>, refresh: () => Promise<voi
   return [result, () => fetch().then(result.reload)];
 }
 
-function details({ kind, gpu_milli, models, plan, discount_ppm, reference, note }: Line): string {
+function details({
+  kind,
+  gpu_milli,
+  models,
+  plan,
+  discount_ppm,
+  reference,
+  note,
+  corrects = [],
+  tax_ppm,
+}: Line): string {
   const gpus = (kind === "gpu" || kind === "reservation") && [
     `${number(gpu_milli / 1_000)} × ${models.join("+")}`,
     plan && word(plan),
     discount_ppm && t("{percent} discount", { percent: percent(discount_ppm) }),
   ];
-  return [...(gpus || []), reference, note].filter(Boolean).join(" · ");
+  const corrected = corrects.map((invoice) => t("corrects {invoice}", { invoice }));
+  const tax = typeof tax_ppm === "number" && `${t("Tax")} ${percent(tax_ppm)}`;
+  return [...(gpus || []), reference, note, ...corrected, tax].filter(Boolean).join(" · ");
 }
 
 function lineKey(line: Line): string {
-  return [line.lease, line.reservation, line.kind, line.unit_micros, line.reference].join("/");
+  return [
+    line.lease,
+    line.reservation,
+    line.kind,
+    line.unit_micros,
+    line.reference,
+    line.tax_ppm,
+    line.tax_included,
+  ].join("/");
+}
+
+/** One row per tax rate. */
+function taxRows({ taxes, tax_name, tax_ppm, tax_micros, currency }: Document): [string, string][] {
+  return (taxes ?? [{ ppm: tax_ppm, tax_micros, included: false }]).map((tax) => [
+    `${word(tax_name || "Tax")} (${percent(tax.ppm)}${tax.included ? `, ${t("included in prices")}` : ""})`,
+    money(tax.tax_micros, currency),
+  ]);
 }
 
 function Lines({ invoice }: { invoice: Document }): JSX.Element {
@@ -72,11 +101,17 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
   const subject = (line: Line): string => line.lease ?? line.reservation ?? "";
   const name = (line: Line): string =>
     [subject(line) || line.reference, kindTitle(line.kind)].filter(Boolean).join(", ");
-  const explain = (line: Line): JSX.Element => (
-    <button type="button" class="small" aria-label={`${t("Explain")} ${name(line)}`} onClick={() => setExplained(line)}>
-      {t("Explain")}
-    </button>
-  );
+  const explain = (line: Line): JSX.Element | undefined =>
+    line.entries && (
+      <button
+        type="button"
+        class="small"
+        aria-label={`${t("Explain")} ${name(line)}`}
+        onClick={() => setExplained(line)}
+      >
+        {t("Explain")}
+      </button>
+    );
   return (
     <Card
       title={t("Charges")}
@@ -125,7 +160,7 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
           list
           items={[
             [t("Subtotal"), money(invoice.subtotal_micros, currency)],
-            [`${word(invoice.tax_name || "Tax")} (${percent(invoice.tax_ppm)})`, money(invoice.tax_micros, currency)],
+            ...taxRows(invoice),
             [t("Total"), money(invoice.gross_micros, currency)],
           ]}
         />
@@ -153,7 +188,7 @@ function Payments({ invoice: { payments, currency, ...invoice } }: { invoice: Do
         limit={10}
         empty={t("No payments in this month.")}
         columns={[
-          { title: t("Time"), minor: true, cell: (payment) => time(payment.at_ms) },
+          { title: t("Time"), minor: true, cell: (payment) => time(payment.at_ms, invoice.time_zone) },
           {
             title: t("Reference"),
             cell: (payment) => (
@@ -197,8 +232,17 @@ function fileLink({ month, tenant, currency }: Document, format: string | undefi
   return apiLink(`/v1/invoices/${month}`, { tenant, currency, format });
 }
 
+/** The invoice itself never changes, so later payments come from the list. */
+function PaymentStatus({ invoice }: { invoice: Document }): JSX.Element | null {
+  const totals = useInvoices(invoice.tenant).data?.find(
+    (row) => row.month === invoice.month && row.currency === invoice.currency,
+  );
+  return totals ? <Due totals={totals} /> : null;
+}
+
 function Details({ invoice }: { invoice: Document }): JSX.Element {
   const { month, tenant, seller, buyer, other_currencies } = invoice;
+  const fact = (name: Text, value: string | undefined): [string, string] | false => (value ? [t(name), value] : false);
   const others = other_currencies.map((currency) => (
     <a key={currency} href={link(`/invoices/${month}`, { tenant, currency })}>
       {currency}
@@ -215,6 +259,9 @@ function Details({ invoice }: { invoice: Document }): JSX.Element {
         list
         items={[
           [t("Invoice number"), invoice.number],
+          fact("Billing time zone", invoice.time_zone),
+          fact("Due date", invoice.due?.date),
+          Boolean(invoice.due) && [t("Amount due"), <PaymentStatus key="due" invoice={invoice} />],
           seller
             ? [
                 t("Seller"),
@@ -223,12 +270,14 @@ function Details({ invoice }: { invoice: Document }): JSX.Element {
                 </span>,
               ]
             : false,
+          fact("Seller's tax ID", invoice.seller_tax_id),
           [
             t("Billed to"),
             <span key="buyer" class="address">
               {buyer || tenant}
             </span>,
           ],
+          fact("Buyer's tax ID", invoice.buyer_tax_id),
           others.length > 0 && [
             t("Other currencies"),
             <span key="others" class="row">
@@ -255,7 +304,9 @@ export function Invoice({ id }: { id: string }): JSX.Element {
   const invoice = query.data;
   return (
     <Page
-      title={t("Invoice for {month}", { month: monthName(invoice?.month ?? id) })}
+      title={t(invoice?.is_credit_note ? "Credit note for {month}" : "Invoice for {month}", {
+        month: monthName(invoice?.month ?? id),
+      })}
       subtitle={
         invoice && (
           <>

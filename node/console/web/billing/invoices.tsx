@@ -9,7 +9,7 @@ import { t } from "../text";
 import { Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
 import { chosenTenant, TenantChoice } from "./inputs";
-import { Balance, Finality, monthName, PagedTable, REPORT_MS } from "./parts";
+import { Balance, Due, Finality, monthName, PagedTable, REPORT_MS } from "./parts";
 import { apiLink } from "./report";
 
 export type Totals = Schemas["InvoiceTotals"];
@@ -42,8 +42,13 @@ function List({ tenant }: { tenant?: string }): JSX.Element {
                 <a href={link(`/invoices/${month}`, { tenant, currency })}>{monthName(month)}</a>
               ),
             },
+            invoices.some((row) => row.number) && {
+              title: t("Invoice number"),
+              minor: true,
+              cell: (row) => row.number,
+            },
             seesAll() && { title: t("Tenant"), cell: (row) => row.tenant },
-            { title: t("Status"), cell: (row) => <Finality final={row.is_final} /> },
+            { title: t("Status"), cell: (row) => (row.due ? <Due totals={row} /> : <Finality final={row.is_final} />) },
             {
               title: t("Subtotal"),
               numeric: true,
@@ -75,7 +80,7 @@ export function Invoices(): JSX.Element {
   return (
     <Page
       title={t("Invoices")}
-      subtitle={t("An invoice is a draft until its month ends in UTC. After that it never changes.")}
+      subtitle={t("An invoice is a draft until its month ends. After that it never changes.")}
       actions={
         !project && (
           <a class="button" download href={apiLink("/v1/invoices", { tenant, format: "csv" })}>

@@ -25,6 +25,8 @@ const KINDS: Record<Schemas["EntryKind"], Text> = {
   transfer: "Cross-zone transfer",
   "spot-credit": "Credit for reclaimed spot GPUs",
   "sla-credit": "SLA credit",
+  "lost-work-credit": "Credit for work lost in a failover",
+  "included-tax": "Tax included in prices",
   refund: "Refund",
   adjustment: "Adjustment",
   rounding: "Rounding",
@@ -45,15 +47,17 @@ export function hours(ms: number): string {
   return number(ms / HOUR_MS, ms < HOUR_MS ? { maximumSignificantDigits: 3 } : { maximumFractionDigits: 2 });
 }
 
-type Metered = Pick<Schemas["BillEntry"], "kind" | "quantity" | "unit_micros">;
+type Metered = Pick<Schemas["BillEntry"], "kind" | "quantity" | "unit_micros"> &
+  Pick<Schemas["InvoiceLine"], "gpu_hours">;
 
 /** An entry's quantity and rate; both are empty for a kind that has none. */
-export function metered({ kind, quantity, unit_micros }: Metered, currency: string): [string, string] {
+export function metered({ kind, gpu_hours, ...whole }: Metered, currency: string): [string, string] {
+  const [quantity, { unit_micros }] = [gpu_hours?.gpu_ms ?? whole.quantity, gpu_hours ?? whole];
   const inUnit = (unit: string, size: number): [string, string] => [
     `${number(quantity / size, { maximumFractionDigits: 6 })} ${unit}`,
     `${money(unit_micros, currency, true)}/${unit}`,
   ];
-  if (["gpu", "grace", "minimum", "reservation"].includes(kind)) return inUnit(t("h"), HOUR_MS);
+  if (["gpu", "grace", "minimum", "reservation"].includes(kind)) return inUnit(t(gpu_hours ? "GPU-h" : "h"), HOUR_MS);
   if (kind === "storage") return inUnit(t("GB-month"), GB);
   return kind === "transfer" ? inUnit("GB", GB) : ["", ""];
 }
@@ -92,6 +96,22 @@ export function Balance({ micros, currency }: { micros: number; currency: string
 
 export function Finality({ final }: { final: boolean }): JSX.Element {
   return <Badge tone={final ? "good" : "busy"}>{final ? "final" : "draft"}</Badge>;
+}
+
+/** What is left to pay of an invoice now. */
+export function Due({
+  totals: { due, is_overdue, currency },
+}: {
+  totals: Schemas["InvoiceTotals"];
+}): JSX.Element | null {
+  if (!due) return null;
+  if (!due.amount_micros) return <Badge tone="good">paid</Badge>;
+  return (
+    <>
+      <Badge tone={is_overdue ? "bad" : "busy"}>{is_overdue ? "overdue" : "unpaid"}</Badge>{" "}
+      {money(due.amount_micros, currency)}
+    </>
+  );
 }
 
 /** Links a lease; a reservation has no page. */

@@ -51,7 +51,7 @@ export function Revenue(): JSX.Element {
   return (
     <Page
       title={t("Revenue")}
-      subtitle={t("Charges before tax, net of credits and refunds. Months are in UTC.")}
+      subtitle={t("Charges before tax, net of credits and refunds. Months are in the billing time zone.")}
       actions={
         <a
           class="button"

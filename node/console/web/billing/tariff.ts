@@ -28,6 +28,17 @@ function changed(tariff: Tariff, version: number, model: string, changes: Change
   return { ...tariff, version, prices };
 }
 
+/** Responses omit some settings at their default, and `PUT` keeps those that it is not given. This names their defaults. */
+function replacing(current: Pricing["policy"], next: Pricing["policy"]): Pricing["policy"] {
+  const initial = ([name, value]: [string, unknown]): [string, unknown] => {
+    if (name === "language") return [name, "en"];
+    if (typeof value === "number") return [name, name === "lost_work_max" ? 0 : null];
+    if (typeof value === "object") return [name, Array.isArray(value) ? [] : {}];
+    return [name, typeof value === "string" ? "" : false];
+  };
+  return { ...Object.fromEntries(Object.entries(current).map(initial)), ...next };
+}
+
 /**
  * Changes the newest tariff, and with `scheduledToo` the scheduled one. The version rejects a concurrent change.
  * Returns the cluster's name for the model, which may have been typed as an alias.
@@ -36,13 +47,17 @@ export async function setPrices(typed: string, changes: Changes, scheduledToo: b
   const { tariff: before } = await body(api.GET("/v1/pricing"));
   // Unlike `PUT /v1/pricing`, this keeps the policy and a scheduled tariff.
   await api.PUT("/v1/tariff", { body: { tariff: changed(before, before.version + 1, typed, changes) } });
-  const { scheduled, tariff } = await body(api.GET("/v1/pricing"));
+  const { scheduled, tariff, policy } = await body(api.GET("/v1/pricing"));
   const isNew = (now: Schemas["Price"]): boolean => now.micros_per_device_hour !== price(before, now.model, now.plan);
   const isListed = tariff.prices.some(({ model }) => model === typed);
   const model = isListed ? typed : (tariff.prices.find(isNew)?.model ?? typed);
   if (scheduled && scheduledToo) {
     await api.PUT("/v1/pricing", {
-      body: { ...scheduled, tariff: changed(scheduled.tariff, tariff.version + 1, model, changes) },
+      body: {
+        ...scheduled,
+        policy: replacing(policy, scheduled.policy),
+        tariff: changed(scheduled.tariff, tariff.version + 1, model, changes),
+      },
     });
   }
   return model;
@@ -54,6 +69,8 @@ export function terms({ tariff: { currency }, policy }: Pricing): [string, strin
     micros ? `${money(micros, currency, true)}/${unit}` : t("No charge");
   const span = (ms: number | undefined): string => (ms ? duration(ms) : t("None"));
   const flag = (value: boolean | undefined): string => t(value ? "Yes" : "No");
+  const limit = (value: number | null | undefined, show: (value: number) => string): string =>
+    typeof value === "number" ? show(value) : t("No limit");
   const each = (text: Text, rates: Record<string, number> = {}): [string, string][] =>
     Object.entries(rates).map(([tenant, ppm]) => [t(text, { tenant }), percent(ppm)]);
   return [
@@ -62,6 +79,7 @@ export function terms({ tariff: { currency }, policy }: Pricing): [string, strin
     [t("Minimum charge"), span(policy.minimum)],
     [t("Longest grace period"), span(policy.grace_max)],
     [t("Tax"), `${percent(policy.tax_ppm ?? 0)} (${policy.tax_name})`],
+    [t("Tax included in prices"), flag(policy.tax_included)],
     ...each("Tax for {tenant}", policy.tenant_tax),
     ...(policy.commitments ?? []).map(({ months, discount_ppm }): [string, string] => [
       t("{months}-month commitment", { months }),
@@ -73,9 +91,25 @@ export function terms({ tariff: { currency }, policy }: Pricing): [string, strin
     [t("Spot reclaim notice"), span(policy.reclaim_notice)],
     [t("Free if reclaimed in the first hour"), flag(policy.free_first_hour)],
     [t("SLA credits"), flag(policy.sla_credits)],
+    [t("Availability objective"), percent(policy.sla_objective_ppm ?? 999_500)],
+    ...(policy.sla_tiers ?? []).map((tier): [string, string] => [
+      t("SLA credit below {percent}", { percent: percent(tier.below_ppm) }),
+      percent(tier.credit_ppm),
+    ]),
+    [t("Most lost work credited"), span(policy.lost_work_max)],
+    [
+      t("Credit limit of new tenants"),
+      limit(policy.new_tenant_credit_limit_micros, (micros) => money(micros, currency)),
+    ],
+    [t("GPU quota of new tenants"), limit(policy.new_tenant_devices_max, number)],
     [t("Notice before funds run out"), span(policy.stop_notice)],
     [t("Months of records kept"), policy.keep_months ? number(policy.keep_months) : t("No limit")],
     [t("Seller"), policy.seller || t("None")],
+    [t("Seller's tax ID"), policy.seller_tax_id || t("None")],
+    [t("Billing time zone"), policy.time_zone || "UTC"],
+    [t("Invoice language"), t(policy.language === "zh" ? "Simplified Chinese" : "English")],
+    [t("First invoice number"), policy.first_invoice_number || t("None")],
+    [t("Days to pay"), limit(policy.due_days, number)],
   ];
 }
 

@@ -34,7 +34,7 @@ function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.Element 
       <Edit
         name="devices"
         label={t("GPU quota")}
-        hint={t("Leave empty for no limit.")}
+        hint={t(tenant ? "Leave empty for no limit." : "Leave empty for the tariff's default.")}
         initial={String(tenant?.devices_max ?? "")}
       />
       <Check name="trusted" label={t("Trusted: its workloads run without a sandbox")} initial={tenant?.trusted} />
@@ -44,7 +44,7 @@ function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.Element 
 
 export function CreateTenant(): JSX.Element {
   const submit = async (value: Values): Promise<undefined> => {
-    const [tenant, devices_max] = [value("name").trim(), quota(value)];
+    const [tenant, devices_max] = [value("name").trim(), quota(value) ?? undefined];
     // The same request changes an existing tenant.
     const { tenants } = await body(api.GET("/v1/tenants", { params: { query: { name: tenant } } }));
     if (tenants.length) throw new Error(t("Tenant {tenant} already exists.", { tenant }));

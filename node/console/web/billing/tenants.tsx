@@ -77,7 +77,7 @@ function List(): JSX.Element {
                 title: t("Spent this month"),
                 numeric: true,
                 minor: true,
-                cell: ({ account }) => money(account.spent_micros, account.currency),
+                cell: ({ account }) => money(account.billed_micros ?? account.spent_micros, account.currency),
               },
               {
                 title: t("Balance"),

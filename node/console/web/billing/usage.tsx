@@ -21,7 +21,7 @@ function Everyone({ customers }: { customers: Customer[] }): JSX.Element | null 
         [
           t("Spent this month"),
           money(
-            total(customers, ({ account }) => account.spent_micros),
+            total(customers, ({ account }) => account.billed_micros ?? account.spent_micros),
             currency,
           ),
         ],
@@ -53,7 +53,7 @@ export function Usage(): JSX.Element {
   return (
     <Page
       title={t("Usage")}
-      subtitle={t("Charges are before tax and include running workloads. Months are in UTC.")}
+      subtitle={t("Charges are before tax and include running workloads. Months are in the billing time zone.")}
       actions={seesAll() && <TenantChoice />}
     >
       <Loaded query={customers}>

@@ -19,6 +19,7 @@ function notes({ fees, currency, overage, reservation }: Quote): string[] {
     overage && t("No reservation has room for this lease, so it is billed on demand."),
     reservation && t("{reservation} pays for the GPUs, and the lease cannot outlast it.", { reservation }),
     fees?.discount_ppm && t("Rates include a discount of {percent}.", { percent: percent(fees.discount_ppm) }),
+    fees?.included_tax_ppm && t("Prices include {percent} tax.", { percent: percent(fees.included_tax_ppm) }),
     !reservation && fees?.minimum_ms && t("At least {time} is billed.", { time: duration(fees.minimum_ms) }),
     storage && t("Stored checkpoints and outputs cost {price} per GB-month extra.", price(storage)),
     transfer && t("Copying checkpoints to another zone costs {price} per GB extra.", price(transfer)),

@@ -31,6 +31,7 @@ export const leases = {
   storage: "存储",
   transfer: "传输",
   "spot-credit": "竞价补偿",
+  "lost-work-credit": "进度损失补偿",
   "sla-credit": "SLA 补偿",
   refund: "退款",
   adjustment: "调整",
