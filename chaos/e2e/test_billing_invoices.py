@@ -137,6 +137,7 @@ def test_focus_validator_accepts_the_export(closed, tmp_path):
     assert billed.scaleb(6) == json.loads(invoice(closed[0], "--json"))["gross_micros"]
     # The sample has every kind of charge. One run takes seconds, so both share a file.
     rows = (SAMPLES / "focus.csv").read_text() + real.split("\n", 1)[1]
+    rows += (SAMPLES / "focus-zh.csv").read_text().split("\n", 1)[1]
     # The validator allows only ASCII. The specification has no such rule, and requires that names be preserved.
     data = tmp_path / "focus.csv"
     data.write_bytes(rows.encode("ascii", "replace"))

@@ -331,3 +331,48 @@ def test_rolling_upgrade_from_07fe530(latest, webhook):
     endings = set(event_ids(cluster, "--type", "lease-ended")) - earlier_endings
     wait(lambda: endings and endings <= {event["id"] for event in webhook[1]}, "webhook deliveries")
     assert_replicas_agree(cluster)
+
+
+def test_closed_invoices_keep_their_bytes_and_the_old_cli_keeps_new_settings():
+    faked = {
+        "LD_PRELOAD": str(next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))),
+        "FAKETIME": f"-{time.gmtime().tm_mday + 2}d",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+    }
+    with released_cluster(LATEST) as cluster:
+
+        def apply(text):
+            (cluster.root / "tariff.toml").write_text(text)
+            cluster.ok("tariff", "apply", cluster.root / "tariff.toml")
+
+        def invoices():
+            formats = ["table --explain", "json --explain", "csv", "html", "focus", "hledger"]
+            return [cluster.ok("invoice", "--month", "last", "--format", *name.split()) for name in formats]
+
+        cluster.env |= faked
+        node = cluster.add("--simulate", "4xh100")
+        wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version with billing")
+        apply('gpus.h100 = 3600\ntax.rate = "19%"\nbilling.seller = "星河算力"\ndiscounts.default = "10%"')
+        cluster.reaches(cluster.lease("sleep 1", gpus="2xh100"), "ended")
+        for number, verb in enumerate(["add", *["charge"] * 6]):
+            cluster.ok("credit", verb, "default", "1.0040", "--reference", f"r{number}")
+        node.stop()
+        for name in faked:
+            del cluster.env[name]
+        node.start()
+        wait(lambda: '"is_final":true' in cluster.cli("--json", "invoices").stdout, "the month to close")
+        closed = invoices()
+
+        node.stop()
+        node.binary = cluster.binary = NEW
+        node.start()
+        wait(lambda: version(cluster) >= 19, "the cluster version with invoice settings")
+        apply(
+            'billing.time_zone = "Asia/Shanghai"\ntax = { rate = "6%", included = true, seller_id = "S1" }\n'
+            'invoice = { language = "zh", first_number = "A1", due_days = 30, gpu_hours = true, credit_notes = true }'
+        )
+        assert invoices() == closed
+        policy = cluster.json("tariff", "show")["policy"]
+        cluster.binary = LATEST
+        apply("gpus.h100 = 3")
+        assert json.loads(cluster.ok("--json", "tariff", "show", binary=NEW))["policy"] == policy

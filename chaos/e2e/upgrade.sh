@@ -6,5 +6,6 @@ source chaos/e2e/lib/release.sh
 for commit in "${releases[@]}"; do
     need_release "$commit"
 done
+need_apt libfaketime
 need_venv upgrade pytest
 pytest --durations=0 chaos/e2e/test_upgrade.py
