@@ -18,6 +18,7 @@ pub mod ledger;
 pub mod money;
 pub mod month;
 pub mod policy;
+pub mod runtime;
 pub mod tax;
 pub mod zone;
 

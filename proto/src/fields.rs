@@ -9,6 +9,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::billing::account::{Cause, Notice};
+use crate::billing::runtime::{RankReport, RunTime};
 use crate::checkpoint::CheckpointSet;
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::host::HostReport;
@@ -142,6 +143,12 @@ fields! {
     holds: Vec<Cause> = version::TENANCY;
     /// Tenant, node, or the cluster for its operators: their requests up to this time were forgotten early, and count as too old.
     requests_floor: Timestamp = version::TENANCY;
+    /// A report of a rank's start or exit: how long it has run.
+    run_time: RunTime = version::ACCOUNTING;
+    /// Lease: the latest report of how long one of its ranks has run.
+    rank_report: Box<RankReport> = version::ACCOUNTING;
+    /// Reservation: an operator cancels it without its fee.
+    waive_fee: bool = version::ACCOUNTING;
 }
 
 impl Fields {

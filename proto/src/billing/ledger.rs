@@ -13,6 +13,8 @@ pub const DEVICE_TIME: &str = "device-time";
 pub const GRACE_TIME: &str = "grace-time";
 /// The meter of the time by which a lease fell short of the minimum charge.
 pub const MINIMUM_TIME: &str = "minimum-time";
+/// The meter of running time that only the nodes observed: in a start, an announced restart or a partition.
+pub const REPORTED_TIME: &str = "reported-time";
 
 positional! {
     /// What an entry is for.

@@ -1,0 +1,53 @@
+//! How long a workload's processes ran, as their nodes measured it. It settles the time that the log could not observe.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Epoch, NodeId};
+use crate::time::Span;
+
+/// A supervisor's measurement of one rank, on its boot clock.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RunTime {
+    /// From its start to its exit, or to now.
+    pub alive: Span,
+    /// How much of that it was frozen.
+    pub frozen: Span,
+}
+
+impl RunTime {
+    /// Returns a measurement.
+    #[must_use]
+    pub fn new(alive: Span, frozen: Span) -> Self {
+        Self { alive, frozen }
+    }
+}
+
+/// A node's report on its rank of a placement.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RankReport {
+    /// The node.
+    pub node: NodeId,
+    /// The placement.
+    pub epoch: Epoch,
+    /// The measurement; unset if a fault of the node ended the rank.
+    pub time: Option<RunTime>,
+    /// The rank has exited.
+    pub exited: bool,
+}
+
+impl RankReport {
+    /// Returns a report.
+    #[must_use]
+    pub fn new(node: NodeId, epoch: Epoch, time: Option<RunTime>, exited: bool) -> Self {
+        Self {
+            node,
+            epoch,
+            time,
+            exited,
+        }
+    }
+}
