@@ -212,7 +212,15 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
 fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
     let made = &one.made;
     let price = |span| made.price_micros(span).unwrap_or(u64::MAX);
-    let (had, remaining) = (one.had(now), made.window.until.since(now.max(made.window.from)));
+    let (had, remaining) = (
+        state.served(one, now),
+        made.window.until.since(now.max(made.window.from)),
+    );
+    let (available, mut parts) = (state.available_to(one), made.allocations.clone());
+    parts.retain_mut(|part| {
+        part.devices.retain(|device| available.contains(device));
+        !part.devices.is_empty()
+    });
     ReservationView {
         id: made.reservation,
         tenant: made.tenant.clone(),
@@ -222,7 +230,7 @@ fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
         conditions: state.reserved_with(made.reservation).iter().map(conditioned).collect(),
         from_ms: made.window.from.0,
         until_ms: made.window.until.0,
-        members: made.allocations.iter().filter_map(|part| member(state, part)).collect(),
+        members: parts.iter().filter_map(|part| member(state, part)).collect(),
         leases: state.claimants(made.reservation).map(|lease| lease.id()).collect(),
         currency: state.reservation_currency(made.reservation).to_owned(),
         micros_per_hour: made.micros_per_hour,

@@ -559,6 +559,14 @@ impl World {
             .fetch_add(u64::try_from(span.as_millis()).unwrap(), Ordering::SeqCst);
     }
 
+    /// Jumps ahead as if a leader had kept time throughout, which changes nothing but the last timestamp.
+    pub fn keep_time(&self, span: Duration) {
+        self.jump(span);
+        let mut state = State::clone(&self.state());
+        state.applied.stamp.0 += u64::try_from(span.as_millis()).unwrap();
+        *self.machine.lock().unwrap() = Machine::new(state);
+    }
+
     /// A client with a token.
     pub fn client(&self, bearer: Option<&Bearer>) -> Client {
         let tls = https_client(&self.authority, self.cluster).unwrap();

@@ -98,7 +98,9 @@ impl LeaderDuty {
                 scheduler.settled(lease);
             }
             let now = self.source.state();
-            let idle = now.leases.len() == now.ended.len();
+            // A gap in the log is an outage of every reservation that it touches, so time is kept from before one begins.
+            let soon = clock.time().plus(Span(silence::SILENCE_MS_MIN));
+            let idle = now.leases.len() == now.ended.len() && !now.meters_reservations(now.applied.stamp, soon);
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
             if !idle && is_silent(&now, clock.time()) && began_ms >= kept_ms + KEEP_TIME_MS {

@@ -13,6 +13,7 @@ use holdfast_proto::displacement::{Cause, ReservedCause};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::{MoveReservation, Reservation, Window};
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::calendar::Reserved;
 use holdfast_storage::machine::state::{Lease, Slot};
@@ -77,7 +78,7 @@ fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> 
         .collect()
 }
 
-/// Other devices for a reservation, if its own cannot serve it and nobody runs on them: none when there are none.
+/// Other devices for a reservation, if its own cannot serve it and nobody runs on them.
 fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> {
     let made = &one.made;
     let reason = trouble(state, made)?;
@@ -92,6 +93,10 @@ fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> 
     };
     let asked = (&made.request, state.reserved_with(made.reservation));
     let allocations = book(&others, asked, window, now).unwrap_or_default();
+    // Without a replacement it keeps its GPUs: those that work stay usable, and the others are its own when they return.
+    if allocations.is_empty() && state.cluster.level >= ACCOUNTING {
+        return None;
+    }
     let moved = MoveReservation {
         reservation: made.reservation,
         allocations,

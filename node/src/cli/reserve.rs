@@ -167,9 +167,10 @@ pub async fn reservations(client: &Client, console: &mut Console<'_>) -> Result<
                 _ => rounded(micros, &one.currency),
             };
             let leases: Vec<String> = one.leases.iter().map(ToString::to_string).collect();
-            let places = match one.members.is_empty() {
-                true => format!("none of {} available now", one.devices),
-                false => places(&one.members),
+            let places = match one.members.iter().map(|member| member.devices).sum::<u32>() {
+                0 => format!("none of {} available now", one.devices),
+                up if up < one.devices => format!("{} ({up} of {} available now)", places(&one.members), one.devices),
+                _ => places(&one.members),
             };
             vec![
                 one.id.to_string(),

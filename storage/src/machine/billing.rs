@@ -5,6 +5,7 @@
 //! behind them are sealed into compressed segments, which snapshots and backups carry.
 
 mod accrual;
+pub(super) mod coverage;
 pub mod funds;
 pub mod import;
 mod issue;
@@ -56,6 +57,7 @@ macro_rules! book_maps {
         $each!(12, stores);
         $each!(13, journal);
         $each!(14, segments);
+        $each!(15, coverage);
         $each!(20, month_starts);
         $each!(21, policy_starts);
         $each!(22, tallies);
@@ -87,6 +89,7 @@ pub struct Books {
     pub(super) refunded: Map<(TenantId, Refunded), u64>,
     pub(super) tabs: Map<LeaseId, Tab>,
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
+    pub(super) coverage: Map<ReservationId, coverage::Coverage>,
     /// Only for leases whose tariff bills storage or transfer.
     pub(super) stores: Map<LeaseId, Arc<Store>>,
     /// Records that are not sealed yet, in order.

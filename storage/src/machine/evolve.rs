@@ -6,6 +6,7 @@
 
 mod billing;
 mod cluster;
+mod coverage;
 mod index;
 mod lease;
 mod node;
@@ -32,8 +33,10 @@ impl State {
     pub fn fold(&mut self, record: &EventRecord) {
         self.remember(record);
         self.cluster.cursor = record.cursor;
+        coverage::close(self, record);
         billing::fold(self, record);
         self.evolve(record);
+        coverage::fold(self, record);
     }
 
     /// Has the files below change what the event is about.

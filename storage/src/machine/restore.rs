@@ -73,6 +73,7 @@ impl State {
         }
         state.empty_stores(state.applied.stamp);
         state.reindex();
+        state.count_reserved(state.applied.stamp);
         state
     }
 

@@ -140,11 +140,19 @@ impl State {
     #[must_use]
     pub fn is_silence(&self, since: Timestamp, until: Timestamp) -> bool {
         // A cluster without live leases may be silent, and what has ended is not looked through for nothing.
+        let meters_leases = || {
+            self.leases.len() > self.ended.len()
+                && (self.live_leases().any(|lease| lease.meter.runs())
+                    || self.books.tabs.values().any(|tab| tab.stopping.is_some()))
+        };
         until.since(since) >= Span(SILENCE_MS_MIN)
             && self.cluster.level >= silence::LEVEL
-            && self.leases.len() > self.ended.len()
-            && (self.live_leases().any(|lease| lease.meter.runs())
-                || self.books.tabs.values().any(|tab| tab.stopping.is_some()))
+            && (self.meters_reservations(since, until) || meters_leases())
+    }
+
+    /// Whether a node has announced a restart of its daemon, and is not back yet.
+    pub(super) fn is_restarting(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.quiet_until.is_some())
     }
 
     /// Returns a node's devices in order, bad and missing ones too.

@@ -249,7 +249,7 @@ async fn the_ledger_equals_the_quote_of_a_commitment_kept_or_cancelled() {
         if cancels {
             shop.world.operate(Command::CancelReservation { reservation });
         } else {
-            shop.world.jump(Duration::from_millis(8_760 * HOUR_MS));
+            shop.world.keep_time(Duration::from_millis(8_760 * HOUR_MS));
             shop.world.say(Action::Tick.into());
             shop.world.say(Command::EndReservation { reservation });
         }

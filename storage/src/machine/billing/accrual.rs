@@ -241,7 +241,7 @@ impl State {
             .filter(|(_, booking)| of(&booking.item.tenant));
         let reservations = bookings.filter_map(|(id, booking)| {
             let reserved = self.reservations.get(id)?;
-            booking.entry(&reserved.made, month, reserved.had(at), at)
+            booking.entry(&reserved.made, month, self.served(reserved, at), at)
         });
         let stores = self.books.stores.values().filter(|store| of(&store.item.tenant));
         let stores = stores.flat_map(|store| self.store_entries(store, month, at));

@@ -12,7 +12,9 @@ use holdfast_proto::id::{ProjectId, ReservationId, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::reservation::CANCELLED_PART;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
 
 use super::share::total;
 use crate::machine::calendar::Reserved;
@@ -127,12 +129,13 @@ impl State {
     #[must_use]
     pub fn cancellation_micros(&self, reserved: &Reserved, now: Timestamp) -> u64 {
         let made = &reserved.made;
-        if self.commitment_months(made.reservation).is_none() || made.allocations.is_empty() {
+        let is_commitment = self.commitment_months(made.reservation).is_some();
+        if self.cluster.level < ACCOUNTING && (!is_commitment || made.allocations.is_empty()) {
             return made.cancelled_micros().unwrap_or(0);
         }
         let remaining = made.window.until.since(now.max(made.window.from));
-        made.price_micros(Span(reserved.had(now).0 + remaining.0))
-            .unwrap_or(u64::MAX)
+        let total = made.price_micros(Span(self.served(reserved, now).0 + remaining.0));
+        total.unwrap_or(u64::MAX) / if is_commitment { 1 } else { CANCELLED_PART }
     }
 
     /// Returns the currency in which a reservation was booked.

@@ -21,6 +21,7 @@ use holdfast_proto::reservation::{
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::tenant::{Limit, Principal};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::ACCOUNTING;
 
 use super::super::calendar::{Reserved, peak};
 use super::super::draft::{Draft, owns};
@@ -284,7 +285,22 @@ fn relocate(draft: &mut Draft, asked: &MoveReservation) -> Result<(), Rejection>
         devices(draft, asked_for, &asked.allocations, window)?;
         draft.emit(moved(&asked.allocations));
     }
+    if draft.level() >= ACCOUNTING {
+        abandon_placements(draft, id);
+    }
     Ok(())
+}
+
+/// Keeps a moved reservation's leases from resuming on a lost node, whose GPUs nobody pays for any more.
+fn abandon_placements(draft: &mut Draft, id: ReservationId) {
+    let waiting = draft.state().claimants(id).filter(|lease| {
+        lease.status == LeaseStatus::Migrating && lease.placement.as_ref().is_some_and(|placement| !placement.given_up)
+    });
+    for (lease, epoch) in waiting.map(|lease| (lease.id(), lease.epoch)).collect::<Vec<_>>() {
+        let avoid = Vec::new();
+        draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+        settle::migrate(draft, lease, "its reservation has moved");
+    }
 }
 
 /// Ends a reservation whose window is over, and with it the leases that still wait for it.
@@ -306,7 +322,7 @@ fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
 
 fn close(draft: &mut Draft, reserved: &Reserved, cancelled: bool) {
     let made = &reserved.made;
-    let had = reserved.had(draft.at());
+    let had = draft.state().served(reserved, draft.at());
     let least = if cancelled {
         draft.state().cancellation_micros(reserved, draft.at())
     } else {

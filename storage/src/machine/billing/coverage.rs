@@ -1,0 +1,217 @@
+//! How far a reservation was served. Each of its GPUs is billed exactly while it is available.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::billing::ledger::{LeaseMonth, Uptime};
+use holdfast_proto::billing::money::scale;
+use holdfast_proto::device::Grade;
+use holdfast_proto::id::DeviceId;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::reservation::Window;
+use holdfast_proto::silence::SILENCE_MS_MIN;
+use holdfast_proto::time::{Span, Timestamp};
+
+use crate::machine::calendar::Reserved;
+use crate::machine::state::State;
+
+/// The availability of one reservation's GPUs over time. Its layout is frozen once released.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct Coverage {
+    window: Window,
+    gpus: u32,
+    /// The GPUs that are available since `counted`.
+    up: u32,
+    counted: Timestamp,
+    /// `counted` and `up` before the last change.
+    before: (Timestamp, u32),
+    /// GPU-milliseconds up to `counted`: those served, and those lost in the latest outage.
+    served: u64,
+    lost: u64,
+    /// When the open month's measurement began, and what had been served by then.
+    month: (Timestamp, Span),
+    outages: u32,
+}
+
+impl Coverage {
+    pub(in crate::machine) fn new(reserved: &Reserved, at: Timestamp) -> Self {
+        let (gpus, had) = (reserved.made.request.devices_min.max(1), reserved.had(at));
+        Self {
+            window: reserved.made.window,
+            gpus,
+            up: gpus,
+            counted: at,
+            before: (at, gpus),
+            served: had.0.saturating_mul(gpus.into()),
+            lost: 0,
+            month: (at, had),
+            outages: 0,
+        }
+    }
+
+    fn within(&self, from: Timestamp, until: Timestamp) -> u64 {
+        self.window
+            .overlap(&Window { from, until })
+            .map_or(0, |part| part.length().0)
+    }
+
+    fn lose(&mut self, gpu_ms: u64) {
+        self.outages += u32::from(gpu_ms > 0 && self.lost == 0);
+        self.lost += gpu_ms;
+    }
+
+    fn advanced(mut self, at: Timestamp) -> Self {
+        let elapsed = self.within(self.counted, at);
+        self.served += elapsed * u64::from(self.up);
+        self.lose(elapsed * u64::from(self.gpus - self.up));
+        self.counted = self.counted.max(at);
+        self
+    }
+
+    /// Notes that `up` GPUs are available from `at` on.
+    pub(in crate::machine) fn set(&mut self, up: u32, at: Timestamp) {
+        let (up, before) = (up.min(self.gpus), (self.counted, self.up));
+        if up == self.up {
+            return;
+        }
+        *self = Self {
+            up,
+            before,
+            ..self.advanced(at)
+        };
+        // After an outage of the cluster, it takes a moment to notice the nodes that are still down. That is no new outage.
+        if before.1 == self.gpus && at.since(before.0) >= Span(SILENCE_MS_MIN) {
+            self.lost = 0;
+        }
+    }
+
+    /// Leaves out a time in which the whole cluster was down.
+    pub(in crate::machine) fn skip(&mut self, since: Timestamp, at: Timestamp) {
+        let up = self.up;
+        self.set(0, since);
+        self.set(up, at);
+    }
+
+    /// Dates a loss that was noticed `at` back to the `fault`.
+    pub(in crate::machine) fn backdate(&mut self, at: Timestamp, fault: Timestamp) {
+        if self.counted == at && self.before.1 > self.up {
+            let fault = fault.max(self.before.0).max(self.month.0).min(at);
+            let elapsed = self.within(fault, at);
+            self.served = self.served.saturating_sub(elapsed * u64::from(self.before.1));
+            self.lost = self.lost.saturating_sub(elapsed * u64::from(self.gpus - self.before.1));
+            self.outages -= u32::from(self.lost == 0 && self.before.1 < self.gpus && elapsed > 0 && self.outages > 0);
+            self.counted = fault;
+        }
+    }
+
+    /// Counts GPU time of the latest outage as served, because a workload has proved that it ran.
+    pub(in crate::machine) fn prove(&mut self, gpu_ms: u64, at: Timestamp) {
+        *self = self.advanced(at);
+        let proved = gpu_ms.min(self.lost);
+        (self.served, self.lost) = (self.served + proved, self.lost - proved);
+        self.outages -= u32::from(proved > 0 && self.lost == 0 && self.outages > 0);
+    }
+
+    pub(in crate::machine) fn open_month(&mut self, start: Timestamp) {
+        *self = self.advanced(start);
+        self.month = (start, self.served(start));
+        let was_down = self.up < self.gpus || self.counted > start;
+        self.outages = u32::from(was_down && self.lost > 0);
+    }
+
+    /// Returns the time for which all of its GPUs would cost the same.
+    fn served(&self, at: Timestamp) -> Span {
+        let served = Span(self.advanced(at).served / u64::from(self.gpus));
+        debug_assert!(
+            served <= self.window.length(),
+            "a reservation is served within its window"
+        );
+        served
+    }
+
+    fn uptime(&self, at: Timestamp) -> Uptime {
+        let covered = self.within(self.month.0, at);
+        let down = covered.saturating_sub(self.served(at).0.saturating_sub(self.month.1.0));
+        Uptime {
+            covered: Span(covered),
+            down: Span(down),
+            outages: if down > 0 { self.advanced(at).outages.max(1) } else { 0 },
+        }
+    }
+}
+
+impl State {
+    /// Returns the GPUs on which a reservation's leases run or can start.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn available_to(&self, reserved: &Reserved) -> BTreeSet<DeviceId> {
+        let made = &reserved.made;
+        let open = made.allocations.iter().filter(|part| {
+            let node = self.nodes.get(&part.node);
+            node.is_some_and(|node| {
+                node.status == NodeStatus::Ready && node.cordoned.is_none() && node.quiet_until.is_none()
+            })
+        });
+        let is_healthy = |device: &DeviceId| {
+            self.devices
+                .get(device)
+                .is_some_and(|slot| slot.grade == Grade::Healthy)
+        };
+        let mut available: BTreeSet<_> = open
+            .flat_map(|part| &part.devices)
+            .copied()
+            .filter(is_healthy)
+            .collect();
+        if available.len() < made.request.devices_min as usize {
+            // A workload continues on a cordoned node, and holds its GPUs until it has stopped.
+            let placements = self.claimants(made.reservation).flat_map(|lease| &lease.placement);
+            let running = placements.flat_map(|placement| &placement.members).filter(|member| {
+                let node = member.allocation.node;
+                member.may_run() && self.status_of(node) == NodeStatus::Ready && !self.is_restarting(node)
+            });
+            let works = |device: &&DeviceId| self.devices.get(*device).is_some_and(|slot| !slot.grade.ends_work());
+            available.extend(running.flat_map(|member| &member.allocation.devices).filter(works));
+        }
+        available
+    }
+
+    /// Returns the time that a reservation owes by `at`, at its full rate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn served(&self, reserved: &Reserved, at: Timestamp) -> Span {
+        let coverage = self.books.coverage.get(&reserved.made.reservation);
+        coverage.map_or_else(|| reserved.had(at), |coverage| coverage.served(at))
+    }
+
+    /// Returns the hourly rate at which a reservation is being billed.
+    pub(super) fn served_rate(&self, reserved: &Reserved, at: Timestamp) -> u64 {
+        let made = &reserved.made;
+        match self.books.coverage.get(&made.reservation) {
+            _ if !made.window.has(at) => 0,
+            Some(coverage) => scale(made.micros_per_hour, coverage.up.into(), coverage.gpus.into()),
+            None => made.micros_per_hour * u64::from(!made.allocations.is_empty()),
+        }
+    }
+
+    /// Whether a reservation is metered at any time between two moments.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn meters_reservations(&self, from: Timestamp, until: Timestamp) -> bool {
+        self.books
+            .coverage
+            .values()
+            .any(|coverage| coverage.within(from, until) > 0)
+    }
+
+    /// Returns the open month so far of every reservation that has begun.
+    #[doc(hidden)]
+    pub fn reservation_months(&self, at: Timestamp) -> impl Iterator<Item = LeaseMonth> {
+        self.books.coverage.iter().filter_map(move |(id, coverage)| {
+            Some(LeaseMonth {
+                item: self.books.bookings.get(id)?.item.clone(),
+                month: self.books.month()?,
+                uptime: Some(coverage.uptime(at)).filter(|uptime| uptime.covered > Span(0))?,
+                bill: None,
+            })
+        })
+    }
+}

@@ -1,0 +1,99 @@
+//! Folds the availability of reserved GPUs.
+
+use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::ReservationId;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::ACCOUNTING;
+
+use super::super::billing::coverage::Coverage;
+use super::super::meter;
+use super::super::state::{Placement, State};
+
+/// Records the availability of a month or a reservation that ends with this event. It runs before the books close either.
+pub(super) fn close(state: &mut State, record: &EventRecord) {
+    let (end, only) = match &record.event {
+        Event::MonthClosed { month, .. } => (state.books.month_end(*month), None),
+        Event::ReservationCharged(charge) => (record.at, Some(Subject::Reservation(charge.reservation))),
+        _ => return,
+    };
+    let ended = state
+        .reservation_months(end)
+        .filter(|month| only.is_none_or(|only| only == month.item.subject));
+    for month in ended.collect::<Vec<_>>() {
+        state.books.post(Record::Lease(month));
+    }
+    if only.is_none() {
+        change_all(state, |coverage| coverage.open_month(end));
+    }
+}
+
+/// Runs after the other folds, so it sees nodes and leases as the event left them.
+pub(super) fn fold(state: &mut State, record: &EventRecord) {
+    let at = record.at;
+    match &record.event {
+        Event::ReservationEnded { reservation, .. } => drop(state.books.coverage.remove(reservation)),
+        _ if state.reservations.is_empty() => {}
+        Event::ReservationMade(made) => count(state, made.reservation, at),
+        Event::ReservationMoved { reservation, .. } => count(state, *reservation, at),
+        Event::SilenceEnded { since } => change_all(state, |coverage| coverage.skip(*since, at)),
+        Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
+            change_all(state, |coverage| coverage.backdate(at, meter::failed_at(heard, at)));
+        }
+        Event::MachineLevelRaised { .. }
+        | Event::NodeRegistered { .. }
+        | Event::NodeUnreachable { .. }
+        | Event::NodeReturned { .. }
+        | Event::NodeCordoned { .. }
+        | Event::NodeQuieted { .. }
+        | Event::NodeRemoved { .. }
+        | Event::DeviceGraded { .. } => state.count_reserved(at),
+        Event::StartAccepted { lease, .. }
+        | Event::AllocationExited { lease, .. }
+        | Event::PlacementCommitted { lease, .. }
+            if let Some(id) = state.claim_of(*lease) =>
+        {
+            count(state, id, at)
+        }
+        Event::LeaseCharged(line)
+            if line.meter.as_str() == REPORTED_TIME
+                && let Some(id) = state.claim_of(line.lease) =>
+        {
+            let placement = state.leases.get(&line.lease).and_then(|lease| lease.placement.as_ref());
+            let gpu_ms = meter::charged(line).0 * u64::from(placement.map_or(0, Placement::devices));
+            if let Some(coverage) = state.books.coverage.get_mut(&id) {
+                coverage.prove(gpu_ms, at);
+            }
+        }
+        _ => {}
+    }
+}
+
+impl State {
+    /// Counts the available GPUs of every reservation.
+    pub(in super::super) fn count_reserved(&mut self, at: Timestamp) {
+        self.reservations.clone().keys().for_each(|id| count(self, *id, at));
+    }
+}
+
+fn count(state: &mut State, id: ReservationId, at: Timestamp) {
+    if let Some(reserved) = state
+        .reservations
+        .get(&id)
+        .filter(|_| state.cluster.level >= ACCOUNTING)
+    {
+        let known = state.books.coverage.get(&id).copied();
+        let mut coverage = known.unwrap_or_else(|| Coverage::new(reserved, at));
+        coverage.set(
+            u32::try_from(state.available_to(reserved).len()).unwrap_or(u32::MAX),
+            at,
+        );
+        state.books.coverage.insert(id, coverage);
+    }
+}
+
+fn change_all(state: &mut State, change: impl Fn(&mut Coverage)) {
+    for id in state.reservations.keys() {
+        state.books.coverage.get_mut(id).into_iter().for_each(&change);
+    }
+}
