@@ -10,6 +10,7 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_storage::machine::State;
+use holdfast_storage::machine::billing::funds::Funds;
 use holdfast_storage::machine::quota::{Left, Used};
 use holdfast_storage::machine::state::Lease;
 
@@ -20,6 +21,7 @@ use crate::reason::Reason;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Limits {
     used: BTreeMap<TenantId, Used>,
+    funds: BTreeMap<TenantId, Funds>,
 }
 
 impl Limits {
@@ -27,13 +29,26 @@ impl Limits {
     pub(crate) fn narrow(&mut self, state: &State, lease: &Lease, ask: &mut Ask<'_>) -> Result<(), Reason> {
         let requested = &lease.requested;
         let tenant = &requested.tenant;
+        let terms = || (requested.terms.plan, requested.tariff, state.billed_milli_max(lease));
+        let funds = || {
+            let known = self.funds.entry(tenant.clone());
+            known
+                .or_insert_with(|| state.funds_of(tenant, state.applied.stamp))
+                .clone()
+        };
+        if let Some((rate, cause)) = state.affordable_rate(lease, funds) {
+            let left = Left {
+                models: BTreeMap::new(),
+                micros_per_hour: Some(rate),
+            };
+            narrow(state, tenant, &left, terms(), ask).map_err(|_| Reason::Billing(cause))?;
+        }
         if state.limits_of(tenant).is_empty() {
             return Ok(());
         }
         let used = self.used.entry(tenant.clone()).or_insert_with(|| state.used_by(tenant));
         let left = state.left(tenant, used, Some(lease));
-        let terms = (requested.terms.plan, requested.tariff, state.billed_milli_max(lease));
-        narrow(state, tenant, &left, terms, ask)
+        narrow(state, tenant, &left, terms(), ask)
     }
 
     /// Counts what a plan grants.

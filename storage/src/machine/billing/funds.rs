@@ -6,7 +6,7 @@ use holdfast_proto::billing::account::{Level, Scope};
 use holdfast_proto::billing::ledger::Entry;
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::id::{ProjectId, TenantId};
-use holdfast_proto::tariff::{affordable, amount_micros};
+use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::{Span, Timestamp};
 
 use super::tally::Tally;
@@ -77,7 +77,7 @@ pub struct Funds {
 #[derive(Debug, Clone, Copy, Default)]
 struct Flow {
     accrued: i128,
-    /// What the billed grace periods of running workloads can still cost.
+    /// What leases can still cost if they are stopped now.
     reserved: i128,
     rate: i128,
     /// These two with the tax of each lease and reservation.
@@ -133,31 +133,31 @@ impl State {
                 flow.accrued += i128::from(entry.amount_micros)
             });
         }
-        for lease in self.placed_leases() {
+        for lease in self.placed_leases().chain(self.requeued_leases()) {
             let requested = &lease.requested;
             if of(&requested.tenant) && self.currency(requested.tariff) == currency {
                 let rate = lease
                     .placement
                     .as_ref()
                     .map_or(0, |placement| placement.micros_per_hour);
-                let grace = amount_micros(self.billed_grace(lease), rate).unwrap_or(u64::MAX);
+                let held = self.holdback(lease, at);
                 let tax = self.books.tax_at(&requested.tenant, lease.id().index);
                 let rate = if lease.meter.runs() { i128::from(rate) } else { 0 };
                 add(&requested.tenant, &requested.project, &|flow| {
-                    flow.reserved += i128::from(grace);
+                    flow.reserved += i128::from(held);
                     flow.rate += rate;
-                    flow.gross_reserved += tax.gross(grace.into());
+                    flow.gross_reserved += tax.gross(held.into());
                     flow.gross_rate += tax.gross(rate);
                 });
             }
         }
-        for made in self.reservations.values().map(|reserved| &reserved.made) {
-            let is_billed = made.window.has(at) && !made.allocations.is_empty();
-            if is_billed && of(&made.tenant) && self.reservation_currency(made.reservation) == currency {
+        for reserved in self.reservations.values() {
+            let (made, rate) = (&reserved.made, self.served_rate(reserved, at));
+            if of(&made.tenant) && self.reservation_currency(made.reservation) == currency {
                 let tax = self.books.tax_at(&made.tenant, made.reservation.0);
                 add(&made.tenant, &made.project, &|flow| {
-                    flow.rate += i128::from(made.micros_per_hour);
-                    flow.gross_rate += tax.gross(made.micros_per_hour.into());
+                    flow.rate += i128::from(rate);
+                    flow.gross_rate += tax.gross(rate.into());
                 });
             }
         }

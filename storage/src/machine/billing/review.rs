@@ -150,7 +150,17 @@ impl State {
                 Cause::Budget
             }
         };
-        let stops = gauges.filter_map(|gauge| Some((runs_out(gauge, now)?, cause(gauge))));
+        // Until it reaches the minimum charge, running costs no more than stopping.
+        let paid = Span(
+            self.short_of_minimum(lease, now)
+                .0
+                .saturating_sub(self.billed_grace(lease).0),
+        );
+        let paid_until = (paid > Span(0) && lease.expires.is_some()).then(|| now.plus(paid));
+        let stops = gauges.filter_map(|gauge| {
+            let at = runs_out(&self.spendable(&lease.requested.tenant, gauge, now), now)?;
+            Some((paid_until.map_or(at, |paid| paid.max(at)), cause(gauge)))
+        });
         let horizon = now.plus(self.current_policy().stop_notice);
         let in_time = |at: Timestamp| at <= horizon && lease.expires.is_none_or(|expires| at < expires);
         stops.filter(|(at, _)| in_time(*at)).min_by_key(|(at, _)| *at)

@@ -10,6 +10,7 @@ use holdfast_proto::id::{ProjectId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::ACCOUNTING;
 
 use super::super::draft::Draft;
 use super::account::shown;
@@ -27,8 +28,13 @@ pub(super) fn admit_lease(
     if condition::claimed(conditions).is_some() {
         return admit(draft, &create.tenant, project, None);
     }
-    let mut grace_micros = 0;
-    if billed_grace(terms.grace) > Span(0) {
+    let minimum = if draft.level() >= ACCOUNTING {
+        state.current_policy().minimum
+    } else {
+        Span(0)
+    };
+    let (mut grace_micros, mut minimum_micros) = (0, 0);
+    if billed_grace(terms.grace).max(minimum) > Span(0) {
         let accepts = |model: &_| create.request.models.is_empty() || create.request.models.contains(model);
         let dearest = state
             .models()
@@ -40,6 +46,9 @@ pub(super) fn admit_lease(
         let billed = state.billed_range(&create.request, conditions, None);
         let rate = state.billed_rate(tariff, &create.tenant, whole, *billed.end());
         grace_micros = amount_micros(billed_grace(terms.grace), rate).unwrap_or(u64::MAX);
+        minimum_micros = amount_micros(minimum, rate)
+            .unwrap_or(u64::MAX)
+            .min(terms.cap_micros.unwrap_or(u64::MAX));
     }
     if let Some(cap) = terms.cap_micros.filter(|cap| *cap <= grace_micros) {
         let shown = |micros: u64| shown(micros.into(), state.currency(tariff));
@@ -50,7 +59,7 @@ pub(super) fn admit_lease(
         );
         return Err(shape::out_of_range("cap", shown(cap), &allowed));
     }
-    admit(draft, &create.tenant, project, Some(grace_micros))
+    admit(draft, &create.tenant, project, Some(grace_micros.max(minimum_micros)))
 }
 
 /// Checks that a tenant is active and, unless the request is free, has more than `micros` left of every hard limit.
@@ -68,14 +77,15 @@ pub(super) fn admit(
             .accounts
             .get(tenant)
             .is_some_and(|account| account.is_limited());
-        if !limited || (micros == 0 && state.blocked(tenant, project, false).is_none()) {
+        if !limited || (micros == 0 && !state.has_earmarks(tenant) && state.blocked(tenant, project, false).is_none()) {
             return None;
         }
         let mut gauges = state
             .funds_of(tenant, draft.at())
             .gauges
             .into_iter()
-            .filter(|gauge| gauge.binds(project));
+            .filter(|gauge| gauge.binds(project))
+            .map(|gauge| state.spendable(tenant, &gauge, draft.at()));
         gauges.find_map(|gauge| match gauge.scope {
             Scope::Funds => {
                 (i128::from(gauge.left_micros) <= state.with_tax(tenant, micros.into())).then_some(Cause::Funds)

@@ -61,6 +61,12 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     let slots = check(draft, &lease, allocations)?;
     let micros_per_hour = rate(draft, &lease, &slots, allocations)?;
     limits(draft, &lease, &slots, micros_per_hour)?;
+    let (state, tenant) = (draft.state(), &lease.requested.tenant);
+    let affordable = state.affordable_rate(&lease, || state.funds_of(tenant, draft.at()));
+    if let Some((_, cause)) = affordable.filter(|(most, _)| micros_per_hour > *most) {
+        let tenant = tenant.clone();
+        return Err(Rejection::AccountBlocked { tenant, cause });
+    }
     let restore = restore_point(draft, &lease)?;
     if let Some(last) = &lease.placement {
         release(draft, id, last);
@@ -84,7 +90,6 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     assign_network(draft, &lease, allocations.len());
     forget_image_nodes(draft, id);
     // Its grace period is held back from now on, and the next placement must see what that leaves.
-    let tenant = &lease.requested.tenant;
     if draft.state().billed_grace(&lease) > Span(0) && draft.state().books.account(tenant).is_limited() {
         account::review(draft, Some(tenant));
     }

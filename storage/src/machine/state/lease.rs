@@ -26,6 +26,13 @@ impl Lease {
         self.earlier.iter().chain(self.placement.as_ref())
     }
 
+    /// Whether any of its placements still holds GPUs.
+    pub(in crate::machine) fn holds_gpus(&self) -> bool {
+        self.placements()
+            .flat_map(|placement| &placement.members)
+            .any(|member| !member.released)
+    }
+
     /// Returns the lease's class in the queue and its id, if it waits in it.
     #[must_use]
     pub fn queue_key(&self) -> Option<(u16, LeaseId)> {

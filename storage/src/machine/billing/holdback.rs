@@ -1,0 +1,128 @@
+//! The money that is held back from a limited account, because leases and reservations will cost it whatever happens.
+
+use holdfast_proto::billing::account::{Cause, Scope};
+use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
+use holdfast_proto::billing::month::STANDARD_MONTH;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::tariff::amount_micros;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
+
+use super::funds::{Funds, Gauge};
+use crate::machine::meter;
+use crate::machine::state::{Lease, State};
+
+impl State {
+    /// Returns the time that a lease must still pay for to reach the minimum charge.
+    pub(super) fn short_of_minimum(&self, lease: &Lease, at: Timestamp) -> Span {
+        let minimum = self.policy(lease.requested.tariff).minimum;
+        if minimum == Span(0) || self.cluster.level < ACCOUNTING || lease.status.is_ended() {
+            return Span(0);
+        }
+        let running = meter::line(lease, at);
+        let lines = lease.meter.lines.iter().chain(&running);
+        Span(minimum.0.saturating_sub(lines.map(|line| meter::charged(line).0).sum()))
+    }
+
+    /// Returns what is left of a lease's cap.
+    pub(in crate::machine) fn cap_left(lease: &Lease, at: Timestamp) -> Option<u64> {
+        let cap = lease.requested.terms.cap_micros?;
+        let running = meter::line(lease, at).map_or(0, |line| line.amount_micros);
+        Some(cap.saturating_sub(lease.meter.charged_micros).saturating_sub(running))
+    }
+
+    /// Returns what a lease can still cost if it is stopped at `at`: its billed grace period, or the rest of the minimum.
+    pub(in crate::machine) fn holdback(&self, lease: &Lease, at: Timestamp) -> u64 {
+        let cost = |span, rate| amount_micros(span, rate).unwrap_or(u64::MAX);
+        let rate = lease
+            .placement
+            .as_ref()
+            .filter(|_| lease.holds_gpus())
+            .map_or(0, |placement| placement.micros_per_hour);
+        let last_rate = lease.meter.lines.last().map_or(0, |line| line.micros_per_hour);
+        let minimum = cost(self.short_of_minimum(lease, at), rate.max(last_rate));
+        let minimum = minimum.min(Self::cap_left(lease, at).unwrap_or(u64::MAX));
+        cost(self.billed_grace(lease), rate).max(minimum)
+    }
+
+    /// Returns the leases that hold no GPUs, and may still owe a part of the minimum charge.
+    pub(super) fn requeued_leases(&self) -> impl Iterator<Item = &std::sync::Arc<Lease>> {
+        let has_minimum =
+            self.cluster.level >= ACCOUNTING && self.books.policies.values().any(|policy| policy.minimum > Span(0));
+        let waiting = self.index.waiting.keys().take_while(move |_| has_minimum);
+        waiting
+            .filter_map(|(_, lease)| self.leases.get(lease))
+            .filter(|lease| !lease.meter.lines.is_empty() && !lease.holds_gpus())
+    }
+
+    /// Whether a part of a tenant's funds may be set aside for reservations.
+    pub(in crate::machine) fn has_earmarks(&self, tenant: &TenantId) -> bool {
+        self.cluster.level >= ACCOUNTING && self.reservations_of(tenant).next().is_some()
+    }
+
+    /// Returns what leases may spend of a limit. The funds that admitted a reservation, for up to a month, stay the reservation's.
+    pub(in crate::machine) fn spendable(&self, tenant: &TenantId, gauge: &Gauge, at: Timestamp) -> Gauge {
+        let mut gauge = gauge.clone();
+        let applies = gauge.scope == Scope::Funds && self.cluster.level >= ACCOUNTING;
+        let taxed = |micros: u64| u64::try_from(self.with_tax(tenant, micros.into())).unwrap_or(u64::MAX);
+        for reserved in self.reservations_of(tenant).filter(|_| applies) {
+            let window = reserved.made.window;
+            let left = window
+                .until
+                .min(window.from.plus(STANDARD_MONTH))
+                .since(at.max(window.from));
+            if left > Span(0) {
+                let cost = taxed(reserved.made.price_micros(left).unwrap_or(u64::MAX));
+                gauge.left_micros = gauge.left_micros.saturating_sub(signed(cost));
+                gauge.micros_per_hour = gauge
+                    .micros_per_hour
+                    .saturating_sub(taxed(self.served_rate(reserved, at)));
+            }
+        }
+        gauge
+    }
+
+    /// Returns what a lease may still cost before tax, with `own_micros` that are held back for it, and the limit that says so.
+    pub(in crate::machine) fn headroom(
+        &self,
+        lease: &Lease,
+        funds: &Funds,
+        own_micros: u64,
+        at: Timestamp,
+    ) -> Option<(u64, Cause)> {
+        let (tenant, project) = (&lease.requested.tenant, lease.requested.project.as_ref());
+        let left = |gauge: &Gauge| {
+            let (left, whole) = (
+                i128::from(self.spendable(tenant, gauge, at).left_micros),
+                i128::from(WHOLE_PPM),
+            );
+            let (left, cause) = match gauge.scope {
+                Scope::Funds => (left * whole / self.with_tax(tenant, whole), Cause::Funds),
+                _ => (left, Cause::Budget),
+            };
+            (u64::try_from(left + i128::from(own_micros)).unwrap_or(0), cause)
+        };
+        let binding = funds.gauges.iter().filter(|gauge| gauge.binds(project));
+        binding.map(left).min_by_key(|(left, _)| *left)
+    }
+
+    /// Returns the highest hourly rate at which its tenant can pay for a lease's next placement, and the limit that says so.
+    ///
+    /// `funds` costs a pass over the running leases, and is called only if a limit can matter.
+    #[doc(hidden)]
+    pub fn affordable_rate(&self, lease: &Lease, funds: impl FnOnce() -> Funds) -> Option<(u64, Cause)> {
+        let (tenant, at) = (&lease.requested.tenant, self.applied.stamp);
+        self.books
+            .accounts
+            .get(tenant)
+            .filter(|account| account.is_limited() && self.cluster.level >= ACCOUNTING)?;
+        let span = self.billed_grace(lease).max(self.short_of_minimum(lease, at));
+        if span == Span(0) && !self.has_earmarks(tenant) {
+            return None;
+        }
+        let (left, cause) = self.headroom(lease, &funds(), self.holdback(lease, at), at)?;
+        let is_capped_below = Self::cap_left(lease, at).is_some_and(|cap| cap < left);
+        // Something must be left, or the next review would stop the tenant's other leases.
+        (!is_capped_below).then(|| (scale(left.saturating_sub(1), 3_600_000, span.0), cause))
+    }
+}
