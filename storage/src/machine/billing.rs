@@ -14,6 +14,7 @@ mod journal;
 mod period;
 mod price;
 pub(super) mod review;
+pub(super) mod runtime;
 pub(super) mod share;
 pub mod tally;
 mod uptime;
@@ -26,7 +27,7 @@ use holdfast_proto::billing::ledger::{Book, Entry, ImportPosition, Item, Kind, R
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{Policy, SpotPrice, TariffChange};
 use holdfast_proto::device::ModelName;
-use holdfast_proto::id::{Cursor, LeaseId, ProjectId, ReservationId, TenantId};
+use holdfast_proto::id::{Cursor, Epoch, LeaseId, ProjectId, ReservationId, TenantId};
 use holdfast_proto::time::{Span, Timestamp};
 
 pub(super) use self::journal::{Blob, SEGMENT_KIND, Segment};
@@ -59,6 +60,7 @@ macro_rules! book_maps {
         $each!(13, journal);
         $each!(14, segments);
         $each!(15, coverage);
+        $each!(16, attempts);
         $each!(20, month_starts);
         $each!(21, policy_starts);
         $each!(22, tallies);
@@ -89,6 +91,7 @@ pub struct Books {
     pub(super) references: Map<String, Cursor>,
     pub(super) refunded: Map<(TenantId, Refunded), u64>,
     pub(super) tabs: Map<LeaseId, Tab>,
+    pub(super) attempts: Map<(LeaseId, Epoch), Arc<runtime::AttemptTab>>,
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
     pub(super) coverage: Map<ReservationId, coverage::Coverage>,
     /// Only for leases whose tariff bills storage or transfer.

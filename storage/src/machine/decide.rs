@@ -25,6 +25,7 @@ mod placement;
 mod preempt;
 mod refund;
 mod reservation;
+mod runtime;
 mod service;
 mod settle;
 mod shape;
@@ -117,7 +118,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::PassOverCheckpoint { .. } => lease::decide(draft, who, command),
         Command::CommitPlacement { .. } | Command::DeferPlacement { .. } => placement::decide(draft, command),
         Command::ReportPrepared { .. } | Command::ReportStarted { .. } | Command::ReportExited { .. } => {
-            attempt::decide(draft, command)
+            attempt::decide(draft, command, fields.run_time)
         }
     }
 }

@@ -14,6 +14,7 @@ mod outage;
 mod placement;
 mod request;
 mod reservation;
+mod runtime;
 mod service;
 mod subscription;
 mod webhook;
@@ -36,6 +37,7 @@ impl State {
         coverage::close(self, record);
         billing::fold(self, record);
         self.evolve(record);
+        runtime::fold(self, record);
         coverage::fold(self, record);
     }
 

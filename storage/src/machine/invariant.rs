@@ -8,6 +8,7 @@ use std::fmt;
 
 use holdfast_proto::billing::ledger::Book;
 use holdfast_proto::billing::money::minor_unit;
+use holdfast_proto::billing::ledger::REPORTED_TIME;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::id::{DeviceId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
@@ -17,6 +18,7 @@ use holdfast_proto::reservation::Window;
 use holdfast_proto::subscription::SUBSCRIPTIONS_MAX;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::ACCOUNTING;
 use holdfast_proto::webhook::LETTERS_MAX;
 
 use super::state::{Holder, Lease, Placement, Refused, Run, State};
@@ -85,6 +87,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     }
     books(state, &mut found);
     invoices(state, &mut found);
+    metering(state, &mut found);
     loss(state, &mut found);
     reservations(state, &mut found);
     subscriptions(state, &mut found);
@@ -215,7 +218,7 @@ fn status(lease: &Lease, found: &mut Found) {
         LeaseStatus::Pending => placement.is_none(),
         LeaseStatus::Placed => placement.is_some_and(|placement| !placement.given_up) && !runs,
         LeaseStatus::Starting => runs && !activated,
-        LeaseStatus::Active => runs && activated && lease.meter.open.is_some_and(|open| open.suspended.is_none()),
+        LeaseStatus::Active => runs && activated && lease.meter.open.is_some(),
         LeaseStatus::Frozen => runs && activated && lease.meter.open.is_some_and(|open| open.suspended.is_some()),
         LeaseStatus::Migrating => placement.is_some(),
         LeaseStatus::Ending(_) => owes,
@@ -247,10 +250,13 @@ fn money(lease: &Lease, found: &mut Found) {
         let amount = amount_micros(charged, line.micros_per_hour);
         let what = || format!("a line of {id} says {} where {amount:?} follows", line.amount_micros);
         found.unless(amount == Some(line.amount_micros), 7, what);
-        found.unless(last.is_none_or(|until| until <= line.from), 7, || {
-            format!("lines of {id} overlap")
-        });
-        last = Some(line.until);
+        // Reported time fills the unpaid parts of other lines.
+        if line.meter.as_str() != REPORTED_TIME {
+            found.unless(last.is_none_or(|until| until <= line.from), 7, || {
+                format!("lines of {id} overlap")
+            });
+            last = Some(line.until);
+        }
         sum = sum.saturating_add(line.amount_micros);
     }
     let total = lease.meter.charged_micros;
@@ -259,6 +265,34 @@ fn money(lease: &Lease, found: &mut Found) {
     });
     let cap = lease.requested.terms.cap_micros.unwrap_or(u64::MAX);
     found.unless(total <= cap, 8, || format!("{id} costs {total}, its cap is {cap}"));
+}
+
+/// 8: an active lease is billed unless a report is awaited, and every attempt and reservation that is tracked exists.
+fn metering(state: &State, found: &mut Found) {
+    let books = &state.books;
+    for lease in state
+        .live_leases()
+        .filter(|lease| lease.status == LeaseStatus::Active && !lease.meter.runs())
+    {
+        let mut ranks = books
+            .attempts
+            .get(&(lease.id(), lease.epoch))
+            .into_iter()
+            .flat_map(|tab| &tab.ranks);
+        let awaits = ranks.any(|(node, rank)| rank.asked || (!rank.exited && state.is_restarting(*node)));
+        found.unless(awaits, 8, || format!("{} is active and not billed", lease.id()));
+    }
+    for ((id, epoch), tab) in &books.attempts {
+        let reports = |lease: &Lease| {
+            tab.ranks
+                .iter()
+                .all(|(node, rank)| rank.exited || rank.asked || lease.holds_gpus_on(*epoch, *node))
+        };
+        let ends = !tab.is_over() && state.leases.get(id).is_some_and(|lease| reports(lease));
+        found.unless(ends, 8, || format!("no report will settle {tab:?} of {id}"));
+    }
+    let covered = state.cluster.level < ACCOUNTING || books.coverage.keys().eq(state.reservations.keys());
+    found.unless(covered, 8, || "reservations and their coverage differ".to_owned());
 }
 
 /// 7: the postings of each currency sum to zero, a tenant owes what its statements say, and only what lives is metered.

@@ -133,7 +133,12 @@ pub(super) fn charged(line: &ChargeLine) -> Span {
 pub(super) fn extra(lease: &Lease, meter: &str, from: Timestamp, span: Span, opened_at: Cursor) -> Option<ChargeLine> {
     let last = lease.meter.lines.last()?;
     let span = span_left(lease, last.micros_per_hour).map_or(span, |left| left.min(span));
-    let from = from.max(last.until);
+    let from = lease
+        .meter
+        .lines
+        .iter()
+        .map(|line| line.until)
+        .fold(from, Timestamp::max);
     (span > Span(0) && last.micros_per_hour > 0).then(|| ChargeLine {
         meter: named(meter),
         from,
@@ -145,7 +150,7 @@ pub(super) fn extra(lease: &Lease, meter: &str, from: Timestamp, span: Span, ope
     })
 }
 
-fn named(meter: &str) -> MeterName {
+pub(super) fn named(meter: &str) -> MeterName {
     meter.parse().expect("a constant of the name's alphabet")
 }
 

@@ -72,6 +72,7 @@ impl State {
             state.usage.insert(tenant, usage);
         }
         state.empty_stores(state.applied.stamp);
+        state.books.attempts = Map::default();
         state.reindex();
         state.count_reserved(state.applied.stamp);
         state

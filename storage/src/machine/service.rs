@@ -3,6 +3,7 @@
 mod step;
 
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, ZoneId};
+use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::service::{Instance, InstanceHealth, InstanceTemplate, Revision, Service, ServiceName};
 use holdfast_proto::time::Timestamp;
@@ -134,6 +135,27 @@ impl State {
                 rate.saturating_add(placement.map_or(0, |placement| placement.micros_per_hour)),
             )
         })
+    }
+
+    /// Whether a lease is an instance of a service. Its kind does not tell, because any request can name that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_instance(&self, lease: &Lease) -> bool {
+        let mut services = self.services_of(&lease.requested.tenant);
+        services.any(|(_, service)| service.instances.contains_key(&lease.id()))
+    }
+
+    /// Returns the service of which a lease is an instance, or was one before it ended.
+    pub(super) fn service_of(&self, lease: &Lease) -> Option<ServiceName> {
+        let requested = &lease.requested;
+        let was_instance = |name: &ServiceName| {
+            lease.status.is_ended()
+                && requested.kind == LeaseKind::Service
+                && requested.label.as_ref() == Some(&name.name)
+        };
+        let mut services = self.services_of(&requested.tenant);
+        let found = services.find(|(name, service)| service.instances.contains_key(&lease.id()) || was_instance(name));
+        found.map(|(name, _)| name.clone())
     }
 
     /// Returns a revision's template, with the nodes that hold its uploads now.

@@ -8,6 +8,7 @@ mod lease;
 
 use std::sync::Arc;
 
+use holdfast_proto::billing::ledger::REPORTED_TIME;
 use holdfast_proto::condition::Condition;
 use holdfast_proto::device::{Device, Grade, ModelName};
 use holdfast_proto::displacement::Cause;
@@ -337,11 +338,11 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Adds a line, which closes the stretch that it is for.
+    /// Adds a line, which closes the stretch that it is for. Reported time stands beside the stretches.
     pub(super) fn charge(&mut self, line: &ChargeLine) {
         self.charged_micros = self.charged_micros.saturating_add(line.amount_micros);
         self.lines.push(line.clone());
-        self.open = None;
+        self.open.take_if(|_| line.meter.as_str() != REPORTED_TIME);
     }
 
     /// Reports whether time is being charged.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::billing::ledger::{Entry, GRACE_TIME, Item, Kind, MINIMUM_TIME, Subject};
+use holdfast_proto::billing::ledger::{Entry, GRACE_TIME, Item, Kind, MINIMUM_TIME, REPORTED_TIME, Subject};
 use holdfast_proto::billing::money::{GB, scale, signed};
 use holdfast_proto::billing::month::{Month, STANDARD_MONTH};
 use holdfast_proto::device::ModelName;
@@ -138,6 +138,10 @@ impl State {
     /// Returns the entry of a line that the lease's meter does not hold yet.
     pub(in crate::machine) fn lease_entry(&self, lease: &Lease, line: &ChargeLine, month: Month) -> Entry {
         let accrued = self.books.tab(lease.id()).accrued;
+        if line.meter.as_str() == REPORTED_TIME {
+            let posted = lease.meter.charged_micros.saturating_add(accrued.micros);
+            return line_entry(self.lease_item(lease), month, line, posted, Accrued::default());
+        }
         line_entry(self.lease_item(lease), month, line, lease.meter.charged_micros, accrued)
     }
 

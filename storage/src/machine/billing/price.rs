@@ -210,9 +210,7 @@ impl State {
                 .filter(|_| lease.expires.is_none());
             // A reservation is billed while it prepares.
             let cause = *holds.find(|cause| !is_free || **cause != Cause::Preparation)?;
-            let mut services = self.services_of(&requested.tenant);
-            let is_instance = services.any(|(_, service)| service.instances.contains_key(&lease.id()));
-            (cause != Cause::Storage || !is_instance).then_some(cause)
+            (cause != Cause::Storage || !self.is_instance(lease)).then_some(cause)
         })
     }
 

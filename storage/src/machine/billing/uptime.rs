@@ -1,22 +1,21 @@
 //! A lease's availability, and the credit that it earns.
 
-use holdfast_proto::billing::ledger::{Entry, Kind, LeaseMonth, Uptime};
+use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, Kind, LeaseMonth, Uptime};
 use holdfast_proto::billing::money::{part, scale, signed};
-use holdfast_proto::billing::month::Month;
-use holdfast_proto::billing::policy::sla_credit_ppm;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
 
 use super::Tab;
 use crate::machine::state::{Lease, State};
 
 impl Tab {
     /// Ends the outage, if there is one.
-    pub(in crate::machine) fn recover(&mut self, at: Timestamp, month: Month) {
+    pub(in crate::machine) fn recover(&mut self, at: Timestamp, month_end: Timestamp) {
         if let Some(since) = self.down_since.take() {
-            self.down.0 += at.min(month.end()).since(since).0;
-            self.down_later.0 += at.since(since.max(month.end())).0;
+            self.down.0 += at.min(month_end).since(since).0;
+            self.down_later.0 += at.since(since.max(month_end)).0;
             self.up_since = at;
         }
     }
@@ -28,10 +27,11 @@ impl State {
         let (head, meter) = (self.books.head.as_ref()?, &lease.meter);
         let started = meter
             .lines
-            .first()
+            .iter()
+            .find(|line| line.meter.as_str() == DEVICE_TIME)
             .map(|line| line.from)
             .or(meter.open.map(|open| open.from))?;
-        Some(started.max(head.month.start()).max(head.opened_at))
+        Some(started.max(self.books.month_start(head.month)).max(head.opened_at))
     }
 
     /// Returns a live lease's availability in the open month, up to `at`.
@@ -65,6 +65,17 @@ impl State {
         })
     }
 
+    /// Returns the part of its reservation's hourly rate that a lease uses.
+    pub(in crate::machine) fn claimed_rate(&self, lease: &Lease) -> Option<u64> {
+        let made = &self.reservations.get(&self.claim_of(lease.id())?)?.made;
+        let gpus = self.lease_item(lease).gpu_milli.into();
+        Some(scale(
+            made.micros_per_hour,
+            gpus,
+            u64::from(made.request.devices_min) * 1_000,
+        ))
+    }
+
     /// Returns the credit that a lease has earned in the open month, whose running time must be posted up to `at`.
     pub(in crate::machine) fn sla_credit(&self, lease: &Lease, at: Timestamp) -> Option<Entry> {
         if !self.policy(lease.requested.tariff).sla_credits || lease.requested.terms.plan == Plan::Spot {
@@ -73,11 +84,12 @@ impl State {
         let (uptime, tab) = (self.uptime(lease, at), self.books.tab(lease.id()));
         let cost = |span, rate| amount_micros(span, rate).unwrap_or(u64::MAX);
         let (fee, paid) = match self.claim_of(lease.id()) {
-            Some(reservation) => {
-                let made = &self.reservations.get(&reservation)?.made;
-                let gpus = self.lease_item(lease).gpu_milli.into();
-                let rate = scale(made.micros_per_hour, gpus, u64::from(made.request.devices_min) * 1_000);
-                (cost(uptime.covered, rate), cost(uptime.covered, rate))
+            Some(_) => {
+                let rate = self.claimed_rate(lease)?;
+                // Its reservation is not billed for the outage, and a lease in one has no charges, only credits for lost work.
+                let up = cost(Span(uptime.covered.0 - uptime.down.0), rate).saturating_sub(tab.before_month_micros);
+                let fee = cost(uptime.covered, rate);
+                (fee, if self.cluster.level >= ACCOUNTING { up } else { fee })
             }
             None => {
                 let placed = lease.placement.as_ref().map(|placement| placement.micros_per_hour);
@@ -91,7 +103,14 @@ impl State {
                 )
             }
         };
-        let credit = signed(part(fee, sla_credit_ppm(uptime.availability_ppm())).min(paid));
+        let credit = signed(
+            part(
+                fee,
+                self.policy(lease.requested.tariff)
+                    .sla_credit(uptime.availability_ppm()),
+            )
+            .min(paid),
+        );
         let (from, month) = (self.covered_from(lease)?, self.books.month()?);
         (credit > 0).then(|| Entry {
             from,

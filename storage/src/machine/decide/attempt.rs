@@ -3,6 +3,7 @@
 //! A start is accepted inside the entry that makes it possible, so no second round through the log is needed. One
 //! member's end is the end of the attempt for all, but for a job's clean end, which the others may still reach.
 
+use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Attempt, Epoch, Incarnation, LeaseId, NodeId};
@@ -16,9 +17,10 @@ use super::super::draft::Draft;
 use super::super::state::{Lease, Placement, Run};
 use super::fields::take_retry;
 use super::node::is_present;
+use super::runtime::Unsettled;
 use super::settle::{end, end_attempt, migrate, settle};
 
-pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>) -> Result<(), Rejection> {
     match command {
         Command::ReportPrepared {
             lease,
@@ -32,14 +34,22 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             epoch,
             attempt,
             node,
-        } => started(draft, *lease, *epoch, *attempt, *node),
+        } => match time {
+            None => started(draft, *lease, *epoch, *attempt, *node),
+            Some(time) => {
+                if let Some(rank) = Unsettled::find(draft, *lease, *epoch, *node) {
+                    rank.runs(draft, *attempt, time);
+                }
+                Ok(())
+            }
+        },
         Command::ReportExited {
             lease,
             epoch,
             attempt,
             node,
             exit,
-        } => exited(draft, *lease, *epoch, *attempt, *node, exit),
+        } => exited(draft, *lease, *epoch, *attempt, *node, exit, time),
         _ => unreachable!("decide.rs routes reports of members only"),
     }
 }
@@ -194,10 +204,16 @@ fn exited(
     attempt: Attempt,
     node: NodeId,
     exit: &Exit,
+    time: Option<RunTime>,
 ) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     if epoch > lease.epoch {
         return Err(stale(&lease, epoch));
+    }
+    let mut unsettled = Unsettled::find(draft, id, epoch, node);
+    if let Some(late) = unsettled.take_if(|_| !lease.holds_gpus_on(epoch, node)) {
+        late.exits(draft, attempt, exit, time);
+        return Ok(());
     }
     let Some(placement) = lease.placements().find(|placement| placement.epoch == epoch) else {
         return Ok(()); // Every end in that epoch is known.
@@ -228,7 +244,10 @@ fn exited(
         node,
         exit: printable(exit),
     });
-    super::fees::grace(draft, id, epoch);
+    match unsettled {
+        Some(rank) => rank.exits(draft, attempt, exit, time),
+        None => super::fees::grace(draft, id, epoch),
+    }
     quarantine(draft, node, exit);
     follow(draft, id, epoch, node, exit, was_over);
     Ok(())

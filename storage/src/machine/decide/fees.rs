@@ -27,7 +27,9 @@ pub(super) fn post(draft: &mut Draft, entries: impl IntoIterator<Item = Entry>) 
     }
 }
 
-/// Charges a long stop once its last member has exited. It is free if a node failed meanwhile: nothing proves that it ran.
+/// Charges the long stop of an attempt without run time reports, once its last member has exited.
+///
+/// It is free if a node failed meanwhile: nothing proves that it ran.
 pub(super) fn grace(draft: &mut Draft, id: LeaseId, epoch: Epoch) {
     let state = draft.state();
     let (Some(stop), Some(lease)) = (state.books.tab(id).stopping, state.leases.get(&id)) else {

@@ -74,7 +74,11 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     };
     shape::level(draft.state().cluster.level, command.level(), "fields")?;
     let (base, fields) = (&extended.base, &extended.fields);
-    let accepted = target(draft, base).map_or(&[][..], |(_, accepted)| accepted);
+    let accepted = match base {
+        // Their rules read these, and nothing stores them.
+        Command::ReportStarted { .. } | Command::ReportExited { .. } => &["run_time"],
+        _ => target(draft, base).map_or(&[][..], |(_, accepted)| accepted),
+    };
     if let Some((field, _)) = fields.present().find(|(field, _)| !accepted.contains(field)) {
         let field = field.to_owned();
         return Err(Rejection::FieldUnexpected { field });

@@ -13,6 +13,7 @@ use super::super::draft::Draft;
 use super::super::meter;
 use super::super::state::{Lease, Member, Placement};
 use super::fees;
+use super::runtime::Unsettled;
 
 /// Lets everything follow that the members' states allow now.
 pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
@@ -43,6 +44,9 @@ pub(super) fn release(draft: &mut Draft, lease: LeaseId, placement: &Placement) 
         .iter()
         .filter(|member| !member.released && !member.may_run())
     {
+        if let Some(lost) = Unsettled::find(draft, lease, placement.epoch, member.allocation.node) {
+            lost.credit_lost_work(draft);
+        }
         draft.emit(Event::AllocationEnded {
             lease,
             epoch: placement.epoch,

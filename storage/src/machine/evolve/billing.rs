@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use holdfast_proto::billing::account::{Account, Level, Scope};
 use holdfast_proto::billing::ledger::{
-    DEVICE_TIME, Entry, FinalBill, ImportPosition, InvoiceHead, Item, Kind, LeaseMonth, Record, Subject,
+    DEVICE_TIME, Entry, FinalBill, ImportPosition, InvoiceHead, Item, Kind, LeaseMonth, REPORTED_TIME, Record, Subject,
 };
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
@@ -158,9 +158,11 @@ impl State {
         let stops = line.meter.as_str() == DEVICE_TIME && lease.meter.runs() && self.billed_grace(lease) > Span(0);
         // At the end of its time, the supervisors have told it to stop before the log did.
         let stopping = stops.then(|| lease.expires.map_or(at, |expires| expires.min(at)));
-        self.books.change_tab(line.lease, |tab| {
-            (tab.accrued, tab.stopping) = (Accrued::default(), stopping)
-        });
+        if line.meter.as_str() != REPORTED_TIME {
+            self.books.change_tab(line.lease, |tab| {
+                (tab.accrued, tab.stopping) = (Accrued::default(), stopping)
+            });
+        }
         self.books.post(Record::Entry(Entry { posted_at, ..entry }));
     }
 

@@ -7,6 +7,7 @@ use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Epoch, LeaseId, TenantId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
+use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
 
 use super::super::meter;
@@ -61,7 +62,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             let (devices, asked) = (*devices, at);
             state.sizes.insert(*lease, Size { devices, asked });
         }
-        Event::LeaseCharged(line) => state.change_lease(line.lease, |lease| lease.meter.charge(line)),
+        Event::LeaseCharged(line) => charged(state, line),
         Event::CheckpointCommitted { lease, checkpoint, .. } => state.change_lease(*lease, |lease| {
             lease.checkpoints.push(checkpoint.clone());
             if lease.checkpoints.len() > CHECKPOINTS_KEPT {
@@ -69,6 +70,20 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             }
         }),
         _ => {}
+    }
+}
+
+fn charged(state: &mut State, line: &ChargeLine) {
+    state.change_lease(line.lease, |lease| lease.meter.charge(line));
+    // A service adds an instance's bill to its total when it forgets the instance, which may be before this line.
+    let ended = state
+        .leases
+        .get(&line.lease)
+        .filter(|lease| lease.status.is_ended() && !state.is_instance(lease));
+    if let Some(name) = ended.and_then(|lease| state.service_of(lease))
+        && let Some(service) = state.services.get_mut(&name).map(Arc::make_mut)
+    {
+        service.spent_micros = service.spent_micros.saturating_add(line.amount_micros);
     }
 }
 
@@ -144,7 +159,12 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
     state.sizes.remove(&lease);
     state.ended.insert(record.cursor, lease);
     let keep = Span(ENDED_LEASE_MS);
-    while let Some((&cursor, &oldest)) = state.ended.first() {
+    // A lease stays until its unreachable nodes have reported how long it ran.
+    let oldest = |state: &State| {
+        let mut ended = state.ended.iter().map(|(cursor, lease)| (*cursor, *lease));
+        ended.find(|(_, lease)| state.attempts_of(*lease).next().is_none())
+    };
+    while let Some((cursor, oldest)) = oldest(state) {
         let since = state.leases.get(&oldest).map(|lease| lease.since);
         let aged = since.is_none_or(|since| since.plus(keep) < record.at);
         if !aged && state.ended.len() <= ENDED_LEASES_MAX {

@@ -6,6 +6,7 @@
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NODE_SILENCE_MS;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Timestamp;
@@ -13,7 +14,7 @@ use holdfast_proto::time::Timestamp;
 use super::super::state::{Placement, State};
 
 pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
-    let at = record.at;
+    let (at, month_end) = (record.at, state.books.month_end(month));
     match &record.event {
         Event::NodeUnreachable { node, .. } => {
             for id in state.leases_on(*node) {
@@ -30,7 +31,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 }
             }
         }
-        Event::SilenceEnded { since } => silence(state, *since, at, month),
+        Event::SilenceEnded { since } => silence(state, *since, at, month_end),
         Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
         Event::PlacementAbandoned { lease, avoid, .. } => {
             // Otherwise a lost checkpoint caused it, and not a request or a price ceiling.
@@ -54,7 +55,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .get(lease)
                 .filter(|lease| lease.epoch == *epoch && lease.meter.open.is_some());
             if found.is_some_and(|lease| state.lease_due(lease).is_none_or(|(due, _)| at < due)) {
-                state.begin_outage(*lease, at);
+                // The restart that its node announced was a reboot.
+                let active = found.filter(|lease| lease.status == LeaseStatus::Active);
+                let announced = active.and_then(|lease| lease.meter.open?.suspended);
+                state.begin_outage(*lease, announced.unwrap_or(at));
             }
         }
         Event::LeaseThawed { lease, .. } => {
@@ -65,7 +69,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .and_then(|lease| lease.placement.as_ref())
                 .is_some_and(runs)
             {
-                state.books.change_tab(*lease, |tab| tab.recover(at, month));
+                state.books.change_tab(*lease, |tab| tab.recover(at, month_end));
             }
         }
         Event::LeaseActivated { lease, .. } | Event::LeaseEnding { lease, .. } => {
@@ -75,7 +79,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .and_then(|lease| lease.expires)
                 .map_or(at, |expires| expires.min(at));
             state.books.change_tab(*lease, |tab| {
-                tab.recover(until, month);
+                tab.recover(until, month_end);
                 tab.excused = false;
             });
         }
@@ -88,7 +92,7 @@ fn excuse(state: &mut State, lease: LeaseId) {
 }
 
 /// Without a quorum, running workloads were frozen and stopping ones were not billed.
-fn silence(state: &mut State, since: Timestamp, at: Timestamp, month: Month) {
+fn silence(state: &mut State, since: Timestamp, at: Timestamp, month_end: Timestamp) {
     let leases: Vec<_> = state
         .placed_leases()
         .map(|lease| (lease.id(), lease.meter.runs()))
@@ -96,7 +100,7 @@ fn silence(state: &mut State, since: Timestamp, at: Timestamp, month: Month) {
     for (id, runs) in leases {
         if runs {
             state.begin_outage(id, since);
-            state.books.change_tab(id, |tab| tab.recover(at, month));
+            state.books.change_tab(id, |tab| tab.recover(at, month_end));
         }
         state.books.change_tab(id, |tab| {
             tab.stopping = tab.stopping.map(|stop| stop.plus(at.since(since)))

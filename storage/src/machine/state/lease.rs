@@ -1,7 +1,7 @@
 //! Queries over one lease.
 
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
-use holdfast_proto::lease::{EndReason, LeaseStatus};
+use holdfast_proto::lease::{EndReason, Isolation, LeaseStatus};
 
 use super::{Lease, Member, Placement, Run, queue_class};
 
@@ -31,6 +31,19 @@ impl Lease {
         self.placements()
             .flat_map(|placement| &placement.members)
             .any(|member| !member.released)
+    }
+
+    /// Whether one of its placements still holds GPUs of a node.
+    pub(in crate::machine) fn holds_gpus_on(&self, epoch: Epoch, node: NodeId) -> bool {
+        let placement = self.placements().find(|placement| placement.epoch == epoch);
+        placement
+            .and_then(|placement| placement.member(node))
+            .is_some_and(|member| !member.released)
+    }
+
+    /// Whether its workload continues on an unreachable node.
+    pub(in crate::machine) fn runs_when_isolated(&self) -> bool {
+        self.requested.terms.isolation == Isolation::Keep
     }
 
     /// Returns the lease's class in the queue and its id, if it waits in it.

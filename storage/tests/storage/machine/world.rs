@@ -1062,7 +1062,11 @@ fn create_lease(words: &Words) -> Made<CreateLease> {
                 _ => Plan::OnDemand,
             },
             cap_micros: words.opt("cap").map(|_| words.number("cap")).transpose()?,
-            isolation: Isolation::Freeze,
+            isolation: if words.opt("isolation") == Some("keep") {
+                Isolation::Keep
+            } else {
+                Isolation::Freeze
+            },
             priority: words.number_or("priority", 0)? as u8,
             grace: Span(words.opt("grace").map_or(Ok(10_000), |_| words.seconds("grace"))?),
         },

@@ -1,0 +1,198 @@
+//! Reconciles an attempt's bill with how long its processes ran.
+//!
+//! The meter bills only what the log observes: all ranks run, and their nodes respond. That is a lower bound. Nodes report their
+//! supervisors' measurements after every gap and at the exit, and the difference is billed then. The log's own timestamps bound
+//! every figure, so a node with a wrong clock cannot bill time that did not pass.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use holdfast_proto::billing::policy::FREE_GRACE;
+use holdfast_proto::billing::runtime::{RankReport, RunTime};
+use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
+use holdfast_proto::time::{Span, Timestamp};
+
+use crate::machine::meter;
+use crate::machine::state::{Lease, Placement, State};
+
+/// Less unbilled running time than this is the latency of reports, and gets no line.
+const LATENCY_MS: u64 = 1_000;
+
+/// One attempt of a lease, until all its ranks have reported their exit. Its layout is frozen once released.
+#[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct AttemptTab {
+    pub attempt: Attempt,
+    pub micros_per_hour: u64,
+    pub accepted: Timestamp,
+    /// When the log learnt that the first rank runs.
+    pub started: Option<Timestamp>,
+    /// When its ranks were told to stop.
+    pub stopped: Option<Timestamp>,
+    /// The start of the latest time that the meter left out.
+    pub gap: Option<Timestamp>,
+    /// The time on its lines, and how much of its billed time the newest checkpoint holds.
+    pub billed: Span,
+    pub saved: Span,
+    /// How long any rank was frozen, as of the last complete set of reports.
+    pub frozen: Span,
+    /// A fault of the platform has stalled its start or ended it.
+    pub faulted: bool,
+    #[rkyv(with = rkyv::with::AsVec)]
+    pub ranks: BTreeMap<NodeId, Rank>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(in crate::machine) struct Rank {
+    alive: Span,
+    frozen: Span,
+    /// The part of `frozen` that the attempt has counted.
+    counted: Span,
+    /// It has not reported since the last gap.
+    pub asked: bool,
+    pub exited: bool,
+}
+
+/// The time that an attempt owes beyond its lines.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::machine) struct Unbilled {
+    pub running: Span,
+    pub stopping: Span,
+    /// When the free part of the stop ended.
+    pub stopping_from: Timestamp,
+}
+
+impl AttemptTab {
+    pub(in crate::machine) fn new(placement: &Placement, accepted: Timestamp) -> Self {
+        let ranks = placement.members.iter().filter(|member| member.may_run());
+        Self {
+            attempt: placement.attempt,
+            micros_per_hour: placement.micros_per_hour,
+            accepted,
+            ranks: ranks.map(|member| (member.allocation.node, Rank::default())).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether a rank on this node has not reported its exit.
+    pub(in crate::machine) fn awaits(&self, node: NodeId) -> bool {
+        self.ranks.get(&node).is_some_and(|rank| !rank.exited)
+    }
+
+    pub(in crate::machine) fn is_over(&self) -> bool {
+        self.ranks.values().all(|rank| rank.exited)
+    }
+
+    /// Requests a report from every rank that has not exited.
+    pub(in crate::machine) fn ask(&mut self) {
+        self.ranks.values_mut().for_each(|rank| rank.asked = !rank.exited);
+    }
+
+    /// Takes a report in. Returns whether it completes a set: the last one requested, or the last exit.
+    pub(in crate::machine) fn take(&mut self, report: &RankReport) -> bool {
+        let Some(rank) = self.ranks.get_mut(&report.node) else {
+            return false;
+        };
+        let (time, was_asked) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
+        (rank.alive, rank.frozen) = (rank.alive.max(time.alive), rank.frozen.max(time.frozen));
+        rank.exited |= report.exited;
+        let completes = self.is_over() || (was_asked && !self.ranks.values().any(|rank| rank.asked));
+        if completes {
+            // The freezes of one gap overlap, and the other ranks wait for the longest.
+            let new = self
+                .ranks
+                .values_mut()
+                .map(|rank| rank.frozen.0 - std::mem::replace(&mut rank.counted, rank.frozen).0);
+            self.frozen.0 = self.frozen.0.saturating_add(new.max().unwrap_or(0));
+        }
+        completes
+    }
+
+    /// Returns what the log alone proves of a rank that exits without a measurement.
+    pub(in crate::machine) fn observed(&self, at: Timestamp) -> RunTime {
+        let started = self.started.filter(|_| self.gap.is_none());
+        RunTime::new(started.map_or(Span(0), |started| at.since(started)), Span(0))
+    }
+
+    /// Returns its billed time, with the interval that is being metered.
+    pub(in crate::machine) fn billed_by(&self, lease: &Lease, epoch: Epoch, at: Timestamp) -> Span {
+        let running = meter::line(lease, at).filter(|line| line.epoch == epoch);
+        Span(self.billed.0 + running.map_or(0, |line| meter::charged(&line).0))
+    }
+
+    /// Compares a complete set of reports with the `billed` time.
+    pub(in crate::machine) fn unbilled(&self, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
+        // Running ranks report at different moments, and only the shortest figure holds for all of them.
+        let shortest = self
+            .ranks
+            .values()
+            .filter(|rank| !rank.exited)
+            .map(|rank| rank.alive)
+            .min();
+        let alive = shortest
+            .or(self.ranks.values().map(|rank| rank.alive).max())
+            .unwrap_or_default();
+        let ran = alive.min(at.since(self.accepted)).0.saturating_sub(self.frozen.0);
+        let stop = [self.stopped, lease.expires]
+            .into_iter()
+            .flatten()
+            .fold(at, Timestamp::min);
+        let started = self.started.unwrap_or(stop).min(stop);
+        let mut running = ran
+            .min(stop.since(started).0.saturating_sub(self.frozen.0))
+            .max(billed.0);
+        let (mut stopping, grace) = (0, lease.requested.terms.grace.0);
+        if self.is_over() {
+            let rest = ran.saturating_sub(running);
+            stopping = rest.min(at.since(stop).0);
+            // What the stop does not explain ran before the start was reported.
+            let unreported = (rest - stopping).min(started.since(self.accepted).0);
+            running += if self.gap.is_some() { unreported } else { 0 };
+            if lease.runs_when_isolated() && self.gap.is_some() {
+                // The order to stop did not reach it.
+                running += stopping.saturating_sub(grace);
+            }
+        }
+        if self.faulted || running < billed.0 + LATENCY_MS {
+            running = billed.0;
+        }
+        let free = if self.faulted {
+            FREE_GRACE
+        } else {
+            FREE_GRACE.min(Span(running))
+        };
+        Unbilled {
+            running: Span(running - billed.0),
+            stopping: Span(stopping.min(grace).saturating_sub(free.0)),
+            stopping_from: stop.plus(free),
+        }
+    }
+}
+
+impl State {
+    /// Returns the attempts of a lease that are not settled.
+    pub(in crate::machine) fn attempts_of(&self, lease: LeaseId) -> impl Iterator<Item = (Epoch, &Arc<AttemptTab>)> {
+        let from = self.books.attempts.iter_from(&(lease, Epoch(0)));
+        from.map_while(move |((of, epoch), tab)| (*of == lease).then_some((*epoch, tab)))
+    }
+
+    /// Whether the report of a rank's exit should say how long it ran.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn takes_run_time(&self, lease: LeaseId, epoch: Epoch) -> bool {
+        self.books.attempts.contains_key(&(lease, epoch))
+    }
+
+    /// Returns the runs whose time a node is to report now, and for each whether the log has given up waiting for its exit.
+    #[doc(hidden)]
+    pub fn requested_run_times(&self, node: NodeId) -> impl Iterator<Item = (LeaseId, Epoch, Attempt, bool)> {
+        let asked = self
+            .books
+            .attempts
+            .iter()
+            .filter(move |(_, tab)| tab.ranks.get(&node).is_some_and(|rank| rank.asked));
+        asked.filter_map(move |((lease, epoch), tab)| {
+            let is_released = !self.leases.get(lease)?.holds_gpus_on(*epoch, node);
+            Some((*lease, *epoch, tab.attempt, is_released))
+        })
+    }
+}

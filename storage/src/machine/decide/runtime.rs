@@ -1,0 +1,225 @@
+//! Decides what follows from nodes' reports of run time: lines for time that the meter left out, and the credit for lost work.
+
+use holdfast_proto::billing::ledger::{Entry, GRACE_TIME, Kind, REPORTED_TIME};
+use holdfast_proto::billing::money::signed;
+use holdfast_proto::billing::runtime::{RankReport, RunTime};
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::super::billing::runtime::{AttemptTab, Unbilled};
+use super::super::draft::Draft;
+use super::super::meter;
+use super::super::state::{Lease, State};
+use super::{fees, settle};
+
+/// A rank whose exit is not reported yet. It has a copy of its attempt's tab, which the last exit removes from the state.
+pub(super) struct Unsettled {
+    lease: LeaseId,
+    epoch: Epoch,
+    node: NodeId,
+    tab: AttemptTab,
+}
+
+impl Unsettled {
+    pub(super) fn find(draft: &Draft, lease: LeaseId, epoch: Epoch, node: NodeId) -> Option<Self> {
+        let tab = draft
+            .state()
+            .books
+            .attempts
+            .get(&(lease, epoch))
+            .filter(|tab| tab.awaits(node))?;
+        Some(Self {
+            lease,
+            epoch,
+            node,
+            tab: AttemptTab::clone(tab),
+        })
+    }
+
+    /// Takes the report of a rank that is running, if one was requested.
+    pub(super) fn runs(self, draft: &mut Draft, attempt: Attempt, time: RunTime) {
+        // Of a rank that the log has given up, only the exit is awaited.
+        let holds = draft
+            .lease(self.lease)
+            .is_ok_and(|lease| lease.holds_gpus_on(self.epoch, self.node));
+        if holds && attempt == self.tab.attempt && self.tab.ranks.get(&self.node).is_some_and(|rank| rank.asked) {
+            self.report(draft, Some(time), false);
+        }
+    }
+
+    /// Takes a rank's exit.
+    pub(super) fn exits(self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
+        let time = match exit {
+            _ if attempt < self.tab.attempt => return,
+            Exit::Vanished => None,
+            Exit::NotStarted | Exit::LaunchFailed(_) => Some(RunTime::default()),
+            _ => time.or(Some(self.tab.observed(draft.at()))),
+        };
+        self.report(draft, time, true);
+    }
+
+    fn report(mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
+        let report = RankReport::new(self.node, self.epoch, time, exited);
+        let completes = self.tab.take(&report);
+        if draft.state().takes_run_time(self.lease, self.epoch) {
+            let (entity, mut fields) = (Entity::Lease(self.lease), Fields::default());
+            fields.rank_report = Some(Box::new(report));
+            draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
+        }
+        if time.is_none() || (self.tab.faulted && self.tab.is_over()) {
+            self.credit_lost_work(draft);
+        }
+        if time.is_some() && completes {
+            self.bill(draft);
+        }
+    }
+
+    fn bill(&self, draft: &mut Draft) {
+        let Ok(lease) = draft.lease(self.lease) else { return };
+        let billed = self.tab.billed_by(&lease, self.epoch, draft.at());
+        let Unbilled {
+            mut running,
+            mut stopping,
+            stopping_from,
+        } = self.tab.unbilled(&lease, billed, draft.at());
+        if running == Span(0) && stopping == Span(0) {
+            return;
+        }
+        if !lease.holds_gpus_on(self.epoch, self.node) {
+            // Later lines may exist, and only reported time can overlap them.
+            running.0 += std::mem::take(&mut stopping).0;
+        } else if self.tab.is_over() {
+            settle::charge(draft, &lease);
+        }
+        let from = self.tab.gap.or(self.tab.started).unwrap_or(self.tab.accepted);
+        self.charge(
+            draft,
+            REPORTED_TIME,
+            from.min(Timestamp(draft.at().0.saturating_sub(running.0))),
+            running,
+        );
+        if self.tab.micros_per_hour > 0 {
+            let lines = lease
+                .meter
+                .lines
+                .iter()
+                .filter(|line| line.meter.as_str() != REPORTED_TIME);
+            self.charge(
+                draft,
+                GRACE_TIME,
+                lines.map(|line| line.until).fold(stopping_from, Timestamp::max),
+                stopping,
+            );
+        }
+    }
+
+    /// Adds a line, as far as the lease's quote and limits allow.
+    fn charge(&self, draft: &mut Draft, meter: &str, from: Timestamp, span: Span) {
+        let (state, rate) = (draft.state(), self.tab.micros_per_hour);
+        let Some(lease) = state.leases.get(&self.lease).filter(|_| span > Span(0)) else {
+            return;
+        };
+        let mut span = span;
+        if let Some(most) = self
+            .budget(state, lease, draft.at())
+            .and_then(|micros| affordable(micros, rate))
+        {
+            span = span.min(most);
+        }
+        // Only a workload that runs beside its replacement can hold GPUs for longer than was quoted.
+        if meter == REPORTED_TIME && self.epoch == lease.epoch {
+            span = span.min(unused_duration(lease, draft.at()));
+        }
+        if span > Span(0) {
+            draft.emit(Event::LeaseCharged(ChargeLine {
+                lease: self.lease,
+                epoch: self.epoch,
+                meter: meter::named(meter),
+                from,
+                until: from.plus(span),
+                unpaid: Span(0),
+                micros_per_hour: rate,
+                amount_micros: amount_micros(span, rate).unwrap_or(u64::MAX),
+                opened_at: state.cluster.cursor,
+            }));
+        }
+    }
+
+    /// Returns the most that a lease can be charged under its cap, its service's cap, and its tenant's funds and budgets.
+    fn budget(&self, state: &State, lease: &Lease, at: Timestamp) -> Option<u64> {
+        let tenant = &lease.requested.tenant;
+        // A workload that continues needs what is held back for its stop.
+        let has_stopped = self.tab.is_over() && lease.holds_gpus_on(self.epoch, self.node);
+        let own = if has_stopped { state.holdback(lease, at) } else { 0 };
+        let funds = state
+            .books
+            .account(tenant)
+            .is_limited()
+            .then(|| state.funds_of(tenant, at));
+        let funds = funds
+            .and_then(|funds| state.headroom(lease, &funds, own, at))
+            .map(|(left, _)| left);
+        let service = state.service_of(lease).and_then(|name| {
+            let service = state.services.get(&name)?;
+            Some(
+                service
+                    .settings
+                    .cap_micros?
+                    .saturating_sub(state.service_cost(service, at).0),
+            )
+        });
+        [funds, service, State::cap_left(lease, at)].into_iter().flatten().min()
+    }
+
+    /// Credits the billed time since the last checkpoint of an attempt that a fault of the platform has ended.
+    pub(super) fn credit_lost_work(&self, draft: &mut Draft) {
+        let state = draft.state();
+        let (Some(lease), Some(month)) = (state.leases.get(&self.lease), state.books.month()) else {
+            return;
+        };
+        // Spot promises no availability, and a workload that may run twice has no state to lose.
+        if lease.requested.terms.plan == Plan::Spot || lease.runs_when_isolated() || state.is_instance(lease) {
+            return;
+        }
+        let lost = self
+            .tab
+            .billed_by(lease, self.epoch, draft.at())
+            .0
+            .saturating_sub(self.tab.saved.0);
+        let lost = Span(lost).min(state.policy(lease.requested.tariff).lost_work_max);
+        let rate = state.claimed_rate(lease).unwrap_or(self.tab.micros_per_hour);
+        let micros = signed(amount_micros(lost, rate).unwrap_or(0));
+        if micros > 0 {
+            let running = meter::line(lease, draft.at());
+            let until = running
+                .as_ref()
+                .or(lease.meter.lines.last())
+                .map_or(draft.at(), |line| line.until);
+            let credit = Entry {
+                from: Timestamp(until.0.saturating_sub(lost.0)),
+                ..Entry::new(state.lease_item(lease), month, Kind::LostWorkCredit, until, 0, -micros)
+            };
+            fees::post(draft, [credit]);
+        }
+    }
+}
+
+/// Returns the part of a lease's duration that is neither billed nor still ahead.
+fn unused_duration(lease: &Lease, at: Timestamp) -> Span {
+    let running = meter::line(lease, at);
+    let lines = lease.meter.lines.iter().chain(&running);
+    let billed: u64 = lines
+        .filter(|line| line.meter.as_str() != GRACE_TIME)
+        .map(|line| meter::charged(line).0)
+        .sum();
+    let ahead = lease
+        .expires
+        .filter(|_| lease.meter.open.is_some())
+        .map_or(0, |expires| expires.since(at).0);
+    Span(lease.duration.0.saturating_sub(billed + ahead))
+}

@@ -1,0 +1,300 @@
+//! Folds attempts' starts, stops, gaps and reports. It runs after the other folds, so it sees a lease as the event left it.
+
+use std::sync::Arc;
+
+use holdfast_proto::billing::ledger::{Kind, MINIMUM_TIME};
+use holdfast_proto::billing::runtime::RankReport;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::FieldsSet;
+use holdfast_proto::id::{Epoch, LeaseId, NodeId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::silence::SILENCE_MS_MIN;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
+
+use super::super::billing::runtime::AttemptTab;
+use super::super::meter;
+use super::super::state::{Member, Run, State};
+
+type Key = (LeaseId, Epoch);
+
+pub(super) fn fold(state: &mut State, record: &EventRecord) {
+    if state.cluster.level < ACCOUNTING {
+        return;
+    }
+    let at = record.at;
+    match &record.event {
+        Event::MachineLevelRaised { level: ACCOUNTING } => adopt_running(state),
+        Event::StartAccepted { lease, epoch, .. } => {
+            if let Some(placement) = state.leases.get(lease).and_then(|lease| lease.placement.as_ref()) {
+                state
+                    .books
+                    .attempts
+                    .insert((*lease, *epoch), Arc::new(AttemptTab::new(placement, at)));
+            }
+        }
+        Event::AllocationStarted { lease, epoch, .. } => change(state, (*lease, *epoch), |tab| {
+            if tab.started.get_or_insert(at).since(tab.accepted) >= Span(SILENCE_MS_MIN) {
+                tab.gap.get_or_insert(tab.accepted);
+            }
+        }),
+        Event::LeaseActivated { lease, epoch, .. } => activated(state, (*lease, *epoch), at),
+        Event::LeaseThawed { lease, .. } => pause_for_restarts(state, *lease, at),
+        Event::LeaseRepriced {
+            lease,
+            micros_per_hour,
+            from,
+        } => {
+            change(state, current(state, *lease), |tab| {
+                tab.micros_per_hour = *micros_per_hour
+            });
+            pause_for_restarts(state, *lease, *from);
+        }
+        Event::LeaseCharged(line) => {
+            // The minimum charge also pays for what an unreachable node reports later.
+            let unsettled = state
+                .attempts_of(line.lease)
+                .next()
+                .filter(|_| line.meter.as_str() == MINIMUM_TIME);
+            let epoch = unsettled.map_or(line.epoch, |(epoch, _)| epoch);
+            change(state, (line.lease, epoch), |tab| tab.billed.0 += meter::charged(line).0);
+        }
+        Event::AttemptEnded { lease, epoch, .. } => {
+            let faulted = has_fault(state, *lease);
+            change(state, (*lease, *epoch), |tab| {
+                tab.stopped.get_or_insert(at);
+                tab.faulted |= faulted;
+            });
+        }
+        Event::LeaseEnding { lease, .. } => change(state, current(state, *lease), |tab| {
+            tab.stopped.get_or_insert(at);
+        }),
+        Event::AllocationExited {
+            lease,
+            epoch,
+            node,
+            exit,
+            ..
+        } => {
+            change(state, (*lease, *epoch), |tab| {
+                tab.ranks.entry(*node).and_modify(|rank| rank.exited = true);
+            });
+            remove_if(state, (*lease, *epoch), |tab| *exit == Exit::Vanished || tab.is_over());
+        }
+        Event::AllocationEnded { lease, epoch, node } => abandoned(state, (*lease, *epoch), *node),
+        Event::CheckpointCommitted { lease, .. } => saved(state, *lease, at, at),
+        Event::FieldsSet(set) => fields_set(state, set, record),
+        // An SLA credit is at most what was paid, so it must not return this part again.
+        Event::LedgerPosted(entry)
+            if entry.kind == Kind::LostWorkCredit
+                && let Some(lease) = entry.item.lease() =>
+        {
+            state.books.change_tab(lease, |tab| {
+                tab.before_month_micros += entry.amount_micros.unsigned_abs()
+            });
+        }
+        _ => fold_gap(state, record),
+    }
+}
+
+/// Folds the start and the end of times in which the log cannot observe a rank.
+fn fold_gap(state: &mut State, record: &EventRecord) {
+    match &record.event {
+        Event::NodeQuieted { node, .. } | Event::NodeUnreachable { node, .. } => {
+            for key in running_on(state, *node) {
+                let lease = state.leases.get(&key.0);
+                let is_starting = lease.is_some_and(|lease| lease.status == LeaseStatus::Starting);
+                let paused = lease.and_then(|lease| lease.meter.open?.suspended);
+                change(state, key, |tab| {
+                    tab.gap = paused.or(Some(record.at));
+                    tab.faulted |= is_starting && tab.ranks.len() > 1;
+                });
+                pause_for_restarts(state, key.0, record.at);
+            }
+        }
+        Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => {
+            for key in running_on(state, *node) {
+                change(state, key, AttemptTab::ask);
+                // The reports settle the gap, within the tenant's funds.
+                state.change_lease(key.0, |lease| {
+                    lease.meter.open.iter_mut().for_each(|open| open.frozen = None)
+                });
+            }
+        }
+        Event::SilenceEnded { since } => {
+            for key in state.books.attempts.clone().keys() {
+                change(state, *key, |tab| {
+                    tab.gap = Some(*since);
+                    tab.ask();
+                });
+            }
+        }
+        Event::NodeRemoved { node } => {
+            for key in state.books.attempts.clone().keys() {
+                remove_if(state, *key, |tab| tab.awaits(*node));
+            }
+        }
+        _ => {}
+    }
+}
+
+fn fields_set(state: &mut State, set: &FieldsSet, record: &EventRecord) {
+    if let Some((node, heard)) = set.node().zip(set.fields.last_heard) {
+        for key in running_on(state, node) {
+            backdate(state, key, meter::failed_at(heard, record.at));
+        }
+    }
+    let Some(lease) = set.lease() else { return };
+    if let Some(report) = &set.fields.rank_report {
+        reported(state, lease, report, record);
+    }
+    let mut checkpoints = set.fields.checkpoints.iter().flat_map(|set| &set.list);
+    if let Some(new) = checkpoints.find(|checkpoint| checkpoint.id == record.cursor.index) {
+        saved(state, lease, new.taken, record.at);
+    }
+}
+
+/// Tracks the attempts that run at the upgrade, unless a part of their time is on a line already.
+fn adopt_running(state: &mut State) {
+    for lease in state.leases.values() {
+        if let Some((placement, open)) = lease.placement.as_ref().zip(lease.meter.open)
+            && lease.meter.runs()
+            && lease.meter.lines.last().is_none_or(|line| line.epoch != open.epoch)
+        {
+            // What was free before the upgrade stays so.
+            let (started, billed) = (Some(open.from), open.unpaid);
+            let tab = AttemptTab {
+                started,
+                billed,
+                saved: billed,
+                ..AttemptTab::new(placement, open.from)
+            };
+            state.books.attempts.insert((lease.id(), open.epoch), Arc::new(tab));
+        }
+    }
+}
+
+fn activated(state: &mut State, key: Key, at: Timestamp) {
+    change(state, key, |tab| {
+        if std::mem::take(&mut tab.faulted) {
+            // Its ranks waited for a node that was down.
+            (tab.accepted, tab.started) = (at, Some(at));
+        }
+    });
+    pause_for_restarts(state, key.0, at);
+}
+
+fn awaits_restart(state: &State, key: Key) -> bool {
+    let mut ranks = state.books.attempts.get(&key).into_iter().flat_map(|tab| &tab.ranks);
+    ranks.any(|(node, rank)| !rank.exited && state.is_restarting(*node))
+}
+
+/// Pauses the meter while a rank's daemon is away: its machine may be rebooting.
+fn pause_for_restarts(state: &mut State, lease: LeaseId, at: Timestamp) {
+    if awaits_restart(state, current(state, lease)) {
+        state.change_lease(lease, |lease| meter::suspend(lease, at));
+    }
+}
+
+/// Moves a pause back to the moment at which its node failed, but not into time that is posted or left out already.
+fn backdate(state: &mut State, key: Key, fault: Timestamp) {
+    let tab = state.books.tab(key.0);
+    let mut paused = None;
+    state.change_lease(key.0, |lease| {
+        if let Some(open) = lease.meter.open.as_mut().filter(|open| open.epoch == key.1) {
+            let fault = fault
+                .max(open.from.plus(open.unpaid).plus(tab.accrued.span))
+                .max(tab.up_since);
+            open.suspended = open.suspended.map(|since| since.min(fault));
+            paused = open.suspended;
+        }
+    });
+    change(state, key, |tab| tab.gap = paused.or(tab.gap));
+}
+
+fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventRecord) {
+    let key = (id, report.epoch);
+    change(state, key, |tab| {
+        tab.take(report);
+    });
+    let is_complete = state
+        .books
+        .attempts
+        .get(&key)
+        .is_some_and(|tab| !tab.ranks.values().any(|rank| rank.asked));
+    if is_complete && !awaits_restart(state, key) {
+        let until = state.pause_end(id, record.at);
+        state.change_lease(id, |lease| {
+            if lease.status == LeaseStatus::Active && lease.epoch == report.epoch {
+                meter::resume(lease, until, record.cursor);
+            }
+        });
+    }
+    remove_if(state, key, |tab| report.time.is_none() || tab.is_over());
+}
+
+/// The log no longer waits for a rank on a lost node. Only one that runs while isolated has more time to report.
+fn abandoned(state: &mut State, key: Key, node: NodeId) {
+    if state.books.attempts.get(&key).is_some_and(|tab| tab.awaits(node)) {
+        change(state, key, AttemptTab::ask);
+        let continues = state.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
+        remove_if(state, key, |_| !continues);
+    }
+}
+
+/// Notes a checkpoint that holds the work up to `taken`.
+fn saved(state: &mut State, id: LeaseId, taken: Timestamp, at: Timestamp) {
+    if let Some(lease) = state.leases.get(&id).cloned() {
+        change(state, (id, lease.epoch), |tab| {
+            let metered_until = lease.meter.open.map(|open| open.suspended.unwrap_or(at));
+            let metered_until = metered_until.or(lease.meter.lines.last().map(|line| line.until));
+            let since = metered_until.unwrap_or(at).since(taken);
+            tab.saved = Span(tab.billed_by(&lease, lease.epoch, at).0.saturating_sub(since.0));
+        });
+    }
+}
+
+/// Whether a node or a GPU of a lease's placement has failed.
+fn has_fault(state: &State, lease: LeaseId) -> bool {
+    let has_failed = |member: &Member| {
+        let mut slots = member
+            .allocation
+            .devices
+            .iter()
+            .filter_map(|device| state.devices.get(device));
+        matches!(member.run, Run::Exited(Exit::LaunchFailed(_)))
+            || slots.any(|slot| slot.grade.ends_work())
+            || (state.status_of(member.allocation.node) != NodeStatus::Ready
+                && !state.leases.get(&lease).is_some_and(|lease| lease.runs_when_isolated()))
+    };
+    let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
+    placement.is_some_and(|placement| placement.members.iter().any(has_failed))
+}
+
+fn current(state: &State, lease: LeaseId) -> Key {
+    (lease, state.leases.get(&lease).map_or(Epoch(0), |lease| lease.epoch))
+}
+
+fn running_on(state: &State, node: NodeId) -> Vec<Key> {
+    let attempts = |lease| {
+        state
+            .attempts_of(lease)
+            .filter(|(_, tab)| tab.awaits(node))
+            .map(move |(epoch, _)| (lease, epoch))
+    };
+    state.leases_on(node).into_iter().flat_map(attempts).collect()
+}
+
+fn change(state: &mut State, key: Key, change: impl FnOnce(&mut AttemptTab)) {
+    if let Some(tab) = state.books.attempts.get_mut(&key) {
+        change(Arc::make_mut(tab));
+    }
+}
+
+fn remove_if(state: &mut State, key: Key, is_settled: impl FnOnce(&AttemptTab) -> bool) {
+    if state.books.attempts.get(&key).is_some_and(|tab| is_settled(tab)) {
+        state.books.attempts.remove(&key);
+    }
+}
