@@ -169,7 +169,7 @@ impl Engine {
             attempt,
             ref exit,
             ..
-        } = report
+        } = report.split().0
         else {
             return None;
         };

@@ -23,6 +23,7 @@ pub mod launch_config;
 pub mod notice;
 pub mod processes;
 pub mod procfs;
+mod run_time;
 pub mod supervised;
 pub mod supervisor;
 pub mod worker;

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::placement::Exit;
+use holdfast_proto::time::Span;
 
 use crate::assignment::RunKey;
 use crate::supervisor::lifecycle::{EndCause, Order, Phase};
@@ -52,6 +54,21 @@ pub trait Processes: Send {
 
     /// Removes the files of a run that has ended.
     fn discard(&mut self, run: RunKey);
+
+    /// How long a run has lasted, if its supervisor responds or has recorded its exit.
+    fn run_time(&mut self, _run: RunKey, _now_ms: u64) -> Option<RunTime> {
+        None
+    }
+}
+
+/// Returns how long an ended run lasted.
+#[doc(hidden)]
+pub fn run_time_of(record: &ExitRecord) -> RunTime {
+    let started_ms = record
+        .started_boot_ms
+        .filter(|_| record.cause != EndCause::LaunchFailed);
+    let alive_ms = started_ms.map_or(0, |started_ms| record.ended_boot_ms.saturating_sub(started_ms));
+    RunTime::new(Span(alive_ms), Span(record.frozen_ms))
 }
 
 /// What a run looks like while its supervisor answers.

@@ -9,16 +9,19 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::placement::Exit;
+use holdfast_proto::time::Span;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::assignment::RunKey;
 use crate::attach::{Attached, Found, Lost, attach, attach_in, recorded, unknown};
 use crate::launch::Launcher;
-use crate::processes::{Observed, Processes, exit_of, running};
+use crate::processes::{Observed, Processes, exit_of, run_time_of, running};
 use crate::procfs;
 use crate::supervisor::control::{ControlError, Status};
 use crate::supervisor::lifecycle::Order;
+use crate::supervisor::record::{self, EXIT_FILE, IDENTITY_FILE, Identity};
 use crate::supervisor::setup::SETUP_FILE;
 use crate::supervisor::spec::Spec;
 
@@ -221,6 +224,18 @@ impl Processes for Supervised {
                     false
                 }
             })
+    }
+
+    fn run_time(&mut self, run: RunKey, now_ms: u64) -> Option<RunTime> {
+        let directory = self.launcher.folder_of(&run.to_string());
+        let Some(Held::Attached(attached)) = self.held.get_mut(&run) else {
+            return Some(run_time_of(&record::read(&directory, EXIT_FILE).ok()??));
+        };
+        // The guard starts the program at once. A supervisor of an earlier release reports no start time of its own.
+        let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
+        let started_ms = identity.guard_start_ticks * 1_000 / ::procfs::ticks_per_second();
+        let frozen_ms = attached.send(None).ok()?.frozen_ms;
+        Some(RunTime::new(Span(now_ms.saturating_sub(started_ms)), Span(frozen_ms)))
     }
 
     fn discard(&mut self, run: RunKey) {

@@ -17,12 +17,14 @@ use std::thread;
 use holdfast_base::env::Clock;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::NodeWork;
-use holdfast_proto::id::DeviceId;
+use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_storage::machine::State;
 
 use crate::assignment::{Duties, RunKey};
 use crate::core::{Authority, Core, Inputs, PrepareOrder, Turn};
 use crate::journal::JournalError;
 use crate::processes::Processes;
+use crate::run_time::{Reporter, measured};
 use crate::supervised::Supervised;
 
 /// Longest time between two turns: a permit runs out, a survey is due, a report must be made again.
@@ -37,6 +39,11 @@ pub trait Surroundings: Send + 'static {
 
     /// What the applied state asks of this node; `runs` are those that have a folder here.
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties>;
+
+    /// This node and the applied state, which says whose run times to report. Without them, none is reported.
+    fn applied(&self) -> Option<(NodeId, Arc<State>)> {
+        None
+    }
 
     /// When the newest reading of a card was taken, boot clock, if a kernel ran in the period that it covers.
     fn computed_ms(&self, device: DeviceId) -> Option<u64>;
@@ -89,6 +96,7 @@ pub struct Cycle<P, S> {
     results: Sender<(RunKey, Result<(), String>)>,
     prepared: Receiver<(RunKey, Result<(), String>)>,
     at_work: AtWork,
+    reporter: Reporter,
 }
 
 impl<P: Processes, S: Surroundings> Cycle<P, S> {
@@ -102,6 +110,7 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             results,
             prepared,
             at_work: AtWork::default(),
+            reporter: Reporter::default(),
         }
     }
 
@@ -126,7 +135,7 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             prepared,
         };
         let Turn {
-            commands,
+            mut commands,
             prepare,
             notes,
         } = self.core.turn(inputs)?;
@@ -138,6 +147,13 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             tracing::warn!("{note}");
         }
         self.at_work.set(self.core.at_work(&duties));
+        if let Some((node, state)) = self.surroundings.applied() {
+            if authority.permit_until_ms.is_some_and(|until| now_ms < until) {
+                commands.extend(self.reporter.requested(&mut self.core, &state, node, now_ms));
+            }
+            let measure = |command| measured(command, self.core.processes(), &state, now_ms);
+            commands = commands.into_iter().map(measure).collect();
+        }
         for command in commands {
             self.surroundings.propose(command);
         }

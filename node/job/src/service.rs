@@ -13,6 +13,7 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_executor::core::PrepareOrder;
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::FileEntry;
@@ -98,7 +99,11 @@ impl Jobs {
     }
 
     /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs are saved.
-    pub fn hold(&self, mut report: Command) -> BoxFuture<'static, Command> {
+    pub fn hold(&self, report: Command) -> BoxFuture<'static, Command> {
+        let (mut report, fields) = match report {
+            Command::Extended(extended) => (extended.base, extended.fields),
+            base => (base, Fields::default()),
+        };
         let member = match &report {
             Command::ReportExited {
                 lease,
@@ -122,7 +127,7 @@ impl Jobs {
             {
                 *exit = Exit::Code(EXIT_OUTPUTS_LOST);
             }
-            report
+            report.with_fields(fields)
         })
     }
 }

@@ -21,6 +21,7 @@ use holdfast_job::Jobs;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
 use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
 use holdfast_transfer::starts::{Preparing, Starts};
 use tokio::runtime::Handle;
@@ -60,6 +61,10 @@ impl Surroundings for ExecutorSurroundings {
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
         Arc::new(duties)
+    }
+
+    fn applied(&self) -> Option<(NodeId, Arc<State>)> {
+        Some((self.me, (self.state)()))
     }
 
     fn computed_ms(&self, device: DeviceId) -> Option<u64> {

@@ -93,7 +93,7 @@ impl AttemptTab {
             return false;
         };
         let (time, was_asked) = (report.time.unwrap_or_default(), std::mem::take(&mut rank.asked));
-        (rank.alive, rank.frozen) = (rank.alive.max(time.alive), rank.frozen.max(time.frozen));
+        (rank.alive, rank.frozen) = (time.alive, rank.frozen.max(time.frozen));
         rank.exited |= report.exited;
         let completes = self.is_over() || (was_asked && !self.ranks.values().any(|rank| rank.asked));
         if completes {
