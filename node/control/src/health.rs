@@ -11,7 +11,7 @@ use holdfast_device::telemetry::task::SharedTelemetry;
 use holdfast_proto::command::by_node;
 use holdfast_proto::fleet::{FleetAction, HORIZON, NodeHealth, Risk};
 use holdfast_proto::id::{DeviceId, NodeId};
-use holdfast_proto::lease::{LeaseKind, LeaseStatus};
+use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
@@ -140,9 +140,8 @@ impl Watch {
 
     /// A service's instances are left to its autoscaler, and a reservation is paid for either way.
     fn is_idle(&self, state: &State, node: NodeId, lease: &Lease, now: Timestamp) -> bool {
-        let applies = lease.status == LeaseStatus::Active
-            && lease.requested.kind != LeaseKind::Service
-            && state.claim_of(lease.id()).is_none();
+        let applies =
+            lease.status == LeaseStatus::Active && !state.is_instance(lease) && state.claim_of(lease.id()).is_none();
         let member = lease
             .placement
             .as_ref()
