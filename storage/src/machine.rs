@@ -7,6 +7,7 @@
 pub mod billing;
 pub mod calendar;
 mod checkpoints;
+mod claim;
 mod decide;
 mod draft;
 mod encode;

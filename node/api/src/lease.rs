@@ -22,6 +22,7 @@ use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version;
+use holdfast_proto::version::{ACCOUNTING, BILLING};
 use holdfast_storage::machine::state::{Lease, Member, Run, State as Machine};
 use serde::Deserialize;
 
@@ -69,7 +70,8 @@ pub(crate) async fn create_with_options(
     let tenant = tenant_of(&caller, order.tenant.clone())?;
     let mut fields = crate::image::admit(&api, &tenant, &mut order).await?;
     crate::upload::measure(&api, &tenant, &mut order.job).await?;
-    if order.plan == Plan::Reserved && api.parts().committed.state().books.month().is_some() {
+    // From version 19, the state machine chooses the reservation.
+    if order.plan == Plan::Reserved && (BILLING..ACCOUNTING).contains(&api.parts().committed.state().cluster.level) {
         // A stale replica would miss a new reservation and bill overage. A retry may choose differently here, but the log
         // answers it by its request ID.
         let reading = fresh(&api).await?;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
-use holdfast_proto::condition::{self, Condition};
+use holdfast_proto::condition::{self, Claim, Condition};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, LeaseRequested};
 use holdfast_proto::fields::{Entity, Fields};
@@ -81,7 +81,33 @@ pub(super) fn create(
     create: &CreateLease,
     fields: &Fields,
 ) -> Result<(), Rejection> {
-    request(draft, project, create, &[], fields)
+    conditioned(draft, project, create, Vec::new(), fields)
+}
+
+/// Decides a request with its conditions. The reserved plan gets its reservation here, where no other request can intervene.
+fn conditioned(
+    draft: &mut Draft,
+    project: Option<&ProjectId>,
+    create: &CreateLease,
+    mut conditions: Vec<Condition>,
+    fields: &Fields,
+) -> Result<(), Rejection> {
+    let terms = &create.terms;
+    if draft.level() >= version::ACCOUNTING && terms.plan == Plan::Reserved && condition::claimed(&conditions).is_none()
+    {
+        shape::request(draft.level(), &create.request)?;
+        let lengths = (terms.duration, terms.grace);
+        let found = draft
+            .state()
+            .reservation_for(&create.tenant, &create.request, &conditions, lengths, draft.at());
+        conditions.extend(found.map(|reservation| Condition::Claim(Box::new(Claim { reservation }))));
+    }
+    request(draft, project, create, &conditions, fields)?;
+    if !conditions.is_empty() {
+        let lease = LeaseId::from_index(draft.index());
+        draft.emit(Event::LeaseConditioned { lease, conditions });
+    }
+    Ok(())
 }
 
 /// Decides the request for a lease under conditions that are checked on their own already.
@@ -160,12 +186,7 @@ pub(super) fn create_with(
         let allowed = format!("after {}", draft.at());
         return Err(shape::out_of_range("latest start", late, &allowed));
     }
-    request(draft, project, &asked.lease, &asked.conditions, fields)?;
-    draft.emit(Event::LeaseConditioned {
-        lease: LeaseId::from_index(draft.index()),
-        conditions: asked.conditions.clone(),
-    });
-    Ok(())
+    conditioned(draft, project, &asked.lease, asked.conditions.clone(), fields)
 }
 
 /// Checks that a lease fits the reservation that it claims. What it costs and counts for was checked when that was made.

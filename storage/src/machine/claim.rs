@@ -1,0 +1,82 @@
+//! Matches a lease under the reserved plan to one of its tenant's reservations.
+
+use std::sync::Arc;
+
+use holdfast_proto::condition::{Condition, milli};
+use holdfast_proto::id::{ReservationId, TenantId};
+use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::limits::DEVICE_MILLI;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::time::{Span, Timestamp};
+
+use super::calendar::Reserved;
+use super::state::{Node, State};
+
+impl State {
+    /// Returns a current reservation with room for a lease of this duration and grace period.
+    ///
+    /// Of those that outlast the lease, the first to end is taken; failing that, the last to end.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reservation_for(
+        &self,
+        tenant: &TenantId,
+        request: &ResourceRequest,
+        conditions: &[Condition],
+        (duration, grace): (Span, Span),
+        now: Timestamp,
+    ) -> Option<ReservationId> {
+        let earliest_end = now.plus(grace);
+        let end = earliest_end.plus(duration);
+        let current = |one: &&Reserved| one.made.window.has(now) && one.made.window.until > earliest_end;
+        let own = self.reservations_of(tenant).map(|one| &**one).filter(current);
+        let best = own
+            .filter(|one| has_room(self, one, request, conditions))
+            .min_by_key(|one| {
+                let until = one.made.window.until;
+                (until < end, until.0.abs_diff(end.0))
+            });
+        best.map(|one| one.made.reservation)
+    }
+}
+
+/// Whether a request fits beside the leases that claim the reservation, waiting ones included.
+fn has_room(state: &State, reserved: &Reserved, request: &ResourceRequest, conditions: &[Condition]) -> bool {
+    let allocations = &reserved.made.allocations;
+    let nodes: Vec<_> = allocations.iter().map(|part| part.node).collect();
+    // A node that is restarting or silent for a moment is better waited for than paid as overage.
+    let serves = |node: &Arc<Node>| node.status != NodeStatus::Lost && node.cordoned.is_none();
+    let parts = allocations
+        .iter()
+        .filter(|part| state.nodes.get(&part.node).is_some_and(serves));
+    let slots = parts
+        .flat_map(|part| &part.devices)
+        .filter_map(|device| state.devices.get(device));
+    let slots = slots.filter(|slot| !slot.grade.ends_work());
+    let suitable = slots.filter(|slot| request.models.is_empty() || request.models.contains(&slot.device.model));
+    let has = [
+        suitable.count() as u64 * u64::from(DEVICE_MILLI),
+        allocations.iter().map(|part| u64::from(part.cpu_milli)).sum(),
+        allocations.iter().map(|part| u64::from(part.memory_mib)).sum(),
+    ];
+    // A lease that is ending frees its GPUs within its grace period, which is better waited for than paid as overage.
+    let staying = state.claimants(reserved.made.reservation);
+    let staying = staying.filter(|lease| lease.end_reason().is_none()).map(|lease| {
+        let request = &lease.requested.request;
+        let devices = lease.devices_now().max(request.devices_min);
+        (request, devices, state.milli_of(lease.id()))
+    });
+    let mut needs = [0_u64; 3];
+    for (request, devices, milli) in staying.chain([(request, request.devices_min, milli(conditions))]) {
+        let each = [
+            milli.into(),
+            request.cpu_milli_per_device,
+            request.memory_mib_per_device,
+        ];
+        for (sum, amount) in needs.iter_mut().zip(each) {
+            *sum = sum.saturating_add(u64::from(amount) * u64::from(devices));
+        }
+    }
+    needs.iter().zip(has).all(|(needs, has)| *needs <= has)
+        && state.most_on(&nodes, request, conditions) >= request.devices_min
+}
