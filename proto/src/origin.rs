@@ -36,6 +36,7 @@ pub enum Allowed<'a> {
 #[must_use]
 pub fn allowed(command: &Command) -> Allowed<'_> {
     match command {
+        Command::Extended(extended) if extended.fields.waive_fee.is_some() => Allowed::Operator,
         Command::Extended(extended) => allowed(&extended.base),
         Command::InitCluster(_) => Allowed::Genesis,
         Command::CordonNode { .. }

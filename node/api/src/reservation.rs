@@ -16,7 +16,7 @@ use holdfast_proto::command::Command;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::ReservationId;
+use holdfast_proto::id::{RequestId, ReservationId};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWith, Window};
@@ -252,8 +252,38 @@ pub async fn cancel(
     Named(request): Named,
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
-    let reservation = id.parse()?;
-    let done = issue(&api, &caller, request, Command::CancelReservation { reservation }).await?;
+    end(&api, &caller, request, id.parse()?, Fields::default()).await
+}
+
+/// Cancels a reservation or commitment without its fee: only the time served is charged.
+#[utoipa::path(post, path = "/v1/reservations/{reservation}/waive", tag = "reservations",
+    params(("reservation" = String, Path, description = "Reservation ID")),
+    responses((status = 200, description = "Reservation cancelled", body = ReservationCancelled)))]
+pub(crate) async fn waive(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(id): Path<String>,
+) -> Result<Response, Failure> {
+    let mut fields = Fields::default();
+    fields.waive_fee = Some(true);
+    end(&api, &caller, request, id.parse()?, fields).await
+}
+
+async fn end(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    reservation: ReservationId,
+    fields: Fields,
+) -> Result<Response, Failure> {
+    let done = issue(
+        api,
+        caller,
+        request,
+        Command::CancelReservation { reservation }.with_fields(fields),
+    )
+    .await?;
     let charged = done.events.iter().find_map(|event| match event {
         Event::ReservationCharged(charge) => Some(charge.amount_micros),
         _ => None,

@@ -198,6 +198,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<reservation::__path_quote, _, _>(Needs::Leases, reservation::quote),
         route::<reservation::__path_list, _, _>(Needs::Reads, reservation::list),
         route::<reservation::__path_cancel, _, _>(Needs::Leases, reservation::cancel),
+        route::<reservation::__path_waive, _, _>(Needs::Operator, reservation::waive),
         route::<node::__path_list, _, _>(Needs::Reads, node::list),
         route::<node::__path_cordon, _, _>(Needs::Operator, node::cordon),
         route::<node::__path_uncordon, _, _>(Needs::Operator, node::uncordon),

@@ -80,6 +80,9 @@ pub struct UnreserveArgs {
     /// Cancel a commitment without confirmation, although its remaining term is owed.
     #[arg(long, short)]
     pub yes: bool,
+    /// Charge only the time served, and no cancellation fee (operators only).
+    #[arg(long)]
+    pub waive_fee: bool,
 }
 
 /// Reserves devices.
@@ -211,11 +214,14 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
     let id = args.reservation;
     let list: ReservationList = client.get("/v1/reservations").await?.body;
     let found = list.reservations.iter().find(|one| one.id == id);
-    if let Some(commitment) = found.filter(|one| one.months.is_some() && !args.yes) {
+    if let Some(commitment) = found.filter(|one| one.months.is_some() && !args.yes && !args.waive_fee) {
         confirm_cancel(commitment, console)?;
     }
-    let path = format!("/v1/reservations/{id}");
-    let done: ReservationCancelled = client.command(Method::DELETE, &path, &json!({})).await?.body;
+    let (method, path) = match args.waive_fee {
+        true => (Method::POST, format!("/v1/reservations/{id}/waive")),
+        false => (Method::DELETE, format!("/v1/reservations/{id}")),
+    };
+    let done: ReservationCancelled = client.command(method, &path, &json!({})).await?.body;
     console.show(&done, |_, done| match done.charged_micros {
         Some(amount) => format!(
             "{id} ended; charged {}",

@@ -94,7 +94,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::ReserveDevicesWith(_)
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
-        | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields.months),
+        | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields),
         Command::Service { service, action } => service::decide(draft, project, service, action),
         Command::Billing { action } => billing::decide(draft, action),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),

@@ -208,7 +208,12 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     }
     let (lease, ending) = (accepted(&world).await, accepted(&world).await);
     let epoch = world.run(lease);
-    world.operate(Command::ReserveDevices(Box::new(reserved(&world, lease))));
+    // One is cancelled, and the fee of the other is waived.
+    for days in 0..2 {
+        let mut reserve = reserved(&world, lease);
+        reserve.from.0 += days * 86_400_000;
+        world.operate(Command::ReserveDevices(Box::new(reserve)));
+    }
     world.operate(Command::DrainNode {
         node: world.node,
         span: Span(3_600_000),
@@ -271,12 +276,12 @@ async fn every_documented_operation_answers_as_it_is_documented() {
         .await
         .unwrap();
 
-    let reservation = world.state().reservations.keys().next().unwrap().to_string();
     let mut called = 0;
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
             let (filled, body) = call(method, path, lease, ending);
-            let filled = filled.replace("{reservation}", &reservation);
+            let reservation = world.state().reservations.keys().next().map(ToString::to_string);
+            let filled = filled.replace("{reservation}", &reservation.unwrap_or_default());
             let verb = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
             let mut request = http
                 .request(verb, world.url(&filled))

@@ -31,6 +31,7 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             let count = fields.retired_secrets.as_ref().map_or(0, Vec::len);
             format!("webhook {} also signs with {count} replaced secrets", key.subscription)
         }
+        Entity::Reservation(id) if fields.waive_fee.is_some() => format!("the cancellation fee of {id} was waived"),
         Entity::Reservation(id) => format!("{id} is a commitment for {} months", fields.months.unwrap_or(0)),
         Entity::Cluster => match fields.maintenance.as_deref() {
             Some(run) => {

@@ -77,6 +77,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let accepted = match base {
         // Their rules read these, and nothing stores them.
         Command::ReportStarted { .. } | Command::ReportExited { .. } => &["run_time"],
+        Command::CancelReservation { .. } => &["waive_fee"],
         _ => target(draft, base).map_or(&[][..], |(_, accepted)| accepted),
     };
     if let Some((field, _)) = fields.present().find(|(field, _)| !accepted.contains(field)) {

@@ -5,11 +5,13 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::billing::account::Scope;
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::COMMITMENT_MONTHS_MAX;
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::Condition;
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, ProjectId, ReservationId};
 use holdfast_proto::lease::{EndReason, LeaseStatus, ResourceRequest};
 use holdfast_proto::placement::Allocation;
@@ -19,7 +21,7 @@ use holdfast_proto::reservation::{
     ReserveDevices, ReserveDevicesWith, WINDOW_MS_MAX, WINDOW_MS_MIN, Window,
 };
 use holdfast_proto::tariff::amount_micros;
-use holdfast_proto::tenant::{Limit, Principal};
+use holdfast_proto::tenant::{Limit, Principal, Role};
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
 
@@ -27,20 +29,21 @@ use super::super::calendar::{Reserved, peak};
 use super::super::draft::{Draft, owns};
 use super::super::state::Slot;
 use super::gang::Gang;
-use super::{admission, settle, shape};
+use super::{account, admission, fields, settle, shape};
 
 pub(super) fn decide(
     draft: &mut Draft,
     who: &Principal,
     project: Option<&ProjectId>,
     command: &Command,
-    months: Option<u32>,
+    fields: &Fields,
 ) -> Result<(), Rejection> {
+    let months = fields.months;
     shape::level(draft.state().cluster.level, LEVEL, "reservations")?;
     match command {
         Command::ReserveDevices(asked) => reserve(draft, project, asked, &[], months),
         Command::ReserveDevicesWith(asked) => reserve_with(draft, project, asked, months),
-        Command::CancelReservation { reservation } => cancel(draft, who, *reservation),
+        Command::CancelReservation { reservation } => cancel(draft, who, *reservation, fields),
         Command::MoveReservation(asked) => relocate(draft, asked),
         Command::EndReservation { reservation } => end(draft, *reservation),
         _ => unreachable!("decide.rs routes reservation commands only"),
@@ -238,7 +241,7 @@ fn bounds(
 }
 
 /// Gives a reservation back. Leases that claim it would be left without devices, so they go first.
-fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId) -> Result<(), Rejection> {
+fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId, fields: &Fields) -> Result<(), Rejection> {
     let reserved = found(draft, id)?;
     if !owns(who, &reserved.made.tenant) {
         return Err(Rejection::ReservationUnknown { reservation: id });
@@ -247,8 +250,44 @@ fn cancel(draft: &mut Draft, who: &Principal, id: ReservationId) -> Result<(), R
     if let Some(lease) = claimant {
         return Err(conflict(format!("{lease} claims {id}; release it first")));
     }
-    close(draft, &reserved, true);
+    let is_operator = matches!(
+        who,
+        Principal::Bearer {
+            role: Role::Operator,
+            ..
+        }
+    );
+    let least = match fields.waive_fee {
+        Some(true) => 0,
+        _ => draft.state().cancellation_micros(&reserved, draft.at()),
+    };
+    if draft.level() >= ACCOUNTING && !is_operator {
+        cover_fee(draft, &reserved, least)?;
+    }
+    fields::set(draft, Entity::Reservation(id), fields.clone());
+    close(draft, &reserved, Some(least));
+    if draft.level() >= ACCOUNTING {
+        account::review(draft, Some(&reserved.made.tenant));
+    }
     Ok(())
+}
+
+/// Checks that a tenant's funds cover the remaining term of a commitment, which comes to `total_micros` in all.
+fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<(), Rejection> {
+    let (state, made) = (draft.state(), &reserved.made);
+    let used = made
+        .price_micros(state.served(reserved, draft.at()))
+        .unwrap_or(u64::MAX);
+    let fee = state.with_tax(&made.tenant, total_micros.saturating_sub(used).into());
+    let mut gauges = state.funds_of(&made.tenant, draft.at()).gauges.into_iter();
+    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) < fee);
+    match is_short && state.commitment_months(made.reservation).is_some() {
+        true => Err(conflict(format!(
+            "the tenant's funds do not cover the remaining term of {}; add credit, or ask an operator to cancel it",
+            made.reservation
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Gives a reservation other devices, or none when nothing could serve it.
@@ -316,18 +355,15 @@ fn end(draft: &mut Draft, id: ReservationId) -> Result<(), Rejection> {
     for lease in claimants {
         settle::end(draft, lease, EndReason::Expired);
     }
-    close(draft, &reserved, false);
+    close(draft, &reserved, None);
     Ok(())
 }
 
-fn close(draft: &mut Draft, reserved: &Reserved, cancelled: bool) {
+/// Charges and ends a reservation. One that is cancelled costs at least `cancelled_micros`.
+fn close(draft: &mut Draft, reserved: &Reserved, cancelled_micros: Option<u64>) {
     let made = &reserved.made;
     let had = draft.state().served(reserved, draft.at());
-    let least = if cancelled {
-        draft.state().cancellation_micros(reserved, draft.at())
-    } else {
-        0
-    };
+    let (cancelled, least) = (cancelled_micros.is_some(), cancelled_micros.unwrap_or(0));
     draft.emit(Event::ReservationCharged(Box::new(ReservationCharge {
         reservation: made.reservation,
         tenant: made.tenant.clone(),
