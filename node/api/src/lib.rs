@@ -223,6 +223,8 @@ pub struct Api {
     compressors: Arc<Compressors>,
     downloads: Arc<Semaphore>,
     uploads: Arc<Semaphore>,
+    /// Held from planning a reservation until it is decided, so that two requests do not plan the same GPUs.
+    booking: Arc<tokio::sync::Mutex<()>>,
     checkpoints: Option<Arc<dyn Checkpoints>>,
     jobs: Option<Arc<dyn Jobs>>,
     backups: Arc<backup::Backups>,
@@ -243,6 +245,7 @@ impl Api {
             beat: Arc::default(),
             past: Arc::default(),
             peers: Arc::default(),
+            booking: Arc::default(),
             grants: Arc::default(),
             rollups: Arc::default(),
             utilization: Arc::default(),

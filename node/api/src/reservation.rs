@@ -49,6 +49,8 @@ pub async fn create(
     Resolved(order): Resolved<ReservationOrder>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
+    // Without a quorum, requests must not queue up behind each other's timeouts.
+    let _turn = tokio::time::timeout(api.parts().limits.propose_timeout, api.booking.lock()).await;
     let reading = fresh(&api).await?;
     let window = window(&reading, &order)?;
     let name = RequestName::of(&caller.principal(), request);
