@@ -17,6 +17,7 @@ use holdfast_client::wire::lease::{BilledShare, LeaseOrder, Offer, Quote};
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::pricing::Fees;
 use holdfast_proto::billing::money::{round, signed, tax};
+use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::condition::{Condition, claimed, milli, only};
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
@@ -24,7 +25,7 @@ use holdfast_proto::label::Label;
 use holdfast_proto::lease::{Plan, ResourceRequest};
 use holdfast_proto::limits::{DEVICE_MILLI, LEASE_DEVICES_MAX, LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN};
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::tariff::affordable;
+use holdfast_proto::tariff::{affordable, amount_micros};
 use holdfast_proto::time::Span;
 use holdfast_scheduler::power;
 use holdfast_scheduler::request::any;
@@ -253,7 +254,7 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
     check(state, order)?;
     let tenant = order.tenant.clone();
     let tenant = tenant.unwrap_or_else(|| "default".parse().expect("a valid name"));
-    let fees = fees(state, &tenant, Span(order.grace_ms));
+    let fees = fees(state, &tenant, Span(order.duration_ms), Span(order.grace_ms));
     let terms = fees.clone().unwrap_or_default();
     let offers = offered(state, order)?
         .iter()
@@ -394,9 +395,11 @@ fn offer(
         .zip(priced(highest, *billed.end()))
         .ok_or_else(too_costly)?;
     // The cap stops the workload early enough to pay for its grace period.
+    let reserve = billed_grace(Span(order.grace_ms)).min(Span(fees.billed_grace_ms));
+    let reserve_micros = amount_micros(reserve, micros_per_hour).unwrap_or(u64::MAX);
     let cap = order
         .cap_micros
-        .filter(|cap| *cap < time.gpu.saturating_add(time.grace));
+        .filter(|cap| *cap < time.gpu.saturating_add(reserve_micros));
     let affordable = cap.and_then(|cap| affordable(cap, micros_per_hour));
     let free = state
         .present_nodes()
@@ -411,7 +414,7 @@ fn offer(
         micros_per_hour,
         total_micros: time.gpu,
         free: u32::try_from(free).unwrap_or(u32::MAX),
-        capped_after_ms: affordable.map(|span| span.0.saturating_sub(fees.billed_grace_ms)),
+        capped_after_ms: affordable.map(|span| span.0.saturating_sub(reserve.0)),
         grace_micros: time.grace,
         minimum_micros: time.minimum,
         most_micros_per_hour,

@@ -97,7 +97,10 @@ pub async fn quote(
     let micros_per_hour = state
         .reservation_rate(&tenant, &allocations, order.months)
         .map_err(refused)?;
-    let (currency, fees) = (state.currency(state.cluster.tariff), fees(state, &tenant, Span(0)));
+    let (currency, fees) = (
+        state.currency(state.cluster.tariff),
+        fees(state, &tenant, Span(0), Span(0)),
+    );
     let members = allocations.iter().filter_map(|part| member(state, part)).collect();
     let reservation = Reservation {
         reservation: ReservationId(0),

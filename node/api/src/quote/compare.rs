@@ -78,7 +78,7 @@ fn comparison(
     within("keep_checkpoints", retention, Span(0)..=RETENTION_MAX)?;
     within("checkpoints", order.checkpoints, 0..=CHECKPOINTS_MAX)?;
     within("checkpoint_bytes", order.checkpoint_bytes, 0..=CHECKPOINT_BYTES_MAX)?;
-    let fees = fees(state, &tenant, Span(order.grace_ms)).unwrap_or_default();
+    let fees = fees(state, &tenant, Span(order.duration_ms), Span(order.grace_ms)).unwrap_or_default();
     let usage = Usage {
         storage_micros: scale(byte_months(order, retention), fees.storage_micros_per_gb_month, GB),
         transfer_micros: scale(copied_bytes(state, order), fees.transfer_micros_per_gb, GB),

@@ -1,21 +1,28 @@
 //! What a rate comes to with the policy's fees, in the lines that the ledger would have.
 
 use holdfast_client::wire::pricing::Fees;
-use holdfast_proto::billing::policy::billed_grace;
+use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
+use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::state::State as Machine;
 
-/// Returns a tenant's terms for a lease with this grace period; `None` below the cluster version that has fees.
-pub(crate) fn fees(state: &Machine, tenant: &TenantId, grace: Span) -> Option<Fees> {
+/// Returns a tenant's terms for a lease with this duration and grace period; `None` below the cluster version that has fees.
+pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Span) -> Option<Fees> {
     let policy = state.current_policy();
+    // The free part of a stop never exceeds the billed time.
+    let free = if state.cluster.level >= ACCOUNTING {
+        FREE_GRACE.min(duration)
+    } else {
+        FREE_GRACE
+    };
     state.books.month().map(|_| Fees {
         discount_ppm: policy.discount_of(tenant),
         minimum_ms: policy.minimum.0,
-        billed_grace_ms: billed_grace(grace).0,
+        billed_grace_ms: grace.0.saturating_sub(free.0),
         storage_micros_per_gb_month: policy.storage_micros_per_gb_month,
         transfer_micros_per_gb: policy.transfer_micros_per_gb,
         tax_name: policy.tax_name.clone(),
