@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use holdfast_client::wire::bill::{Bill, BillEntry, FullBill, OpenStretch};
-use holdfast_proto::billing::ledger::{Entry, Kind, LeaseMonth, Record};
+use holdfast_proto::billing::ledger::{Entry, Kind, LeaseMonth, REPORTED_TIME, Record};
 use holdfast_proto::event::Event;
-use holdfast_proto::id::{Cursor, LeaseId, TenantId};
+use holdfast_proto::id::{Cursor, Epoch, LeaseId, TenantId};
 use holdfast_proto::tariff::ChargeLine;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::state::{Lease, Stretch};
 use serde::Deserialize;
 
@@ -122,6 +122,12 @@ fn from_ledger(lease: LeaseId, records: &[Record]) -> Option<(Bill, TenantId)> {
     });
     let (item, first) = parts.clone().next()?;
     let lines = parts.flat_map(|(_, part)| &part.lines);
+    let late = late_lines(
+        lease,
+        lines.clone().next_back().map_or(Epoch(1), |line| line.epoch),
+        records,
+    );
+    let lines = lines.chain(&late);
     let bill = Bill {
         lease,
         currency: item.currency.clone(),
@@ -133,6 +139,27 @@ fn from_ledger(lease: LeaseId, records: &[Record]) -> Option<(Bill, TenantId)> {
         is_final: true,
     };
     Some((bill, item.tenant.clone()))
+}
+
+/// Returns the time that an unreachable node reported after the lease's final record.
+fn late_lines(lease: LeaseId, epoch: Epoch, records: &[Record]) -> Vec<ChargeLine> {
+    let is_final = |record: &&Record| matches!(record, Record::Lease(month) if month.bill.is_some());
+    let later = records.iter().rev().take_while(|record| !is_final(record));
+    let lines = later.filter_map(|record| match record {
+        Record::Entry(entry) if entry.is_reported_time() => Some(ChargeLine {
+            lease,
+            epoch,
+            meter: REPORTED_TIME.parse().ok()?,
+            from: entry.from,
+            until: entry.until,
+            unpaid: Span(0),
+            micros_per_hour: entry.unit_micros,
+            amount_micros: entry.amount_micros.unsigned_abs(),
+            opened_at: entry.opened_at?,
+        }),
+        _ => None,
+    });
+    lines.collect()
 }
 
 /// Tells the lines of one lease apart.

@@ -8,7 +8,7 @@ mod fields;
 mod service;
 
 use holdfast_proto::billing::display::{amount, exact, price};
-use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
+use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::condition::{Condition, Only};
 use holdfast_proto::displacement::Cause;
 use holdfast_proto::event::Event;
@@ -63,7 +63,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
         Event::LeaseActivated { .. } => "running; billing started".to_owned(),
         Event::LeaseFrozen { node, .. } => {
             format!(
-                "{} is unreachable; workload presumed frozen, billing paused",
+                "{} is unreachable; workload presumed frozen, billing paused (with --isolation keep it runs on, and is billed later)",
                 named(*node)
             )
         }
@@ -84,6 +84,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
             let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
             let what = match line.meter.as_str() {
                 GRACE_TIME => " of its grace period",
+                REPORTED_TIME => " that its nodes reported",
                 MINIMUM_TIME => " up to the minimum charge",
                 _ => "",
             };

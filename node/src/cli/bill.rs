@@ -5,7 +5,7 @@ use holdfast_api::report::words;
 use holdfast_client::Client;
 use holdfast_client::wire::bill::{Bill, BillEntry, BillLine, FullBill};
 use holdfast_proto::billing::display;
-use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME};
+use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::billing::money::{round, signed};
 use holdfast_proto::time::Span;
 
@@ -58,6 +58,7 @@ impl RunningTotal<'_> {
 fn what(line: &BillLine) -> String {
     match line.meter.as_str() {
         GRACE_TIME => format!("grace period (epoch {})", line.epoch),
+        REPORTED_TIME => format!("reported by its nodes (epoch {})", line.epoch),
         MINIMUM_TIME => "top-up to the minimum charge".to_owned(),
         meter => format!("{meter} (epoch {})", line.epoch),
     }

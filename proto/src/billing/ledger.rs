@@ -287,6 +287,15 @@ impl Entry {
         }
     }
 
+    /// Whether it is GPU time that nodes reported afterwards, which overlaps the unpaid parts of other entries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_reported_time(&self) -> bool {
+        // Metered time is opened by one log entry and posted by a later one.
+        let positions = self.opened_at.zip(self.posted_at);
+        self.kind == Kind::Gpu && positions.is_some_and(|(opened, posted)| opened.index == posted.index)
+    }
+
     /// Returns its two postings, debits positive. They sum to zero.
     #[must_use]
     pub fn postings(&self) -> [(Book, i128); 2] {

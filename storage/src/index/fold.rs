@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use holdfast_proto::billing::ledger::REPORTED_TIME;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::frame;
 use holdfast_proto::id::{Cursor, LeaseId, Name, ProjectId, TenantId};
@@ -190,7 +191,11 @@ impl Fold {
                 self.living.insert(requested.lease, living);
             }
             Event::LeaseCharged(line) => {
-                if let Some(lease) = self.living(db, line.lease)? {
+                let found = match self.living(db, line.lease)? {
+                    None if line.meter.as_str() == REPORTED_TIME => self.reopen(db, line.lease)?,
+                    living => living,
+                };
+                if let Some(lease) = found {
                     lease.charged_micros = lease.charged_micros.saturating_add(line.amount_micros);
                 }
             }
@@ -228,6 +233,22 @@ impl Fold {
             }
         };
         Ok(living.lease.as_mut())
+    }
+
+    /// Returns an ended lease, which the next batch writes again.
+    fn reopen(&mut self, db: &sled::Db, lease: LeaseId) -> sled::Result<Option<&mut EndedLease>> {
+        if !self.ended.iter().any(|ended| ended.lease == lease) {
+            // Its key is the position of its end, which is one of its events.
+            for positions in db.scan_prefix(lease_key(EVENTS, lease)).values() {
+                for position in positions?.chunks(cursor_bytes(Cursor::default()).len()) {
+                    if let Some(value) = db.get([&[ENDED], position].concat())? {
+                        self.ended
+                            .push(frame::decode(FRAME, &value).map_err(|error| corrupt(&error))?);
+                    }
+                }
+            }
+        }
+        Ok(self.ended.iter_mut().find(|ended| ended.lease == lease))
     }
 
     fn end(&mut self, lease: LeaseId) {

@@ -54,6 +54,14 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
                 f64::from(milli) / 1e3
             )
         }
+        _ if let Some(report) = &fields.rank_report => match report.time {
+            Some(time) if time.frozen.0 > 0 => format!(
+                "a rank reported {} of run time, {} of it frozen",
+                time.alive, time.frozen
+            ),
+            Some(time) => format!("a rank reported {} of run time", time.alive),
+            None => "a rank was lost with its node".to_owned(),
+        },
         _ if fields.private_network == Some(true) => "its nodes share a private network".to_owned(),
         _ if let Some(warned) = fields.idle_warned => {
             format!("the lease is {}", if warned.0 == 0 { "busy again" } else { "idle" })

@@ -13,6 +13,7 @@ const REFRESH_MS = 5_000;
 
 const METERS: Record<string, Text> = {
   "device-time": "GPU time",
+  "reported-time": "GPU time reported by its nodes",
   "grace-time": "Grace period",
   "minimum-time": "Minimum charge",
 };

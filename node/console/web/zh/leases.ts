@@ -27,6 +27,7 @@ export const leases = {
   service: "服务",
   checkpoint: "检查点",
   "GPU time": "GPU 用时",
+  "GPU time reported by its nodes": "节点上报的 GPU 时长",
   "Grace period": "宽限期",
   storage: "存储",
   transfer: "传输",

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_base::error::chain;
+use holdfast_proto::billing::ledger::REPORTED_TIME;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use serde_json::{Value, json};
@@ -175,7 +176,8 @@ fn judge(events: &[Value]) -> Result<Outcome, DemoError> {
                 if amount != body["amount_micros"].as_u64() {
                     return claim(format!("{lease} was charged {} for {span}", body["amount_micros"]));
                 }
-                of_lease.charged_ms += span.0;
+                // Reported time is a part of the time without a leader, or precedes the activation.
+                of_lease.charged_ms += span.0 * u64::from(body["meter"] != REPORTED_TIME);
                 outcome.billed_micros += number("amount_micros");
             }
             Some("lease-ended") => {
