@@ -1,11 +1,10 @@
-//! Availability per lease and month, against the objective.
+//! Availability per lease or reservation and month, against the objective.
 
 use std::collections::BTreeMap;
 
-use holdfast_client::wire::report::{SlaReport, SlaRow};
+use holdfast_client::wire::report::{ReservationSla, SlaReport, SlaRow};
 use holdfast_proto::billing::ledger::{Kind, LeaseMonth, Record, Uptime};
 use holdfast_proto::billing::month::Month;
-use holdfast_proto::billing::policy::{SLA_OBJECTIVE_PPM, sla_credit_ppm};
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::rejection::Rejection;
@@ -22,13 +21,19 @@ use crate::problem::Failure;
 struct Rows {
     rows: BTreeMap<(Month, LeaseId), SlaRow>,
     credits: BTreeMap<(Month, LeaseId), i64>,
+    reservations: Vec<ReservationSla>,
 }
 
 impl Rows {
     fn record(&mut self, record: Record) {
-        let Some(lease) = record.lease() else { return };
+        let Some(lease) = record.lease() else {
+            if let Record::Lease(month) = record {
+                self.reservations.extend(ReservationSla::of(month, true));
+            }
+            return;
+        };
         match record {
-            Record::Entry(entry) if entry.kind == Kind::SlaCredit => {
+            Record::Entry(entry) if matches!(entry.kind, Kind::SlaCredit | Kind::LostWorkCredit) => {
                 let credit = self.credits.entry((entry.month, lease)).or_default();
                 *credit = credit.saturating_sub(entry.amount_micros);
             }
@@ -48,18 +53,24 @@ impl Rows {
             let Some(lease) = id.and_then(|id| state.leases.get(&id)) else {
                 continue;
             };
-            let earns = state.policy(lease.requested.tariff).sla_credits && lease.requested.terms.plan != Plan::Spot;
+            let policy = state.policy(lease.requested.tariff);
+            let earns = policy.sla_credits && lease.requested.terms.plan != Plan::Spot;
             let row = SlaRow {
                 is_final: false,
-                pending_credit_ppm: u32::from(earns) * sla_credit_ppm(month.uptime.availability_ppm()),
+                pending_credit_ppm: u32::from(earns) * policy.sla_credit(month.uptime.availability_ppm()),
                 ..row(lease.id(), month)
             };
             self.rows.insert((row.month, row.lease), row);
         }
     }
 
-    fn report(self) -> SlaReport {
+    fn report(mut self, ledger: &Ledger<'_>) -> SlaReport {
+        self.reservations
+            .sort_by_key(|row| (row.availability_ppm, row.reservation));
         let mut all = Uptime::default();
+        for row in &self.reservations {
+            (all.covered.0, all.down.0) = (all.covered.0 + row.covered_ms, all.down.0 + row.down_ms);
+        }
         let rows = self.rows.into_iter().map(|(key, row)| {
             all.covered.0 = all.covered.0.saturating_add(row.covered_ms);
             all.down.0 = all.down.0.saturating_add(row.down_ms);
@@ -69,9 +80,10 @@ impl Rows {
         let mut leases: Vec<SlaRow> = rows.collect();
         leases.sort_by_key(|row| row.availability_ppm.unwrap_or(u32::MAX));
         SlaReport {
-            objective_ppm: SLA_OBJECTIVE_PPM,
+            objective_ppm: ledger.state.current_policy().sla_objective(),
             availability_ppm: measured(all),
             leases,
+            reservations: self.reservations,
         }
     }
 }
@@ -112,8 +124,14 @@ pub(super) fn of_month(ledger: &Ledger<'_>, scope: &Scope, month: Month) -> Resu
     ledger.visit(month, scope, |record| rows.record(record))?;
     if month == ledger.month {
         rows.live(ledger, scope, |_| true);
+        let months = ledger
+            .state
+            .reservation_months(ledger.now)
+            .filter(|month| scope.has(&month.item));
+        rows.reservations
+            .extend(months.filter_map(|month| ReservationSla::of(month, false)));
     }
-    Ok(rows.report())
+    Ok(rows.report(ledger))
 }
 
 /// Reports one month of a lease, or all. Blocks on the disk.
@@ -133,7 +151,7 @@ pub(super) fn of_lease(
     records.into_iter().for_each(|record| rows.record(record));
     rows.live(ledger, scope, |live| live == lease);
     rows.rows.retain(|(month, _), _| only.is_none_or(|only| only == *month));
-    Ok(rows.report())
+    Ok(rows.report(ledger))
 }
 
 fn cells(row: &SlaRow, figures: [String; 5]) -> Vec<String> {
@@ -146,6 +164,22 @@ fn cells(row: &SlaRow, figures: [String; 5]) -> Vec<String> {
         status(row.is_final),
     ];
     [first, figures].concat()
+}
+
+fn reservation_cells(row: &ReservationSla, figures: [String; 3], rest: &[&str]) -> Vec<String> {
+    let names = [
+        row.reservation.to_string(),
+        optional(row.label.as_ref()),
+        row.tenant.to_string(),
+    ];
+    let cells = names
+        .into_iter()
+        .chain([row.month.to_string(), status(row.is_final)])
+        .chain(figures);
+    cells
+        .chain([row.outages.to_string()])
+        .chain(rest.iter().map(ToString::to_string))
+        .collect()
 }
 
 pub(super) fn table(report: &SlaReport) -> String {
@@ -169,13 +203,29 @@ pub(super) fn table(report: &SlaReport) -> String {
             ],
         )
     });
+    let rows = rows.chain(report.reservations.iter().map(|row| {
+        let figures = [
+            availability(Some(row.availability_ppm)),
+            Span(row.covered_ms).to_string(),
+            Span(row.down_ms).to_string(),
+        ];
+        reservation_cells(
+            row,
+            figures,
+            &[if row.down_ms > 0 { "downtime not billed" } else { "-" }],
+        )
+    }));
+    let reservations_below = report
+        .reservations
+        .iter()
+        .filter(|row| row.availability_ppm < report.objective_ppm);
     let texts = ["lease", "name", "tenant", "month", "status"].map(Text);
     let figures = ["availability", "measured", "downtime", "outages", "credit"].map(Number);
     format!(
         "Availability {}; {} of {} below the objective of {}\n\n{}",
         availability(report.availability_ppm),
-        report.leases.iter().filter(missed).count(),
-        report.leases.len(),
+        report.leases.iter().filter(missed).count() + reservations_below.count(),
+        report.leases.len() + report.reservations.len(),
         percent(report.objective_ppm),
         sheet::table(&[texts, figures].concat(), rows)
     )
@@ -196,6 +246,14 @@ pub(super) fn csv(report: &SlaReport) -> String {
         cells.extend([amount(row.credit_micros, &row.currency), row.currency.clone()]);
         cells
     });
+    let rows = rows.chain(report.reservations.iter().map(|row| {
+        let figures = [
+            decimal(row.availability_ppm, 4, 0),
+            decimal(row.covered_ms, 3, 0),
+            decimal(row.down_ms, 3, 0),
+        ];
+        reservation_cells(row, figures, &["0", "0", ""])
+    }));
     let texts = ["lease", "name", "tenant", "month", "status"].map(Text);
     let figures = [
         "availability_percent",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use holdfast_proto::billing::ledger::Kind;
+use holdfast_proto::billing::ledger::{Kind, LeaseMonth, Subject};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{Cursor, LeaseId, Name, ProjectId, ReservationId, TenantId};
@@ -310,6 +310,60 @@ pub struct SlaReport {
     pub availability_ppm: Option<u32>,
     /// Lowest availability first.
     pub leases: Vec<SlaRow>,
+    /// Reservations and commitments, lowest availability first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reservations: Vec<ReservationSla>,
+}
+
+/// A reservation's availability in one month. Its downtime is not billed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ReservationSla {
+    /// The reservation.
+    pub reservation: ReservationId,
+    /// Its name.
+    pub label: Option<Name>,
+    /// Its tenant.
+    pub tenant: TenantId,
+    /// The month.
+    pub month: Month,
+    /// The reservation or the month has ended.
+    pub is_final: bool,
+    /// The time measured: its part of the month.
+    pub covered_ms: u64,
+    /// How much of that its GPUs were unavailable. An outage of half of them counts half.
+    pub down_ms: u64,
+    /// The number of outages.
+    pub outages: u32,
+    /// In parts per million, rounded down.
+    pub availability_ppm: u32,
+}
+
+impl ReservationSla {
+    /// Returns the row of a record, if that is about a reservation.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(
+        LeaseMonth {
+            item, month, uptime, ..
+        }: LeaseMonth,
+        is_final: bool,
+    ) -> Option<Self> {
+        let Subject::Reservation(reservation) = item.subject else {
+            return None;
+        };
+        Some(Self {
+            reservation,
+            label: item.label,
+            tenant: item.tenant,
+            month,
+            is_final,
+            covered_ms: uptime.covered.0,
+            down_ms: uptime.down.0,
+            outages: uptime.outages,
+            availability_ppm: uptime.availability_ppm(),
+        })
+    }
 }
 
 /// A lease's availability in one month.
