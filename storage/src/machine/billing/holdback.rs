@@ -4,7 +4,8 @@ use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::id::TenantId;
-use holdfast_proto::tariff::amount_micros;
+use holdfast_proto::silence::SILENCE_MS_MIN;
+use holdfast_proto::tariff::{ChargeLine, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
@@ -104,6 +105,39 @@ impl State {
         };
         let binding = funds.gauges.iter().filter(|gauge| gauge.binds(project));
         binding.map(left).min_by_key(|(left, _)| *left)
+    }
+
+    /// Shortens a closing line by the moments that it ran past its tenant's funds, before a review could stop it.
+    pub(in crate::machine) fn within_funds(
+        &self,
+        lease: &Lease,
+        mut line: ChargeLine,
+        at: Timestamp,
+    ) -> Option<ChargeLine> {
+        let (tenant, rate) = (&lease.requested.tenant, line.micros_per_hour);
+        let has_limit = self
+            .books
+            .accounts
+            .get(tenant)
+            .is_some_and(|account| account.credit_limit_micros.is_some());
+        if !has_limit || rate == 0 || self.cluster.level < ACCOUNTING {
+            return Some(line);
+        }
+        let mut funds = self.funds_of(tenant, at);
+        funds.gauges.retain(|gauge| gauge.scope == Scope::Funds);
+        // A larger debt has another cause, such as a lowered limit.
+        let most = amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
+        let left = self
+            .headroom(lease, &funds, most, at)
+            .map(|(left, _)| left)
+            .filter(|left| *left > 0);
+        let over_ms = scale(most.saturating_sub(left.unwrap_or(most)), 3_600_000, rate);
+        let unposted_ms = meter::charged(&line)
+            .0
+            .saturating_sub(self.books.tab(lease.id()).accrued.span.0);
+        line.unpaid.0 += over_ms.min(SILENCE_MS_MIN).min(unposted_ms);
+        line.amount_micros = amount_micros(meter::charged(&line), rate).unwrap_or(u64::MAX);
+        (meter::charged(&line) > Span(0)).then_some(line)
     }
 
     /// Returns the highest hourly rate at which its tenant can pay for a lease's next placement, and the limit that says so.

@@ -273,7 +273,13 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
         });
         return settle::migrate(draft, id, "the spot price is above its ceiling");
     }
-    if let (_, Some(line)) = draft.state().cut(&lease, at) {
+    // Where a pause is in the way, ending the lease takes the overdraft off its line.
+    let has_paused = |cut| {
+        cause == Cause::Funds && draft.level() >= ACCOUNTING && (cut > at || at == draft.at() || !lease.meter.runs())
+    };
+    if let (cut, Some(line)) = draft.state().cut(&lease, at)
+        && !has_paused(cut)
+    {
         draft.emit(Event::LeaseCharged(line));
     }
     let spent = matches!(cause, Cause::Funds | Cause::Budget);

@@ -102,7 +102,8 @@ fn accept(draft: &mut Draft, id: LeaseId) {
 
 /// Closes the stretch that is being metered, with its line.
 pub(super) fn charge(draft: &mut Draft, lease: &Lease) {
-    if let Some(line) = meter::line(lease, draft.at()) {
+    let line = meter::line(lease, draft.at());
+    if let Some(line) = line.and_then(|line| draft.state().within_funds(lease, line, draft.at())) {
         draft.emit(Event::LeaseCharged(line));
     }
 }
