@@ -8,11 +8,13 @@ pub mod acknowledged;
 pub mod agreement;
 pub mod attempts;
 pub(crate) mod books;
+mod commitments;
 pub mod content;
 pub mod copies;
 pub mod grants;
 pub mod ledger;
 pub mod linearize;
+pub(crate) mod money;
 pub mod occupancy;
 pub mod owed;
 pub mod reading;
@@ -308,6 +310,8 @@ impl Default for Checkers {
             Box::new(copies::Copies::default()),
             Box::new(term::Terms::default()),
             Box::new(ledger::Ledger::default()),
+            Box::new(money::Money::default()),
+            Box::new(commitments::Commitments::default()),
             Box::new(grants::Grants::default()),
             Box::new(owed::Owed::default()),
             Box::new(saved::Saved::default()),

@@ -103,9 +103,33 @@ pub enum Mutant {
     EventsSwapped,
     /// A gang's checkpoint is committed with its first shard only.
     ShardDropped,
+    /// A lease that is released while it starts is not billed.
+    StartingIsFree,
+    /// A stop is free for longer than its lease was billed.
+    ShortLeaseStopsFree,
+    /// A workload that continues on an unreachable node is not billed.
+    IsolatedIsFree,
+    /// A workload is not billed during an announced daemon restart.
+    RestartIsFree,
+    /// A commitment is not billed again after an outage.
+    CommitmentFreeAfterOutage,
+    /// A commitment is billed during an outage.
+    CommitmentBilledWhileDown,
+    /// Cancelling a commitment does not cost its remaining term.
+    TermVoided,
+    /// A prepaid tenant is charged more than it has paid.
+    PrepaidOverdrawn,
 }
 
+/// How long the last node is away in the traps for billing bugs.
+pub(crate) const OUTAGE_MS: u64 = 7_000;
+
 impl Mutant {
+    /// Whether it shows only in a world with a commitment and a prepaid tenant.
+    pub(crate) fn needs_renters(self) -> bool {
+        (Self::StartingIsFree..=Self::PrepaidOverdrawn).contains(&self)
+    }
+
     /// The rules of the node lease, without the one that a bug breaks.
     pub fn rules(mutant: Option<Self>) -> Rules {
         let mut rules = Rules::ALL;
@@ -124,7 +148,24 @@ impl Mutant {
 
     /// The situation in which it does harm, when seeds hardly ever make one: their own plans are not used then.
     pub fn trap(self) -> Option<Plan> {
+        let (target, down_ms) = (Target::Replica(2), OUTAGE_MS);
+        let only = |fault| Plan {
+            steps: vec![Step { at_ms: 1_000, fault }],
+            ..Plan::calm(3, 14_000)
+        };
         match self {
+            Self::StartingIsFree | Self::ShortLeaseStopsFree | Self::TermVoided | Self::PrepaidOverdrawn => {
+                Some(Plan::calm(3, 8_000))
+            }
+            Self::IsolatedIsFree => Some(only(Fault::Isolate {
+                target,
+                way: Way::Both,
+                span_ms: down_ms,
+            })),
+            Self::RestartIsFree => Some(only(Fault::Restart { target, down_ms })),
+            Self::CommitmentFreeAfterOutage | Self::CommitmentBilledWhileDown => {
+                Some(only(Fault::PowerLoss { target, down_ms }))
+            }
             Self::VoteInOwnFile => Some(stands_before_its_entries_are_durable()),
             Self::DeadlineFromReceipt => Some(answered_late_and_then_silent()),
             Self::RenewalBeforeOwnTerm => Some(leads_before_it_has_caught_up()),

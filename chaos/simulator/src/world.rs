@@ -22,6 +22,7 @@ pub mod observe;
 pub mod people;
 pub mod planted;
 pub mod reads;
+mod renter;
 mod replace;
 pub mod saves;
 mod shards;
@@ -183,6 +184,9 @@ struct Ended {
     replicas: Vec<String>,
 }
 
+/// Worlds in 1,000 that have a commitment and a prepaid tenant.
+const RENTERS_PER_1000: u64 = 300;
+
 async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     // A mutant's trap counts on the places of its voters.
     let has_learners = options.mutant.is_none() && runtime::stream("learners", &[]).chance(LEARNERS_PER_1000);
@@ -205,6 +209,11 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         cluster.network.let_others_answer();
     }
     found(&cluster, true).await;
+    let has_renters = || runtime::stream("renters", &[]).chance(RENTERS_PER_1000);
+    if options.mutant.map_or_else(has_renters, Mutant::needs_renters) {
+        renter::open(&cluster).await;
+        runtime::spawn_on(Host::WORLD, renter::run(cluster.clone()));
+    }
 
     let clients: Vec<_> = (1..=options.clients)
         .map(|number| runtime::spawn_on(Host(people::CLIENTS + number), people::client(cluster.clone(), number)))

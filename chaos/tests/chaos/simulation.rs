@@ -113,3 +113,20 @@ fn planted_bugs_are_caught_within_a_few_seeds() {
     let unseen: Vec<_> = hunted.filter(|caught| caught.seeds.is_none()).collect();
     assert_eq!(unseen, []);
 }
+
+#[test]
+fn billing_bugs_are_caught_by_the_checkers_of_money() {
+    for (mutant, checker) in [
+        (Mutant::StartingIsFree, "money"),
+        (Mutant::ShortLeaseStopsFree, "money"),
+        (Mutant::IsolatedIsFree, "money"),
+        (Mutant::RestartIsFree, "money"),
+        (Mutant::PrepaidOverdrawn, "money"),
+        (Mutant::CommitmentFreeAfterOutage, "commitments"),
+        (Mutant::CommitmentBilledWhileDown, "commitments"),
+        (Mutant::TermVoided, "commitments"),
+    ] {
+        let caught = hunt(mutant, 6, &|| false).unwrap();
+        assert_eq!(caught.checker.as_deref(), Some(checker), "{mutant:?}");
+    }
+}

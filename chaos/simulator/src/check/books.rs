@@ -47,6 +47,8 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
     for record in records {
         match (record, record.lease()) {
             (Record::Entry(entry), lease) => {
+                // A node that was cut off can report after the final bill.
+                let lease = lease.filter(|lease| !(entry.is_reported_time() && ended.contains(lease)));
                 for (book, micros) in entry.postings() {
                     *balances.entry(book).or_default() -= micros;
                 }
@@ -55,10 +57,14 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
                 }
                 if let (Kind::Gpu | Kind::Grace | Kind::Minimum, Some(lease)) = (entry.kind, lease) {
                     let (until, posted) = leases.entry(lease).or_default();
+                    *posted += i128::from(entry.amount_micros);
+                    if entry.is_reported_time() {
+                        continue;
+                    }
                     if entry.from < *until && entry.quantity > 0 {
                         return Err(format!("{lease} is billed twice from {} to {until}", entry.from));
                     }
-                    (*until, *posted) = (entry.until, *posted + i128::from(entry.amount_micros));
+                    *until = entry.until;
                 }
             }
             (Record::Lease(month), Some(lease)) if let Some(bill) = &month.bill => {

@@ -3,7 +3,9 @@
 //!
 //! An independent recomputation: it replays the events with its own arithmetic and its own account for each lease, from
 //! the design's sentences and not from the machine's meter. A lease pays from the moment all its members run; silence is
-//! not paid but for the part in which a node alone proves that it ran; a line is rounded half up, once.
+//! not paid but for the part in which its nodes prove that it ran; a line is rounded half up, once.
+
+mod pauses;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +14,12 @@ use holdfast_proto::billing::policy::Policy;
 use holdfast_proto::condition;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId};
+use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::ChargeLine;
-use holdfast_proto::version::BILLING;
+use holdfast_proto::version::{ACCOUNTING, BILLING};
 
 use super::{Checker, Observation};
 
@@ -32,6 +34,8 @@ struct Stretch {
     silent_ms: Option<u64>,
     /// How long the work says to have been frozen in the silence.
     frozen_ms: Option<u64>,
+    /// Up to this much before its pauses is free too: a node had failed, and nobody had noticed.
+    unnoticed_ms: u64,
 }
 
 #[derive(Debug)]
@@ -60,10 +64,20 @@ struct Account {
     /// It runs or is frozen, and whether all members are heard.
     metered: bool,
     heard: bool,
+    /// Its reservation pays for it.
+    claims: bool,
+    tenant: TenantId,
+    /// Up to this much of a line is free, if its tenant's funds have just run out.
+    overdraft_ms: u64,
+    ranks: pauses::Ranks,
 }
 
 /// What a line must say: until when, how much of it is paid for, and the amount.
 type Due = (u64, u64, u128);
+
+fn price(ms: u64, rate: u128) -> u128 {
+    (u128::from(ms) * rate + HOUR_MS / 2) / HOUR_MS
+}
 
 impl Account {
     fn due(&self, at_ms: u64) -> Option<Due> {
@@ -78,13 +92,18 @@ impl Account {
             let affordable = cap.saturating_sub(self.paid) * HOUR_MS / self.rate;
             paid_ms = paid_ms.min(u64::try_from(affordable).unwrap_or(u64::MAX));
         }
-        let amount = (u128::from(paid_ms) * self.rate + HOUR_MS / 2) / HOUR_MS;
+        let amount = price(paid_ms, self.rate);
         (paid_ms > 0).then_some((until_ms, paid_ms, amount))
     }
 
-    fn charge(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
+    fn charge(&mut self, line: &ChargeLine, at_ms: u64, reports: bool) -> Result<(), String> {
         let paid_ms = line.until.since(line.from).0.saturating_sub(line.unpaid.0);
+        // The money checker compares what nodes report with what ran.
+        let is_priced = u128::from(line.amount_micros) == price(paid_ms, line.micros_per_hour.into());
+        let is_reported = reports && is_priced && line.until.0 <= at_ms;
         match line.meter.as_str() {
+            "reported-time" if is_reported => {}
+            "grace-time" if is_reported && line.from.0 >= self.paid_until_ms && paid_ms <= self.grace_ms => {}
             "device-time" => self.running_time(line, at_ms)?,
             "grace-time"
                 if line.from.0 >= self.paid_until_ms + 10_000
@@ -93,7 +112,10 @@ impl Account {
             "minimum-time" if self.paid_ms > 0 && self.paid_ms + paid_ms <= self.minimum_ms => {}
             meter => return Err(format!("{} owes no {paid_ms} ms of {meter}", line.lease)),
         }
-        (self.paid_ms, self.paid_until_ms) = (self.paid_ms + paid_ms, line.until.0);
+        self.paid_ms += paid_ms;
+        if line.meter.as_str() != "reported-time" {
+            self.paid_until_ms = line.until.0;
+        }
         self.paid += u128::from(line.amount_micros);
         match self.cap.filter(|cap| self.paid > *cap) {
             Some(cap) => Err(format!("{} costs {}, and its cap is {cap}", line.lease, self.paid)),
@@ -103,6 +125,7 @@ impl Account {
 
     fn running_time(&mut self, line: &ChargeLine, at_ms: u64) -> Result<(), String> {
         let due = self.due(at_ms);
+        let unnoticed_ms = self.stretch.map_or(0, |stretch| stretch.unnoticed_ms) + self.overdraft_ms;
         let from_ms = self.stretch.take().map(|stretch| stretch.from_ms);
         let length_ms = line.until.0.saturating_sub(line.from.0);
         let said = (
@@ -116,7 +139,10 @@ impl Account {
             }
             None => "nothing".to_owned(),
         };
-        if due != Some(said) || from_ms != Some(line.from.0) || u128::from(line.micros_per_hour) != self.rate {
+        let near = |said_ms: u64, due_ms: u64| (said_ms..=said_ms + unnoticed_ms).contains(&due_ms);
+        let agrees =
+            due.is_some_and(|due| near(said.0, due.0) && near(said.1, due.1) && said.2 == price(said.1, self.rate));
+        if !agrees || from_ms != Some(line.from.0) || u128::from(line.micros_per_hour) != self.rate {
             return Err(format!(
                 "{} is charged {}, at {} an hour; from the events follows {}, at {}",
                 line.lease,
@@ -132,8 +158,8 @@ impl Account {
     /// The stretch is over, and the line for it has been written if one was due.
     fn close(&mut self, lease: LeaseId, at_ms: u64) -> Result<(), String> {
         let due = self.due(at_ms);
-        self.stretch = None;
-        match due {
+        let unnoticed_ms = self.stretch.take().map_or(0, |stretch| stretch.unnoticed_ms) + self.overdraft_ms;
+        match due.filter(|(_, paid_ms, _)| *paid_ms > unnoticed_ms) {
             Some((_, paid_ms, amount)) => Err(format!("{paid_ms} ms of {lease}, worth {amount}, are on no line")),
             None => Ok(()),
         }
@@ -163,6 +189,7 @@ impl Account {
             unpaid_ms: 0,
             silent_ms: None,
             frozen_ms: None,
+            unnoticed_ms: 0,
         });
     }
 }
@@ -181,6 +208,11 @@ pub struct Ledger {
     tariff: u32,
     /// The cluster has a ledger, and a pause counts only up to the end of a lease's time.
     booked: bool,
+    /// Nodes report run times, also of leases that have ended.
+    reports: bool,
+    ended: BTreeMap<LeaseId, Account>,
+    restarting: BTreeSet<NodeId>,
+    credit_limits: BTreeMap<TenantId, bool>,
     spot: BTreeMap<ModelName, u128>,
     /// The entry that is being replayed changes a price or stops leases for lack of money, as of a moment just past.
     cuts: bool,
@@ -197,7 +229,7 @@ impl Ledger {
             floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
         };
         let part = |part: &Allocation| part.devices.iter().filter_map(price).sum::<u128>() * self.billed(account, part);
-        let exact: u128 = account.allocations.iter().map(part).sum();
+        let exact: u128 = account.allocations.iter().filter(|_| !account.claims).map(part).sum();
         ((exact + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
     }
 
@@ -310,6 +342,7 @@ impl Ledger {
             }),
             Event::LeaseConditioned { lease, conditions } => with(lease, &mut |account| {
                 account.milli = condition::milli(conditions).into();
+                account.claims = condition::claimed(conditions).is_some();
                 Ok(())
             }),
             _ => self.keep_books(record),
@@ -339,6 +372,10 @@ impl Ledger {
             billed_max: 0,
             metered: false,
             heard: true,
+            claims: false,
+            tenant: requested.tenant.clone(),
+            overdraft_ms: 0,
+            ranks: pauses::Ranks::default(),
         };
         self.accounts.insert(requested.lease, account);
     }
@@ -354,7 +391,9 @@ impl Ledger {
                 self.prices.extend(tariff.prices.iter().map(price));
                 self.tariff = tariff.version;
             }
-            Event::MachineLevelRaised { level } => self.booked = *level >= BILLING,
+            Event::MachineLevelRaised { level } => {
+                (self.booked, self.reports) = (*level >= BILLING, *level >= ACCOUNTING)
+            }
             Event::SilenceEnded { since } => {
                 for account in self.accounts.values_mut() {
                     let until_ms = record.at.0.min(if self.booked { account.expires_ms } else { u64::MAX });
@@ -397,12 +436,16 @@ impl Ledger {
             } => return self.place(*lease, *epoch, allocations, *micros_per_hour),
             Event::LeaseCharged(line) => {
                 let ended = || format!("{} is charged after its end", line.lease);
-                let account = self.accounts.get_mut(&line.lease).ok_or_else(ended)?;
+                let late = self
+                    .ended
+                    .get_mut(&line.lease)
+                    .filter(|_| line.meter.as_str() == "reported-time");
+                let account = self.accounts.get_mut(&line.lease).or(late).ok_or_else(ended)?;
                 let cut =
                     self.cuts && record.at.since(line.until).0 < SILENCE_MS_MIN && line.meter.as_str() == "device-time";
-                return account.charge(line, if cut { line.until.0 } else { record.at.0 });
+                return account.charge(line, if cut { line.until.0 } else { record.at.0 }, self.reports);
             }
-            Event::LeaseEnded { lease, .. } => drop(self.accounts.remove(lease)),
+            Event::LeaseEnded { lease, .. } => self.ended.extend(self.accounts.remove_entry(lease)),
             _ => {}
         }
         Ok(())
@@ -423,7 +466,9 @@ impl Checker for Ledger {
                     Event::FieldsSet(set) => set.fields.notice.is_some_and(spent),
                     _ => false,
                 });
-                events.iter().try_for_each(|record| self.replay(record))
+                events
+                    .iter()
+                    .try_for_each(|record| self.replay(record).map(|()| self.pause(record)))
             }
             _ => Ok(()),
         }

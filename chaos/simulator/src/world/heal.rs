@@ -90,7 +90,7 @@ async fn demand(cluster: &Cluster, what: &str, mut so: impl FnMut() -> Result<()
 }
 
 /// The replica that leads, with the node that it is on.
-fn leader(cluster: &Cluster) -> Option<(NodeId, Live)> {
+pub(super) fn leader(cluster: &Cluster) -> Option<(NodeId, Live)> {
     let machine = &cluster.machines[cluster.leader()?];
     let live = machine.live()?;
     live.replica.leadership().own_term_applied.then_some((machine.id, live))
@@ -110,6 +110,18 @@ pub(super) async fn give_back(cluster: &Cluster) {
         }
         if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
             return Err(format!("service {service} is not gone"));
+        }
+        if let Some(reservation) = state.reservations.keys().next().filter(|_| open.is_none()) {
+            return Err(format!("{reservation} is not cancelled"));
+        }
+        if let Some(run) = state
+            .nodes
+            .keys()
+            .flat_map(|node| state.requested_run_times(*node))
+            .next()
+            .filter(|_| open.is_none())
+        {
+            return Err(format!("the run time of {run:?} is not reported"));
         }
         if state.maintenance().is_some_and(|run| run.is_active()) {
             return Err("maintenance has not ended".to_owned());
@@ -243,10 +255,15 @@ fn owed(state: &State) -> Vec<Command> {
         .maintenance()
         .filter(|run| run.stopped.is_none() && run.is_active())
         .map(|_| FleetAction::Stop.into());
+    let unclaimed = state
+        .reservations
+        .keys()
+        .filter(|id| state.claimants(**id).next().is_none());
     stop.into_iter()
         .chain(open)
         .chain(delete)
         .chain(release)
+        .chain(unclaimed.map(|id| Command::CancelReservation { reservation: *id }))
         .chain(quota)
         .chain(reopen)
         .collect()

@@ -361,15 +361,22 @@ impl Surroundings for Around {
         Arc::new(duties)
     }
 
+    fn applied(&self) -> Option<(NodeId, Arc<State>)> {
+        Some((self.node, self.live.state()))
+    }
+
     /// Simulated cards drain at once.
     fn computed_ms(&self, _: DeviceId) -> Option<u64> {
         None
     }
 
     fn propose(&mut self, command: Command) {
-        if self.cluster.mutant == Some(Mutant::ExitNotReported) && matches!(command, Command::ReportExited { .. }) {
+        if self.cluster.mutant == Some(Mutant::ExitNotReported)
+            && matches!(command.split().0, Command::ReportExited { .. })
+        {
             return;
         }
+        let command = super::planted::report(command, &self.live.state(), self.cluster.mutant);
         let (hold, propose, node) = (self.engine.hold(&command), self.propose.clone(), self.node);
         runtime::spawn_on(self.host, async move {
             OptionFuture::from(hold).await;

@@ -8,15 +8,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
+use holdfast_proto::billing::ledger::Kind;
+use holdfast_proto::billing::runtime::RunTime;
+use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::NodeId;
+use holdfast_proto::lease::Isolation;
+use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::disk::{Disk, Open};
+use holdfast_storage::machine::State;
 use holdfast_storage::types::{Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, Types, Vote};
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
 
-use crate::mutant::Mutant;
+use crate::mutant::{Mutant, OUTAGE_MS};
 use crate::random::Stream as Draws;
 use crate::runtime::Simulated;
 
@@ -264,9 +270,41 @@ pub fn decided(record: &EventRecord, mutant: Option<Mutant>) -> Option<EventReco
             allocations.pop();
         }
         (Some(Mutant::QuotaIgnored), Event::TenantSet { quota, .. }) => quota.devices_max /= 2,
+        (Some(Mutant::PrepaidOverdrawn), Event::LedgerPosted(entry)) if entry.kind == Kind::Payment => {
+            entry.amount_micros /= 2
+        }
+        (Some(Mutant::CommitmentFreeAfterOutage), Event::ReservationCharged(charge)) => charge.had.0 /= 10,
+        (Some(Mutant::CommitmentBilledWhileDown), Event::ReservationCharged(charge)) => charge.had.0 += OUTAGE_MS,
+        (Some(Mutant::TermVoided), Event::ReservationCharged(charge)) => {
+            charge.amount_micros = amount_micros(charge.had, charge.micros_per_hour)?;
+        }
         _ => {}
     }
     Some(record)
+}
+
+/// Makes a node report that a run took no time, in the situation that a billing bug leaves free.
+pub(super) fn report(mut command: Command, state: &State, mutant: Option<Mutant>) -> Command {
+    if let Command::Extended(extended) = &mut command
+        && let Command::ReportStarted { lease, .. } | Command::ReportExited { lease, .. } = &extended.base
+        && let Some(lease) = state.leases.get(lease)
+    {
+        let (has_run, keeps) = (
+            lease.expires.is_some(),
+            lease.requested.terms.isolation == Isolation::Keep,
+        );
+        let is_free = match mutant {
+            Some(Mutant::StartingIsFree) => !has_run,
+            Some(Mutant::ShortLeaseStopsFree) => has_run && lease.end_reason().is_some(),
+            Some(Mutant::IsolatedIsFree) => keeps,
+            Some(Mutant::RestartIsFree) => state.claim_of(lease.id()).is_some(),
+            _ => false,
+        };
+        if is_free {
+            extended.fields.run_time = Some(RunTime::default());
+        }
+    }
+    command
 }
 
 /// Plants the bug in what a reader gets.

@@ -9,13 +9,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use holdfast_executor::assignment::RunKey;
-use holdfast_executor::processes::{Observed, Processes, exit_of, running};
+use holdfast_executor::processes::{Observed, Processes, exit_of, run_time_of, running};
 use holdfast_executor::supervisor::lifecycle::{Act, Course, EndCause, Order, Phase};
 use holdfast_executor::supervisor::record::ExitRecord;
 use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
+use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::id::{Fence, LeaseId, NodeId};
 use holdfast_proto::limits::STOP_BOUND_MS;
 use holdfast_proto::placement::Exit;
+use holdfast_proto::time::Span;
 use holdfast_storage::disk::Disk as _;
 use openraft_rt::AsyncRuntime as _;
 use tokio::sync::Notify;
@@ -79,6 +81,9 @@ struct Run {
     course: Course,
     program: Program,
     keeps: bool,
+    started_ms: u64,
+    /// From the record of its end.
+    lasted: Option<RunTime>,
     /// How long it has executed, up to `since_ms` where that is set.
     worked_ms: u64,
     /// Since when it executes.
@@ -143,12 +148,13 @@ impl Run {
             signal: None,
             oom_kills: 0,
             launch_error: self.launch_error.clone(),
-            started_boot_ms: None,
+            started_boot_ms: Some(self.started_ms),
             ended_boot_ms: now_ms,
             frozen_ms: self.course.frozen_ms(now_ms),
             output_lost_bytes: 0,
             boot_id: String::new(),
         };
+        self.lasted = Some(run_time_of(&record));
         self.exit = Some(exit_of(&record));
     }
 }
@@ -421,6 +427,8 @@ impl Processes for Supervisors {
                 course: Course::new(spec),
                 program: Program::of(key, spec),
                 keeps: spec.policy == DeadlinePolicy::Keep,
+                started_ms: now_ms,
+                lasted: None,
                 worked_ms: 0,
                 since_ms: None,
                 still_ms: None,
@@ -511,6 +519,18 @@ impl Processes for Supervisors {
             self.halt(key, &mut run, now_ms);
         }
         true
+    }
+
+    fn run_time(&mut self, key: RunKey, now_ms: u64) -> Option<RunTime> {
+        let inner = self.inner();
+        let run = inner.runs.get(&key)?;
+        match run.observed(now_ms) {
+            Observed::Running { frozen_ms, .. } => Some(RunTime::new(
+                Span(now_ms.saturating_sub(run.started_ms)),
+                Span(frozen_ms),
+            )),
+            Observed::Silent | Observed::Ended(_) => run.lasted,
+        }
     }
 
     fn discard(&mut self, run: RunKey) {

@@ -1,0 +1,150 @@
+//! A commitment is billed while its GPU is available, and cancelling it owes the remaining term. Here a commitment has one GPU.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::billing::ledger::REPORTED_TIME;
+use holdfast_proto::condition;
+use holdfast_proto::device::Grade;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ReservationId};
+use holdfast_proto::reservation::{Reservation, ReservationCharge};
+use holdfast_proto::silence::SILENCE_MS_MIN;
+
+use super::{Checker, Observation};
+
+#[derive(Debug)]
+struct Term {
+    made: Reservation,
+    claimants: BTreeSet<LeaseId>,
+    /// How long a lease could start on it, and how long one could have run.
+    least_ms: u64,
+    most_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Commitments {
+    terms: BTreeMap<ReservationId, Term>,
+    counted_ms: u64,
+    unreachable: BTreeSet<NodeId>,
+    restarting: BTreeSet<NodeId>,
+    cordoned: BTreeSet<NodeId>,
+    unhealthy: BTreeSet<DeviceId>,
+}
+
+fn mark<T: Ord>(set: &mut BTreeSet<T>, member: T, is_in: bool) {
+    if is_in {
+        set.insert(member);
+    } else {
+        set.remove(&member);
+    }
+}
+
+impl Term {
+    fn judge(&self, charge: &ReservationCharge, at_ms: u64) -> Result<(), String> {
+        let (id, had_ms) = (charge.reservation, charge.had.0);
+        if !(self.least_ms..=self.most_ms).contains(&had_ms) {
+            return Err(format!(
+                "{id} is billed {had_ms} ms, and was available for {} to {}",
+                self.least_ms, self.most_ms
+            ));
+        }
+        let owed_ms = had_ms + self.made.window.until.0.saturating_sub(at_ms);
+        let owed = (u128::from(owed_ms) * u128::from(self.made.micros_per_hour) + 1_800_000) / 3_600_000;
+        match u128::from(charge.amount_micros) == owed {
+            true => Ok(()),
+            false => Err(format!("{id} costs {}, and its term owes {owed}", charge.amount_micros)),
+        }
+    }
+}
+
+impl Commitments {
+    fn count(&mut self, until_ms: u64) {
+        let elapsed_ms = until_ms.saturating_sub(self.counted_ms);
+        for term in self.terms.values_mut() {
+            let mut parts = term.made.allocations.iter();
+            let Some(part) =
+                parts.find(|part| !self.unreachable.contains(&part.node) && !self.restarting.contains(&part.node))
+            else {
+                continue;
+            };
+            term.most_ms += elapsed_ms;
+            if !self.cordoned.contains(&part.node) && !part.devices.iter().any(|device| self.unhealthy.contains(device))
+            {
+                term.least_ms += elapsed_ms;
+            }
+        }
+    }
+
+    fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
+        match &record.event {
+            Event::SilenceEnded { since } => self.count(since.0),
+            _ => self.count(record.at.0),
+        }
+        self.counted_ms = record.at.0;
+        match &record.event {
+            Event::ReservationMade(made) => {
+                let term = Term {
+                    made: (**made).clone(),
+                    claimants: BTreeSet::new(),
+                    least_ms: 0,
+                    most_ms: 0,
+                };
+                self.terms.insert(made.reservation, term);
+            }
+            Event::ReservationMoved {
+                reservation,
+                allocations,
+                ..
+            } if let Some(term) = self.terms.get_mut(reservation) => {
+                term.made.allocations.clone_from(allocations);
+            }
+            Event::ReservationCharged(charge) if let Some(term) = self.terms.remove(&charge.reservation) => {
+                return term.judge(charge, record.at.0);
+            }
+            Event::LeaseConditioned { lease, conditions }
+                if let Some(term) = condition::claimed(conditions).and_then(|id| self.terms.get_mut(&id)) =>
+            {
+                term.claimants.insert(*lease);
+            }
+            Event::LeaseCharged(line) if line.meter.as_str() == REPORTED_TIME => {
+                let claimed = self
+                    .terms
+                    .values_mut()
+                    .filter(|term| term.claimants.contains(&line.lease));
+                claimed.for_each(|term| term.most_ms += line.until.since(line.from).0);
+            }
+            Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
+                let unnoticed_ms = record.at.since(heard).0.min(SILENCE_MS_MIN);
+                self.terms
+                    .values_mut()
+                    .for_each(|term| term.least_ms = term.least_ms.saturating_sub(unnoticed_ms));
+            }
+            Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => {
+                mark(&mut self.unreachable, *node, true)
+            }
+            Event::NodeQuieted { node, .. } => mark(&mut self.restarting, *node, true),
+            Event::NodeRegistered { node, .. } => mark(&mut self.restarting, *node, false),
+            Event::NodeReturned { node, .. } => {
+                self.unreachable.remove(node);
+                self.restarting.remove(node);
+            }
+            Event::NodeCordoned { node, cordoned, .. } => mark(&mut self.cordoned, *node, *cordoned),
+            Event::DeviceGraded { edge, .. } => mark(&mut self.unhealthy, edge.device, edge.grade != Grade::Healthy),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Checker for Commitments {
+    fn name(&self) -> &'static str {
+        "commitments"
+    }
+
+    fn observe(&mut self, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Decided { events, .. } => events.iter().try_for_each(|record| self.replay(record)),
+            _ => Ok(()),
+        }
+    }
+}

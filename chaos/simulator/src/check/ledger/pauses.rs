@@ -1,0 +1,82 @@
+//! The pauses of cluster version 19: from a node's last response, and from an announced restart until all ranks have reported.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::NodeId;
+use holdfast_proto::silence::SILENCE_MS_MIN;
+
+use super::{Account, Ledger};
+
+/// The ranks of the current attempt that have not exited, and those of them that owe a report.
+#[derive(Debug, Default)]
+pub(super) struct Ranks {
+    running: BTreeSet<NodeId>,
+    asked: BTreeSet<NodeId>,
+}
+
+impl Ledger {
+    pub(super) fn pause(&mut self, record: &EventRecord) {
+        match &record.event {
+            Event::NodeQuieted { node, .. } => drop(self.restarting.insert(*node)),
+            Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. } => drop(self.restarting.remove(node)),
+            Event::AccountSet { tenant, account } => {
+                self.credit_limits
+                    .insert(tenant.clone(), account.credit_limit_micros.is_some());
+            }
+            _ => {}
+        }
+        let follow = |account: &mut Account| {
+            let is_limited = self.reports && self.credit_limits.get(&account.tenant) == Some(&true);
+            account.overdraft_ms = SILENCE_MS_MIN * u64::from(is_limited);
+            account.follow(record, &self.restarting, self.reports);
+        };
+        match record.event.lease() {
+            Some(lease) => self.accounts.get_mut(&lease).into_iter().for_each(follow),
+            None => self.accounts.values_mut().for_each(follow),
+        }
+    }
+}
+
+impl Account {
+    fn follow(&mut self, record: &EventRecord, restarting: &BTreeSet<NodeId>, reports: bool) {
+        let (at_ms, ranks) = (record.at.0, &mut self.ranks);
+        let restarts = !ranks.running.is_disjoint(restarting);
+        match (&record.event, &mut self.stretch) {
+            (Event::StartAccepted { .. }, _) => {
+                ranks.running = self.allocations.iter().map(|part| part.node).collect();
+                ranks.asked.clear();
+            }
+            (Event::AllocationExited { epoch, node, .. }, _) if *epoch == self.epoch => {
+                ranks.running.remove(node);
+            }
+            _ if !reports => {}
+            (Event::SilenceEnded { .. }, _) => ranks.asked.clone_from(&ranks.running),
+            (Event::NodeRegistered { node, .. } | Event::NodeReturned { node, .. }, stretch)
+                if ranks.running.contains(node) =>
+            {
+                ranks.asked.clone_from(&ranks.running);
+                stretch.iter_mut().for_each(|stretch| stretch.frozen_ms = None);
+            }
+            (Event::FieldsSet(set), _)
+                if let Some(report) = set
+                    .fields
+                    .rank_report
+                    .as_ref()
+                    .filter(|report| report.epoch == self.epoch) =>
+            {
+                ranks.asked.remove(&report.node);
+                if ranks.asked.is_empty() && !restarts && self.heard && self.stretch.is_some() {
+                    self.resume(at_ms, true);
+                }
+            }
+            (Event::FieldsSet(set), Some(stretch)) if let Some(heard) = set.fields.last_heard => {
+                let is_own = set.node().is_some_and(|node| ranks.running.contains(&node));
+                stretch.unnoticed_ms += record.at.since(heard).0.min(SILENCE_MS_MIN) * u64::from(is_own);
+            }
+            (Event::LeaseRepriced { from, .. }, Some(stretch)) if restarts => stretch.silent_ms = Some(from.0),
+            (_, Some(stretch)) if restarts => stretch.silent_ms = stretch.silent_ms.or(Some(at_ms)),
+            _ => {}
+        }
+    }
+}

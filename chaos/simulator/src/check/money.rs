@@ -1,0 +1,267 @@
+//! A tenant pays for the time that its processes ran, and a prepaid one never more than it has.
+//!
+//! [`super::ledger`] proves lines from events. This compares them with what the modelled machines executed, in true time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_executor::assignment::RunKey;
+use holdfast_proto::billing::ledger::{DEVICE_TIME, Kind, MINIMUM_TIME};
+use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
+use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId, TenantId};
+use holdfast_proto::lease::{Isolation, LeaseKind};
+use holdfast_proto::placement::Exit;
+use holdfast_proto::tariff::ChargeLine;
+use holdfast_proto::version::ACCOUNTING;
+
+use super::{Checker, Observation};
+
+/// The tenant whose credit limit is zero throughout.
+pub(crate) const PREPAID: &str = "prepaid";
+
+/// Less than a second gets no line of its own, and a freeze takes a moment to hold.
+const SLACK_MS: u64 = 1_600;
+/// The log takes this long to notice an outage, during which a workload may be billed although it has ended.
+const UNNOTICED_MS: u64 = 5_000;
+
+#[derive(Debug, Default)]
+struct Rank {
+    started_ms: u64,
+    changed_ms: u64,
+    ran_ms: u64,
+    exited: bool,
+}
+
+#[derive(Debug, Default)]
+struct Run {
+    ranks: BTreeMap<NodeId, Rank>,
+    /// Log time of its acceptance, and of the first report of a start.
+    accepted_ms: u64,
+    started_ms: Option<u64>,
+    /// Log time of the order to stop, and of the last report.
+    stopped_ms: Option<u64>,
+    heard_ms: u64,
+    billed_ms: u64,
+    /// What had been billed with the last line that rests on its nodes' reports.
+    reported_ms: u64,
+    /// The platform failed it, so a part of it may be free.
+    faulted: bool,
+    cut_off: bool,
+    freezes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Money {
+    level: u32,
+    leases: BTreeMap<LeaseId, LeaseRequested>,
+    runs: BTreeMap<RunKey, Run>,
+    /// Tenants whose limits may have cut a charge short.
+    limited: BTreeSet<TenantId>,
+    /// Nodes whose measurements are wrong or gone.
+    unreliable: BTreeSet<NodeId>,
+    prepaid_micros: i128,
+}
+
+impl Money {
+    fn latest(&mut self, lease: LeaseId, epoch: Epoch) -> Option<&mut Run> {
+        let key = |attempt| RunKey {
+            lease,
+            epoch,
+            attempt: Attempt(attempt),
+        };
+        self.runs
+            .range_mut(key(0)..=key(u32::MAX))
+            .next_back()
+            .map(|(_, run)| run)
+    }
+
+    fn charge(&mut self, line: &ChargeLine) -> Result<(), String> {
+        if let Some(run) = self
+            .latest(line.lease, line.epoch)
+            .filter(|_| line.meter.as_str() != MINIMUM_TIME)
+        {
+            run.billed_ms += line.until.since(line.from).0 - line.unpaid.0;
+            if line.meter.as_str() != DEVICE_TIME {
+                run.reported_ms = run.billed_ms;
+            }
+        }
+        if self
+            .leases
+            .get(&line.lease)
+            .is_some_and(|lease| lease.tenant.as_str() == PREPAID)
+        {
+            self.prepaid_micros -= i128::from(line.amount_micros);
+            // A stop is dated to the millisecond.
+            if self.prepaid_micros < -10 {
+                return Err(format!(
+                    "{} overdraws a prepaid account by {}",
+                    line.lease, -self.prepaid_micros
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
+        let at_ms = record.at.0;
+        let keeps = record
+            .event
+            .lease()
+            .and_then(|lease| self.leases.get(&lease))
+            .is_some_and(|lease| lease.terms.isolation == Isolation::Keep);
+        match &record.event {
+            Event::MachineLevelRaised { level } => self.level = *level,
+            Event::LeaseRequested(requested) => drop(self.leases.insert(requested.lease, (**requested).clone())),
+            Event::AccountSet { tenant, account } if account.is_limited() => drop(self.limited.insert(tenant.clone())),
+            Event::LedgerPosted(entry) if entry.item.tenant.as_str() == PREPAID && entry.kind != Kind::Gpu => {
+                self.prepaid_micros -= i128::from(entry.amount_micros.min(0));
+            }
+            Event::LeaseCharged(line) => return self.charge(line),
+            &Event::StartAccepted { lease, epoch, attempt } if self.level >= ACCOUNTING => {
+                self.runs.insert(
+                    RunKey { lease, epoch, attempt },
+                    Run {
+                        accepted_ms: at_ms,
+                        ..Run::default()
+                    },
+                );
+            }
+            Event::AllocationStarted { lease, epoch, .. } if let Some(run) = self.latest(*lease, *epoch) => {
+                run.started_ms.get_or_insert(at_ms);
+            }
+            Event::AllocationExited {
+                lease,
+                epoch,
+                node,
+                exit,
+                ..
+            } if let Some(run) = self.latest(*lease, *epoch) => {
+                run.ranks.entry(*node).or_default().exited = true;
+                run.heard_ms = at_ms;
+                run.faulted |= matches!(exit, Exit::Vanished | Exit::LaunchFailed(_));
+            }
+            Event::AllocationEnded { lease, epoch, node } if let Some(run) = self.latest(*lease, *epoch) => {
+                run.faulted |= !keeps && !run.ranks.get(node).is_some_and(|rank| rank.exited);
+            }
+            Event::FieldsSet(set)
+                if let Some((lease, report)) = set.lease().zip(set.fields.rank_report.as_ref())
+                    && let Some(run) = self.latest(lease, report.epoch) =>
+            {
+                (run.faulted, run.heard_ms) = (run.faulted || report.time.is_none(), at_ms)
+            }
+            Event::AttemptEnded { lease, .. } | Event::LeaseEnding { lease, .. } => {
+                for (_, run) in self.runs.iter_mut().filter(|(key, _)| key.lease == *lease) {
+                    run.stopped_ms.get_or_insert(at_ms);
+                }
+            }
+            Event::NodeRemoved { node } => drop(self.unreliable.insert(*node)),
+            Event::DeviceGraded { node, edge } if edge.grade.ends_work() => self.fail(*node, |_| true),
+            // A gang waits for its unreachable rank, however long the others execute.
+            Event::NodeUnreachable { node, .. } => self.fail(*node, |run| {
+                run.cut_off = true;
+                run.ranks.len() > 1
+            }),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, node: NodeId, applies: impl Fn(&mut Run) -> bool) {
+        let open = |run: &&mut Run| run.ranks.contains_key(&node) && run.ranks.values().any(|rank| !rank.exited);
+        self.runs
+            .values_mut()
+            .filter(open)
+            .for_each(|run| run.faulted |= applies(run));
+    }
+
+    fn judge(&self, run: &Run, lease: &LeaseRequested) -> Result<(), String> {
+        let ranks = || run.ranks.values().filter(|rank| rank.started_ms > 0);
+        let longest_ms = ranks().map(|rank| rank.ran_ms).max().unwrap_or(0);
+        // Clocks may drift by 1 % each way.
+        let slack_ms = SLACK_MS + longest_ms / 50;
+        let first_ms = ranks().map(|rank| rank.started_ms).min().unwrap_or(0);
+        let most_ms = ranks()
+            .map(|rank| rank.started_ms - first_ms + rank.ran_ms)
+            .max()
+            .unwrap_or(0)
+            + slack_ms;
+        if run.reported_ms > most_ms + UNNOTICED_MS * run.freezes
+            || run.billed_ms > most_ms + UNNOTICED_MS * (run.freezes + 2)
+        {
+            return Err(format!("ran {longest_ms} ms and is billed {} ms", run.billed_ms));
+        }
+        let is_bounded = lease.terms.cap_micros.is_some()
+            || lease.kind == LeaseKind::Service
+            || self.limited.contains(&lease.tenant);
+        let frozen_ms: u64 = ranks()
+            .map(|rank| rank.changed_ms - rank.started_ms - rank.ran_ms)
+            .sum();
+        let waited_ms = if run.ranks.len() > 1 { frozen_ms } else { 0 };
+        let unreported_ms = run
+            .started_ms
+            .map_or(0, |started_ms| started_ms - run.accepted_ms)
+            .min(UNNOTICED_MS);
+        // Log time can fall behind in an election. A tenant does not pay for an order to stop that arrives late.
+        let is_cut_off = lease.terms.isolation == Isolation::Keep && run.cut_off;
+        let killed_ms = run
+            .stopped_ms
+            .filter(|_| !is_cut_off)
+            .map_or(u64::MAX, |at_ms| at_ms + lease.terms.grace.0);
+        let logged_ms = run
+            .heard_ms
+            .min(killed_ms)
+            .saturating_sub(run.accepted_ms + frozen_ms - waited_ms);
+        let ran_ms = longest_ms
+            .min(logged_ms)
+            .min(lease.terms.duration.0)
+            .saturating_sub(waited_ms + unreported_ms);
+        // Of a stop, 10 s are free, and no more than was billed. The ranks of a failed gang get two seconds.
+        let free_ms = lease.terms.grace.0.clamp(2_000, 10_000).min(run.billed_ms);
+        match !run.faulted && !is_bounded && run.billed_ms + free_ms + slack_ms < ran_ms {
+            true => Err(format!("ran {longest_ms} ms and is billed only {} ms", run.billed_ms)),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Checker for Money {
+    fn name(&self) -> &'static str {
+        "money"
+    }
+
+    fn observe(&mut self, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Decided { events, .. } => return events.iter().try_for_each(|record| self.replay(record)),
+            Observation::Executes {
+                node,
+                run,
+                executes,
+                at_ms,
+                ..
+            } if let Some(run) = self.runs.get_mut(run) => {
+                let rank = run.ranks.entry(*node).or_default();
+                match (executes, rank.started_ms) {
+                    (true, 0) => rank.started_ms = *at_ms,
+                    (true, _) => run.freezes += 1,
+                    (false, _) => rank.ran_ms += at_ms - rank.changed_ms,
+                }
+                rank.changed_ms = *at_ms;
+            }
+            Observation::Suspended { node } | Observation::DiskLost { node } => drop(self.unreliable.insert(*node)),
+            Observation::GivenBack => {
+                let measured = self
+                    .runs
+                    .iter()
+                    .filter(|(_, run)| !run.ranks.keys().any(|node| self.unreliable.contains(node)));
+                for (key, run) in measured {
+                    let lease = self
+                        .leases
+                        .get(&key.lease)
+                        .ok_or_else(|| format!("{key} has no lease"))?;
+                    self.judge(run, lease).map_err(|text| format!("{key} {text}"))?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,168 @@
+//! Tenants that exercise the billing rules: a commitment, workloads that outlast faults, releases during a start, and scarce funds.
+
+use std::time::Duration;
+
+use holdfast_proto::billing::Action;
+use holdfast_proto::billing::account::{AccountChange, Movement, Transaction};
+use holdfast_proto::billing::month::STANDARD_MONTH;
+use holdfast_proto::command::{Command, CreateLease};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::lease::{Isolation, LeaseStatus, Plan};
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::reservation::ReserveDevices;
+use holdfast_proto::time::Span;
+use holdfast_proto::version::ACCOUNTING;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Run;
+
+use super::cluster::Cluster;
+use super::{heal, people};
+use crate::check::money::PREPAID;
+use crate::runtime;
+use crate::workload::{client, setup};
+
+const RENTER: &str = "renter";
+/// The label of the gang that is released while it starts.
+const IMPATIENT: &str = "impatient";
+/// The node that the billing mutants' traps fail.
+const NODE: NodeId = NodeId(3);
+const ANSWER_WAIT: Duration = Duration::from_secs(3);
+/// Often enough to see a gang between the starts of two ranks.
+const WATCH: Duration = Duration::from_millis(2);
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Opens both accounts and makes the commitment, before other tenants take the GPUs.
+pub(super) async fn open(cluster: &Cluster) {
+    for _ in 0..100 {
+        let ready =
+            |state: &State| state.cluster.level >= ACCOUNTING && state.nodes.values().all(|node| node.takes_work());
+        if let Some(state) = heal::leader(cluster)
+            .map(|(_, live)| live.state())
+            .filter(|state| ready(state))
+        {
+            for command in accounts().into_iter().chain(commitment(&state)).chain(missing(&state)) {
+                propose(cluster, command).await;
+            }
+            return;
+        }
+        runtime::sleep(LOOK).await;
+    }
+}
+
+/// Replaces the leases that end, until the world closes.
+pub(super) async fn run(cluster: Cluster) {
+    while !cluster.is_closed() {
+        let mut wait = LOOK;
+        if let Some(state) = heal::leader(&cluster).map(|(_, live)| live.state()) {
+            let mut commands = missing(&state);
+            let gang = state
+                .live_leases()
+                .find(|lease| lease.requested.label == Some(setup::name(IMPATIENT)) && lease.stays());
+            if let Some(gang) = gang {
+                let mut ranks = gang.placement.iter().flat_map(|placement| &placement.members);
+                let runs =
+                    gang.status == LeaseStatus::Starting || ranks.any(|rank| matches!(rank.run, Run::Started(_)));
+                commands = runs
+                    .then(|| Command::ReleaseLease { lease: gang.id() })
+                    .into_iter()
+                    .collect();
+                wait = WATCH;
+            }
+            for command in commands {
+                propose(&cluster, command).await;
+            }
+        }
+        runtime::sleep(wait).await;
+    }
+}
+
+async fn propose(cluster: &Cluster, command: Command) {
+    if let Some((node, _)) = heal::leader(cluster).filter(|_| !cluster.is_closed()) {
+        // The outcome shows in the state.
+        let _ = runtime::timeout(
+            ANSWER_WAIT,
+            people::propose_there(cluster, &setup::of_operator(node, command)),
+        )
+        .await;
+    }
+}
+
+fn accounts() -> Vec<Command> {
+    let tenant = setup::name(PREPAID);
+    let payment = Action::Post(Transaction {
+        tenant: tenant.clone(),
+        movement: Movement::Payment,
+        // Ten seconds of one GPU.
+        micros: 10_000,
+        currency: "USD".to_owned(),
+        reference: PREPAID.to_owned(),
+        note: String::new(),
+    });
+    let limit = Action::SetAccount {
+        tenant,
+        change: AccountChange::CreditLimit(Some(0)),
+    };
+    let create = |name| Command::SetTenant {
+        tenant: setup::name(name),
+        quota: setup::QUOTA,
+    };
+    vec![create(RENTER), create(PREPAID), limit.into(), payment.into()]
+}
+
+fn commitment(state: &State) -> Option<Command> {
+    let (request, from) = (lease(state, RENTER, "committed").request, state.applied.stamp);
+    let allocations = vec![Allocation {
+        node: NODE,
+        rank: 0,
+        devices: vec![state.free_devices(NODE).next()?.device.id],
+        cpu_milli: request.cpu_milli_per_device,
+        memory_mib: request.memory_mib_per_device,
+    }];
+    let mut fields = Fields::default();
+    fields.months = Some(1);
+    let (tenant, label, span) = (setup::name(RENTER), None, STANDARD_MONTH);
+    Some(
+        Command::ReserveDevices(Box::new(ReserveDevices {
+            tenant,
+            label,
+            request,
+            from,
+            span,
+            allocations,
+        }))
+        .with_fields(fields),
+    )
+}
+
+/// Returns a request for one GPU in the zone of [`NODE`], for longer than a run lasts.
+fn lease(state: &State, tenant: &str, label: &str) -> CreateLease {
+    let mut lease = client::lease(1, 600_000, 0, false);
+    (lease.tenant, lease.label) = (setup::name(tenant), Some(setup::name(label)));
+    (lease.terms.duration, lease.terms.plan) = (Span::seconds(600), Plan::OnDemand);
+    lease
+        .request
+        .zones
+        .extend(state.nodes.get(&NODE).map(|node| node.spec.zone.clone()));
+    lease
+}
+
+fn missing(state: &State) -> Vec<Command> {
+    let [mut committed, mut isolated, mut impatient] =
+        ["committed", "isolated", IMPATIENT].map(|label| lease(state, RENTER, label));
+    committed.terms.plan = Plan::Reserved;
+    isolated.terms.isolation = Isolation::Keep;
+    (impatient.request, impatient.terms.grace) = (client::lease(3, 0, 0, false).request, Span::seconds(5));
+    let mut prepaid = lease(state, PREPAID, PREPAID);
+    prepaid.terms.isolation = Isolation::Keep;
+    let has_funds = state
+        .funds_of(&prepaid.tenant, state.applied.stamp)
+        .gauges
+        .iter()
+        .any(|gauge| gauge.left_micros > 0);
+    let wanted = [committed, isolated, impatient]
+        .into_iter()
+        .chain(has_funds.then_some(prepaid));
+    let absent = wanted.filter(|wanted| !state.live_leases().any(|lease| lease.requested.label == wanted.label));
+    absent.map(|lease| Command::CreateLease(Box::new(lease))).collect()
+}
