@@ -156,12 +156,19 @@ pub(super) fn audit(state: &State) -> Result<(), String> {
     }
     let mut ended = Vec::new();
     for record in records(state) {
-        if let Record::Lease(month) = record
-            && let Some(bill) = month.bill
+        if let Record::Lease(month) = &record
+            && let Some(bill) = &month.bill
         {
             let lease = month.item.lease().unwrap();
             *leases.entry(lease).or_default() -= bill.lines.iter().map(|line| line.amount_micros as i64).sum::<i64>();
             ended.push(lease);
+        } else if let Record::Entry(late) = &record
+            && let Some(lease) = late
+                .item
+                .lease()
+                .filter(|lease| late.is_reported_time() && ended.contains(lease))
+        {
+            *leases.entry(lease).or_default() -= late.amount_micros;
         }
     }
     let wrong = [
@@ -254,7 +261,11 @@ impl Desk {
         let until = self.0.now_ms + seconds * 1_000;
         let mut keep_time = self.0.envelope(&Words::parse("keep-time").unwrap()).unwrap();
         while self.0.now_ms < until {
-            let step = if self.state().live_leases().next().is_some() {
+            let step = if self.state().live_leases().next().is_some()
+                || self
+                    .state()
+                    .meters_reservations(Timestamp(self.0.now_ms), Timestamp(until))
+            {
                 4_000
             } else {
                 3_600_000

@@ -349,3 +349,68 @@ fn funds_for_ten_minutes_buy_exactly_ten_although_the_leader_changes() {
     desk.exit(lease, "stopped");
     assert_eq!(billed(desk.state(), lease), [6_000_000]);
 }
+
+#[test]
+fn a_commitments_outage_across_a_month_end_is_free_and_counted_in_both_months() {
+    let mut desk = desk(100, 19);
+    desk.say("reserve-devices devices=1 on=n2:0 for=2628000 fields={'months':1}");
+    let reservation = *desk.state().reservations.keys().next().unwrap();
+    desk.wait(60);
+    desk.0.now_ms += 70_000;
+    desk.say("tick");
+    desk.wait(20);
+    desk.say(&format!(
+        "cancel-reservation reservation={reservation} as=operator fields={{'waive_fee':true}}"
+    ));
+    let months = uptimes(desk.state())
+        .into_iter()
+        .map(|month| (month.covered.0, month.down.0, month.outages));
+    assert_eq!(months.collect::<Vec<_>>(), [(100_000, 40_000, 1), (50_000, 30_000, 1)]);
+    let charges = entries(desk.state())
+        .into_iter()
+        .map(|entry| (entry.month, entry.amount_micros));
+    assert_eq!(
+        charges.collect::<Vec<_>>(),
+        [(JANUARY, 420_000), (JANUARY.next(), 140_000)]
+    );
+}
+
+#[test]
+fn an_announced_restart_is_an_outage_only_if_the_workload_did_not_survive_it() {
+    for (report, paid_seconds, down) in [
+        (
+            "report-started fields={'run_time':{'alive':40000,'frozen':0}}",
+            40,
+            Span(0),
+        ),
+        ("report-exited exit=vanished", 10, Span::seconds(30)),
+    ] {
+        let mut desk = desk(1_000, 19);
+        let lease = desk.start("devices=1", "n1:0");
+        desk.wait(10);
+        desk.say("quiet-node node=n1 span=120");
+        desk.0.now_ms += 30_000;
+        desk.say("register-node node=n1 incarnation=2 replaces=1");
+        desk.say(&format!("{report} lease={lease} node=n1"));
+        desk.say(&format!("release-lease lease={lease}"));
+        desk.exit(lease, "stopped");
+        assert_eq!(billed(desk.state(), lease).iter().sum::<u64>(), paid_seconds * 10_000);
+        assert_eq!(uptimes(desk.state())[0].down, down);
+    }
+}
+
+#[test]
+fn a_lease_is_remembered_until_its_isolated_node_has_reported() {
+    let mut desk = desk(100_000, 19);
+    let lease = desk.start("devices=1 isolation=keep", "n2:0");
+    desk.say("mark-node-unreachable node=n2");
+    desk.say("mark-node-lost node=n2");
+    desk.wait(50);
+    desk.say(&format!("release-lease lease={lease}"));
+    short_leases(&mut desk, ENDED_LEASES_MAX + 1);
+    desk.exit(lease, "code:0 fields={'run_time':{'alive':30000,'frozen':0}}");
+    assert_eq!(desk.state().leases.get(&lease).unwrap().meter.charged_micros, 300_000);
+    short_leases(&mut desk, 1);
+    assert!(!desk.state().leases.contains_key(&lease));
+    assert_eq!(audit(desk.state()), Ok(()));
+}

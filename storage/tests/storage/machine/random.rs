@@ -7,6 +7,7 @@ use holdfast_proto::billing::month::Month;
 use holdfast_proto::lease::{LeaseStatus, Plan};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::state::{Lease, Node, Run};
 use holdfast_storage::machine::view::Want;
 
@@ -148,8 +149,43 @@ impl Author {
                 break text;
             }
         };
+        let text = if world.machine.state().cluster.level >= ACCOUNTING {
+            self.metered(world, text)
+        } else {
+            text
+        };
         self.said.push(text.clone());
         format!("{text} t={}.{:03}", self.now_ms / 1000, self.now_ms % 1000)
+    }
+
+    /// Adds run times, true or not, announced restarts and isolated workloads.
+    fn metered(&mut self, world: &World, text: String) -> String {
+        let (alive, frozen) = (self.below(400_000), self.below(3) * 2_000);
+        let time = format!("fields={{'run_time':{{'alive':{alive},'frozen':{frozen}}}}}");
+        let node = self.some_node(world, |_| true).unwrap();
+        let label = Self::label(world, node.spec.node);
+        let requested = world.machine.state().requested_run_times(node.spec.node).last();
+        match (text.split(' ').next().unwrap(), self.below(40), requested) {
+            (_, 0, _) => format!(
+                "quiet-node node={label} incarnation={} span=20",
+                node.incarnation.unwrap().0
+            ),
+            (_, ..8, Some((lease, epoch, attempt, is_released))) => {
+                let verb = if is_released {
+                    "report-exited exit=stopped"
+                } else {
+                    "report-started"
+                };
+                format!("{verb} lease={lease} epoch={epoch} attempt={attempt} node={label} {time}")
+            }
+            ("report-exited", ..36, _) => format!("{text} {time}"),
+            ("create-lease", ..20, _) => format!("{text} isolation=keep"),
+            ("mark-node-unreachable", ..) => format!(
+                "{text} fields={{'last_heard':{}}}",
+                self.now_ms.saturating_sub(frozen as u64)
+            ),
+            _ => text,
+        }
     }
 
     fn label(world: &World, node: holdfast_proto::id::NodeId) -> String {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_storage::machine::{Machine, State, invariant};
+use holdfast_storage::machine::{LEVEL_MAX, Machine, State, invariant};
 
 use super::billing::audit;
 use super::random::Author;
@@ -29,6 +29,8 @@ fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
     for text in super::random::cluster() {
         assert!(line(&mut world, &text), "{text}");
     }
+    // Every other history has today's rules from its start, or from its middle.
+    let upgrade = (billing && seed % 2 == 1).then_some(if seed % 4 == 1 { 0 } else { ENTRIES / 2 });
     for level in (8..=13).filter(|_| billing) {
         assert!(line(&mut world, &format!("raise-machine-level level={level}")));
     }
@@ -36,6 +38,9 @@ fn play(seed: u64, billing: bool, seen: &mut BTreeMap<&'static str, u64>) {
     let mut told = 0;
     let mut history = Vec::new();
     for entry in 0..ENTRIES {
+        for level in (14..=LEVEL_MAX).filter(|_| upgrade == Some(entry)) {
+            assert!(line(&mut world, &format!("raise-machine-level level={level}")));
+        }
         let text = author.line(&world);
         line(&mut world, &text);
         history.push(text);
@@ -114,7 +119,7 @@ fn random_histories_keep_every_invariant_and_replay_to_the_same_state() {
 fn random_histories_with_billing_keep_the_ledger_whole() {
     let mut seen = BTreeMap::new();
     let asked = std::env::var("MACHINE_SEEDS").ok().and_then(|text| text.parse().ok());
-    for seed in 0..asked.unwrap_or(SEEDS) {
+    for seed in 0..asked.unwrap_or(2 * SEEDS) {
         play(seed, true, &mut seen);
     }
     for event in [

@@ -31,7 +31,17 @@ impl Witness {
             return Err(format!("{} does not follow {:?}", record.cursor, self.last));
         }
         self.last = Some(record.cursor);
-        if let Some(lease) = record.event.lease().filter(|lease| self.ended.contains(lease)) {
+        // A node that was cut off says how long the lease ran when it is back.
+        let is_report = match &record.event {
+            Event::FieldsSet(set) => set.fields.rank_report.is_some(),
+            Event::LeaseCharged(line) => line.meter.as_str() == "reported-time",
+            _ => false,
+        };
+        if let Some(lease) = record
+            .event
+            .lease()
+            .filter(|lease| self.ended.contains(lease) && !is_report)
+        {
             return Err(format!("{} for {lease}, which has ended", record.event.name()));
         }
         match &record.event {
