@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use holdfast_proto::billing::ledger::Book;
+use holdfast_proto::billing::ledger::{Book, REPORTED_TIME};
 use holdfast_proto::billing::money::minor_unit;
-use holdfast_proto::billing::ledger::REPORTED_TIME;
 use holdfast_proto::condition::LEVEL;
 use holdfast_proto::id::{DeviceId, TenantId};
 use holdfast_proto::lease::LeaseStatus;

@@ -65,8 +65,9 @@ impl State {
     pub(in crate::machine) fn spendable(&self, tenant: &TenantId, gauge: &Gauge, at: Timestamp) -> Gauge {
         let mut gauge = gauge.clone();
         let applies = gauge.scope == Scope::Funds && self.cluster.level >= ACCOUNTING;
-        let taxed = |micros: u64| u64::try_from(self.with_tax(tenant, micros.into())).unwrap_or(u64::MAX);
         for reserved in self.reservations_of(tenant).filter(|_| applies) {
+            let tax = self.books.tax_at(tenant, reserved.made.reservation.0);
+            let taxed = |micros: u64| u64::try_from(tax.gross(micros.into())).unwrap_or(u64::MAX);
             let window = reserved.made.window;
             let left = window
                 .until
@@ -92,13 +93,14 @@ impl State {
         at: Timestamp,
     ) -> Option<(u64, Cause)> {
         let (tenant, project) = (&lease.requested.tenant, lease.requested.project.as_ref());
+        let tax = self.books.tax_at(tenant, lease.id().index);
         let left = |gauge: &Gauge| {
             let (left, whole) = (
                 i128::from(self.spendable(tenant, gauge, at).left_micros),
                 i128::from(WHOLE_PPM),
             );
             let (left, cause) = match gauge.scope {
-                Scope::Funds => (left * whole / self.with_tax(tenant, whole), Cause::Funds),
+                Scope::Funds => (left * whole / tax.gross(whole), Cause::Funds),
                 _ => (left, Cause::Budget),
             };
             (u64::try_from(left + i128::from(own_micros)).unwrap_or(0), cause)

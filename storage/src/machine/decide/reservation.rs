@@ -278,7 +278,10 @@ fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<()
     let used = made
         .price_micros(state.served(reserved, draft.at()))
         .unwrap_or(u64::MAX);
-    let fee = state.with_tax(&made.tenant, total_micros.saturating_sub(used).into());
+    let fee = state
+        .books
+        .tax_at(&made.tenant, made.reservation.0)
+        .gross(total_micros.saturating_sub(used).into());
     let mut gauges = state.funds_of(&made.tenant, draft.at()).gauges.into_iter();
     let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) < fee);
     match is_short && state.commitment_months(made.reservation).is_some() {
