@@ -6,6 +6,7 @@ with Cluster() as cluster:
     print(cluster.run("echo hello").stdout)
 """
 
+import itertools
 import json
 import os
 import random
@@ -167,6 +168,7 @@ class Cluster:
         self.ports = free_ports()
         self.nodes: list[Node] = []
         self.children: list[Background] = []
+        self.numbers = itertools.count()
 
     def __enter__(self) -> Self:
         return self
@@ -245,7 +247,7 @@ class Cluster:
         self, *args: Arg, env: Env | None = None, binary: Path | None = None, machine: Machine = LOCAL
     ) -> Background:
         """Starts a CLI command in the background."""
-        path = self.root / f"{len(self.children)}-{args[0]}.log"
+        path = self.root / f"{next(self.numbers)}-{args[0]}.log"
         with path.open("w") as output:
             process = subprocess.Popen(
                 [*machine.enter, binary or self.binary, *map(str, args)],
@@ -255,8 +257,8 @@ class Cluster:
                 stdout=output,
                 stderr=output,
             )
-        self.children.append(Background(process, path))
-        return self.children[-1]
+        self.children.append(child := Background(process, path))
+        return child
 
     def token(self, role: str, *flags: Arg) -> str:
         return str(self.json("token", "create", "--role", role, *flags)["token"])

@@ -66,6 +66,10 @@ class Lab:
             ip(f"route add default via {SWITCH}")
         return machine
 
+    def connect(self, machine: Machine, connected: bool) -> None:
+        """Plugs a machine into the switch, or drops all its packets."""
+        ip(f"link set port{list(self.namespaces).index(machine) + 1} {'master switch' if connected else 'nomaster'}")
+
     @contextmanager
     def on(self, machine: Machine) -> Iterator[None]:
         with inside(self.namespaces[machine]):
