@@ -228,6 +228,22 @@ def test_every_page_is_accessible_and_shows_markup_as_text(page, cluster):
     expect(page.get_by_role("navigation").get_by_role("link", name="租约")).to_be_visible()
 
 
+def test_a_commitment_shows_its_availability_and_its_revenue_stays_in_view(page, cluster):
+    cluster.ok("tenant", "set", tenant := "northern-research-institute")
+    made = cluster.json("reserve", "4xh100", "--months", 36, "--tenant", tenant, "--yes")["reservation"]
+    page.set_viewport_size({"width": 1360, "height": 900})
+    sign_in(page, cluster.token("operator"))
+    cluster.ok("unreserve", made, "--yes")
+    page.goto("/#/availability")
+    expect(page.get_by_role("row").filter(has_text=made)).to_contain_text(re.compile(rf"{tenant}[\d.]+%"))
+    assert inspect(page, "commitment") == []
+    page.goto("/#/revenue")
+    for name in ("Tenant (USD)", "GPU model (USD)"):
+        table = page.get_by_role("region", name=name)
+        expect(table).to_contain_text(re.compile(r"Reserved GPU hours.*\$152,42\d\.\d\d"))
+        assert table.evaluate("table => table.scrollWidth <= table.clientWidth")
+
+
 def test_a_service_shows_its_requests_and_is_scaled(page, cluster):
     server = ["sh", "-c", "exec python3 -m http.server --bind 127.0.0.1 $PORT"]
     url = cluster.ok("service", "create", "web", "1xh100", "--no-upload", "--wait", "-y", "--", *server).strip()

@@ -2,6 +2,7 @@
 import type { ComponentType } from "preact";
 import { Secrets } from "./access/secrets";
 import { Tokens } from "./access/tokens";
+import { Availability } from "./billing/availability";
 import { Invoice } from "./billing/invoice";
 import { Invoices } from "./billing/invoices";
 import { Prices } from "./billing/prices";
@@ -44,6 +45,7 @@ export const ROUTES: Route[] = [
   { path: "/usage", view: Usage, menu: ["Account", "Usage"] },
   { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"] },
   { path: "/invoices/", view: Invoice },
+  { path: "/availability", view: Availability, menu: ["Account", "Availability"] },
   { path: "/tokens", view: Tokens, menu: ["Account", "Tokens"], allowed: mayRent },
   { path: "/secrets", view: Secrets, menu: ["Account", "Secrets"], allowed: mayRent },
   { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAll },

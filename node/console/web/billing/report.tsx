@@ -25,16 +25,19 @@ export function period(month = parameter("month")): { month: string; through?: s
   return month === "year" ? { month: lastYear()[0] ?? "", through: "current" } : { month: month || "current" };
 }
 
-export function PeriodChoice(): JSX.Element {
-  const earlier = lastYear()
+export function earlierMonths(): [string, string][] {
+  return lastYear()
     .slice(0, -1)
     .reverse()
     .map((month): [string, string] => [month, monthName(month)]);
+}
+
+export function PeriodChoice(): JSX.Element {
   return (
     <Choice
       label={t("Period")}
       name="month"
-      options={[["", t("This month")], ["year", t("Last 12 months")], ...earlier]}
+      options={[["", t("This month")], ["year", t("Last 12 months")], ...earlierMonths()]}
     />
   );
 }
