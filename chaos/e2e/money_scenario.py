@@ -297,8 +297,7 @@ class Scenario:
         return round((ms - self.boot_ms) * SECOND / 1000)
 
     def events(self, *flags: str) -> list[Event]:
-        since, account = now(), self.get("tenants/postpaid/account")
-        self.history.lag = max(self.history.lag, min(since - self.tick(account["as_of_ms"]), LAG_MAX))
+        self.get("nodes")
         found = []
         for line in self.cluster.ok("--json", "events", "--address", self.healthy().address, *flags).splitlines():
             event = json.loads(line)
@@ -341,7 +340,12 @@ class Scenario:
         wait(lambda: not any(node.workload_pids() for node in self.cluster.nodes), "every process to exit")
         wait(lambda: not any(gpu["leased"] for gpu in self.get("gpus")["gpus"]), "every exit to be reported")
         wait(lambda: self.get("tenants/postpaid/account")["month"] == self.month, "the month end")
+        sent = now()
+        self.request("PUT", "/v1/tenants/late", {})
         self.history.events = self.events()
+        # Only a clock that lags stamps a request with a time before it was sent.
+        stamps = [e.at for e in self.history.events if e.type == "tenant-set"]
+        self.history.lag = min(max(0, sent - stamps[-1]), LAG_MAX)
 
     def probe(self, done: threading.Event) -> None:
         """Measures how long this machine takes to wake a thread and run a small program."""
