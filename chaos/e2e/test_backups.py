@@ -82,3 +82,18 @@ def test_a_restored_lease_whose_upload_is_gone_ends_without_retrying(tmp_path):
         cluster.nodes[0].start("cluster", "restore", tmp_path / "backup", "--simulate", "1xh100")
         assert cluster.reaches(lease, "ended")["exit_code"] == 126
         assert "every replica of the upload is lost" in cluster.ok("why", lease)
+
+
+def test_a_restored_service_says_what_it_lacks(tmp_path):
+    (tmp_path / "index.html").write_text("hello")
+    with Cluster() as cluster, Cluster() as restored:
+        cluster.add("--simulate", "2xh100")
+        cluster.ok("secret", "set", "KEY", "value")
+        server = ["--yes", "--wait", "--", "sh", "-c", "exec python3 -m http.server --bind 127.0.0.1 $PORT"]
+        cluster.ok("service", "create", "code", "1xh100", *server, cwd=tmp_path)
+        cluster.ok("service", "create", "key", "1xh100", "--no-upload", "--secret", "KEY", *server)
+        cluster.ok("cluster", "backup", "backup")
+        restored.nodes.append(Node(restored, "restored", {}))
+        restored.nodes[0].start("cluster", "restore", cluster.root / "backup", "--simulate", "2xh100")
+        assert "--upload" in restored.json("service", "show", "code")["problem"]
+        wait(lambda: "holdfast secret set" in str(restored.json("service", "show", "key")["problem"]), "the remedy")

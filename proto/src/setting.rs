@@ -30,6 +30,10 @@ pub struct Sealed {
     pub data: String,
 }
 
+/// Starts a progress report whose rest is the error over which a node retries.
+#[doc(hidden)]
+pub const RETRYING: &str = "Retrying: ";
+
 /// A change to one value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

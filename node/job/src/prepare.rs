@@ -14,6 +14,7 @@ use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::job::{Job, relative_parts};
 use holdfast_proto::lease::LeaseKind;
+use holdfast_proto::setting::RETRYING;
 use holdfast_storage::machine::State;
 
 use crate::bucket::Bucket;
@@ -95,7 +96,7 @@ impl Wanted {
                     return Err(error);
                 }
                 Err(error) if patient && !preparation.is_final.get() && preparation.check(0).is_ok() => {
-                    preparation.progress(|| format!("Retrying: {error}"))
+                    preparation.progress(|| format!("{RETRYING}{error}"))
                 }
                 filled => break filled,
             }

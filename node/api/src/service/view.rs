@@ -6,7 +6,8 @@ use holdfast_client::segment;
 use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, MinuteView, ServiceView};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
-use holdfast_proto::service::{Service, ServiceName, Traffic, latency_quantile};
+use holdfast_proto::service::{InstanceTemplate, Service, ServiceName, Traffic, latency_quantile};
+use holdfast_proto::setting::RETRYING;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::{InstanceRef, Phase};
@@ -74,7 +75,7 @@ pub(super) fn of(
         tenant: name.tenant.clone(),
         project: service.project.clone(),
         status: status_word(state, service, ready).to_owned(),
-        problem: status.problem.clone(),
+        problem: problem(state, service, &template, ready),
         url: gateways.first().map(url),
         urls: gateways.iter().map(url).collect(),
         created_ms: service.created.0,
@@ -98,6 +99,21 @@ pub(super) fn of(
         cost_micros,
         micros_per_hour,
     })
+}
+
+fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready: u32) -> Option<String> {
+    let upload = template.fields.job.as_ref().and_then(|job| job.upload.as_ref());
+    if upload.is_some_and(|upload| upload.holders.is_empty()) {
+        return Some("every replica of its upload is lost; run `holdfast service update NAME --upload`".to_owned());
+    }
+    let retrying = state.instances(service).find_map(|member| retried(state, &member));
+    retrying.filter(|_| ready == 0).or(service.status.problem.clone())
+}
+
+/// Returns the error over which a node is retrying an instance's preparation, such as a secret that it cannot decrypt.
+fn retried(state: &State, member: &InstanceRef<'_>) -> Option<String> {
+    let progress = state.lease_fields(member.id).progress.as_ref()?;
+    progress.strip_prefix(RETRYING).map(str::to_owned)
 }
 
 fn status_word(state: &State, service: &Service, ready: u32) -> &'static str {
@@ -127,7 +143,12 @@ fn instance(state: &State, member: &InstanceRef<'_>) -> InstanceView {
         status: member.phase().name().to_owned(),
         problem: match member.phase() {
             Phase::Queued => member.lease.and_then(|lease| lease.reason.clone()),
-            _ => member.instance.failure.clone().or(unhealthy),
+            _ => member
+                .instance
+                .failure
+                .clone()
+                .or(unhealthy)
+                .or_else(|| retried(state, member)),
         },
         node: node.map(|node| node.spec.label.clone()),
         zone: node.map(|node| node.spec.zone.clone()),
