@@ -25,11 +25,12 @@ pub mod zone;
 use serde::{Deserialize, Serialize};
 
 use self::account::{AccountChange, Transaction};
-use self::ledger::Import;
+use self::ledger::{Import, Item};
 use self::policy::TariffChange;
 use crate::device::ModelName;
 use crate::id::TenantId;
 use crate::json_archive::{self, archive_as_json};
+use crate::time::Timestamp;
 
 /// A billing command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +60,13 @@ pub enum Action {
     Tick,
     /// The leader adds charges from before the ledger was opened.
     Import(Import),
+    /// Moves cluster time back, and reopens the months that closed early.
+    Rewind {
+        /// The right time.
+        to: Timestamp,
+        /// What storage and ended reservations were billed for time after it. No rule can read those records.
+        overbilled: Vec<(Item, u64)>,
+    },
 }
 
 impl Action {

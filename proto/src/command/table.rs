@@ -135,6 +135,7 @@ impl Command {
             },
             Self::Billing { action } => match &**action {
                 crate::billing::Action::SetTariff(change) => Some(change.policy.version()),
+                crate::billing::Action::Rewind { .. } => Some(crate::version::ACCOUNTING),
                 _ => None,
             },
             Self::CreateLeaseWith(create) => create.conditions.iter().map(Condition::level).max(),

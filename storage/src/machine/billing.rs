@@ -13,6 +13,7 @@ mod issue;
 mod journal;
 mod period;
 mod price;
+pub(super) mod reopen;
 pub(super) mod review;
 pub(super) mod runtime;
 pub(super) mod share;

@@ -25,6 +25,7 @@ mod placement;
 mod preempt;
 mod refund;
 mod reservation;
+mod rewind;
 mod runtime;
 mod service;
 mod settle;

@@ -72,6 +72,12 @@ impl<'a> Draft<'a> {
         self.emit(event);
     }
 
+    /// Moves cluster time back, as the last event of a decision. All events of an entry share its old time.
+    pub(super) fn rewind(&mut self, time: Timestamp) {
+        self.emit(Event::TimeSet { time });
+        self.state.applied.stamp = time;
+    }
+
     /// Whether the decision has no events so far.
     pub(super) fn is_empty(&self) -> bool {
         self.records.len() == self.begun

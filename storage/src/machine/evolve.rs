@@ -14,6 +14,7 @@ mod outage;
 mod placement;
 mod request;
 mod reservation;
+mod rewind;
 mod runtime;
 mod service;
 mod subscription;

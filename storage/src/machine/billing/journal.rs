@@ -112,6 +112,25 @@ impl Books {
         }
     }
 
+    /// Moves the records of all later months to `month`. Their bytes stay: a segment's month overrides theirs.
+    pub(super) fn move_records(&mut self, month: Month) {
+        self.seal();
+        for (number, segment) in self
+            .segments
+            .clone()
+            .iter()
+            .filter(|(_, segment)| segment.month > month)
+        {
+            self.segments.insert(
+                *number,
+                Segment {
+                    month,
+                    ..segment.clone()
+                },
+            );
+        }
+    }
+
     /// Deletes the sealed records of the months before `first`.
     pub(in crate::machine) fn expire(&mut self, first: Month) {
         for (number, _) in self
@@ -212,6 +231,18 @@ impl Books {
         if *blake3::hash(&plain).as_bytes() != segment.digest.0 {
             return Err(corrupt());
         }
-        frame::decode_payload(&plain).map_err(io::Error::other)
+        let mut records: Vec<Record> = frame::decode_payload(&plain).map_err(io::Error::other)?;
+        for record in &mut records {
+            match record {
+                Record::Entry(entry) => entry.month = segment.month,
+                Record::Lease(lease) => lease.month = segment.month,
+                Record::Invoice(head) => head.month = segment.month,
+            }
+        }
+        // The invoices of a month that has reopened are void.
+        if Some(segment.month) == self.month() {
+            records.retain(|record| !matches!(record, Record::Invoice(_)));
+        }
+        Ok(records)
     }
 }

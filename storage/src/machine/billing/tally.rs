@@ -202,6 +202,37 @@ impl Books {
         }
     }
 
+    /// Moves an invoice's lines to another. One that closed before cluster version 19 gets the rate at the upgrade.
+    pub(super) fn move_tally(
+        &mut self,
+        from: &(Month, TenantId, String),
+        into: &(Month, TenantId, String),
+        totals: &Statement,
+        refunded_micros: u64,
+    ) {
+        let has_lines = [totals.lines_micros, totals.rounded_micros, totals.refunds_micros] != [0; 3];
+        let whole = has_lines.then(|| Band {
+            rate: self.tax_at(&from.1, 0),
+            exact_micros: totals.lines_micros,
+            rounded_micros: totals.rounded_micros,
+            refunds_micros: totals.refunds_micros,
+            refunded_micros,
+        });
+        for band in self
+            .tallies
+            .remove(from)
+            .map_or_else(|| Vec::from_iter(whole), |tally| tally.0)
+        {
+            super::update(&mut self.tallies, into.clone(), |tally| {
+                let sum = tally.band(band.rate);
+                sum.exact_micros = sum.exact_micros.saturating_add(band.exact_micros);
+                sum.rounded_micros = sum.rounded_micros.saturating_add(band.rounded_micros);
+                sum.refunds_micros = sum.refunds_micros.saturating_add(band.refunds_micros);
+                sum.refunded_micros = sum.refunded_micros.saturating_add(band.refunded_micros);
+            });
+        }
+    }
+
     /// Returns what is left to refund of a month's charges at each tax rate.
     pub(in crate::machine) fn refundable_by_rate(
         &self,

@@ -27,6 +27,7 @@ pub(super) fn decide(draft: &mut Draft, action: &Action) -> Result<(), Rejection
         Action::SetAccount { tenant, change } => account::set(draft, tenant, change),
         Action::Post(transaction) => account::transact(draft, transaction),
         Action::Import(batch) => import(draft, batch),
+        Action::Rewind { to, overbilled } => super::rewind::decide(draft, *to, overbilled),
         Action::Tick => {
             tick(draft);
             Ok(())

@@ -55,6 +55,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }
         Event::MachineLevelRaised { level } => level_raised(state, *level, record.at),
         Event::PreemptionSet { preemption } => state.preemption = *preemption,
+        Event::TimeSet { time } if *time < record.at => super::rewind::fold(state, record.at, *time),
         Event::TimeSet { time } => state.cluster.time_floor = *time,
         Event::SilenceEnded { since } => {
             let running = state.live_leases().filter(|lease| lease.meter.runs());

@@ -72,6 +72,11 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             model: name(words.get("model")?)?,
             micros: micros(words.get("price")?)?,
         },
+        "rewind" => {
+            let to = Timestamp(words.seconds("to")?);
+            let overbilled = state.books.overbilled(to).unwrap();
+            Action::Rewind { to, overbilled }
+        }
         "cancel-tariff" => Action::CancelTariff,
         "import" => {
             // As a new leader would: from the first event, up to the first batch that is not imported yet.

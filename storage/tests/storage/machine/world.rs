@@ -257,9 +257,8 @@ impl World {
             | "move-reservation"
             | "end-reservation" => self.reservation_command(words),
             "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
-            "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "tick" | "import" => {
-                super::billing::command(self, words)
-            }
+            "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "rewind" | "tick"
+            | "import" => super::billing::command(self, words),
             "create-service" | "update-service" | "service" | "check" => {
                 let request = Words {
                     verb: "create-lease".to_owned(),
