@@ -3,7 +3,7 @@
 //! Owns the shared [`Stamper`]. The proposer takes stamps, a task of its own feeds it, the membership duty judges the wall clock. The one
 //! rule: both clocks are read here, together, and nowhere else in consensus.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use holdfast_base::env::Clock;
 use holdfast_proto::time::{Span, Timestamp};
@@ -63,22 +63,30 @@ impl ClusterClock {
     /// time: taking the last stamp for its own would turn an idle cluster's time back to its last command, and a new
     /// cluster's to 1970.
     pub fn applied(&self, index: u64) {
-        let stamp = (self.applied_stamp)();
-        let live = {
-            let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-            let live = heard.replayed;
-            heard.replayed |= index > self.replayed_to;
-            if stamp <= heard.stamp {
-                return;
-            }
-            // A system call, so not for every entry.
-            if live && stamp.0 / 1_000 != heard.stamp.0 / 1_000 {
-                self.read_ntp_status();
-            }
-            heard.stamp = stamp;
-            live
-        };
+        let (mut heard, stamp) = self.follow_rewind();
+        let live = heard.replayed;
+        heard.replayed |= index > self.replayed_to;
+        if stamp == heard.stamp {
+            return;
+        }
+        // A system call, so not for every entry.
+        if live && stamp.0 / 1_000 != heard.stamp.0 / 1_000 {
+            self.read_ntp_status();
+        }
+        heard.stamp = stamp;
         self.with(|stamper, now| stamper.applied(stamp, live, now));
+    }
+
+    /// Reads the applied stamp, and follows it if it has gone back. Every reader of the time does so first: against a rewound
+    /// state, the old time would expire every lease.
+    fn follow_rewind(&self) -> (MutexGuard<'_, Heard>, Timestamp) {
+        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        let stamp = (self.applied_stamp)();
+        if stamp < heard.stamp {
+            heard.stamp = stamp;
+            self.with(|stamper, now| stamper.rewind(stamp, now));
+        }
+        (heard, stamp)
     }
 
     /// Begins to lead.
@@ -100,16 +108,19 @@ impl ClusterClock {
 
     /// The stamp of the next entry, or of several that enter the log together.
     pub fn take(&self) -> Timestamp {
+        drop(self.follow_rewind());
         self.with(Stamper::take)
     }
 
     /// The cluster's time as this replica believes it.
     pub fn time(&self) -> Timestamp {
+        drop(self.follow_rewind());
         self.with(|stamper, now| stamper.time(now))
     }
 
     /// Cluster time, once a leader has set it since the daemon started.
     pub fn live_time(&self) -> Option<Timestamp> {
+        drop(self.follow_rewind());
         self.with(|stamper, now| stamper.is_live().then(|| stamper.time(now)))
     }
 
@@ -135,7 +146,10 @@ pub const SKEW_MS_MAX: u64 = 60_000;
 /// Returns a warning's code and message if cluster time differs from the voters' wall clock.
 pub fn skew_warning(time: Timestamp, wall: Timestamp) -> Option<(&'static str, String)> {
     let skew_ms = Some(time.0.abs_diff(wall.0)).filter(|skew| *skew > SKEW_MS_MAX)?;
-    let skew = Span::seconds((skew_ms + 30_000) / 60_000 * 60);
+    let skew = match (skew_ms + 30_000) / 60_000 {
+        minutes @ ..2_880 => Span::seconds(minutes * 60).to_string(),
+        minutes => format!("{} days", minutes / 1_440),
+    };
     let (code, relation, flag) = match time < wall {
         true => ("cluster-time-behind", "behind", ""),
         false => ("cluster-time-ahead", "ahead of", " --rewind"),
@@ -216,5 +230,18 @@ mod tests {
         clock.applied(11);
         clock.lead(Some(NOON));
         assert_eq!(clock.take(), Timestamp(NOON));
+    }
+
+    #[test]
+    fn a_rewind_is_followed_as_soon_as_its_state_can_be_read() {
+        let (clock, hands, applied) = clock(0);
+        applied.store(2 * NOON, SeqCst);
+        clock.applied(1);
+        clock.lead(Some(NOON));
+        assert_eq!(clock.take(), Timestamp(2 * NOON));
+        applied.store(NOON, SeqCst);
+        assert_eq!(clock.time(), Timestamp(NOON));
+        hands.0.store(1_000, SeqCst);
+        assert_eq!(clock.take(), Timestamp(NOON + 1_000));
     }
 }

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
-use holdfast_proto::command::Envelope;
+use holdfast_proto::billing::Action;
+use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::frame;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
@@ -41,6 +42,8 @@ const ENVELOPE_BYTES: usize = 192;
 pub(crate) const STOPPED: &str = "this replica is shutting down";
 /// How long a new leader's first entry may take before its proposals are sent away.
 const FIRST_ENTRY_WAIT: Duration = Duration::from_secs(5);
+/// Gives an entry the time of the one before it. Behind a rewind that is not applied yet, a real stamp would undo it.
+const UNSTAMPED: Timestamp = Timestamp(0);
 
 /// What became of a proposal that was handed to this replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,6 +89,8 @@ where
     pub(crate) trims: Trims,
     /// The leadership that the clock was told of.
     pub(crate) led: Option<LeaderId>,
+    /// Each batch with a rewind holds a clone until it is applied.
+    pub(crate) rewinds: Arc<()>,
 }
 
 impl<RT, SM> Proposer<RT, SM>
@@ -138,22 +143,36 @@ where
         self.clock.applied(applied.index);
         let voters: Vec<NodeId> = metrics.membership_config.voter_ids().map(NodeId).collect();
         self.clock.lead(self.walls.median(&voters).await);
-        self.led = Some(own);
+        (self.led, self.rewinds) = (Some(own), Arc::default());
         Ok(())
     }
 
     /// All of the batch get one stamp: they are ready at one moment, and enter the log in one append.
     async fn propose(&self, batch: Vec<Pending<RT>>) {
-        let (groups, proposals) = encode(batch, self.clock.take(), (self.trims)());
+        let stamp = if Arc::strong_count(&self.rewinds) > 1 {
+            UNSTAMPED
+        } else {
+            self.clock.take()
+        };
+        let has_rewind = batch.iter().flat_map(|pending| &pending.envelopes).any(is_rewind);
+        let rewind = has_rewind.then(|| self.rewinds.clone());
+        let (groups, proposals) = encode(batch, stamp, (self.trims)());
         match self.raft.client_write_many(proposals).await {
             Err(fatal) => {
                 let unknown = futures_util::stream::repeat_with(|| Submitted::Unknown(fatal.to_string()));
                 tell(groups, unknown).await;
             }
             // Results come when entries are applied; the next batch does not wait for them.
-            Ok(results) => drop(RT::spawn(tell(groups, results.map(submitted::<RT>)))),
+            Ok(results) => drop(RT::spawn(async move {
+                tell(groups, results.map(submitted::<RT>)).await;
+                drop(rewind);
+            })),
         }
     }
+}
+
+fn is_rewind(envelope: &Envelope) -> bool {
+    matches!(envelope.command.split().0, Command::Billing { action } if matches!(**action, Action::Rewind { .. }))
 }
 
 /// Proposals of one caller, after they were encoded.
@@ -173,13 +192,20 @@ enum Place {
 
 /// Encodes each proposal, once: the same bytes go to the disk and to the other voters. They lie in one piece of memory, because they are
 /// also let go together.
-fn encode<RT: AsyncRuntime>(batch: Vec<Pending<RT>>, stamp: Timestamp, trims: bool) -> (Vec<Group<RT>>, Vec<Proposal>) {
+fn encode<RT: AsyncRuntime>(
+    batch: Vec<Pending<RT>>,
+    mut stamp: Timestamp,
+    trims: bool,
+) -> (Vec<Group<RT>>, Vec<Proposal>) {
     let room = |pending: &Pending<RT>| pending.bytes + pending.envelopes.len() * ENVELOPE_BYTES;
     let mut page = Vec::with_capacity(batch.iter().map(room).sum());
     let mut placed = Vec::with_capacity(batch.len());
     for Pending { envelopes, answer, .. } in batch {
         let mut place = |mut envelope: Envelope| {
             envelope.stamp = stamp;
+            if is_rewind(&envelope) {
+                stamp = UNSTAMPED;
+            }
             let range = envelope.encode_behind(&mut page);
             if range.len() > COMMAND_BYTES_MAX {
                 page.truncate(range.start);

@@ -93,6 +93,7 @@ where
             walls,
             trims,
             led: None,
+            rewinds: Arc::default(),
         };
         // A dropped handle leaves its task running: these end with the queue and with openraft.
         drop(RT::spawn(proposer.run(waiting)));

@@ -121,6 +121,11 @@ impl Stamper {
         self.judge(median_wall_ms, now);
     }
 
+    /// Follows an operator's rewind, the only way in which time goes back.
+    pub(crate) fn rewind(&mut self, to: Timestamp, now: Reading) {
+        (self.floor_ms, self.time_us, self.at_boot_ms) = (to.0, to.0.saturating_mul(1_000), now.boot_ms);
+    }
+
     /// Ends to lead: from now on others' stamps are followed.
     pub fn follow(&mut self) {
         self.leading = false;

@@ -78,6 +78,7 @@ impl LeaderDuty {
         let mut scheduler = Scheduler::new();
         let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
         let (mut kept_ms, mut import) = (0, (0, Arc::new(())));
+        let mut last_stamp = Timestamp(0);
         let (settled, mut unplaced) = mpsc::unbounded_channel();
         loop {
             let leadership = self.lead.leadership();
@@ -100,6 +101,10 @@ impl LeaderDuty {
             let now = self.source.state();
             // A gap in the log is an outage of every reservation that it touches, so time is kept from before one begins.
             let soon = clock.time().plus(Span(silence::SILENCE_MS_MIN));
+            if now.applied.stamp < std::mem::replace(&mut last_stamp, now.applied.stamp) {
+                // Its plans are dated in the time before a rewind.
+                scheduler = Scheduler::new();
+            }
             let idle = now.leases.len() == now.ended.len() && !now.meters_reservations(now.applied.stamp, soon);
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
