@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from cluster import Cluster, wait
+from cluster import Cluster, lease_args, wait
 
 DAY = 86400
 
@@ -64,3 +64,35 @@ def test_a_wrong_clock_expires_closes_and_renews_nothing():
         cluster.reaches(lease, "active")
         assert cluster.ok("logs", lease).count("started") == 1
         assert '"is_final":true' not in cluster.ok("--json", "invoices")
+
+
+def test_a_confirmed_jump_closes_months_and_a_rewind_reopens_them():
+    with Cluster() as cluster:
+        cluster.add_voters("--simulate", "2xh100")
+        cluster.ok("reserve", "1xh100", "--months", "36", "--yes")
+        cluster.ok("credit", "add", "default", "100", "--reference", "before")
+        future = shift(cluster, 400 * DAY)
+        restart(cluster, future)
+        # By that clock the certificates have expired, and yet clients connect with either.
+        for env in (future, None):
+            assert abs(warns(cluster, "cluster-time-behind", env=env)) < 60
+        set_time(cluster, env=future)
+        wait(lambda: '"is_final":true' in cluster.ok("--json", "invoices", env=future), "months to close")
+        cluster.ok("credit", "add", "default", "50", "--reference", "during", env=future)
+        lease = cluster.ok(*lease_args("echo started; sleep 600", "--detach"), env=future).strip()
+        cluster.prints(lease, "started")
+
+        shift(cluster, 0)
+        warns(cluster, "cluster-time-ahead")
+        assert "holdfast cluster status" in cluster.run("true").stderr
+        assert "--rewind" in cluster.cli("cluster", "set-time", "--yes").stderr
+        set_time(cluster, "--rewind", "--address", cluster.nodes[2].address)
+        for node in cluster.nodes:
+            assert abs(warns(cluster, env={"HOLDFAST_ADDRESS": node.address})) < 60
+        assert cluster.run("true").returncode == 0
+        assert 3000 < cluster.reaches(lease, "active")["expires_ms"] / 1000 - time.time() < 3660
+        assert cluster.ok("logs", lease).count("started") == 1
+        invoice = cluster.json("invoice", "--tenant", "default", "--month", time.strftime("%Y-%m", time.gmtime()))
+        assert not invoice["is_final"]
+        assert [payment["reference"] for payment in invoice["payments"]] == ["before", "during"]
+        assert 149e6 < invoice["closing_balance_micros"] <= 150e6

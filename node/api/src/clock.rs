@@ -1,23 +1,29 @@
 //! `/v1/cluster/time`: compares cluster time with the voters' clocks, and sets it to them.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::cluster::{Applied, ClockView, ClusterWarning, TimeOrder};
 use holdfast_consensus::ReadError;
 use holdfast_consensus::clock::{SKEW_MS_MAX, skew_warning};
+use holdfast_proto::billing::Action;
 use holdfast_proto::command::Command;
-use holdfast_proto::time::Timestamp;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State as Machine;
 
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::issue_again;
 use crate::problem::Failure;
+use crate::report::unreadable;
 use crate::{Api, read};
 
 /// How far the caller's clock may be from the voters'.
 const CALLER_SKEW_MS_MAX: u64 = 300_000;
+/// 2026-01-01. A clock that shows an earlier date has been reset, and a rewind to it would reopen every month.
+const DATE_MIN: Timestamp = Timestamp(1_767_225_600_000);
 
 pub(crate) async fn view(api: &Api) -> Option<ClockView> {
     let (standing, mut view) = (&api.parts().standing, ClockView::default());
@@ -55,13 +61,40 @@ pub(crate) async fn set_time(
     if wall.since(time).0 > SKEW_MS_MAX {
         check_no_restart(&state, time)?;
         issue_again(&api, &caller, request, Command::SetTime { time: wall }).await?;
+    } else if time.since(wall).0 > SKEW_MS_MAX {
+        if wall < DATE_MIN {
+            let detail = format!("the voters' clocks show {wall}, which is older than this program; correct them");
+            return Err(Failure::new(StatusCode::CONFLICT, "clocks-disagree", detail));
+        }
+        if !order.rewind {
+            let detail = format!("cluster time would go back from {time} to {wall}; take a backup, then pass --rewind");
+            return Err(Failure::new(StatusCode::CONFLICT, "rewind-required", detail));
+        }
+        // Replicas recognize a rewind by a stamp below their last one, and an idle log's may be a minute old.
+        issue_again(&api, &caller, request, note(format!("rewinding to {wall}"))).await?;
+        issue_again(&api, &caller, request, rewind(&api, state, wall).await?).await?;
     }
     // A later time applies from the next entry, which ends the gap in the log.
-    let note = Command::Annotate {
-        subject: "clock".parse().expect("it is a valid name"),
-        text: format!("{} confirmed the time {wall} at cluster time {time}", caller.token),
-    };
+    let note = note(format!(
+        "{} confirmed the time {wall} at cluster time {time}",
+        caller.token
+    ));
     Ok(issue_again(&api, &caller, request, note).await?.applied())
+}
+
+fn note(text: String) -> Command {
+    let subject = "clock".parse().expect("it is a valid name");
+    Command::Annotate { subject, text }
+}
+
+async fn rewind(api: &Api, state: Arc<Machine>, wall: Timestamp) -> Result<Command, Failure> {
+    let began_ms = api.parts().clock.boot_ms();
+    let overbilled = tokio::task::spawn_blocking(move || state.books.overbilled(wall)).await;
+    let overbilled = overbilled
+        .unwrap_or_else(|error| Err(error.into()))
+        .map_err(unreadable)?;
+    let to = wall.plus(Span(api.parts().clock.boot_ms() - began_ms));
+    Ok(Action::Rewind { to, overbilled }.into())
 }
 
 /// A restarting node's workloads run until a deadline in cluster time. After a jump past it, a new leader could start them twice.

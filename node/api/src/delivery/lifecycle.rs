@@ -65,7 +65,11 @@ impl Course {
         if let Some(untold) = &self.untold {
             return Step::Tell(untold.clone());
         }
-        if self.tell_at.is_some_and(|at| at <= now) {
+        // It is further ahead only after a rewind of cluster time.
+        if self
+            .tell_at
+            .is_some_and(|at| at <= now || at.since(now).0 > 2 * TELL_EVERY.0)
+        {
             return Step::Tell(Delivery::Through(self.done));
         }
         if let Some(letter) = hook.letters.iter().find(|letter| letter.due) {
