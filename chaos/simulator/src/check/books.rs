@@ -43,7 +43,7 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
         return Err(format!("the postings sum to {sum}"));
     }
     let mut leases: BTreeMap<LeaseId, (Timestamp, i128)> = BTreeMap::new();
-    let (mut references, mut ended) = (BTreeSet::new(), BTreeSet::new());
+    let (mut references, mut ended) = (BTreeMap::new(), BTreeSet::new());
     for record in records {
         match (record, record.lease()) {
             (Record::Entry(entry), lease) => {
@@ -52,7 +52,15 @@ fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), S
                 for (book, micros) in entry.postings() {
                     *balances.entry(book).or_default() -= micros;
                 }
-                if !entry.reference.is_empty() && !references.insert(&entry.reference) {
+                // One command posts a refund in parts, one for each month and tax rate.
+                let part = (
+                    entry.posted_at.map(|at| at.index),
+                    (entry.from, entry.unit_micros, entry.quantity),
+                );
+                let is_repeat = references
+                    .insert(&entry.reference, part)
+                    .is_some_and(|last| entry.kind != Kind::Refund || last.0 != part.0 || last.1 >= part.1);
+                if !entry.reference.is_empty() && is_repeat {
                     return Err(format!("{} is recorded twice", entry.reference));
                 }
                 if let (Kind::Gpu | Kind::Grace | Kind::Minimum, Some(lease)) = (entry.kind, lease) {
