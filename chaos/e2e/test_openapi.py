@@ -53,6 +53,7 @@ RELATIONAL = re.compile(
     "|^(effective date|scheduled tariff|months of a commitment|price ceiling) is |either `duration_ms` or `months`"
     "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
     "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
+    "|^(time zone|first invoice number|SLA (tier|credit) in parts per million) is "
 )
 
 

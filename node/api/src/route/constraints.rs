@@ -108,6 +108,8 @@ fn lease_rules() -> Vec<Rule> {
 
 #[rustfmt::skip]
 fn pricing_rules() -> Vec<Rule> {
+    let mut tax_id = text();
+    tax_id["type"] = json!("string");
     let by_tenant = json!({ "propertyNames": named("Name"), "additionalProperties": { "type": "integer", "minimum": 0, "maximum": WHOLE_PPM } });
     vec![
         ("ReservationOrder CommitmentTerm", "months", range(1, COMMITMENT_MONTHS_MAX)),
@@ -133,7 +135,7 @@ fn pricing_rules() -> Vec<Rule> {
         ("BillingPolicy", "new_tenant_credit_limit_micros", range(0, CAP_MICROS_MAX)),
         ("BillingPolicy", "new_tenant_devices_max", range(0, u32::MAX)),
         ("BillingPolicy", "due_days", range(0, DUE_DAYS_MAX)),
-        ("BillingPolicy", "tenant_tax_ids", json!({ "propertyNames": named("Name") })),
+        ("BillingPolicy", "tenant_tax_ids", json!({ "propertyNames": named("Name"), "additionalProperties": tax_id })),
         ("BillingPolicy", "keep_months", range(1, u32::MAX)),
         ("BillingPolicy", "discounts tenant_tax", by_tenant),
         ("BillingPolicy", "tax_name seller_tax_id time_zone first_invoice_number", text()),
