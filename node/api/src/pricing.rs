@@ -84,11 +84,12 @@ fn complete(policy: &Policy, named: &Value, reading: &Reading) -> Result<Policy,
         }
     }
     let mut policy: Policy = serde_json::from_value(members).expect("every member comes from a policy");
-    (policy.time_zone, policy.utc_offsets) = match zone::resolve(&policy.time_zone, reading.now) {
-        // A node without a tz database can still change prices.
-        Err(_) if policy.time_zone == current.time_zone => (current.time_zone.clone(), current.utc_offsets.clone()),
-        resolved => resolved.map_err(|rejection| Failure::refused(rejection, None))?,
-    };
+    (policy.time_zone, policy.utc_offsets) =
+        match zone::resolve(policy.time_zone.as_deref().unwrap_or_default(), reading.now) {
+            // A node without a tz database can still change prices.
+            Err(_) if policy.time_zone == current.time_zone => (current.time_zone.clone(), current.utc_offsets.clone()),
+            resolved => resolved.map_err(|rejection| Failure::refused(rejection, None))?,
+        };
     Ok(policy)
 }
 

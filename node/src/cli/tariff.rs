@@ -120,7 +120,7 @@ async fn apply(args: ApplyArgs, view: PricingView, client: &Client, console: &mu
         None | Some(Moment::After(Span(0))) => None,
         Some(moment) => {
             // Never the local zone: a file must mean the same on every machine.
-            let zone = settings::zone(&new.policy.time_zone).map_err(CliError::Usage)?;
+            let zone = settings::zone(new.policy.time_zone.as_deref().unwrap_or_default()).map_err(CliError::Usage)?;
             let ms = moment.ms(console.clock.wall_ms(), &zone);
             Some(ms.ok_or_else(|| CliError::Usage("the effective date is out of range".to_owned()))?)
         }

@@ -89,31 +89,31 @@ pub struct Policy {
     /// The SLA credits, lowest availability first; empty for 10, 25 and 100 % below the objective, 99 and 95 %.
     #[serde(skip_serializing_if = "is_default")]
     pub sla_tiers: Vec<SlaTier>,
-    /// The most work that is credited when a fault loses what was done since the last checkpoint; 0 for none.
+    /// The most work that is credited when a fault loses what was done since the last checkpoint; unset for none.
     #[serde(skip_serializing_if = "is_default")]
-    pub lost_work_max: Span,
+    pub lost_work_max: Option<Span>,
     /// The credit limit that a new tenant gets: 0 for prepaid, unset for no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub new_tenant_credit_limit_micros: Option<u64>,
     /// The GPU quota of a tenant that is created without one; unset for no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub new_tenant_devices_max: Option<u32>,
-    /// The IANA time zone of months and invoice dates; empty for UTC. This and the following members count as they are when
+    /// The IANA time zone of months and invoice dates; unset for UTC. This and the following members count as they are when
     /// a month closes.
     #[serde(skip_serializing_if = "is_default")]
-    pub time_zone: String,
+    pub time_zone: Option<String>,
     /// The zone's offsets. The API fills them in, and leaves them out of the tariff that it returns.
     #[serde(skip_serializing_if = "is_default")]
     pub utc_offsets: Vec<UtcOffset>,
-    /// The language of invoices.
+    /// The language of invoices; unset for English.
     #[serde(skip_serializing_if = "is_default")]
-    pub language: Language,
-    /// Starts consecutive invoice numbers, such as `INV-000001`; empty for numbers made of month, tenant and currency.
+    pub language: Option<Language>,
+    /// Starts consecutive invoice numbers, such as `INV-000001`; unset for numbers made of month, tenant and currency.
     #[serde(skip_serializing_if = "is_default")]
-    pub first_invoice_number: String,
+    pub first_invoice_number: Option<String>,
     /// The operator's tax ID.
     #[serde(skip_serializing_if = "is_default")]
-    pub seller_tax_id: String,
+    pub seller_tax_id: Option<String>,
     /// Tenants' tax IDs.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schema(value_type = BTreeMap<String, String>))]
@@ -183,14 +183,14 @@ impl Default for Policy {
             tax_included: false,
             sla_objective_ppm: None,
             sla_tiers: Vec::new(),
-            lost_work_max: Span(0),
+            lost_work_max: None,
             new_tenant_credit_limit_micros: None,
             new_tenant_devices_max: None,
-            time_zone: String::new(),
+            time_zone: None,
             utc_offsets: Vec::new(),
-            language: Language::En,
-            first_invoice_number: String::new(),
-            seller_tax_id: String::new(),
+            language: None,
+            first_invoice_number: None,
+            seller_tax_id: None,
             tenant_tax_ids: BTreeMap::new(),
             due_days: None,
             credit_notes: false,

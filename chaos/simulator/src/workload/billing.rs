@@ -84,9 +84,9 @@ fn tariff(number: u64, client_ms: u64) -> TariffChange {
             from: Timestamp(0),
             seconds,
         }];
-        (policy.time_zone, policy.first_invoice_number) = ("Simulated".to_owned(), "INV-01".to_owned());
+        (policy.time_zone, policy.first_invoice_number) = (Some("Simulated".to_owned()), Some("INV-01".to_owned()));
     }
-    policy.lost_work_max = Span::seconds(2);
+    policy.lost_work_max = Some(Span::seconds(2));
     TariffChange {
         // The client does not know the version in force, so many of these are rejected.
         tariff: setup::tariff(2 + u32::from(number.is_multiple_of(5))),

@@ -9,8 +9,8 @@ use jiff::tz::TimeZone;
 /// How many years a table covers. Every change of the tariff renews it.
 const YEARS: u32 = 30;
 
-/// Returns a zone's usual spelling and its offsets from the start of last year; both are empty for UTC.
-pub(super) fn resolve(name: &str, now: Timestamp) -> Result<(String, Vec<UtcOffset>), Rejection> {
+/// Returns a zone's usual spelling and its offsets from the start of last year; neither for UTC.
+pub(super) fn resolve(name: &str, now: Timestamp) -> Result<(Option<String>, Vec<UtcOffset>), Rejection> {
     if name.is_empty() || name.eq_ignore_ascii_case("UTC") {
         return Ok(Default::default());
     }
@@ -31,7 +31,7 @@ pub(super) fn resolve(name: &str, now: Timestamp) -> Result<(String, Vec<UtcOffs
         from: Timestamp(at.as_millisecond().unsigned_abs()),
         seconds: zone.to_offset(at).seconds(),
     });
-    Ok((zone.iana_name().unwrap_or(name).to_owned(), offsets.collect()))
+    Ok((Some(zone.iana_name().unwrap_or(name).to_owned()), offsets.collect()))
 }
 
 #[cfg(test)]
@@ -44,7 +44,10 @@ mod tests {
     #[test]
     fn months_start_at_local_midnight_in_every_zone() {
         let first = Month(53 * 12);
-        assert_eq!(resolve("asia/shanghai", first.start()).unwrap().0, "Asia/Shanghai");
+        assert_eq!(
+            resolve("asia/shanghai", first.start()).unwrap().0.unwrap(),
+            "Asia/Shanghai"
+        );
         for name in jiff::tz::db().available() {
             let Ok((_, offsets)) = resolve(name.as_str(), first.start()) else {
                 continue;

@@ -120,8 +120,8 @@ impl Source {
         Invoice {
             number: self.number(head.month),
             taxes: itemised.map(|band| tax_of(band, &currency)).collect(),
-            time_zone: policy.time_zone.clone(),
-            seller_tax_id: policy.seller_tax_id.clone(),
+            time_zone: policy.time_zone.clone().unwrap_or_default(),
+            seller_tax_id: policy.seller_tax_id.clone().unwrap_or_default(),
             buyer_tax_id: policy.tenant_tax_ids.get(&head.tenant).cloned().unwrap_or_default(),
             is_credit_note: policy.credit_notes && gross_micros < 0,
             due: self.style.due(gross_micros, debt).filter(|_| self.as_of_ms.is_none()),

@@ -31,10 +31,8 @@ function changed(tariff: Tariff, version: number, model: string, changes: Change
 /** Responses omit some settings at their default, and `PUT` keeps those that it is not given. This names their defaults. */
 function replacing(current: Pricing["policy"], next: Pricing["policy"]): Pricing["policy"] {
   const initial = ([name, value]: [string, unknown]): [string, unknown] => {
-    if (name === "language") return [name, "en"];
-    if (typeof value === "number") return [name, name === "lost_work_max" ? 0 : null];
     if (typeof value === "object") return [name, Array.isArray(value) ? [] : {}];
-    return [name, typeof value === "string" ? "" : false];
+    return [name, typeof value === "boolean" ? false : null];
   };
   return { ...Object.fromEntries(Object.entries(current).map(initial)), ...next };
 }
@@ -96,7 +94,7 @@ export function terms({ tariff: { currency }, policy }: Pricing): [string, strin
       t("SLA credit below {percent}", { percent: percent(tier.below_ppm) }),
       percent(tier.credit_ppm),
     ]),
-    [t("Most lost work credited"), span(policy.lost_work_max)],
+    [t("Most lost work credited"), span(policy.lost_work_max ?? 0)],
     [
       t("Credit limit of new tenants"),
       limit(policy.new_tenant_credit_limit_micros, (micros) => money(micros, currency)),

@@ -438,7 +438,7 @@ mod tests {
             assert_eq!(policy.get(member).is_some(), member != "utc_offsets", "{member}");
         }
         assert_eq!(
-            (&*terms.policy.time_zone, terms.policy.due_days),
+            (terms.policy.time_zone.as_deref().unwrap(), terms.policy.due_days),
             ("America/New_York", Some(30))
         );
         assert_eq!(

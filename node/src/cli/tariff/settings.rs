@@ -35,9 +35,11 @@ pub(super) enum Setting<'a> {
     Quota(&'a mut Option<u32>),
     CreditLimit(&'a mut Option<u64>),
     Objective(&'a mut Option<u32>),
-    Zone(&'a mut String),
-    Locale(&'a mut Language),
-    InvoiceNumber(&'a mut String),
+    Zone(&'a mut Option<String>),
+    Locale(&'a mut Option<Language>),
+    InvoiceNumber(&'a mut Option<String>),
+    TaxId(&'a mut Option<String>),
+    LostWork(&'a mut Option<Span>),
 }
 
 /// Returns the table, key and member of each setting, in the order of the file.
@@ -57,7 +59,7 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("billing", "sla_credits", Switch(&mut policy.sla_credits)),
         ("billing", "stop_notice", Duration(&mut policy.stop_notice, Span(0)..=DAY)),
         ("billing", "keep_months", Months(&mut policy.keep_months)),
-        ("billing", "lost_work_max", Duration(&mut policy.lost_work_max, Span(0)..=LOST_WORK_MAX)),
+        ("billing", "lost_work_max", LostWork(&mut policy.lost_work_max)),
         ("billing", "time_zone", Zone(&mut policy.time_zone)),
         ("invoice", "language", Locale(&mut policy.language)),
         ("invoice", "first_number", InvoiceNumber(&mut policy.first_invoice_number)),
@@ -71,7 +73,7 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("tax", "name", Line(&mut policy.tax_name)),
         ("tax", "rate", Percent(&mut policy.tax_ppm)),
         ("tax", "included", Switch(&mut policy.tax_included)),
-        ("tax", "seller_id", Line(&mut policy.seller_tax_id)),
+        ("tax", "seller_id", TaxId(&mut policy.seller_tax_id)),
     ]
 }
 
@@ -79,14 +81,8 @@ impl Setting<'_> {
     pub(super) fn set(self, text: &str, currency: &str) -> Result<(), String> {
         match self {
             Self::Price(member) => *member = price(text, currency)?,
-            Self::Duration(member, range) => {
-                let span = if text == "0" || is_none(text) {
-                    Span(0)
-                } else {
-                    duration::parse(unsigned(text)?)?
-                };
-                *member = within(span, range)?;
-            }
+            Self::Duration(member, range) => *member = span(text, range)?,
+            Self::LostWork(member) => *member = Some(span(text, Span(0)..=LOST_WORK_MAX)?).filter(|most| most.0 > 0),
             Self::Percent(member) => *member = share(text, 0..=WHOLE_PPM)?,
             Self::Switch(member) => {
                 *member = match &*text.trim().to_ascii_lowercase() {
@@ -124,19 +120,16 @@ impl Setting<'_> {
             Self::Objective(member) => {
                 *member = Some(share(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
             }
-            Self::Zone(member) => {
-                *member = zone(text)?
-                    .iana_name()
-                    .filter(|name| *name != "UTC")
-                    .unwrap_or_default()
-                    .to_owned()
+            Self::Zone(member) => *member = zone(text)?.iana_name().filter(|name| *name != "UTC").map(str::to_owned),
+            Self::Locale(member) => *member = Some(language(text)?).filter(|chosen| *chosen != Language::En),
+            Self::InvoiceNumber(member) | Self::TaxId(member) if is_none(text) || text.trim().is_empty() => {
+                *member = None
             }
-            Self::Locale(member) => *member = language(text)?,
-            Self::InvoiceNumber(member) if is_none(text) || text.is_empty() => member.clear(),
+            Self::TaxId(member) => *member = Some(printable(text.trim(), "")?),
             Self::InvoiceNumber(member) => {
                 let expected = "expected up to 40 letters, digits and -_./ that end in digits, such as INV-000001";
                 split_invoice_number(text.trim()).ok_or(expected)?;
-                text.trim().clone_into(member);
+                *member = Some(text.trim().to_owned());
             }
         }
         Ok(())
@@ -149,16 +142,15 @@ impl Setting<'_> {
             Self::Duration(member, _) => quoted(member),
             Self::Percent(member) => quoted(percent(**member)),
             Self::Switch(member) => member.to_string(),
-            Self::Zone(member) if member.is_empty() => quoted("UTC"),
-            Self::InvoiceNumber(member) if member.is_empty() => quoted("none"),
-            Self::Line(member) | Self::Lines(member) | Self::Zone(member) | Self::InvoiceNumber(member) => {
-                quoted(member)
-            }
+            Self::LostWork(member) => quoted(member.unwrap_or_default()),
+            Self::Zone(member) => quoted(member.as_deref().unwrap_or("UTC")),
+            Self::InvoiceNumber(member) | Self::TaxId(member) => quoted(member.as_deref().unwrap_or("none")),
+            Self::Line(member) | Self::Lines(member) => quoted(member),
             Self::Days(member) | Self::Quota(member) => member.map_or(quoted("none"), |count| count.to_string()),
             Self::CreditLimit(Some(0)) => quoted("prepaid"),
             Self::CreditLimit(member) => member.map_or(quoted("none"), micros),
             Self::Objective(member) => quoted(percent(member.unwrap_or(SLA_OBJECTIVE_PPM))),
-            Self::Locale(member) => serde_json::json!(member).to_string(),
+            Self::Locale(member) => serde_json::json!(member.unwrap_or_default()).to_string(),
             Self::Months(member) => member.map_or(quoted("all"), |months| months.to_string()),
         }
     }
@@ -172,6 +164,13 @@ pub(super) fn quoted(text: impl Display) -> String {
 /// Whether a value removes its key.
 pub(super) fn is_none(text: &str) -> bool {
     text.trim().eq_ignore_ascii_case("none")
+}
+
+fn span(text: &str, range: RangeInclusive<Span>) -> Result<Span, String> {
+    match text == "0" || is_none(text) {
+        true => within(Span(0), range),
+        false => within(duration::parse(unsigned(text)?)?, range),
+    }
 }
 
 fn is_unlimited(text: &str) -> bool {

@@ -20,10 +20,11 @@ impl Books {
             return;
         }
         self.closings.insert(month, tariff);
-        let Some((prefix, first)) = split_invoice_number(&policy.first_invoice_number) else {
+        let pattern = policy.first_invoice_number.as_deref().unwrap_or_default();
+        let Some((prefix, first)) = split_invoice_number(pattern) else {
             return;
         };
-        let width = policy.first_invoice_number.len() - prefix.len();
+        let width = pattern.len() - prefix.len();
         for key in self.tallies.keys().filter(|(of, ..)| *of == month) {
             // A series never goes back, so no setting can repeat a number.
             let counter = self.series.get(prefix).map_or(first, |last| first.max(last + 1));

@@ -191,7 +191,7 @@ impl Unsettled {
             .billed_by(lease, self.epoch, draft.at())
             .0
             .saturating_sub(self.tab.saved.0);
-        let lost = Span(lost).min(state.policy(lease.requested.tariff).lost_work_max);
+        let lost = Span(lost).min(state.policy(lease.requested.tariff).lost_work_max.unwrap_or_default());
         let rate = state.claimed_rate(lease).unwrap_or(self.tab.micros_per_hour);
         let micros = signed(amount_micros(lost, rate).unwrap_or(0));
         if micros > 0 {

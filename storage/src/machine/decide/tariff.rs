@@ -117,7 +117,11 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
 
 fn check_credits(policy: &Policy) -> Result<(), Rejection> {
     let objective = policy.sla_objective();
-    shape::within("credited lost work", policy.lost_work_max, Span(0)..=LOST_WORK_MAX)?;
+    shape::within(
+        "credited lost work",
+        policy.lost_work_max.unwrap_or_default(),
+        Span(0)..=LOST_WORK_MAX,
+    )?;
     shape::within("SLA objective in parts per million", objective, 0..=WHOLE_PPM)?;
     shape::within("number of SLA tiers", policy.sla_tiers.len(), 0..=SLA_TIERS_MAX)?;
     // Better availability never earns a larger credit.
@@ -131,8 +135,8 @@ fn check_credits(policy: &Policy) -> Result<(), Rejection> {
 }
 
 fn check_zone(policy: &Policy) -> Result<(), Rejection> {
-    shape::text("time zone", &policy.time_zone)?;
-    let count = if policy.time_zone.is_empty() {
+    shape::text("time zone", policy.time_zone.as_deref().unwrap_or_default())?;
+    let count = if policy.time_zone.is_none() {
         0..=0
     } else {
         1..=OFFSETS_MAX
@@ -157,13 +161,14 @@ fn check_invoicing(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
         policy.due_days.unwrap_or(0),
         0..=DUE_DAYS_MAX,
     )?;
-    shape::text("tax ID", &policy.seller_tax_id)?;
+    shape::text("tax ID", policy.seller_tax_id.as_deref().unwrap_or_default())?;
     for (tenant, id) in &policy.tenant_tax_ids {
         draft.tenant(tenant)?;
         shape::text("tax ID", id)?;
     }
-    let first = &policy.first_invoice_number;
-    if !first.is_empty() && split_invoice_number(first).is_none() {
+    if let Some(first) = &policy.first_invoice_number
+        && split_invoice_number(first).is_none()
+    {
         let allowed = "up to 40 letters, digits and -_./ that end in digits, such as INV-000001";
         return Err(shape::out_of_range("first invoice number", first, allowed));
     }

@@ -54,7 +54,7 @@ impl Style {
     }
 
     pub(super) fn is_chinese(&self) -> bool {
-        self.policy.language == Language::Zh
+        self.policy.language == Some(Language::Zh)
     }
 
     /// Translates a phrase.

@@ -92,13 +92,13 @@ fn source() -> Source {
 fn chinese() -> Source {
     let mut source = source();
     let policy = &mut source.style.policy;
-    (policy.language, policy.time_zone) = (Language::Zh, "Asia/Shanghai".to_owned());
+    (policy.language, policy.time_zone) = (Some(Language::Zh), Some("Asia/Shanghai".to_owned()));
     policy.utc_offsets = vec![UtcOffset {
         from: Timestamp(0),
         seconds: 8 * 3_600,
     }];
     (policy.due_days, policy.credit_notes, policy.gpu_hours) = (Some(30), true, true);
-    policy.seller_tax_id = "91110000000000000X".to_owned();
+    policy.seller_tax_id = Some("91110000000000000X".to_owned());
     policy.tenant_tax_ids.insert(name("研发部"), "<i>".to_owned());
     source.style.start_ms -= 8 * HOUR;
     source.style.end_ms -= 8 * HOUR;

@@ -168,7 +168,7 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
 }
 
 pub(super) fn heading(invoice: &Invoice, style: &Style) -> &'static str {
-    let is_unnumbered = invoice.lines.is_empty() && !style.policy.first_invoice_number.is_empty();
+    let is_unnumbered = invoice.lines.is_empty() && style.policy.first_invoice_number.is_some();
     style.say(match (invoice.is_final, invoice.is_credit_note) {
         (true, _) if is_unnumbered => "Statement",
         (true, false) => "Invoice",
@@ -235,8 +235,7 @@ pub(super) fn notes(invoice: &Invoice, style: &Style) -> Vec<String> {
 fn head(invoice: &Invoice, style: &Style) -> String {
     let mut text = format!("{} {}\n", heading(invoice, style), invoice.number);
     let ([seller, buyer], due) = (parties(invoice, style), invoice.due.as_ref());
-    let is_dated =
-        invoice.is_final && (style.policy.due_days.is_some() || !style.policy.first_invoice_number.is_empty());
+    let is_dated = invoice.is_final && (style.policy.due_days.is_some() || style.policy.first_invoice_number.is_some());
     let width = if style.is_chinese() { 10 } else { 8 };
     for (name, value) in [
         ("Period", period(invoice, style)),
