@@ -24,6 +24,7 @@ pub mod notice;
 pub mod processes;
 pub mod procfs;
 mod run_time;
+mod runway;
 pub mod supervised;
 pub mod supervisor;
 pub mod worker;

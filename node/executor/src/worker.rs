@@ -25,6 +25,7 @@ use crate::core::{Authority, Core, Inputs, PrepareOrder, Turn};
 use crate::journal::JournalError;
 use crate::processes::Processes;
 use crate::run_time::{Reporter, measured};
+use crate::runway::Runways;
 use crate::supervised::Supervised;
 
 /// Longest time between two turns: a permit runs out, a survey is due, a report must be made again.
@@ -97,6 +98,7 @@ pub struct Cycle<P, S> {
     prepared: Receiver<(RunKey, Result<(), String>)>,
     at_work: AtWork,
     reporter: Reporter,
+    runways: Runways,
 }
 
 impl<P: Processes, S: Surroundings> Cycle<P, S> {
@@ -111,6 +113,7 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             prepared,
             at_work: AtWork::default(),
             reporter: Reporter::default(),
+            runways: Runways::default(),
         }
     }
 
@@ -124,9 +127,13 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
     /// # Errors
     /// A fault of this node's disk: the daemon must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<bool, JournalError> {
-        let authority = self.surroundings.authority(now_ms);
+        let mut authority = self.surroundings.authority(now_ms);
         let runs: Vec<RunKey> = self.core.actual().keys().copied().collect();
         let duties = self.surroundings.duties(&runs);
+        let applied = self.surroundings.applied();
+        if let Some((node, state)) = &applied {
+            self.runways.shorten(&mut authority, state, *node, now_ms);
+        }
         let prepared = self.prepared.try_iter().collect();
         let inputs = Inputs {
             now_ms,
@@ -147,7 +154,7 @@ impl<P: Processes, S: Surroundings> Cycle<P, S> {
             tracing::warn!("{note}");
         }
         self.at_work.set(self.core.at_work(&duties));
-        if let Some((node, state)) = self.surroundings.applied() {
+        if let Some((node, state)) = applied {
             if authority.permit_until_ms.is_some_and(|until| now_ms < until) {
                 commands.extend(self.reporter.requested(&mut self.core, &state, node, now_ms));
             }

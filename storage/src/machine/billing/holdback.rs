@@ -109,6 +109,27 @@ impl State {
         binding.map(left).min_by_key(|(left, _)| *left)
     }
 
+    /// Returns how much longer its tenant's limits pay for a lease that would continue on an unreachable node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn isolated_runway(&self, lease: &Lease) -> Option<Span> {
+        let (tenant, at) = (&lease.requested.tenant, self.applied.stamp);
+        if !lease.runs_when_isolated()
+            || self.claim_of(lease.id()).is_some()
+            || !self.books.accounts.get(tenant)?.is_limited()
+        {
+            return None;
+        }
+        let gauges = self.funds_of(tenant, at).gauges;
+        let binding = gauges
+            .iter()
+            .filter(|gauge| gauge.binds(lease.requested.project.as_ref()));
+        let runway = binding
+            .filter_map(|gauge| self.spendable(tenant, gauge, at).runway())
+            .min()?;
+        Some(Span(runway.0.saturating_add(self.short_of_minimum(lease, at).0)))
+    }
+
     /// Shortens a closing line by the moments that it ran past its tenant's funds, before a review could stop it.
     pub(in crate::machine) fn within_funds(
         &self,
