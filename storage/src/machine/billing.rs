@@ -7,7 +7,7 @@
 mod accrual;
 pub(super) mod coverage;
 pub mod funds;
-mod holdback;
+pub(super) mod holdback;
 pub mod import;
 mod issue;
 mod journal;

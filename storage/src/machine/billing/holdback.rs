@@ -3,7 +3,8 @@
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::STANDARD_MONTH;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{ReservationId, TenantId};
+use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
@@ -12,6 +13,9 @@ use holdfast_proto::version::ACCOUNTING;
 use super::funds::{Funds, Gauge};
 use crate::machine::meter;
 use crate::machine::state::{Lease, State};
+
+/// A limited account must pay for this much of a new placement. Otherwise its last fraction of a cent would buy one stop after another.
+pub(in crate::machine) const FUNDED_MIN: Span = Span::seconds(1);
 
 impl State {
     /// Returns the time that a lease must still pay for to reach the minimum charge.
@@ -56,25 +60,53 @@ impl State {
             .filter(|lease| !lease.meter.lines.is_empty() && !lease.holds_gpus())
     }
 
-    /// Whether a part of a tenant's funds may be set aside for reservations.
-    pub(in crate::machine) fn has_earmarks(&self, tenant: &TenantId) -> bool {
-        self.cluster.level >= ACCOUNTING && self.reservations_of(tenant).next().is_some()
+    /// Returns how much of a reservation its tenant's funds must cover: all of it on a prepaid account, and otherwise a month.
+    pub(in crate::machine) fn funded_term(&self, tenant: &TenantId, id: ReservationId) -> Span {
+        let is_new = self
+            .books
+            .policy_starts
+            .first()
+            .is_some_and(|(upgraded, _)| *upgraded < id.0);
+        match self.books.account(tenant).credit_limit_micros {
+            Some(0) if is_new => Span(u64::MAX),
+            _ => STANDARD_MONTH,
+        }
     }
 
-    /// Returns what leases may spend of a limit. The funds that admitted a reservation, for up to a month, stay the reservation's.
+    /// Returns what is still set aside for a reservation, with tax.
+    pub(in crate::machine) fn earmark(&self, made: &Reservation, at: Timestamp) -> i128 {
+        let term = made
+            .window
+            .length()
+            .min(self.funded_term(&made.tenant, made.reservation));
+        let left = made.window.from.plus(term).since(at.max(made.window.from));
+        let tax = self.books.tax_at(&made.tenant, made.reservation.0);
+        tax.gross(made.price_micros(left).unwrap_or(u64::MAX).into())
+    }
+
+    /// Returns what is held back for a tenant's leases, with tax, if it has a credit limit.
+    pub(in crate::machine) fn held_back(&self, tenant: &TenantId, at: Timestamp) -> i128 {
+        let applies = self.cluster.level >= ACCOUNTING && self.books.account(tenant).credit_limit_micros.is_some();
+        let own = self
+            .live_leases()
+            .filter(|lease| applies && lease.requested.tenant == *tenant);
+        own.map(|lease| {
+            self.books
+                .tax_at(tenant, lease.id().index)
+                .gross(self.holdback(lease, at).into())
+        })
+        .sum()
+    }
+
+    /// Returns what leases may spend of a limit. The funds that admitted a reservation stay the reservation's.
     pub(in crate::machine) fn spendable(&self, tenant: &TenantId, gauge: &Gauge, at: Timestamp) -> Gauge {
         let mut gauge = gauge.clone();
         let applies = gauge.scope == Scope::Funds && self.cluster.level >= ACCOUNTING;
         for reserved in self.reservations_of(tenant).filter(|_| applies) {
             let tax = self.books.tax_at(tenant, reserved.made.reservation.0);
             let taxed = |micros: u64| u64::try_from(tax.gross(micros.into())).unwrap_or(u64::MAX);
-            let window = reserved.made.window;
-            let left = window
-                .until
-                .min(window.from.plus(STANDARD_MONTH))
-                .since(at.max(window.from));
-            if left > Span(0) {
-                let cost = taxed(reserved.made.price_micros(left).unwrap_or(u64::MAX));
+            let cost = u64::try_from(self.earmark(&reserved.made, at)).unwrap_or(u64::MAX);
+            if cost > 0 {
                 gauge.left_micros = gauge.left_micros.saturating_sub(signed(cost));
                 gauge.micros_per_hour = gauge
                     .micros_per_hour
@@ -173,10 +205,10 @@ impl State {
             .accounts
             .get(tenant)
             .filter(|account| account.is_limited() && self.cluster.level >= ACCOUNTING)?;
-        let span = self.billed_grace(lease).max(self.short_of_minimum(lease, at));
-        if span == Span(0) && !self.has_earmarks(tenant) {
-            return None;
-        }
+        let span = self
+            .billed_grace(lease)
+            .max(self.short_of_minimum(lease, at))
+            .max(FUNDED_MIN);
         let (left, cause) = self.headroom(lease, &funds(), self.holdback(lease, at), at)?;
         let is_capped_below = Self::cap_left(lease, at).is_some_and(|cap| cap < left);
         // Something must be left, or the next review would stop the tenant's other leases.

@@ -227,12 +227,15 @@ fn most(draft: &Draft, asked: &Transaction) -> (i128, &'static str) {
                 state.funds_of(tenant, draft.at()).balance_micros,
                 booked(draft, tenant, 0),
             );
-            let what = if booked > 0 {
+            let held = state.held_back(tenant, draft.at());
+            let what = if held > 0 {
+                "the balance less what its leases and reservations will cost"
+            } else if booked > 0 {
                 "the balance less the cost of its reservations"
             } else {
                 "the balance"
             };
-            (i128::from(balance) - booked, what)
+            (i128::from(balance) - booked - held, what)
         }
         Movement::RefundLease {
             lease,

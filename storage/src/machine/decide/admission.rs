@@ -2,7 +2,6 @@
 
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::money::signed;
-use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::command::CreateLease;
 use holdfast_proto::condition::{self, Condition};
@@ -12,6 +11,7 @@ use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
 
+use super::super::billing::holdback::FUNDED_MIN;
 use super::super::draft::Draft;
 use super::account::shown;
 use super::shape;
@@ -28,8 +28,8 @@ pub(super) fn admit_lease(
     if condition::claimed(conditions).is_some() {
         return admit(draft, &create.tenant, project, None);
     }
-    let minimum = if draft.level() >= ACCOUNTING {
-        state.current_policy().minimum
+    let minimum = if draft.level() >= ACCOUNTING && state.books.account(&create.tenant).is_limited() {
+        state.current_policy().minimum.max(FUNDED_MIN)
     } else {
         Span(0)
     };
@@ -77,7 +77,7 @@ pub(super) fn admit(
             .accounts
             .get(tenant)
             .is_some_and(|account| account.is_limited());
-        if !limited || (micros == 0 && !state.has_earmarks(tenant) && state.blocked(tenant, project, false).is_none()) {
+        if !limited || (micros == 0 && state.blocked(tenant, project, false).is_none()) {
             return None;
         }
         let mut gauges = state
@@ -102,12 +102,16 @@ pub(super) fn admit(
     }
 }
 
-/// Returns what a tenant's reservations will still cost with tax, counting at most a month of each, plus `more_micros`.
+/// Returns what a tenant's reservations will still cost with tax, as far as funds must cover them, plus `more_micros`.
 pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128 {
     let costs = draft.state().reservations_of(tenant).map(|reserved| {
         let made = &reserved.made;
         let left = made.window.until.since(draft.at().max(made.window.from));
-        amount_micros(left.min(STANDARD_MONTH), made.micros_per_hour).unwrap_or(u64::MAX)
+        amount_micros(
+            left.min(draft.state().funded_term(tenant, made.reservation)),
+            made.micros_per_hour,
+        )
+        .unwrap_or(u64::MAX)
     });
     draft
         .state()

@@ -114,7 +114,14 @@ fn reserve(
     // A limited account must cover the first month.
     let first = amount_micros(window.length().min(STANDARD_MONTH), micros_per_hour).unwrap_or(u64::MAX);
     admission::admit(draft, tenant, project, Some(first.saturating_sub(1)))?;
-    admission::cover_reservations(draft, tenant, first)?;
+    let funded = window
+        .length()
+        .min(draft.state().funded_term(tenant, ReservationId(draft.index())));
+    admission::cover_reservations(
+        draft,
+        tenant,
+        amount_micros(funded, micros_per_hour).unwrap_or(u64::MAX),
+    )?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),
@@ -283,7 +290,11 @@ fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<()
         .tax_at(&made.tenant, made.reservation.0)
         .gross(total_micros.saturating_sub(used).into());
     let mut gauges = state.funds_of(&made.tenant, draft.at()).gauges.into_iter();
-    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) < fee);
+    // One micro-unit allows for the rounding of the two amounts.
+    let left = |gauge| {
+        i128::from(state.spendable(&made.tenant, &gauge, draft.at()).left_micros) + state.earmark(made, draft.at()) + 1
+    };
+    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && left(gauge) < fee);
     match is_short && state.commitment_months(made.reservation).is_some() {
         true => Err(conflict(format!(
             "the tenant's funds do not cover the remaining term of {}; add credit, or ask an operator to cancel it",
