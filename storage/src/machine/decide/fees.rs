@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_proto::billing::account::{Cause, Notice};
-use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, MINIMUM_TIME};
+use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::billing::policy::{FIRST_HOUR, FREE_GRACE};
 use holdfast_proto::checkpoint::Shard;
@@ -104,7 +104,7 @@ pub(super) fn first_hour(draft: &mut Draft, id: LeaseId) {
         .take_while(|line| line.epoch == lease.epoch);
     let granted = lease.placement.as_ref().map(|placement| placement.granted);
     let lines: Vec<_> = latest
-        .filter(|line| line.meter.as_str() == DEVICE_TIME && Some(line.from) >= granted)
+        .filter(|line| matches!(line.meter.as_str(), DEVICE_TIME | REPORTED_TIME) && Some(line.from) >= granted)
         .collect();
     let ran: u64 = lines.iter().map(|line| meter::charged(line).0).sum();
     let micros = signed(lines.iter().map(|line| line.amount_micros).sum());

@@ -56,7 +56,8 @@ impl Unsettled {
     pub(super) fn exits(self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
         let time = match exit {
             _ if attempt < self.tab.attempt => return,
-            Exit::Vanished => None,
+            // A workload without state has lost nothing, so it owes the time until its machine shut down.
+            Exit::Vanished => time.filter(|_| draft.lease(self.lease).is_ok_and(|lease| lease.runs_when_isolated())),
             Exit::NotStarted | Exit::LaunchFailed(_) => Some(RunTime::default()),
             _ => time.or(Some(self.tab.observed(draft.at()))),
         };
@@ -184,6 +185,13 @@ impl Unsettled {
         };
         // Spot promises no availability, and a workload that may run twice has no state to lose.
         if lease.requested.terms.plan == Plan::Spot || lease.runs_when_isolated() || state.is_instance(lease) {
+            return;
+        }
+        // Its tenant had finished with it before the fault.
+        if lease.end_reason().is_some()
+            && !self.tab.faulted
+            && self.tab.gap.is_none_or(|gap| self.tab.stopped <= Some(gap))
+        {
             return;
         }
         let lost = self
