@@ -17,6 +17,7 @@ use holdfast_proto::device::ModelName;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{RequestId, ReservationId};
+use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWith, Window};
@@ -223,7 +224,13 @@ fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
     );
     let (available, mut parts) = (state.available_to(one), made.allocations.clone());
     parts.retain_mut(|part| {
-        part.devices.retain(|device| available.contains(device));
+        // A node that is restarting or silent for a moment stays a member.
+        let node = state
+            .nodes
+            .get(&part.node)
+            .filter(|node| node.status != NodeStatus::Lost);
+        let is_away = node.is_some_and(|node| node.status == NodeStatus::Unreachable || node.quiet_until.is_some());
+        part.devices.retain(|device| is_away || available.contains(device));
         !part.devices.is_empty()
     });
     ReservationView {

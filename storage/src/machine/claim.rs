@@ -1,5 +1,6 @@
 //! Matches a lease under the reserved plan to one of its tenant's reservations.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use holdfast_proto::condition::{Condition, milli};
@@ -15,7 +16,7 @@ use super::state::{Node, State};
 impl State {
     /// Returns a current reservation with room for a lease of this duration and grace period.
     ///
-    /// Of those that outlast the lease, the first to end is taken; failing that, the last to end.
+    /// One with all its GPUs available comes first. Of those that outlast the lease, the first to end is taken; failing that, the last to end.
     #[doc(hidden)]
     #[must_use]
     pub fn reservation_for(
@@ -34,7 +35,8 @@ impl State {
             .filter(|one| has_room(self, one, request, conditions))
             .min_by_key(|one| {
                 let until = one.made.window.until;
-                (until < end, until.0.abs_diff(end.0))
+                let is_degraded = self.available_to(one).len() < one.made.request.devices_min as usize;
+                (is_degraded, until < end, until.0.abs_diff(end.0))
             });
         best.map(|one| one.made.reservation)
     }
@@ -44,8 +46,17 @@ impl State {
 fn has_room(state: &State, reserved: &Reserved, request: &ResourceRequest, conditions: &[Condition]) -> bool {
     let allocations = &reserved.made.allocations;
     let nodes: Vec<_> = allocations.iter().map(|part| part.node).collect();
-    // A node that is restarting or silent for a moment is better waited for than paid as overage.
-    let serves = |node: &Arc<Node>| node.status != NodeStatus::Lost && node.cordoned.is_none();
+    // A node that is silent for a moment is better waited for than paid as overage. So is any, if no other could run the lease.
+    let is_up = |node: &Arc<Node>| node.status != NodeStatus::Lost && node.cordoned.is_none();
+    let has_others = LazyCell::new(|| {
+        let others = state
+            .present_nodes()
+            .filter(|node| is_up(node))
+            .map(|node| node.spec.node);
+        let others: Vec<_> = others.filter(|node| !nodes.contains(node)).collect();
+        state.most_on(&others, request, conditions) >= request.devices_min
+    });
+    let serves = |node: &Arc<Node>| is_up(node) || !*has_others;
     let parts = allocations
         .iter()
         .filter(|part| state.nodes.get(&part.node).is_some_and(serves));
