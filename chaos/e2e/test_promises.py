@@ -164,7 +164,7 @@ def test_neighbours(seed):
         (blue.project / "data").write_bytes(draw.randbytes(4 << 20))
         late = blue.start(JOURNAL, *here.volume)
         try:
-            wait(lambda: runs(here, late), "a neighbour's lease", 6)
+            wait(lambda: cluster.json("show", late)["status"] != "pending", "a neighbour's GPUs", 6)
         except TimeoutError:
             held = cluster.json("leases")["leases"] + cluster.json("reservations")["reservations"]
             paid = sum(one["micros_per_hour"] or 0 for one in held if one["tenant"] == "red")
@@ -175,7 +175,7 @@ def test_neighbours(seed):
             for one in cluster.json("leases")["leases"]:
                 if one["tenant"] == "red":
                     cluster.cli("release", one["id"])
-            advances(here, late)
+        advances(here, late)
 
         advances(here, job)
         assert list(runs(here, job)) == ["1.1"]
