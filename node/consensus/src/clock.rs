@@ -124,6 +124,12 @@ impl ClusterClock {
         self.with(|stamper, now| stamper.is_live().then(|| stamper.time(now)))
     }
 
+    /// Whether cluster time is far behind the voters' clocks, and waits for NTP or an operator to confirm them.
+    #[doc(hidden)]
+    pub fn awaits_jump(&self) -> bool {
+        self.with(|stamper, now| stamper.awaits_jump(now))
+    }
+
     /// States that cluster time is the boot clock plus `anchor_ms`, so that a jump up to there needs no confirmation.
     pub fn anchor(&self, anchor_ms: u64) {
         self.with(|stamper, _| stamper.anchor(anchor_ms));

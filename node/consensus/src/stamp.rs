@@ -86,6 +86,11 @@ impl Stamper {
         self.anchor_ms = Some(anchor_ms);
     }
 
+    /// Whether time runs on from before a stop, and would jump if the voters' clocks were confirmed.
+    pub(crate) fn awaits_jump(&self, now: Reading) -> bool {
+        self.checked_against == Quality::None && self.agrees && now.wall_ms > self.time(now).0 + JUMP_MS_MAX
+    }
+
     pub(crate) fn is_live(&self) -> bool {
         self.live
     }

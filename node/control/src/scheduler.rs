@@ -78,7 +78,7 @@ impl LeaderDuty {
         let mut scheduler = Scheduler::new();
         let (mut term, mut hashed_ms, mut hashed_at) = (None, clock.boot_ms(), Cursor::default());
         let (mut kept_ms, mut import) = (0, (0, Arc::new(())));
-        let mut last_stamp = Timestamp(0);
+        let (mut last_stamp, mut inherited) = (Timestamp(0), 0);
         let (settled, mut unplaced) = mpsc::unbounded_channel();
         loop {
             let leadership = self.lead.leadership();
@@ -93,7 +93,7 @@ impl LeaderDuty {
             if term != Some(leadership.term) {
                 // All of a leader's memory begins empty with its term.
                 scheduler = Scheduler::new();
-                term = Some(leadership.term);
+                (term, inherited) = (Some(leadership.term), self.source.state().applied.index);
             }
             while let Ok(lease) = unplaced.try_recv() {
                 scheduler.settled(lease);
@@ -108,6 +108,9 @@ impl LeaderDuty {
             let idle = now.leases.len() == now.ended.len() && !now.meters_reservations(now.applied.stamp, soon);
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
+            if clock.awaits_jump() {
+                commands.retain_mut(|command| hold_start(command, &now, inherited));
+            }
             if !idle && is_silent(&now, clock.time()) && began_ms >= kept_ms + KEEP_TIME_MS {
                 kept_ms = began_ms;
                 commands.push(Command::KeepTime);
@@ -173,6 +176,26 @@ impl LeaderDuty {
             settle(me, &*propose, commands, &settled).await;
         }));
     }
+}
+
+/// Defers the first placement of a lease that was queued up to log index `inherited`: a jump would end it at once. Later requests come
+/// from clients whose clocks agree with cluster time. Returns whether anything is left to propose.
+fn hold_start(command: &mut Command, state: &State, inherited: u64) -> bool {
+    const REASON: &str = "cluster time is not confirmed yet; see `holdfast cluster status`";
+    let &mut Command::CommitPlacement { lease, .. } = command else {
+        return true;
+    };
+    let found = state
+        .leases
+        .get(&lease)
+        .filter(|found| found.expires.is_none() && lease.index <= inherited);
+    found.is_none_or(|found| {
+        *command = Command::DeferPlacement {
+            lease,
+            reason: REASON.to_owned(),
+        };
+        found.reason.as_deref() != Some(REASON)
+    })
 }
 
 /// Whether the log has been silent for so long that it would soon seem to have had no leader.
