@@ -232,6 +232,9 @@ impl Books {
             return Err(corrupt());
         }
         let mut records: Vec<Record> = frame::decode_payload(&plain).map_err(io::Error::other)?;
+        // Nothing was available or down in a month that never passed.
+        records
+            .retain(|record| !matches!(record, Record::Lease(row) if row.month != segment.month && row.bill.is_none()));
         for record in &mut records {
             match record {
                 Record::Entry(entry) => entry.month = segment.month,

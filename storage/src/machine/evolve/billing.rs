@@ -54,7 +54,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             });
         }
         Event::LedgerPosted(entry) => posted(state, entry, record),
-        Event::MonthClosed { month, next } => closed(state, *month, *next),
+        Event::MonthClosed { month, next } => closed(state, *month, *next, at),
         Event::AccountSet { tenant, account } => account_set(state, tenant, account),
         Event::SpendAlerted(alert) => match (alert.level, (alert.tenant.clone(), alert.scope.clone())) {
             (Level::Ok, key) => drop(books.levels.remove(&key)),
@@ -355,7 +355,7 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
     books.accounts.insert(tenant.clone(), Arc::new(account.clone()));
 }
 
-fn closed(state: &mut State, month: Month, next: Month) {
+fn closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
     let (end, policy) = (state.books.month_end(month), state.current_policy().clone());
     let next_start = state.books.month_start(next);
     let mut records: Vec<Record> = state.lease_months(end).map(Record::Lease).collect();
@@ -394,7 +394,9 @@ fn closed(state: &mut State, month: Month, next: Month) {
     }
     books.issue(month, state.cluster.tariff, &policy);
     books.seal();
-    if let Some(keep) = policy.keep_months {
+    // A month that closes late may be closed by a wrong clock, and a rewind needs the records. They expire with the next one.
+    let is_late = state.cluster.level >= ACCOUNTING && at.since(end) > Span::seconds(3_600);
+    if let Some(keep) = policy.keep_months.filter(|_| !is_late) {
         books.expire(Month(next.0.saturating_sub(keep)));
     }
     for lease in books.stores.clone().keys() {

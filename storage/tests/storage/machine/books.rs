@@ -414,3 +414,16 @@ fn a_lease_is_remembered_until_its_isolated_node_has_reported() {
     assert!(!desk.state().leases.contains_key(&lease));
     assert_eq!(audit(desk.state()), Ok(()));
 }
+
+#[test]
+fn a_jump_of_the_clock_expires_no_records() {
+    let mut desk = desk(100, 19);
+    desk.say("set-policy policy={'keep_months':1}");
+    short_leases(&mut desk, 1);
+    desk.0.now_ms += 100 * 86_400_000;
+    desk.say("tick");
+    assert!(desk.state().books.has_records(JANUARY));
+    desk.0.now_ms = desk.state().books.month().unwrap().end().0;
+    desk.say("tick");
+    assert!(!desk.state().books.has_records(JANUARY));
+}
