@@ -6,7 +6,8 @@ use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
-use holdfast_proto::lease::Plan;
+use holdfast_proto::lease::{LeaseStatus, Plan};
+use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
@@ -42,7 +43,7 @@ impl Unsettled {
     }
 
     /// Takes the report of a rank that is running, if one was requested.
-    pub(super) fn runs(self, draft: &mut Draft, attempt: Attempt, time: RunTime) {
+    pub(super) fn runs(mut self, draft: &mut Draft, attempt: Attempt, time: RunTime) {
         // Of a rank that the log has given up, only the exit is awaited.
         let holds = draft
             .lease(self.lease)
@@ -53,18 +54,25 @@ impl Unsettled {
     }
 
     /// Takes a rank's exit.
-    pub(super) fn exits(self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
+    pub(super) fn exits(mut self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
         let time = match exit {
             _ if attempt < self.tab.attempt => return,
-            // A workload without state has lost nothing, so it owes the time until its machine shut down.
-            Exit::Vanished => time.filter(|_| draft.lease(self.lease).is_ok_and(|lease| lease.runs_when_isolated())),
+            // The moments before a fault are free, but not a whole partition or restart through which the workload ran.
+            Exit::Vanished => time.filter(|_| {
+                draft
+                    .lease(self.lease)
+                    .is_ok_and(|lease| lease.runs_when_isolated() || self.was_restarting(&lease))
+            }),
             Exit::NotStarted | Exit::LaunchFailed(_) => Some(RunTime::default()),
             _ => time.or(Some(self.tab.observed(draft.at()))),
         };
         self.report(draft, time, true);
+        if *exit == Exit::Vanished || (self.tab.faulted && self.tab.is_over()) {
+            self.credit_lost_work(draft);
+        }
     }
 
-    fn report(mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
+    fn report(&mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
         let report = RankReport::new(self.node, self.epoch, time, exited);
         let completes = self.tab.take(&report);
         if draft.state().takes_run_time(self.lease, self.epoch) {
@@ -72,15 +80,16 @@ impl Unsettled {
             fields.rank_report = Some(Box::new(report));
             draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
         }
-        if time.is_none() || (self.tab.faulted && self.tab.is_over()) {
-            self.credit_lost_work(draft);
-        }
         if time.is_some() && completes {
             self.bill(draft);
         }
     }
 
-    fn bill(&self, draft: &mut Draft) {
+    fn was_restarting(&self, lease: &Lease) -> bool {
+        lease.status == LeaseStatus::Active && !lease.meter.runs() && self.tab.ranks.len() == 1
+    }
+
+    fn bill(&mut self, draft: &mut Draft) {
         let Ok(lease) = draft.lease(self.lease) else { return };
         let billed = self.tab.billed_by(&lease, self.epoch, draft.at());
         let Unbilled {
@@ -96,6 +105,7 @@ impl Unsettled {
             running.0 += std::mem::take(&mut stopping).0;
         } else if self.tab.is_over() {
             settle::charge(draft, &lease);
+            self.tab.billed = billed;
         }
         let from = self.tab.gap.or(self.tab.started).unwrap_or(self.tab.accepted);
         self.charge(
@@ -120,7 +130,7 @@ impl Unsettled {
     }
 
     /// Adds a line, as far as the lease's quote and limits allow.
-    fn charge(&self, draft: &mut Draft, meter: &str, from: Timestamp, span: Span) {
+    fn charge(&mut self, draft: &mut Draft, meter: &str, from: Timestamp, span: Span) {
         let (state, rate) = (draft.state(), self.tab.micros_per_hour);
         let Some(lease) = state.leases.get(&self.lease).filter(|_| span > Span(0)) else {
             return;
@@ -137,6 +147,7 @@ impl Unsettled {
             span = span.min(unused_duration(lease, draft.at()));
         }
         if span > Span(0) {
+            self.tab.billed.0 += span.0 * u64::from(meter == REPORTED_TIME);
             draft.emit(Event::LeaseCharged(ChargeLine {
                 lease: self.lease,
                 epoch: self.epoch,
@@ -177,29 +188,52 @@ impl Unsettled {
         [funds, service, State::cap_left(lease, at)].into_iter().flatten().min()
     }
 
+    /// Returns the time that a lease paid for because it ended between its node's failure and the detection.
+    fn billed_while_dead(&self, state: &State, lease: &Lease) -> Span {
+        let last = lease
+            .meter
+            .lines
+            .last()
+            .filter(|line| line.epoch == self.epoch && line.amount_micros > 0);
+        let is_lost = lease.end_reason().is_some() && state.status_of(self.node) != NodeStatus::Ready;
+        let dead = last
+            .zip(self.tab.gap)
+            .filter(|_| is_lost)
+            .map_or(Span(0), |(line, gap)| line.until.since(gap).min(meter::charged(line)));
+        let billed: u64 = lease.meter.lines.iter().map(|line| meter::charged(line).0).sum();
+        dead.min(Span(
+            billed.saturating_sub(state.policy(lease.requested.tariff).minimum.0),
+        ))
+    }
+
     /// Credits the billed time since the last checkpoint of an attempt that a fault of the platform has ended.
     pub(super) fn credit_lost_work(&self, draft: &mut Draft) {
         let state = draft.state();
         let (Some(lease), Some(month)) = (state.leases.get(&self.lease), state.books.month()) else {
             return;
         };
-        // Spot promises no availability, and a workload that may run twice has no state to lose.
-        if lease.requested.terms.plan == Plan::Spot || lease.runs_when_isolated() || state.is_instance(lease) {
+        // A workload that may run twice has no state to lose, and its node reports how long it ran.
+        if lease.runs_when_isolated() {
             return;
         }
-        // Its tenant had finished with it before the fault.
-        if lease.end_reason().is_some()
-            && !self.tab.faulted
-            && self.tab.gap.is_none_or(|gap| self.tab.stopped <= Some(gap))
-        {
-            return;
-        }
-        let lost = self
-            .tab
-            .billed_by(lease, self.epoch, draft.at())
-            .0
-            .saturating_sub(self.tab.saved.0);
-        let lost = Span(lost).min(state.policy(lease.requested.tariff).lost_work_max.unwrap_or_default());
+        let (policy, is_ending) = (state.policy(lease.requested.tariff), lease.end_reason().is_some());
+        let was_finished =
+            is_ending && !self.tab.faulted && self.tab.gap.is_none_or(|gap| self.tab.stopped <= Some(gap));
+        let earns = !was_finished && lease.requested.terms.plan != Plan::Spot && !state.is_instance(lease);
+        let unsaved = Span(
+            self.tab
+                .billed_by(lease, self.epoch, draft.at())
+                .0
+                .saturating_sub(self.tab.saved.0),
+        );
+        let lost = unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default());
+        let lost = lost.max(self.billed_while_dead(state, lease));
+        // No line follows, so the credit can share the rounding of the lease's total.
+        let prior = if is_ending {
+            signed(lease.meter.charged_micros)
+        } else {
+            0
+        };
         let rate = state.claimed_rate(lease).unwrap_or(self.tab.micros_per_hour);
         let micros = signed(amount_micros(lost, rate).unwrap_or(0));
         if micros > 0 {
@@ -210,7 +244,14 @@ impl Unsettled {
                 .map_or(draft.at(), |line| line.until);
             let credit = Entry {
                 from: Timestamp(until.0.saturating_sub(lost.0)),
-                ..Entry::new(state.lease_item(lease), month, Kind::LostWorkCredit, until, 0, -micros)
+                ..Entry::new(
+                    state.lease_item(lease),
+                    month,
+                    Kind::LostWorkCredit,
+                    until,
+                    prior,
+                    -micros,
+                )
             };
             fees::post(draft, [credit]);
         }

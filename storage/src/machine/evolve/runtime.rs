@@ -211,7 +211,7 @@ fn backdate(state: &mut State, key: Key, fault: Timestamp) {
             paused = open.suspended;
         }
     });
-    change(state, key, |tab| tab.gap = paused.or(tab.gap));
+    change(state, key, |tab| tab.gap = paused.or(Some(fault)));
 }
 
 fn reported(state: &mut State, id: LeaseId, report: &RankReport, record: &EventRecord) {
