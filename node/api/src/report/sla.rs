@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_client::wire::report::{ReservationSla, SlaReport, SlaRow};
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::{Kind, LeaseMonth, Record, Uptime};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::id::LeaseId;
@@ -189,7 +190,7 @@ pub(super) fn table(report: &SlaReport) -> String {
         let credit = match (row.credit_micros, row.pending_credit_ppm) {
             (0, 0) => "-".to_owned(),
             (0, ppm) => format!("{} pending", percent(ppm)),
-            (micros, _) => format!("{} {}", amount(micros, &row.currency), row.currency),
+            (micros, _) => display::amount(micros, &row.currency),
         };
         let (covered, down) = (Span(row.covered_ms).to_string(), Span(row.down_ms).to_string());
         cells(
