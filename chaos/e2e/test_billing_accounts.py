@@ -133,3 +133,17 @@ def test_an_outage_is_dated_to_the_kill(cluster, leads):
     last_heard = wait(lambda: heard()[known:], "the node to be unreachable")[0]
     # A healthy node renews within the 4 s of its lease, and detection takes at least 1.5 s.
     assert before_ms - 4000 < last_heard < after_ms + 1400
+
+
+def test_an_isolated_workload_stops_when_its_funds_run_out():
+    with Cluster() as cluster:
+        node = cluster.add("--simulate", "1xh100")
+        cluster.ok("price", "set", "h100", "3600")
+        cluster.ok("credit", "add", "default", "7", "--reference", "wire")
+        cluster.ok("credit", "limit", "default", "prepaid")
+        lease = cluster.lease("sleep 3; echo running; exec sleep 600", "--isolation", "keep")
+        cluster.prints(lease, "running")
+        node.stop()
+        wait(lambda: not node.workload_pids(), "the supervisor to stop the workload")
+        node.start()
+        assert wait(lambda: cluster.json("bill", lease)["total_micros"] == 7_000_000, "a bill of all the funds")

@@ -49,6 +49,8 @@ def test_a_wrong_clock_expires_closes_and_renews_nothing():
         node = cluster.add("--simulate", "2xh100")
         lease = cluster.lease("echo started; sleep 600")
         cluster.prints(lease, "started")
+        blocking, queued = cluster.lease("sleep 600"), cluster.lease("true")
+        cluster.reaches(blocking, "active")
         token = {"HOLDFAST_TOKEN": cluster.token("operator", "--for", "1h")}
         certificate = (node.data / "identity/node.crt").read_text()
 
@@ -56,6 +58,9 @@ def test_a_wrong_clock_expires_closes_and_renews_nothing():
         assert abs(warns(cluster, "cluster-time-behind", env=token)) < 60
         node.daemon.expect("run `holdfast cluster set-time`")
         assert "correct the wrong one first" in cluster.cli("cluster", "set-time", "--yes").stderr
+        cluster.ok("release", blocking)
+        wait(lambda: "cluster time is not confirmed" in cluster.ok("why", queued), "the queued lease to be held")
+        cluster.ok("release", queued)
         assert cluster.run("true").returncode == 0
         assert (node.data / "identity/node.crt").read_text() == certificate
 
