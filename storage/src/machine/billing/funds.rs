@@ -106,7 +106,7 @@ impl State {
             let draft = drafts.get(&(tenant.clone(), currency.to_owned()));
             (
                 tenant.clone(),
-                self.funds_from(tenant, &flows, draft.unwrap_or(&Tally::default())),
+                self.funds_from(tenant, at, &flows, draft.unwrap_or(&Tally::default())),
             )
         };
         tenants.into_iter().map(funds).collect()
@@ -169,7 +169,7 @@ impl State {
         self.current_policy().tax_rate(tenant).gross(micros)
     }
 
-    fn funds_from(&self, tenant: &TenantId, flows: &Flows, draft: &Tally) -> Funds {
+    fn funds_from(&self, tenant: &TenantId, at: Timestamp, flows: &Flows, draft: &Tally) -> Funds {
         let (books, currency) = (&self.books, self.currency(self.cluster.tariff));
         let flow_of = |project: Option<&ProjectId>| {
             flows
@@ -201,7 +201,8 @@ impl State {
         };
         let funds = account
             .credit_limit_micros
-            .map(|limit| gauge(Scope::Funds, limit, exposure - settled, gross_rate, true));
+            .map(|limit| gauge(Scope::Funds, limit, exposure - settled, gross_rate, true))
+            .map(|gauge| self.spendable(tenant, gauge, at));
         let budget = account.budget.map(|budget| {
             gauge(
                 Scope::Budget,

@@ -98,10 +98,9 @@ impl State {
         .sum()
     }
 
-    /// Returns what leases may spend of a limit. The funds that admitted a reservation stay the reservation's.
-    pub(in crate::machine) fn spendable(&self, tenant: &TenantId, gauge: &Gauge, at: Timestamp) -> Gauge {
-        let mut gauge = gauge.clone();
-        let applies = gauge.scope == Scope::Funds && self.cluster.level >= ACCOUNTING;
+    /// Returns what leases may spend of the funds. The funds that admitted a reservation stay the reservation's.
+    pub(super) fn spendable(&self, tenant: &TenantId, mut gauge: Gauge, at: Timestamp) -> Gauge {
+        let applies = self.cluster.level >= ACCOUNTING;
         for reserved in self.reservations_of(tenant).filter(|_| applies) {
             let tax = self.books.tax_at(tenant, reserved.made.reservation.0);
             let taxed = |micros: u64| u64::try_from(tax.gross(micros.into())).unwrap_or(u64::MAX);
@@ -117,20 +116,11 @@ impl State {
     }
 
     /// Returns what a lease may still cost before tax, with `own_micros` that are held back for it, and the limit that says so.
-    pub(in crate::machine) fn headroom(
-        &self,
-        lease: &Lease,
-        funds: &Funds,
-        own_micros: u64,
-        at: Timestamp,
-    ) -> Option<(u64, Cause)> {
+    pub(in crate::machine) fn headroom(&self, lease: &Lease, funds: &Funds, own_micros: u64) -> Option<(u64, Cause)> {
         let (tenant, project) = (&lease.requested.tenant, lease.requested.project.as_ref());
         let tax = self.books.tax_at(tenant, lease.id().index);
         let left = |gauge: &Gauge| {
-            let (left, whole) = (
-                i128::from(self.spendable(tenant, gauge, at).left_micros),
-                i128::from(WHOLE_PPM),
-            );
+            let (left, whole) = (i128::from(gauge.left_micros), i128::from(WHOLE_PPM));
             let (left, cause) = match gauge.scope {
                 Scope::Funds => (left * whole / tax.gross(whole), Cause::Funds),
                 _ => (left, Cause::Budget),
@@ -156,9 +146,7 @@ impl State {
         let binding = gauges
             .iter()
             .filter(|gauge| gauge.binds(lease.requested.project.as_ref()));
-        let runway = binding
-            .filter_map(|gauge| self.spendable(tenant, gauge, at).runway())
-            .min()?;
+        let runway = binding.filter_map(Gauge::runway).min()?;
         Some(Span(runway.0.saturating_add(self.short_of_minimum(lease, at).0)))
     }
 
@@ -183,7 +171,7 @@ impl State {
         // A larger debt has another cause, such as a lowered limit.
         let most = amount_micros(Span(SILENCE_MS_MIN), funds.micros_per_hour.saturating_add(rate)).unwrap_or(0);
         let left = self
-            .headroom(lease, &funds, most, at)
+            .headroom(lease, &funds, most)
             .map(|(left, _)| left)
             .filter(|left| *left > 0);
         let over_ms = scale(most.saturating_sub(left.unwrap_or(most)), 3_600_000, rate);
@@ -209,7 +197,7 @@ impl State {
             .billed_grace(lease)
             .max(self.short_of_minimum(lease, at))
             .max(FUNDED_MIN);
-        let (left, cause) = self.headroom(lease, &funds(), self.holdback(lease, at), at)?;
+        let (left, cause) = self.headroom(lease, &funds(), self.holdback(lease, at))?;
         let is_capped_below = Self::cap_left(lease, at).is_some_and(|cap| cap < left);
         // Something must be left, or the next review would stop the tenant's other leases.
         (!is_capped_below).then(|| (scale(left.saturating_sub(1), 3_600_000, span.0), cause))

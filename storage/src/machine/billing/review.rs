@@ -158,7 +158,7 @@ impl State {
         );
         let paid_until = (paid > Span(0) && lease.expires.is_some()).then(|| now.plus(paid));
         let stops = gauges.filter_map(|gauge| {
-            let at = runs_out(&self.spendable(&lease.requested.tenant, gauge, now), now)?;
+            let at = runs_out(gauge, now)?;
             Some((paid_until.map_or(at, |paid| paid.max(at)), cause(gauge)))
         });
         let horizon = now.plus(self.current_policy().stop_notice);

@@ -4,7 +4,7 @@ use holdfast_proto::billing::account::{
     AccountChange, BUDGETS_MAX, Cause, Movement, REFERENCE_BYTES_MAX, Status, Transaction,
 };
 use holdfast_proto::billing::ledger::{Entry, Item, Kind, Subject};
-use holdfast_proto::billing::money::signed;
+use holdfast_proto::billing::money::{minor_unit, signed};
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{LeaseId, TenantId};
@@ -235,7 +235,13 @@ fn most(draft: &Draft, asked: &Transaction) -> (i128, &'static str) {
             } else {
                 "the balance"
             };
-            (i128::from(balance) - booked - held, what)
+            let (kept, unit) = (booked + held, i128::from(minor_unit(currency)));
+            let kept = if draft.level() >= ACCOUNTING {
+                (kept + unit - 1) / unit * unit
+            } else {
+                kept
+            };
+            (i128::from(balance) - kept, what)
         }
         Movement::RefundLease {
             lease,

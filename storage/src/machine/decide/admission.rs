@@ -84,8 +84,7 @@ pub(super) fn admit(
             .funds_of(tenant, draft.at())
             .gauges
             .into_iter()
-            .filter(|gauge| gauge.binds(project))
-            .map(|gauge| state.spendable(tenant, &gauge, draft.at()));
+            .filter(|gauge| gauge.binds(project));
         gauges.find_map(|gauge| match gauge.scope {
             Scope::Funds => {
                 (i128::from(gauge.left_micros) <= state.with_tax(tenant, micros.into())).then_some(Cause::Funds)
@@ -104,6 +103,7 @@ pub(super) fn admit(
 
 /// Returns what a tenant's reservations will still cost with tax, as far as funds must cover them, plus `more_micros`.
 pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128 {
+    let state = draft.state();
     let costs = draft.state().reservations_of(tenant).map(|reserved| {
         let made = &reserved.made;
         let left = made.window.until.since(draft.at().max(made.window.from));
@@ -113,16 +113,29 @@ pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128
         )
         .unwrap_or(u64::MAX)
     });
-    draft
-        .state()
-        .with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
+    if draft.level() >= ACCOUNTING {
+        let taxes = state
+            .reservations_of(tenant)
+            .map(|reserved| state.books.tax_at(tenant, reserved.made.reservation.0));
+        let taxed: i128 = costs.zip(taxes).map(|(micros, tax)| tax.gross(micros.into())).sum();
+        return taxed + state.with_tax(tenant, more_micros.into());
+    }
+    state.with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
 }
 
 /// Checks that a tenant's funds cover a new reservation together with those that it has.
 pub(super) fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
     let gauges = draft.state().funds_of(tenant, draft.at()).gauges;
+    // The gauge has left these out already.
+    let own = draft
+        .state()
+        .reservations_of(tenant)
+        .filter(|_| draft.level() >= ACCOUNTING);
+    let earmarked: i128 = own
+        .map(|reserved| draft.state().earmark(&reserved.made, draft.at()))
+        .sum();
     match gauges.iter().find(|gauge| gauge.scope == Scope::Funds) {
-        Some(funds) if i128::from(funds.left_micros) < booked(draft, tenant, micros) => {
+        Some(funds) if i128::from(funds.left_micros) + earmarked < booked(draft, tenant, micros) => {
             Err(Rejection::AccountBlocked {
                 tenant: tenant.clone(),
                 cause: Cause::Funds,

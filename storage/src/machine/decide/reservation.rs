@@ -291,10 +291,8 @@ fn cover_fee(draft: &Draft, reserved: &Reserved, total_micros: u64) -> Result<()
         .gross(total_micros.saturating_sub(used).into());
     let mut gauges = state.funds_of(&made.tenant, draft.at()).gauges.into_iter();
     // One micro-unit allows for the rounding of the two amounts.
-    let left = |gauge| {
-        i128::from(state.spendable(&made.tenant, &gauge, draft.at()).left_micros) + state.earmark(made, draft.at()) + 1
-    };
-    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && left(gauge) < fee);
+    let own = state.earmark(made, draft.at()) + 1;
+    let is_short = gauges.any(|gauge| gauge.scope == Scope::Funds && i128::from(gauge.left_micros) + own < fee);
     match is_short && state.commitment_months(made.reservation).is_some() {
         true => Err(conflict(format!(
             "the tenant's funds do not cover the remaining term of {}; add credit, or ask an operator to cancel it",

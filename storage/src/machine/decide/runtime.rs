@@ -174,7 +174,7 @@ impl Unsettled {
             .is_limited()
             .then(|| state.funds_of(tenant, at));
         let funds = funds
-            .and_then(|funds| state.headroom(lease, &funds, own, at))
+            .and_then(|funds| state.headroom(lease, &funds, own))
             .map(|(left, _)| left);
         let service = state.service_of(lease).and_then(|name| {
             let service = state.services.get(&name)?;
