@@ -135,15 +135,18 @@ def test_an_outage_is_dated_to_the_kill(cluster, leads):
     assert before_ms - 4000 < last_heard < after_ms + 1400
 
 
-def test_an_isolated_workload_stops_when_its_funds_run_out():
+def test_a_workload_stops_at_its_funds_or_cap_while_its_daemon_is_away():
     with Cluster() as cluster:
-        node = cluster.add("--simulate", "1xh100")
+        node = cluster.add("--simulate", "2xh100")
+        cluster.ok("tenant", "set", "capped", "--trusted")
         cluster.ok("price", "set", "h100", "3600")
         cluster.ok("credit", "add", "default", "7", "--reference", "wire")
         cluster.ok("credit", "limit", "default", "prepaid")
-        lease = cluster.lease("sleep 3; echo running; exec sleep 600", "--isolation", "keep")
-        cluster.prints(lease, "running")
+        script = "sleep 3; echo running; exec sleep 600"
+        leases = [cluster.lease(script), cluster.lease(script, "--tenant", "capped", "--cap", "7")]
+        for lease in leases:
+            cluster.prints(lease, "running")
         node.stop()
         wait(lambda: not node.workload_pids(), "the supervisor to stop the workload")
         node.start()
-        assert wait(lambda: cluster.json("bill", lease)["total_micros"] == 7_000_000, "a bill of all the funds")
+        assert wait(lambda: {cluster.json("bill", one)["total_micros"] for one in leases} == {7_000_000}, "the bills")

@@ -1,9 +1,12 @@
-//! Stops a workload on an unreachable node when its tenant's funds would have run out, since no order can reach it there.
+//! Stops a workload when its cap or its tenant's funds run out while no order can reach it: in a partition or a daemon restart.
 
 use std::collections::BTreeMap;
 
 use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_proto::lease::{EndReason, Isolation, LeaseStatus};
+use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
 
 use crate::core::Authority;
 
@@ -27,18 +30,31 @@ impl Runways {
                 let lease = state.leases.get(&id)?;
                 // A paused meter tells no rate.
                 let until_ms = match lease.meter.open?.suspended {
-                    None => (now_ms + MARGIN_MS).saturating_add(state.isolated_runway(lease)?.0),
+                    None => (now_ms + MARGIN_MS).saturating_add(runway(state, lease)?.0),
                     Some(_) => *self.until_ms.get(&id).filter(|until_ms| now_ms < **until_ms)?,
                 };
                 Some((id, until_ms))
             };
             self.until_ms = state.leases_on(node).into_iter().filter_map(estimate).collect();
         }
-        for (lease, until_ms) in &self.until_ms {
-            authority
-                .run_until_ms
-                .entry(*lease)
-                .and_modify(|end_ms| *end_ms = (*end_ms).min(*until_ms));
+        for (id, until_ms) in &self.until_ms {
+            let lease = state.leases.get(id).filter(|lease| may_run_unobserved(lease));
+            if let Some(end_ms) = lease.and(authority.run_until_ms.get_mut(id)) {
+                *end_ms = (*end_ms).min(*until_ms);
+            }
         }
     }
+}
+
+fn runway(state: &State, lease: &Lease) -> Option<Span> {
+    let capped = state
+        .lease_due(lease)
+        .filter(|(_, reason)| *reason == EndReason::Capped);
+    let cap = capped.map(|(at, _)| at.since(state.applied.stamp));
+    cap.into_iter().chain(state.funded_runway(lease)).min()
+}
+
+/// Any other workload is frozen when its node is cut off, and spends nothing.
+fn may_run_unobserved(lease: &Lease) -> bool {
+    lease.requested.terms.isolation == Isolation::Keep || (lease.status == LeaseStatus::Active && !lease.meter.runs())
 }

@@ -131,15 +131,12 @@ impl State {
         binding.map(left).min_by_key(|(left, _)| *left)
     }
 
-    /// Returns how much longer its tenant's limits pay for a lease that would continue on an unreachable node.
+    /// Returns how much longer its tenant's limits pay for a running lease.
     #[doc(hidden)]
     #[must_use]
-    pub fn isolated_runway(&self, lease: &Lease) -> Option<Span> {
+    pub fn funded_runway(&self, lease: &Lease) -> Option<Span> {
         let (tenant, at) = (&lease.requested.tenant, self.applied.stamp);
-        if !lease.runs_when_isolated()
-            || self.claim_of(lease.id()).is_some()
-            || !self.books.accounts.get(tenant)?.is_limited()
-        {
+        if self.claim_of(lease.id()).is_some() || !self.books.accounts.get(tenant)?.is_limited() {
             return None;
         }
         let gauges = self.funds_of(tenant, at).gauges;
