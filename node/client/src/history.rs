@@ -82,12 +82,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
         }
         Event::LeaseCharged(line) => {
             let charged = Span(line.until.since(line.from).0.saturating_sub(line.unpaid.0));
-            let what = match line.meter.as_str() {
-                GRACE_TIME => " of its grace period",
-                REPORTED_TIME => " that its nodes reported",
-                MINIMUM_TIME => " up to the minimum charge",
-                _ => "",
-            };
+            let what = meter_suffix(line.meter.as_str());
             let free = match line.unpaid {
                 Span(0) => String::new(),
                 unpaid => format!("; {unpaid} of downtime not billed"),
@@ -110,6 +105,15 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
         Event::CheckpointPassedOver { step, reason, .. } => format!("checkpoint at step {step} NOT saved: {reason}"),
         _ => return None,
     })
+}
+
+fn meter_suffix(meter: &str) -> &'static str {
+    match meter {
+        GRACE_TIME => " of its grace period",
+        REPORTED_TIME => " that its nodes reported",
+        MINIMUM_TIME => " up to the minimum charge",
+        _ => "",
+    }
 }
 
 /// A condition of a lease or a reservation, in words.

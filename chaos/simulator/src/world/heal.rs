@@ -111,17 +111,8 @@ pub(super) async fn give_back(cluster: &Cluster) {
         if let Some(service) = state.services.keys().next().filter(|_| open.is_none()) {
             return Err(format!("service {service} is not gone"));
         }
-        if let Some(reservation) = state.reservations.keys().next().filter(|_| open.is_none()) {
-            return Err(format!("{reservation} is not cancelled"));
-        }
-        if let Some(run) = state
-            .nodes
-            .keys()
-            .flat_map(|node| state.requested_run_times(*node))
-            .next()
-            .filter(|_| open.is_none())
-        {
-            return Err(format!("the run time of {run:?} is not reported"));
+        if open.is_none() {
+            check_settled(&state)?;
         }
         if state.maintenance().is_some_and(|run| run.is_active()) {
             return Err("maintenance has not ended".to_owned());
@@ -222,6 +213,15 @@ fn describe(cluster: &Cluster, lease: &Lease) -> String {
         text.push_str(&machine.supervisors.describe(lease.id()));
     }
     text
+}
+
+fn check_settled(state: &State) -> Result<(), String> {
+    let mut unreported = state.nodes.keys().flat_map(|node| state.requested_run_times(*node));
+    match (state.reservations.keys().next(), unreported.next()) {
+        (Some(reservation), _) => Err(format!("{reservation} is not cancelled")),
+        (_, Some(run)) => Err(format!("the run time of {run:?} is not reported")),
+        (None, None) => Ok(()),
+    }
 }
 
 fn is_held(state: &State) -> bool {

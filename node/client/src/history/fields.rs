@@ -1,5 +1,6 @@
 //! `fields-set` events as text.
 
+use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::fleet::StepPhase;
 
@@ -54,14 +55,7 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
                 f64::from(milli) / 1e3
             )
         }
-        _ if let Some(report) = &fields.rank_report => match report.time {
-            Some(time) if time.frozen.0 > 0 => format!(
-                "a rank reported {} of run time, {} of it frozen",
-                time.alive, time.frozen
-            ),
-            Some(time) => format!("a rank reported {} of run time", time.alive),
-            None => "a rank was lost with its node".to_owned(),
-        },
+        _ if let Some(report) = &fields.rank_report => run_time(report),
         _ if fields.private_network == Some(true) => "its nodes share a private network".to_owned(),
         _ if let Some(warned) = fields.idle_warned => {
             format!("the lease is {}", if warned.0 == 0 { "busy again" } else { "idle" })
@@ -79,5 +73,16 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             let names: Vec<&str> = fields.present().map(|(name, _)| name).collect();
             format!("{} set {}", node.as_deref().unwrap_or("the lease"), names.join(", "))
         }),
+    }
+}
+
+fn run_time(report: &RankReport) -> String {
+    match report.time {
+        Some(time) if time.frozen.0 > 0 => format!(
+            "a rank reported {} of run time, {} of it frozen",
+            time.alive, time.frozen
+        ),
+        Some(time) => format!("a rank reported {} of run time", time.alive),
+        None => "a rank was lost with its node".to_owned(),
     }
 }

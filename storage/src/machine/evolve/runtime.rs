@@ -11,6 +11,7 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::silence::SILENCE_MS_MIN;
+use holdfast_proto::tariff::ChargeLine;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
@@ -52,15 +53,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             });
             pause_for_restarts(state, *lease, *from);
         }
-        Event::LeaseCharged(line) => {
-            // The minimum charge also pays for what an unreachable node reports later.
-            let unsettled = state
-                .attempts_of(line.lease)
-                .next()
-                .filter(|_| line.meter.as_str() == MINIMUM_TIME);
-            let epoch = unsettled.map_or(line.epoch, |(epoch, _)| epoch);
-            change(state, (line.lease, epoch), |tab| tab.billed.0 += meter::charged(line).0);
-        }
+        Event::LeaseCharged(line) => charged(state, line),
         Event::AttemptEnded { lease, epoch, .. } => {
             let faulted = has_fault(state, *lease);
             change(state, (*lease, *epoch), |tab| {
@@ -174,6 +167,16 @@ fn adopt_running(state: &mut State) {
             state.books.attempts.insert((lease.id(), open.epoch), Arc::new(tab));
         }
     }
+}
+
+fn charged(state: &mut State, line: &ChargeLine) {
+    // The minimum charge also pays for what an unreachable node reports later.
+    let unsettled = state
+        .attempts_of(line.lease)
+        .next()
+        .filter(|_| line.meter.as_str() == MINIMUM_TIME);
+    let epoch = unsettled.map_or(line.epoch, |(epoch, _)| epoch);
+    change(state, (line.lease, epoch), |tab| tab.billed.0 += meter::charged(line).0);
 }
 
 fn activated(state: &mut State, key: Key, at: Timestamp) {

@@ -31,17 +31,7 @@ impl Witness {
             return Err(format!("{} does not follow {:?}", record.cursor, self.last));
         }
         self.last = Some(record.cursor);
-        // A node that was cut off says how long the lease ran when it is back.
-        let is_report = match &record.event {
-            Event::FieldsSet(set) => set.fields.rank_report.is_some(),
-            Event::LeaseCharged(line) => line.meter.as_str() == "reported-time",
-            _ => false,
-        };
-        if let Some(lease) = record
-            .event
-            .lease()
-            .filter(|lease| self.ended.contains(lease) && !is_report)
-        {
+        if let Some(lease) = needs_live(&record.event).filter(|lease| self.ended.contains(lease)) {
             return Err(format!("{} for {lease}, which has ended", record.event.name()));
         }
         match &record.event {
@@ -145,5 +135,14 @@ impl Witness {
             .collect();
         self.running.extend(members);
         Ok(())
+    }
+}
+
+/// Returns the lease that must not have ended. A node that was cut off can still say how long one ran.
+fn needs_live(event: &Event) -> Option<LeaseId> {
+    match event {
+        Event::FieldsSet(set) if set.fields.rank_report.is_some() => None,
+        Event::LeaseCharged(line) if line.meter.as_str() == "reported-time" => None,
+        _ => event.lease(),
     }
 }
