@@ -8,6 +8,7 @@ import ssl
 import subprocess
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPSConnection, IncompleteRead
+from itertools import count
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -209,7 +210,9 @@ def test_the_proxy_needs_its_link_and_the_consoles_origin(cluster, lease):
         note = '{"subject":"proxy","text":"t"}'
         assert browser.send("POST", "/v1/notes", note, origin=own).status == 403
         assert browser.send("POST", "/v1/notes", note, origin=other, **csrf).status == 403
-        assert browser.send("POST", "/v1/notes", note, origin=own, **csrf).status == 200
+        # The proxy does not retry a write, and a loaded machine can be electing a leader.
+        statuses = (browser.send("POST", "/v1/notes", note, origin=own, **csrf).status for _ in count())
+        assert wait(lambda: {next(statuses)} - {503}, "a leader") == {200}
         assert b"small\n" in browser.send("GET", f"/v1/leases/{lease}/files?path=small").read()
 
         connect = f"/v1/leases/{lease}/connect"
