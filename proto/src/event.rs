@@ -22,7 +22,7 @@ use crate::lease::{EndReason, LeaseKind, ResourceRequest, Terms};
 use crate::node::{BootProof, Inventory, NodeAddress, NodeSpec};
 use crate::placement::{Allocation, Exit};
 use crate::preemption::Preemption;
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, codes};
 use crate::reservation::{Reservation, ReservationCharge};
 use crate::service::{
     InstanceChanged, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered, ServiceName, ServiceScaled,
@@ -35,8 +35,8 @@ use crate::tenant::{AccessToken, JoinToken, Limit, Principal, Quota};
 use crate::time::{Span, Timestamp};
 #[doc(hidden)]
 pub use crate::topic::*;
+use crate::version::of_event_tag;
 use crate::version::{FLEETS, JOBS};
-use crate::version::{of_event_tag, of_rejection};
 use crate::webhook::Webhook;
 use crate::workload::{Checkpoint, Workload};
 
@@ -954,7 +954,7 @@ impl Event {
     #[must_use]
     pub fn reader_version(&self) -> u32 {
         match self {
-            Self::RequestRefused { rejection } => of_rejection(rejection.code()),
+            Self::RequestRefused { rejection } => codes::reader_version(rejection.code()),
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Metrics => FLEETS,
             Self::FieldsSet(set) if set.fields.version() >= JOBS => set.fields.version(),
             Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,

@@ -8,7 +8,7 @@
 // rkyv's derive gives the fields of archived struct variants no documentation of their own.
 #![allow(missing_docs)]
 
-mod codes;
+pub(crate) mod codes;
 
 use crate::billing::account::Cause;
 use crate::id::{

@@ -3,8 +3,6 @@
 //! The leader raises the cluster version through the log once all nodes support the next one. A released version is never
 //! extended: new replicated behaviour gets a new number.
 
-use crate::rejection::Rejection;
-
 /// Nodes, tenants, leases, checkpoints and bills.
 pub const INITIAL: u32 = 1;
 /// Lease conditions, tenant limits, drains and spot preemption.
@@ -64,26 +62,17 @@ pub fn of_event_tag(tag: u16) -> u32 {
     }
 }
 
-pub(crate) fn of_rejection(code: &str) -> u32 {
-    match Rejection::CODES.iter().position(|known| *known == code) {
-        Some(..50) => READER_DEFAULT,
-        Some(50..53) => FIELDS,
-        Some(53..58) => SHARDS,
-        Some(58..60) => BILLING,
-        Some(60..62) => SERVICES,
-        Some(62..) | None => u32::MAX,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::event::Event;
+    use crate::rejection::Rejection;
+    use crate::rejection::codes::reader_version;
 
     #[test]
     fn every_event_and_rejection_has_a_version() {
         assert!(Event::TABLE.iter().all(|(tag, ..)| of_event_tag(*tag) <= LATEST));
-        assert!(Rejection::CODES.iter().all(|code| of_rejection(code) <= LATEST));
-        assert_eq!(["devices-reserved", "field-unexpected"].map(of_rejection), [8, 9]);
+        assert!(Rejection::CODES.iter().all(|code| reader_version(code) <= LATEST));
+        assert_eq!(["devices-reserved", "field-unexpected"].map(reader_version), [8, 9]);
     }
 }

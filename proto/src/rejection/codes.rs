@@ -1,6 +1,7 @@
 //! Each rejection's stable code. Append only: the position decides the cluster version.
 
 use super::Rejection;
+use crate::version::{BILLING, FIELDS, READER_DEFAULT, SERVICES, SHARDS};
 
 macro_rules! rejection_table {
     ($($variant:ident $code:literal;)*) => {
@@ -80,4 +81,16 @@ rejection_table! {
     AccountBlocked "account-blocked";
     ServiceUnknown "service-unknown";
     ServiceExists "service-exists";
+}
+
+/// Returns the version that a reader needs to decode a rejection.
+pub(crate) fn reader_version(code: &str) -> u32 {
+    match Rejection::CODES.iter().position(|known| *known == code) {
+        Some(..50) => READER_DEFAULT,
+        Some(50..53) => FIELDS,
+        Some(53..58) => SHARDS,
+        Some(58..60) => BILLING,
+        Some(60..62) => SERVICES,
+        Some(62..) | None => u32::MAX,
+    }
 }
