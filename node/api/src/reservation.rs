@@ -22,6 +22,7 @@ use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::{Reservation, ReserveDevices, ReserveDevicesWith, Window};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
 use holdfast_scheduler::calendar::{Instead, book};
 use holdfast_storage::machine::calendar::Reserved;
 use holdfast_storage::machine::state::{RequestName, State as Machine};
@@ -230,7 +231,8 @@ fn view(state: &Machine, one: &Reserved, now: Timestamp) -> ReservationView {
             .get(&part.node)
             .filter(|node| node.status != NodeStatus::Lost);
         let is_away = node.is_some_and(|node| node.status == NodeStatus::Unreachable || node.quiet_until.is_some());
-        part.devices.retain(|device| is_away || available.contains(device));
+        part.devices
+            .retain(|device| state.cluster.level < ACCOUNTING || is_away || available.contains(device));
         !part.devices.is_empty()
     });
     ReservationView {
