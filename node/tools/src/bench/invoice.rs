@@ -148,8 +148,9 @@ impl Log {
         for lease in leases {
             self.now = self.now.plus(Span(1 + draws.below(STEP_MS_MAX) as u64));
             self.apply(Speaker::Operator, Command::ReleaseLease { lease })?;
+            self.report()?;
         }
-        self.report()
+        Ok(())
     }
 }
 
@@ -211,7 +212,8 @@ pub(super) fn measure(flags: &InvoiceFlags, json: bool) -> Result<Value, BenchEr
     let (text, took_us, used_us) = render(Format::Json)?;
     let invoice: Invoice = serde_json::from_str(&text).map_err(void)?;
     let posted = state.books.statement(MONTH, &log.tenant, &invoice.currency);
-    if !invoice.is_final || invoice.lines.len() != leases || invoice.total_micros != posted.lines_micros {
+    let lease_lines = invoice.lines.iter().filter(|line| line.lease.is_some()).count();
+    if !invoice.is_final || lease_lines != leases || invoice.total_micros != posted.lines_micros {
         return Err(void("the invoice does not match the leases that ran"));
     }
     let mut formats = json!({});
