@@ -1,0 +1,7 @@
+# shellcheck shell=bash
+# Daemons that start with a wrong clock, and the way back.
+
+need_apt libfaketime
+need_venv failover pytest
+tools_ready
+pytest -rs chaos/e2e/test_clock.py
