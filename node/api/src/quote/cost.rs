@@ -13,8 +13,8 @@ use holdfast_storage::machine::state::State as Machine;
 /// Returns a tenant's terms for a lease with this duration and grace period; `None` below the cluster version that has fees.
 pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Span) -> Option<Fees> {
     let policy = state.current_policy();
-    // The free part of a stop never exceeds the billed time.
-    let free = if state.cluster.level >= ACCOUNTING {
+    // The free part of a stop never exceeds the billed time. Below the minimum charge, that makes no difference.
+    let free = if state.cluster.level >= ACCOUNTING && duration.0.saturating_add(grace.0) > policy.minimum.0 {
         FREE_GRACE.min(duration)
     } else {
         FREE_GRACE
