@@ -15,7 +15,7 @@ use holdfast_proto::condition;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{DeviceId, Epoch, LeaseId, NodeId, TenantId};
-use holdfast_proto::lease::Plan;
+use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::ChargeLine;
@@ -216,6 +216,8 @@ pub struct Ledger {
     spot: BTreeMap<ModelName, u128>,
     /// The entry that is being replayed changes a price or stops leases for lack of money, as of a moment just past.
     cuts: bool,
+    /// Leases that were warned of such a stop. One that had not reached its minimum charge is stopped later.
+    warned: BTreeSet<LeaseId>,
 }
 
 impl Ledger {
@@ -464,8 +466,14 @@ impl Checker for Ledger {
                 self.cuts = events.iter().any(|record| match &record.event {
                     Event::SpotPriceChanged(_) | Event::SpendAlerted(_) => true,
                     Event::FieldsSet(set) => set.fields.notice.is_some_and(spent),
+                    Event::LeaseEnding { lease, reason } => *reason == EndReason::Capped && self.warned.contains(lease),
                     _ => false,
                 });
+                self.warned
+                    .extend(events.iter().filter_map(|record| match &record.event {
+                        Event::FieldsSet(set) if set.fields.notice.is_some_and(spent) => set.lease(),
+                        _ => None,
+                    }));
                 events
                     .iter()
                     .try_for_each(|record| self.replay(record).map(|()| self.pause(record)))

@@ -53,6 +53,7 @@ struct Run {
 pub(crate) struct Money {
     level: u32,
     leases: BTreeMap<LeaseId, LeaseRequested>,
+    nodes: BTreeMap<LeaseId, Vec<NodeId>>,
     runs: BTreeMap<RunKey, Run>,
     /// Tenants whose limits may have cut a charge short.
     limited: BTreeSet<TenantId>,
@@ -72,6 +73,19 @@ impl Money {
             .range_mut(key(0)..=key(u32::MAX))
             .next_back()
             .map(|(_, run)| run)
+    }
+
+    fn accept(&mut self, key: RunKey, accepted_ms: u64) {
+        let nodes = self.nodes.get(&key.lease).into_iter().flatten();
+        let ranks = nodes.map(|node| (*node, Rank::default())).collect();
+        self.runs.insert(
+            key,
+            Run {
+                ranks,
+                accepted_ms,
+                ..Run::default()
+            },
+        );
     }
 
     fn charge(&mut self, line: &ChargeLine) -> Result<(), String> {
@@ -117,13 +131,11 @@ impl Money {
             }
             Event::LeaseCharged(line) => return self.charge(line),
             &Event::StartAccepted { lease, epoch, attempt } if self.level >= ACCOUNTING => {
-                self.runs.insert(
-                    RunKey { lease, epoch, attempt },
-                    Run {
-                        accepted_ms: at_ms,
-                        ..Run::default()
-                    },
-                );
+                self.accept(RunKey { lease, epoch, attempt }, at_ms);
+            }
+            Event::PlacementCommitted { lease, allocations, .. } => {
+                self.nodes
+                    .insert(*lease, allocations.iter().map(|part| part.node).collect());
             }
             Event::AllocationStarted { lease, epoch, .. } if let Some(run) = self.latest(*lease, *epoch) => {
                 run.started_ms.get_or_insert(at_ms);
