@@ -49,6 +49,12 @@ struct Run {
     freezes: u64,
 }
 
+impl Run {
+    fn is_starting_gang(&self) -> bool {
+        self.ranks.len() > 1 && self.ranks.values().any(|rank| rank.started_ms == 0)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Money {
     level: u32,
@@ -165,6 +171,7 @@ impl Money {
                     run.stopped_ms.get_or_insert(at_ms);
                 }
             }
+            Event::NodeQuieted { node, .. } => self.fail(*node, |run| run.is_starting_gang()),
             Event::NodeRemoved { node } => drop(self.unreliable.insert(*node)),
             Event::DeviceGraded { node, edge } if edge.grade.ends_work() => self.fail(*node, |_| true),
             // A gang waits for its unreachable rank, however long the others execute.
