@@ -205,7 +205,7 @@ async fn work_that_its_time_or_money_stops_is_not_started_again() {
 
 /// Nobody could be asked for hours, all work stood still, and every tenant had a bill for it.
 #[tokio::test]
-async fn time_without_a_leader_is_on_no_bill_and_time_with_one_is() {
+async fn frozen_time_without_a_leader_is_on_no_bill_and_time_with_one_is() {
     let _slot = cluster_slot().await;
     let mut cluster = cluster(1).await;
     let lease = lease(&cluster, "1xa100", &["sleep", "600"]).await;
@@ -223,12 +223,16 @@ async fn time_without_a_leader_is_on_no_bill_and_time_with_one_is() {
     cluster.json(&["release", &lease]).await.unwrap();
     status(&cluster, &lease, "ended").await;
     let bill = cluster.json(&["bill", &lease]).await.unwrap();
-    let line = &bill["lines"][0];
-    let (span, unpaid) = (
-        line["until_ms"].as_u64().unwrap() - line["from_ms"].as_u64().unwrap(),
-        line["unpaid_ms"].as_u64().unwrap(),
-    );
+    let sum = |meter: &str, key: &str| -> u64 {
+        let lines = bill["lines"].as_array().unwrap().iter();
+        let own = lines.filter(|line| line["meter"] == meter);
+        own.map(|line| line[key].as_u64().unwrap()).sum()
+    };
+    let length = |meter: &str| sum(meter, "until_ms") - sum(meter, "from_ms");
+    let (span, unpaid) = (length("device-time"), sum("device-time", "unpaid_ms"));
     assert!(unpaid >= 7_000 && span - unpaid >= 3_000, "{bill}");
+    // It ran on, and pays, until its node lease of four seconds had expired.
+    assert!(length("reported-time") + 2_500 <= unpaid, "{bill}");
 }
 
 #[tokio::test]
