@@ -148,7 +148,7 @@ impl Rewind {
             booking.accrued.span = booking.accrued.span.min(reserved.had);
             self.clamp([&mut booking.accrued.until]);
         }
-        // It is counted anew from `had`.
+        // It is recomputed from `had`.
         state.books.coverage.remove(&id);
         state.reservations.insert(id, Arc::new(reserved));
     }
