@@ -55,7 +55,7 @@ pub trait Processes: Send {
     /// Removes the files of a run that has ended.
     fn discard(&mut self, run: RunKey);
 
-    /// How long a run has lasted, if its supervisor responds or has recorded its exit.
+    /// How long a run has lasted, if its supervisor responds or has left a record.
     fn run_time(&mut self, _run: RunKey, _now_ms: u64) -> Option<RunTime> {
         None
     }

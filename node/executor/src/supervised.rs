@@ -21,7 +21,8 @@ use crate::processes::{Observed, Processes, exit_of, run_time_of, running};
 use crate::procfs;
 use crate::supervisor::control::{ControlError, Status};
 use crate::supervisor::lifecycle::Order;
-use crate::supervisor::record::{self, EXIT_FILE, IDENTITY_FILE, Identity};
+use crate::supervisor::progress::Progress;
+use crate::supervisor::record::{self, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity};
 use crate::supervisor::setup::SETUP_FILE;
 use crate::supervisor::spec::Spec;
 
@@ -229,7 +230,7 @@ impl Processes for Supervised {
     fn run_time(&mut self, run: RunKey, now_ms: u64) -> Option<RunTime> {
         let directory = self.launcher.folder_of(&run.to_string());
         let Some(Held::Attached(attached)) = self.held.get_mut(&run) else {
-            return Some(run_time_of(&record::read(&directory, EXIT_FILE).ok()??));
+            return ended_run_time(&directory, now_ms);
         };
         // The guard starts the program at once. A supervisor of an earlier release reports no start time of its own.
         let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
@@ -245,6 +246,26 @@ impl Processes for Supervised {
             tracing::warn!(%run, %error, "cannot remove the directory of an ended run");
         }
     }
+}
+
+/// Reads a run's exit record or, if its supervisor died, the last record of its progress.
+fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
+    let (time, ended_ms, boot_id) = match record::read::<ExitRecord>(directory, EXIT_FILE).ok()? {
+        Some(exit) => (run_time_of(&exit), exit.ended_boot_ms, exit.boot_id),
+        None => {
+            let identity: Identity = record::read(directory, IDENTITY_FILE).ok()??;
+            let last = Progress::read(directory)?;
+            let alive = Span(last.seen_ms.saturating_sub(last.started_ms));
+            (
+                RunTime::new(alive, Span(last.frozen_ms)),
+                last.seen_ms,
+                identity.boot_id,
+            )
+        }
+    };
+    // A run of an earlier boot had ended when this one began.
+    let ended_ms = if boot_id == procfs::boot_id() { ended_ms } else { 0 };
+    Some(time.exited(Span(now_ms.saturating_sub(ended_ms))))
 }
 
 fn remove(folder: &Path) -> std::io::Result<()> {

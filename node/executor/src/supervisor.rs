@@ -35,6 +35,7 @@ mod oom;
 pub mod output;
 pub(crate) mod process;
 mod process_tree;
+pub(crate) mod progress;
 pub mod record;
 pub(crate) mod rlimits;
 #[doc(hidden)]
@@ -51,6 +52,7 @@ use self::lifecycle::{Act, Course, EndCause, Phase};
 use self::oom::OomWatch;
 use self::process::Side;
 use self::process_tree::Reach;
+use self::progress::{Progress, Recorder};
 use self::record::{ExitRecord, Identity, Namespace};
 use self::setup::{NOTICE_FILE, SECRETS_FILE, Setup};
 use self::spec::{DeadlinePolicy, Spec};
@@ -168,6 +170,7 @@ struct Supervisor {
     launch_error: Option<String>,
     termination: Option<Termination>,
     oom: OomWatch,
+    progress: Recorder,
 }
 
 impl Supervisor {
@@ -246,6 +249,7 @@ impl Supervisor {
             launch_error: None,
             termination: None,
             oom: OomWatch::default(),
+            progress: Recorder::create(folder),
         })
     }
 
@@ -272,7 +276,11 @@ impl Supervisor {
             }
             self.tell_watch();
             self.terminate();
-            self.report_oom(clock::boot_ms());
+            let seen_ms = clock::boot_ms();
+            self.report_oom(seen_ms);
+            if let Some(started_ms) = self.started_boot_ms {
+                self.progress.record(Progress::new(started_ms, seen_ms, &self.course));
+            }
             if matches!(self.course.phase(), Phase::Killing { .. }) {
                 self.sweep();
             }
@@ -288,7 +296,8 @@ impl Supervisor {
             Some(clock::boot_ms() + SWEEP_AGAIN_MS)
         } else {
             let scan = self.termination.as_ref().map(|termination| termination.next_ms);
-            self.course.next_wake().into_iter().chain(scan).min()
+            let wakes = [self.course.next_wake(), scan, self.progress.next_ms];
+            wakes.into_iter().flatten().min()
         };
         self.timer.set(wake.unwrap_or(NEVER));
         let mut fds: Vec<BorrowedFd<'_>> = vec![self.timer.as_fd(), self.signals.as_fd()];

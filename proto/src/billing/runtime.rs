@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Epoch, NodeId};
 use crate::time::Span;
 
+/// An exit that is reported within this time is billed until the report, as a start is billed from its report.
+const REPORT_LATENCY: Span = Span(500);
+
 /// A supervisor's measurement of one rank, on its boot clock.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,13 +17,27 @@ pub struct RunTime {
     pub alive: Span,
     /// How much of that it was frozen.
     pub frozen: Span,
+    /// How long before the report it exited, if that is more than a report takes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exited_ago: Option<Span>,
 }
 
 impl RunTime {
     /// Returns a measurement.
     #[must_use]
     pub fn new(alive: Span, frozen: Span) -> Self {
-        Self { alive, frozen }
+        Self {
+            alive,
+            frozen,
+            exited_ago: None,
+        }
+    }
+
+    /// Adds the time that has passed since the exit.
+    #[must_use]
+    pub fn exited(self, ago: Span) -> Self {
+        let exited_ago = Some(ago).filter(|ago| *ago > REPORT_LATENCY);
+        Self { exited_ago, ..self }
     }
 }
 
