@@ -216,6 +216,8 @@ pub struct Ledger {
     spot: BTreeMap<ModelName, u128>,
     /// The entry that is being replayed changes a price or stops leases for lack of money, as of a moment just past.
     cuts: bool,
+    /// It reports an exit, which its node dates. The money checker compares that with what ran.
+    exits: bool,
     /// Leases that were warned of such a stop. One that had not reached its minimum charge is stopped later.
     warned: BTreeSet<LeaseId>,
 }
@@ -443,8 +445,9 @@ impl Ledger {
                     .get_mut(&line.lease)
                     .filter(|_| line.meter.as_str() == "reported-time");
                 let account = self.accounts.get_mut(&line.lease).or(late).ok_or_else(ended)?;
-                let cut =
-                    self.cuts && record.at.since(line.until).0 < SILENCE_MS_MIN && line.meter.as_str() == "device-time";
+                let early_ms = record.at.since(line.until).0;
+                let cut = (self.cuts && early_ms < SILENCE_MS_MIN) || (self.exits && early_ms <= 2 * SILENCE_MS_MIN);
+                let cut = cut && line.meter.as_str() == "device-time";
                 return account.charge(line, if cut { line.until.0 } else { record.at.0 }, self.reports);
             }
             Event::LeaseEnded { lease, .. } => self.ended.extend(self.accounts.remove_entry(lease)),
@@ -469,6 +472,8 @@ impl Checker for Ledger {
                     Event::LeaseEnding { lease, reason } => *reason == EndReason::Capped && self.warned.contains(lease),
                     _ => false,
                 });
+                let is_exit = |record: &EventRecord| matches!(record.event, Event::AllocationExited { .. });
+                self.exits = self.reports && events.iter().any(is_exit);
                 self.warned
                     .extend(events.iter().filter_map(|record| match &record.event {
                         Event::FieldsSet(set) if set.fields.notice.is_some_and(spent) => set.lease(),

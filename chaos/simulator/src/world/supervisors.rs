@@ -82,8 +82,8 @@ struct Run {
     program: Program,
     keeps: bool,
     started_ms: u64,
-    /// From the record of its end.
-    lasted: Option<RunTime>,
+    /// From the record of its end or of its progress, and when that was written.
+    lasted: Option<(RunTime, u64)>,
     /// How long it has executed, up to `since_ms` where that is set.
     worked_ms: u64,
     /// Since when it executes.
@@ -154,7 +154,7 @@ impl Run {
             output_lost_bytes: 0,
             boot_id: String::new(),
         };
-        self.lasted = Some(run_time_of(&record));
+        self.lasted = Some((run_time_of(&record), now_ms));
         self.exit = Some(exit_of(&record));
     }
 }
@@ -267,8 +267,13 @@ impl Supervisors {
         for (key, run) in &mut inner.runs {
             run.rebooted = true;
             if run.exit.is_none() {
-                self.halt(*key, run, self.now_ms());
-                run.exit = Some(Exit::Vanished);
+                let now_ms = self.now_ms();
+                self.halt(*key, run, now_ms);
+                let time = RunTime::new(
+                    Span(now_ms.saturating_sub(run.started_ms)),
+                    Span(run.course.frozen_ms(now_ms)),
+                );
+                (run.exit, run.lasted) = (Some(Exit::Vanished), Some((time, now_ms)));
             }
         }
     }
@@ -529,7 +534,9 @@ impl Processes for Supervisors {
                 Span(now_ms.saturating_sub(run.started_ms)),
                 Span(frozen_ms),
             )),
-            Observed::Silent | Observed::Ended(_) => run.lasted,
+            Observed::Silent | Observed::Ended(_) => run
+                .lasted
+                .map(|(time, ended_ms)| time.exited(Span(now_ms.saturating_sub(ended_ms)))),
         }
     }
 

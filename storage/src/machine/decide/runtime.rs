@@ -1,6 +1,6 @@
 //! Decides what follows from nodes' reports of run time: lines for time that the meter left out, and the credit for lost work.
 
-use holdfast_proto::billing::ledger::{Entry, GRACE_TIME, Kind, REPORTED_TIME};
+use holdfast_proto::billing::ledger::{DEVICE_TIME, Entry, GRACE_TIME, Kind, REPORTED_TIME};
 use holdfast_proto::billing::money::signed;
 use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::event::Event;
@@ -9,6 +9,7 @@ use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::{LeaseStatus, Plan};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 
@@ -18,12 +19,17 @@ use super::super::meter;
 use super::super::state::{Lease, State};
 use super::{fees, settle};
 
+/// The longest that the meter runs after an exit: an outage too short to count, and the start of a daemon.
+const UNNOTICED_MAX: Span = Span(2 * SILENCE_MS_MIN);
+
 /// A rank whose exit is not reported yet. It has a copy of its attempt's tab, which the last exit removes from the state.
 pub(super) struct Unsettled {
     lease: LeaseId,
     epoch: Epoch,
     node: NodeId,
     tab: AttemptTab,
+    /// When it exited, if its report came late.
+    exited: Option<Timestamp>,
 }
 
 impl Unsettled {
@@ -39,6 +45,7 @@ impl Unsettled {
             epoch,
             node,
             tab: AttemptTab::clone(tab),
+            exited: None,
         })
     }
 
@@ -55,8 +62,14 @@ impl Unsettled {
 
     /// Takes a rank's exit.
     pub(super) fn exits(mut self, draft: &mut Draft, attempt: Attempt, exit: &Exit, time: Option<RunTime>) {
+        if attempt < self.tab.attempt {
+            return;
+        }
+        // The other ranks of a gang hold their GPUs for longer, unless a fault makes them wait.
+        if let Some(time) = time.filter(|_| *exit == Exit::Vanished || self.tab.ranks.len() == 1) {
+            self.backdate(draft, time);
+        }
         let time = match exit {
-            _ if attempt < self.tab.attempt => return,
             // The moments before a fault are free, but not a whole partition or restart through which the workload ran.
             Exit::Vanished => time.filter(|_| {
                 draft
@@ -69,6 +82,36 @@ impl Unsettled {
         self.report(draft, time, true);
         if *exit == Exit::Vanished || (self.tab.faulted && self.tab.is_over()) {
             self.credit_lost_work(draft);
+        }
+    }
+
+    /// Ends the metered interval at an exit that was reported late, after an outage too short for the log to notice.
+    fn backdate(&mut self, draft: &mut Draft, time: RunTime) {
+        let (Some(ago), Some(started), Ok(lease)) = (time.exited_ago, self.tab.started, draft.lease(self.lease)) else {
+            return;
+        };
+        let (state, before) = (draft.state(), |span: Span| {
+            Timestamp(draft.at().0.saturating_sub(span.0))
+        });
+        // Cluster time may have stood still for a part of `ago`.
+        let exited = before(ago).max(started.plus(time.alive)).min(draft.at());
+        self.exited = Some(exited.max(state.books.tab(self.lease).up_since));
+        let Some(open) = lease
+            .meter
+            .open
+            .filter(|open| open.epoch == self.epoch && lease.meter.runs())
+        else {
+            return;
+        };
+        let posted = open
+            .from
+            .plus(open.unpaid)
+            .plus(state.books.tab(self.lease).accrued.span);
+        let until = exited.max(before(UNNOTICED_MAX)).max(posted.plus(Span(1)));
+        let (until, line) = state.cut(&lease, until.min(draft.at()));
+        if let Some(line) = line.and_then(|line| state.within_funds(&lease, line, until)) {
+            self.tab.billed.0 += meter::charged(&line).0;
+            draft.emit(Event::LeaseCharged(line));
         }
     }
 
@@ -195,11 +238,12 @@ impl Unsettled {
             .lines
             .last()
             .filter(|line| line.epoch == self.epoch && line.amount_micros > 0);
-        let is_lost = lease.end_reason().is_some() && state.status_of(self.node) != NodeStatus::Ready;
+        let is_lost = state.status_of(self.node) != NodeStatus::Ready && !lease.runs_when_isolated();
         let dead = last
-            .zip(self.tab.gap)
-            .filter(|_| is_lost)
-            .map_or(Span(0), |(line, gap)| line.until.since(gap).min(meter::charged(line)));
+            .zip(self.tab.gap.filter(|_| is_lost).or(self.exited))
+            .filter(|(line, _)| lease.end_reason().is_some() && line.meter.as_str() == DEVICE_TIME)
+            .map_or(Span(0), |(line, died)| line.until.since(died).min(meter::charged(line)))
+            .min(UNNOTICED_MAX);
         let billed: u64 = lease.meter.lines.iter().map(|line| meter::charged(line).0).sum();
         dead.min(Span(
             billed.saturating_sub(state.policy(lease.requested.tariff).minimum.0),
@@ -212,14 +256,12 @@ impl Unsettled {
         let (Some(lease), Some(month)) = (state.leases.get(&self.lease), state.books.month()) else {
             return;
         };
-        // A workload that may run twice has no state to lose, and its node reports how long it ran.
-        if lease.runs_when_isolated() {
-            return;
-        }
         let (policy, is_ending) = (state.policy(lease.requested.tariff), lease.end_reason().is_some());
         let was_finished =
             is_ending && !self.tab.faulted && self.tab.gap.is_none_or(|gap| self.tab.stopped <= Some(gap));
-        let earns = !was_finished && lease.requested.terms.plan != Plan::Spot && !state.is_instance(lease);
+        // A workload that may run twice has no state to lose.
+        let has_state = !lease.runs_when_isolated() && !state.is_instance(lease);
+        let earns = has_state && !was_finished && lease.requested.terms.plan != Plan::Spot;
         let unsaved = Span(
             self.tab
                 .billed_by(lease, self.epoch, draft.at())

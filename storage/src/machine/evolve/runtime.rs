@@ -82,7 +82,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         // An SLA credit is at most what was paid, so it must not return this part again.
         Event::LedgerPosted(entry)
             if entry.kind == Kind::LostWorkCredit
-                && let Some(lease) = entry.item.lease() =>
+                && let Some(lease) = entry.item.lease()
+                && state.leases.get(&lease).is_some_and(|lease| !lease.status.is_ended()) =>
         {
             state.books.change_tab(lease, |tab| {
                 tab.before_month_micros += entry.amount_micros.unsigned_abs()
