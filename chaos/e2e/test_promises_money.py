@@ -38,6 +38,12 @@ def ran_out(run, tenant):
     return tenant != "postpaid" and ((tenant, "exhausted") in alerts or balance(run, tenant) <= 20_000)
 
 
+def rounded(lines):
+    """What a lease's or a commitment's lines must add up to. A credit for an outage is rounded by itself."""
+    credits = [line["amount_micros"] for line in lines if line["kind"] == "sla-credit"]
+    return cents(sum(line["amount_micros"] for line in lines) - sum(credits)) + sum(map(cents, credits))
+
+
 def outside(name, micros, bounds, dollars_per_hour):
     """Yields a finding unless an amount is the price of a time within bounds."""
     ticks = round(Fraction(micros * HOUR, 10**6) / dollars_per_hour)
@@ -73,7 +79,7 @@ def judge_leases(run, lines):
         total = bill["total_micros"] + bill["other_micros"]
         own = [line for line in lines if line["lease"] == lease]
         invoiced = [sum(line[amount] for line in own) for amount in ("amount_micros", "rounded_micros")]
-        if invoiced != [total, cents(total)]:
+        if invoiced != [total, rounded(own)]:
             yield f"{lease}: the bill is {total}, and its invoice lines are {invoiced}, exact and rounded"
         if rate := PRICES[order["plan"]] * order["devices"] * Fraction(order.get("share_milli", 1000), 1000):
             attempts = read_journals(run.journal, lease)
@@ -96,8 +102,8 @@ def judge_commitments(run, lines):
         served, lost = run.history.commitment(one.nodes, one.made, one.ended, ranks)
         own = [line for line in lines if line["reservation"] == one.id and not line["lease"]]
         used, fee = (
-            sum(line["amount_micros"] for line in own if line["kind"] == kind)
-            for kind in ("reservation", "cancellation")
+            sum(line["amount_micros"] for line in own if line["kind"] in kinds)
+            for kinds in (["reservation", "sla-credit"], ["cancellation"])
         )
         yield from outside(f"{one.id}: GPU time billed", used, served, COMMITTED)
         if not one.waived:
@@ -105,9 +111,12 @@ def judge_commitments(run, lines):
             yield from outside(f"{one.id}: GPU time taken off the term", term - used - fee, lost, COMMITTED)
         elif fee:
             yield f"{one.id}: a waived fee of {fee}"
-        if (invoiced := sum(line["rounded_micros"] for line in own)) != cents(used + fee):
+        if (invoiced := sum(line["rounded_micros"] for line in own)) != rounded(own):
             yield f"{one.id}: {used + fee} is invoiced as {invoiced}"
         down = sum(row["down_ms"] for row in rows if row["reservation"] == one.id) * len(one.nodes) * SECOND // 1000
+        # A month or a commitment that ends before a failure is detected gets a credit instead.
+        credited = -sum(line["amount_micros"] for line in own if line["kind"] == "sla-credit")
+        down += round(Fraction(credited * HOUR, 10**6) / COMMITTED)
         if not lost.least <= down <= lost.most:
             yield f"{one.id}: sla has {down} ticks of GPU downtime, expected {lost}"
 

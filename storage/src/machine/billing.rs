@@ -18,6 +18,7 @@ pub(super) mod review;
 pub(super) mod runtime;
 pub(super) mod share;
 pub mod tally;
+mod unconfirmed;
 mod uptime;
 
 use std::ops::RangeInclusive;
@@ -28,7 +29,7 @@ use holdfast_proto::billing::ledger::{Book, Entry, ImportPosition, Item, Kind, R
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::{Policy, SpotPrice, TariffChange};
 use holdfast_proto::device::ModelName;
-use holdfast_proto::id::{Cursor, Epoch, LeaseId, ProjectId, ReservationId, TenantId};
+use holdfast_proto::id::{Cursor, Epoch, LeaseId, NodeId, ProjectId, ReservationId, TenantId};
 use holdfast_proto::time::{Span, Timestamp};
 
 pub(super) use self::journal::{Blob, SEGMENT_KIND, Segment};
@@ -62,6 +63,7 @@ macro_rules! book_maps {
         $each!(14, segments);
         $each!(15, coverage);
         $each!(16, attempts);
+        $each!(17, unconfirmed);
         $each!(20, month_starts);
         $each!(21, policy_starts);
         $each!(22, tallies);
@@ -95,6 +97,7 @@ pub struct Books {
     pub(super) attempts: Map<(LeaseId, Epoch), Arc<runtime::AttemptTab>>,
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
     pub(super) coverage: Map<ReservationId, coverage::Coverage>,
+    pub(super) unconfirmed: Map<(NodeId, ReservationId), unconfirmed::Unconfirmed>,
     /// Only for leases whose tariff bills storage or transfer.
     pub(super) stores: Map<LeaseId, Arc<Store>>,
     /// Records that are not sealed yet, in order.

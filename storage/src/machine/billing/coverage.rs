@@ -48,6 +48,11 @@ impl Coverage {
         }
     }
 
+    /// Returns since when the same number of its GPUs is billed.
+    pub(super) fn unchanged_since(&self) -> Timestamp {
+        self.counted.max(self.window.from)
+    }
+
     fn within(&self, from: Timestamp, until: Timestamp) -> u64 {
         self.window
             .overlap(&Window { from, until })

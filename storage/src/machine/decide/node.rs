@@ -8,15 +8,16 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NODE_QUIET_MS_MAX;
 use holdfast_proto::node::{BootProof, NodeAddress, NodeRole, NodeSpec, NodeStatus};
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::time::Span;
-use holdfast_proto::version::FLEETS;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::{ACCOUNTING, FLEETS};
 
 use super::super::draft::Draft;
+use super::super::meter;
 use super::super::state::{Lease, Node};
 use super::settle::{migrate, settle};
 use super::{fields, shape};
 
-pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, command: &Command, last_heard: Option<Timestamp>) -> Result<(), Rejection> {
     match command {
         Command::AdmitNode { token, secret, spec } => admit(draft, *token, *secret, spec),
         Command::RegisterNode {
@@ -26,7 +27,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
             boot,
             address,
         } => register(draft, *node, *incarnation, *replaces, *boot, address),
-        Command::MarkNodeUnreachable { node, generation } => unreachable(draft, *node, *generation),
+        Command::MarkNodeUnreachable { node, generation } => unreachable(draft, *node, *generation, last_heard),
         Command::MarkNodeLost { node, generation } => lost(draft, *node, *generation),
         // The nonce was compared by the leader that refused: it alone knows what it sent.
         Command::ReturnNode {
@@ -233,7 +234,12 @@ pub(super) fn wrong_state(node: &Node, needed: &str) -> Rejection {
 }
 
 /// The node cannot be heard. Its work may run on, so nothing is placed anew; but nobody pays for what is not seen.
-fn unreachable(draft: &mut Draft, node: NodeId, generation: Generation) -> Result<(), Rejection> {
+fn unreachable(
+    draft: &mut Draft,
+    node: NodeId,
+    generation: Generation,
+    last_heard: Option<Timestamp>,
+) -> Result<(), Rejection> {
     let known = draft.node(node)?;
     in_generation(&known, generation)?;
     match known.status {
@@ -246,7 +252,11 @@ fn unreachable(draft: &mut Draft, node: NodeId, generation: Generation) -> Resul
     if known.quiet_until.is_some_and(|until| until > draft.at()) {
         return Err(wrong_state(&known, "its silence is planned and does not count yet"));
     }
+    let credits = last_heard
+        .filter(|_| draft.level() >= ACCOUNTING)
+        .map(|heard| draft.state().posted_after(node, meter::failed_at(heard, draft.at())));
     draft.emit(Event::NodeUnreachable { node, generation });
+    super::fees::post(draft, credits.unwrap_or_default());
     for lease in draft.state().leases_on(node) {
         let silent = |lease: &Lease| {
             let member = lease.placement.as_ref().and_then(|placement| placement.member(node));

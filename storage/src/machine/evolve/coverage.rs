@@ -3,6 +3,7 @@
 use holdfast_proto::billing::ledger::{REPORTED_TIME, Record, Subject};
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::ReservationId;
+use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::ACCOUNTING;
 
@@ -21,6 +22,9 @@ pub(super) fn close(state: &mut State, record: &EventRecord) {
         .reservation_months(end)
         .filter(|month| only.is_none_or(|only| only == month.item.subject));
     for month in ended.collect::<Vec<_>>() {
+        if let Subject::Reservation(id) = month.item.subject {
+            state.note_posted(id, end);
+        }
         state.books.post(Record::Lease(month));
     }
     if only.is_none() {
@@ -31,6 +35,12 @@ pub(super) fn close(state: &mut State, record: &EventRecord) {
 /// Runs after the other folds, so it sees nodes and leases as the event left them.
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let at = record.at;
+    for (key, posted) in &state.books.unconfirmed.clone() {
+        let is_credited = matches!(record.event, Event::NodeUnreachable { node, .. } if node == key.0);
+        if is_credited || at.0.abs_diff(posted.until.0) >= SILENCE_MS_MIN {
+            state.books.unconfirmed.remove(key);
+        }
+    }
     match &record.event {
         Event::ReservationEnded { reservation, .. } => drop(state.books.coverage.remove(reservation)),
         _ if state.reservations.is_empty() => {}
