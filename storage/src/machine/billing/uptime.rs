@@ -111,6 +111,9 @@ impl State {
             )
             .min(paid),
         );
+        // A credit of everything is rounded as the charges were.
+        let is_whole = credit == signed(paid) && self.cluster.level >= ACCOUNTING;
+        let prior = signed(lease.meter.charged_micros.saturating_add(tab.accrued.micros)) * i64::from(is_whole);
         let (from, month) = (self.covered_from(lease)?, self.books.month()?);
         (credit > 0).then(|| Entry {
             from,
@@ -119,7 +122,7 @@ impl State {
                 month,
                 Kind::SlaCredit,
                 from.plus(uptime.covered),
-                0,
+                prior,
                 -credit,
             )
         })
