@@ -1,6 +1,7 @@
 //! The money that is held back from a limited account, because leases and reservations will cost it whatever happens.
 
 use holdfast_proto::billing::account::{Cause, Scope};
+use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::id::{ReservationId, TenantId};
@@ -82,6 +83,24 @@ impl State {
         let left = made.window.from.plus(term).since(at.max(made.window.from));
         let tax = self.books.tax_at(&made.tenant, made.reservation.0);
         tax.gross(made.price_micros(left).unwrap_or(u64::MAX).into())
+    }
+
+    /// Whether an idle tenant's credit limit covers its invoice with one more line. Rounding can make that less than the exact sum.
+    pub(in crate::machine) fn covers_as_invoiced(&self, tenant: &TenantId, micros: u64, at: Timestamp) -> bool {
+        let (own, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
+        let is_idle = self.reservations_of(tenant).next().is_none()
+            && !self.live_leases().any(|lease| own(&lease.requested.tenant));
+        let Some(limit) = self.books.account(tenant).credit_limit_micros.filter(|_| is_idle) else {
+            return false;
+        };
+        let mut drafts = self.books.drafts(&self.accruals(at, &own), &own);
+        let draft = drafts.entry((tenant.clone(), currency.to_owned())).or_default();
+        let item = Item::account(tenant.clone(), currency.to_owned());
+        let line = Entry::new(item, self.books.month_of(at), Kind::Reservation, at, 0, signed(micros));
+        draft.add(self.current_policy().tax_rate(tenant), &line);
+        line.rounded_micros > 0
+            && i128::from(draft.sums(currency).gross_micros())
+                <= self.books.settled(tenant, currency) + i128::from(limit)
     }
 
     /// Returns what is held back for a tenant's leases, with tax, if it has a credit limit.

@@ -123,8 +123,30 @@ pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128
     state.with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
 }
 
+/// Checks that every hard limit covers a reservation's `first_micros`, and the funds its `funded_micros`.
+pub(super) fn admit_reservation(
+    draft: &Draft,
+    tenant: &TenantId,
+    project: Option<&ProjectId>,
+    first_micros: u64,
+    funded_micros: u64,
+) -> Result<(), Rejection> {
+    let state = draft.state();
+    let budgets_cover = || {
+        let mut gauges = state.funds_of(tenant, draft.at()).gauges.into_iter();
+        gauges.all(|gauge| {
+            gauge.scope == Scope::Funds || !gauge.binds(project) || gauge.left_micros >= signed(first_micros)
+        })
+    };
+    if draft.level() >= ACCOUNTING && state.covers_as_invoiced(tenant, funded_micros, draft.at()) && budgets_cover() {
+        return admit(draft, tenant, project, None);
+    }
+    admit(draft, tenant, project, Some(first_micros.saturating_sub(1)))?;
+    cover_reservations(draft, tenant, funded_micros)
+}
+
 /// Checks that a tenant's funds cover a new reservation together with those that it has.
-pub(super) fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
+fn cover_reservations(draft: &Draft, tenant: &TenantId, micros: u64) -> Result<(), Rejection> {
     let gauges = draft.state().funds_of(tenant, draft.at()).gauges;
     // The gauge has left these out already.
     let own = draft

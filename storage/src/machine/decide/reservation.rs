@@ -113,15 +113,11 @@ fn reserve(
     bounds(draft, asked, window, &own, &slots, micros_per_hour)?;
     // A limited account must cover the first month.
     let first = amount_micros(window.length().min(STANDARD_MONTH), micros_per_hour).unwrap_or(u64::MAX);
-    admission::admit(draft, tenant, project, Some(first.saturating_sub(1)))?;
     let funded = window
         .length()
         .min(draft.state().funded_term(tenant, ReservationId(draft.index())));
-    admission::cover_reservations(
-        draft,
-        tenant,
-        amount_micros(funded, micros_per_hour).unwrap_or(u64::MAX),
-    )?;
+    let funded = amount_micros(funded, micros_per_hour).unwrap_or(u64::MAX);
+    admission::admit_reservation(draft, tenant, project, first, funded)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),
