@@ -5,12 +5,10 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::DEVICE_MILLI;
-use holdfast_proto::tariff::affordable;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::{Lease, Run};
 use holdfast_storage::machine::view::Assignment;
@@ -91,18 +89,9 @@ fn requested(state: &State, lease: &Lease, node: NodeId) -> Arc<LeaseRequested> 
         ]);
     }
     let mut requested = Arc::clone(&lease.requested);
-    // A cap bounds the bill, so a longer stop than it pays for would be free time.
-    let terms = &lease.requested.terms;
-    let rate = lease
-        .placement
-        .as_ref()
-        .map_or(0, |placement| placement.micros_per_hour);
-    if let Some(paid) = terms
-        .cap_micros
-        .and_then(|cap| affordable(cap, rate))
-        .filter(|paid| *paid < terms.grace.min(FREE_GRACE))
-    {
-        Arc::make_mut(&mut requested).terms.grace = paid;
+    let grace = state.granted_grace(lease);
+    if grace < requested.terms.grace {
+        Arc::make_mut(&mut requested).terms.grace = grace;
     }
     for (name, value) in defaults {
         Arc::make_mut(&mut requested)

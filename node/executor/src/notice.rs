@@ -61,7 +61,7 @@ impl Notices {
             let mut written = Ok(());
             if before.get(run) != Some(&(notice, true)) {
                 let directory = self.directory.join(format!("{FOLDER_PREFIX}{run}"));
-                written = publish(&directory, notice, lease.requested.terms.grace);
+                written = publish(&directory, notice, state.granted_grace(lease));
             }
             if let Err(error) = &written
                 && before.get(run) != Some(&(notice, false))

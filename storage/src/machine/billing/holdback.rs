@@ -4,10 +4,11 @@ use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::STANDARD_MONTH;
+use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
-use holdfast_proto::tariff::{ChargeLine, amount_micros};
+use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
@@ -148,6 +149,54 @@ impl State {
         };
         let binding = funds.gauges.iter().filter(|gauge| gauge.binds(project));
         binding.map(left).min_by_key(|(left, _)| *left)
+    }
+
+    /// Returns how long its tenant's limits pay for a lease and all others that hold GPUs, whether their meters run or not.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn funded_span(&self, lease: &Lease) -> Option<Span> {
+        let (tenant, at) = (&lease.requested.tenant, self.applied.stamp);
+        if lease.placement.as_ref()?.micros_per_hour == 0 || !self.books.accounts.get(tenant)?.is_limited() {
+            return None;
+        }
+        let own = self.placed_leases().filter(|other| other.requested.tenant == *tenant);
+        let rates = own
+            .flat_map(|other| &other.placement)
+            .map(|placement| placement.micros_per_hour);
+        let (left, _) = self.headroom(lease, &self.funds_of(tenant, at), 0)?;
+        let held = self.billed_grace(lease).max(self.short_of_minimum(lease, at));
+        Some(Span(
+            affordable(left, rates.fold(0, u64::saturating_add))?
+                .0
+                .saturating_add(held.0),
+        ))
+    }
+
+    /// Returns the grace period that a lease gets. Until an attempt has earned its free stop, that is no more than it can pay for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn granted_grace(&self, lease: &Lease) -> Span {
+        let terms = &lease.requested.terms;
+        let rate = lease
+            .placement
+            .as_ref()
+            .map_or(0, |placement| placement.micros_per_hour);
+        let capped = terms
+            .cap_micros
+            .and_then(|cap| affordable(cap, rate))
+            .filter(|paid| *paid < FREE_GRACE);
+        // A supervisor keeps the figure that it starts with for the lease's expiry, so funds count only if a stop is near.
+        let stops = !lease.stays() || lease.duration < FREE_GRACE || self.notice_of(lease).is_some();
+        let tab = self
+            .books
+            .attempts
+            .get(&(lease.id(), lease.epoch))
+            .filter(|tab| stops && !tab.faulted);
+        let funded = tab
+            .map(|tab| tab.billed_by(lease, lease.epoch, self.applied.stamp))
+            .filter(|billed| *billed < FREE_GRACE)
+            .and_then(|billed| Some(Span(self.funded_span(lease)?.0.saturating_add(billed.0))));
+        capped.into_iter().chain(funded).fold(terms.grace, Span::min)
     }
 
     /// Returns how much longer its tenant's limits pay for a running lease.
