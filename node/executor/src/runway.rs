@@ -1,9 +1,10 @@
-//! Stops a workload when its cap or its tenant's funds run out while no order can reach it: in a partition or a daemon restart.
+//! Stops a workload when its time, its cap or its tenant's funds run out while no order can reach it: in a partition or a daemon restart.
 
 use std::collections::BTreeMap;
 
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::{EndReason, Isolation, LeaseStatus};
+use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
@@ -19,12 +20,25 @@ const MARGIN_MS: u64 = 3_000;
 pub(crate) struct Runways {
     next_ms: u64,
     until_ms: BTreeMap<LeaseId, u64>,
+    /// The ends of leases that have just started, which no renewal has named yet.
+    provisional_ms: BTreeMap<LeaseId, u64>,
 }
 
 impl Runways {
     /// Brings the end of each lease forward to the last estimate that was made with a node lease in force.
     pub(crate) fn shorten(&mut self, authority: &mut Authority, state: &State, node: NodeId, now_ms: u64) {
-        if now_ms >= self.next_ms && authority.permit_until_ms.is_some_and(|until| now_ms < until) {
+        let is_current = authority.permit_until_ms.is_some_and(|until| now_ms < until);
+        let leases = state.leases_on(node).into_iter().filter_map(|id| state.leases.get(&id));
+        let unnamed = leases.filter(|lease| has_started(lease) && !authority.run_until_ms.contains_key(&lease.id()));
+        let provisional = unnamed.filter_map(|lease| {
+            let known = self.provisional_ms.get(&lease.id()).copied();
+            let is_due = is_current && (known.is_none() || now_ms >= self.next_ms);
+            let estimate = is_due.then(|| (now_ms + MARGIN_MS).saturating_add(time_left(state, lease).0));
+            Some((lease.id(), estimate.or(known)?))
+        });
+        self.provisional_ms = provisional.collect();
+        authority.run_until_ms.extend(&self.provisional_ms);
+        if now_ms >= self.next_ms && is_current {
             self.next_ms = now_ms + ESTIMATE_MS;
             let estimate = |id| {
                 let lease = state.leases.get(&id)?;
@@ -44,6 +58,23 @@ impl Runways {
             }
         }
     }
+}
+
+fn has_started(lease: &Lease) -> bool {
+    matches!(lease.status, LeaseStatus::Starting | LeaseStatus::Active)
+}
+
+/// Returns the most that a lease can run, without relying on its meter.
+fn time_left(state: &State, lease: &Lease) -> Span {
+    let rate = lease
+        .placement
+        .as_ref()
+        .map_or(0, |placement| placement.micros_per_hour);
+    let capped = lease.requested.terms.cap_micros.and_then(|cap| affordable(cap, rate));
+    let left = lease
+        .expires
+        .map_or(lease.duration, |expires| expires.since(state.applied.stamp));
+    capped.into_iter().chain(state.funded_span(lease)).fold(left, Span::min)
 }
 
 fn runway(state: &State, lease: &Lease) -> Option<Span> {
