@@ -97,10 +97,8 @@ async fn rewind(api: &Api, state: Arc<Machine>, wall: Timestamp) -> Result<Comma
     Ok(Action::Rewind { to, overbilled }.into())
 }
 
-/// A restarting node's workloads run until a deadline in cluster time. After a jump past it, a new leader could start them twice.
 fn check_no_restart(state: &Machine, time: Timestamp) -> Result<(), Failure> {
-    let restarting = state.present_nodes().find(|node| node.quiet_until > Some(time));
-    restarting.map_or(Ok(()), |node| {
+    state.restarting_with_work(time).map_or(Ok(()), |node| {
         let detail = format!(
             "node {} is restarting; start it, or retry in two minutes",
             node.spec.label

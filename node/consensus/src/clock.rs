@@ -89,6 +89,17 @@ impl ClusterClock {
         (heard, stamp)
     }
 
+    /// Notes that the next entries come from another leader.
+    pub(crate) fn change_leader(&self) {
+        self.with(|stamper, _| stamper.change_leader());
+    }
+
+    /// Keeps a running cluster's time from jumping, or allows it again.
+    #[doc(hidden)]
+    pub fn defer_jump(&self, defers: bool) {
+        self.with(|stamper, _| stamper.defer_jump(defers));
+    }
+
     /// Begins to lead.
     pub fn lead(&self, median_wall_ms: Option<u64>) {
         self.read_ntp_status();

@@ -512,10 +512,14 @@ where
     RT: AsyncRuntime,
     SM: RaftStateMachine<Types<RT>>,
 {
-    let mut progress = raft.watch_apply_progress();
+    let (mut progress, me, mut leader) = (raft.watch_apply_progress(), *raft.node_id(), None);
     drop(raft);
     while progress.changed().await.is_ok() {
         if let Some(applied) = progress.get() {
+            // With its own first entry, a new leader applies the last stamps of the old one.
+            if leader.replace(applied.leader_id) != Some(applied.leader_id) && applied.leader_id.node_id != me {
+                clock.change_leader();
+            }
             clock.applied(applied.index);
         }
     }

@@ -13,6 +13,9 @@ use holdfast_proto::time::Timestamp;
 /// Most that a second may be stretched or shortened, in microseconds per millisecond times two: 500 ppm is half a microsecond.
 const SLEW_HALF_US_PER_MS: u64 = 1;
 
+/// How far two boot clocks may drift apart: 1 % each way.
+const DRIFT_US_PER_MS: u64 = 20;
+
 /// A wall clock further than this from the voters' median, or one that has stepped by more than this, is not followed.
 pub const TRUST_MS: u64 = 2_000;
 
@@ -53,6 +56,10 @@ pub struct Stamper {
     agrees: bool,
     /// Whether the estimate rests on a stamp of a living leader, and not on what the disk remembers.
     live: bool,
+    /// Whether it rests on a stamp of the leader whose entries are being applied.
+    tracks: bool,
+    /// Whether a running cluster's time must not jump now.
+    defers_jump: bool,
     leading: bool,
     /// Whether NTP keeps the wall clock of this machine.
     synchronized: bool,
@@ -71,6 +78,8 @@ impl Stamper {
             trusted_offset: offset(now),
             agrees: true,
             live: false,
+            tracks: false,
+            defers_jump: false,
             leading: false,
             synchronized: false,
             checked_against: Quality::None,
@@ -91,6 +100,15 @@ impl Stamper {
         self.checked_against == Quality::None && self.agrees && now.wall_ms > self.time(now).0 + JUMP_MS_MAX
     }
 
+    /// Takes the next stamp as it is, because it comes from another leader's clock.
+    pub(crate) fn change_leader(&mut self) {
+        self.tracks = false;
+    }
+
+    pub(crate) fn defer_jump(&mut self, defers: bool) {
+        self.defers_jump = defers;
+    }
+
     pub(crate) fn is_live(&self) -> bool {
         self.live
     }
@@ -103,9 +121,20 @@ impl Stamper {
         let stamp_us = stamp.0.saturating_mul(1_000);
         // A leader sees its own stamps come back late; following them would slow its time down.
         if !self.leading || stamp_us > self.at(now.boot_ms) {
-            self.time_us = stamp_us;
+            // A stamp can be applied seconds late, most of all in an election. Only drift explains an estimate that is ahead.
+            let drift_us = now
+                .boot_ms
+                .saturating_sub(self.at_boot_ms)
+                .saturating_mul(DRIFT_US_PER_MS);
+            let least_us = if self.tracks {
+                self.at(now.boot_ms).saturating_sub(drift_us)
+            } else {
+                0
+            };
+            self.time_us = stamp_us.max(least_us);
             self.at_boot_ms = now.boot_ms;
         }
+        self.tracks = live;
         if live && stamp.0.abs_diff(now.wall_ms) <= TRUST_MS {
             self.checked_against = self.checked_against.max(self.quality(now.wall_ms, now));
         }
@@ -143,7 +172,7 @@ impl Stamper {
             // A quorum agrees with the wall clock as it stands, whatever it did before.
             self.trusted_offset = offset(now);
         }
-        if let Some(median) = median_wall_ms.filter(|_| self.leading) {
+        if let Some(median) = median_wall_ms.filter(|_| self.leading && !self.defers_jump) {
             self.catch_up(median, now);
         }
     }
@@ -361,6 +390,28 @@ mod tests {
             stamper.applied(stamp, true, at(ms + 8, NOON + ms + 8));
         }
         assert_eq!(stamper.take(at(100_010, NOON + 100_010)), Timestamp(NOON + 100_010));
+    }
+
+    #[test]
+    fn a_late_stamp_sets_a_follower_back_only_by_drift_or_under_another_leader() {
+        for (changed, time) in [(false, NOON + 2_940), (true, NOON + 100)] {
+            let mut stamper = Stamper::new(Timestamp(0), at(0, NOON));
+            stamper.applied(Timestamp(NOON), true, at(0, NOON));
+            if changed {
+                stamper.change_leader();
+            }
+            stamper.applied(Timestamp(NOON + 100), true, at(3_000, NOON + 3_000));
+            assert_eq!(stamper.time(at(3_000, NOON + 3_000)), Timestamp(time));
+        }
+    }
+
+    #[test]
+    fn a_deferred_jump_is_taken_later() {
+        let mut stamper = restarted(NOON + DAY, false, None);
+        for (defers, time) in [(true, NOON), (false, NOON + DAY)] {
+            stamper.defer_jump(defers);
+            assert_eq!(judged(&mut stamper, NOON + DAY, true), time);
+        }
     }
 
     #[test]

@@ -108,6 +108,7 @@ impl LeaderDuty {
             let idle = now.leases.len() == now.ended.len() && !now.meters_reservations(now.applied.stamp, soon);
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
+            clock.defer_jump(now.restarting_with_work(clock.time()).is_some());
             if clock.awaits_jump() {
                 commands.retain_mut(|command| hold_start(command, &now, inherited));
             }

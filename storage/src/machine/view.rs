@@ -155,6 +155,15 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| node.quiet_until.is_some())
     }
 
+    /// Returns a restarting node whose workloads run until a deadline after `time`. If cluster time jumped past it, a new leader
+    /// could start them twice.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restarting_with_work(&self, time: Timestamp) -> Option<&Arc<Node>> {
+        self.present_nodes()
+            .find(|node| node.quiet_until > Some(time) && !self.leases_on(node.spec.node).is_empty())
+    }
+
     /// Returns a node's devices in order, bad and missing ones too.
     pub fn devices_of(&self, node: NodeId) -> impl Iterator<Item = &Arc<Slot>> {
         let ids = self.nodes.get(&node).map_or(&[][..], |node| &node.devices);
