@@ -1,7 +1,8 @@
 //! How reports write numbers, dates and kinds. Nothing here depends on a locale or a time zone.
 
+use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::Kind;
-use holdfast_proto::billing::money::{GB, decimals, scale};
+use holdfast_proto::billing::money::{GB, scale};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
@@ -22,7 +23,7 @@ pub(super) fn decimal(value: impl Into<i128>, places: u32, least: u32) -> String
 
 /// Writes micro-units without rounding, with at least the currency's decimals.
 pub fn amount(micros: impl Into<i128>, currency: &str) -> String {
-    decimal(micros, 6, decimals(currency))
+    display::exact(micros, currency)
 }
 
 pub(super) fn percent(ppm: u32) -> String {
