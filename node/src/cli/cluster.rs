@@ -150,7 +150,11 @@ async fn set_time(rewind: bool, yes: bool, client: &Client, console: &mut Consol
         let status: ClusterStatus = client.get("/v1/cluster").await?.body;
         let times = [status.cluster.time_ms, console.clock.wall_ms()];
         let [from, to] = times.map(|ms| render::when(ms, &console.zone));
-        if !console.ask(&format!("Move cluster time from {from} to {to}?"))? {
+        let effect = match times[1] < times[0] {
+            true => "Invoices of months that end after that become void.",
+            false => "Whatever is due by then expires, and past months close.",
+        };
+        if !console.ask(&format!("Move cluster time from {from} to {to}? {effect}"))? {
             return Err(CliError::Usage(
                 "nothing was changed; pass --yes to skip confirmation".to_owned(),
             ));
