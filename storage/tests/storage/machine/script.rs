@@ -87,6 +87,7 @@ impl Player<'_> {
             "reconcile" => return self.reconcile(&words),
             "boot" => return self.boot(&words),
             "funds" => return self.funds(&words),
+            "grace" => return self.grace(&words),
             "subscribe-many" => return self.subscribe_many(&words),
             "show" => return self.show(&words),
             "again" => {
@@ -273,6 +274,13 @@ impl Player<'_> {
             "balance={} spent={}",
             funds.balance_micros, funds.spent_micros
         ));
+        Ok(())
+    }
+
+    fn grace(&mut self, words: &Words) -> Result<(), String> {
+        let state = self.world.machine.state();
+        let lease = state.leases.get(&self.world.lease(words)?).ok_or("no such lease")?;
+        self.say(&state.granted_grace(lease).to_string());
         Ok(())
     }
 
