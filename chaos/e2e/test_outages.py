@@ -1,0 +1,71 @@
+"""Bills after faults that overlap, or that are too short for the log to notice."""
+
+import signal
+import time
+
+import pytest
+from cluster import wait
+from money_model import SECOND, read_journals
+from money_scenario import FOREVER, PRICES, scenario
+
+ONE_NODE, THREE_NODES = 7, 1
+
+
+def ranks(run, lease):
+    return [rank for attempt in read_journals(run.journal, lease).values() for rank in attempt]
+
+
+def start(run, **members):
+    lease = run.lease(stops=[(0, 10)], **members)
+    wait(lambda: run.get(f"leases/{lease}")["status"] == "active", "the start")
+    time.sleep(run.minimum + 1)
+    return lease
+
+
+def assert_billed_as_run(run, lease):
+    run.release(lease)
+    wait(lambda: run.get(f"leases/{lease}")["status"] == "ended", "the end")
+    ran = sum(rank.last - rank.forked for rank in ranks(run, lease)) / SECOND
+
+    def billed():
+        bill = run.get(f"leases/{lease}/bill")
+        return (bill["total_micros"] + bill["other_micros"]) * 3600 / PRICES["on-demand"] / 1e6
+
+    wait(lambda: billed() > ran - 2, f"a bill for {ran} s")
+    assert billed() < ran + 1
+
+
+@pytest.mark.parametrize(
+    ("seed", "fault", "isolation"), [(THREE_NODES, "partition", "keep"), (ONE_NODE, "restart", "freeze")]
+)
+def test_unobserved_time_is_billed_after_a_power_loss(seed, fault, isolation):
+    with scenario(seed) as run:
+        node = run.cluster.nodes[-1]
+        wait(lambda: all(node["voter"] for node in run.get("nodes")["nodes"]), "the voters")
+        lease = start(run, isolation=isolation, zones=[run.zone(node)])
+        with run.fault(fault, [node], 15):
+            time.sleep(10)
+            node.kill_workloads()
+        assert_billed_as_run(run, lease)
+
+
+def test_a_dead_job_is_not_billed_through_a_short_outage():
+    with scenario(ONE_NODE) as run:
+        lease = start(run)
+        # An entry just before the fault keeps the gap in the log under five seconds.
+        run.request("PUT", "/v1/tenants/late", {})
+        with run.fault("power", run.cluster.nodes, 2):
+            pass
+        wait(lambda: len(ranks(run, lease)) == 2, "the second attempt")
+        assert_billed_as_run(run, lease)
+
+
+def test_a_lease_that_starts_as_its_daemon_dies_ends_in_time():
+    with scenario(ONE_NODE) as run:
+        node = run.cluster.nodes[0]
+        lease = run.lease(FOREVER, [(0, 10)], isolation="keep", duration_ms=2000)
+        while not any(run.cluster.root.glob("n0/executor/lease-*/supervisor.json")):
+            time.sleep(0.001)
+        node.stop(signal.SIGKILL)
+        (rank,) = wait(lambda: [rank for rank in ranks(run, lease) if rank.exited], "the exit")
+        assert 1.5 < (rank.term - rank.forked) / SECOND < 7
