@@ -24,6 +24,7 @@ pub mod saved;
 mod shards;
 pub mod stream;
 pub mod term;
+mod time;
 
 use std::fmt;
 use std::sync::Arc;
@@ -312,6 +313,7 @@ impl Default for Checkers {
             Box::new(ledger::Ledger::default()),
             Box::new(money::Money::default()),
             Box::new(commitments::Commitments::default()),
+            Box::new(time::Time::default()),
             Box::new(grants::Grants::default()),
             Box::new(owed::Owed::default()),
             Box::new(saved::Saved::default()),

@@ -119,6 +119,14 @@ pub enum Mutant {
     TermVoided,
     /// A prepaid tenant is charged more than it has paid.
     PrepaidOverdrawn,
+    /// A reservation is chosen before the request is committed, so two requests claim the same GPU.
+    ClaimedTwice,
+    /// The balance sums exact amounts, while the invoice rounds them.
+    BalanceUnrounded,
+    /// A new tax rate applies to earlier charges.
+    TaxBackdated,
+    /// After a stop of the whole cluster, time jumps to any wall clock.
+    WrongClockTrusted,
 }
 
 /// How long the last node is away in the traps for billing bugs.
@@ -127,7 +135,7 @@ pub(crate) const OUTAGE_MS: u64 = 7_000;
 impl Mutant {
     /// Whether it shows only in a world with a commitment and a prepaid tenant.
     pub(crate) fn needs_renters(self) -> bool {
-        (Self::StartingIsFree..=Self::PrepaidOverdrawn).contains(&self)
+        (Self::StartingIsFree..=Self::WrongClockTrusted).contains(&self)
     }
 
     /// The rules of the node lease, without the one that a bug breaks.
@@ -154,9 +162,13 @@ impl Mutant {
             ..Plan::calm(3, 14_000)
         };
         match self {
-            Self::StartingIsFree | Self::ShortLeaseStopsFree | Self::TermVoided | Self::PrepaidOverdrawn => {
-                Some(Plan::calm(3, 8_000))
-            }
+            Self::StartingIsFree
+            | Self::ShortLeaseStopsFree
+            | Self::TermVoided
+            | Self::PrepaidOverdrawn
+            | Self::ClaimedTwice
+            | Self::BalanceUnrounded
+            | Self::TaxBackdated => Some(Plan::calm(3, 8_000)),
             Self::IsolatedIsFree => Some(only(Fault::Isolate {
                 target,
                 way: Way::Both,
@@ -166,12 +178,25 @@ impl Mutant {
             Self::CommitmentFreeAfterOutage | Self::CommitmentBilledWhileDown => {
                 Some(only(Fault::PowerLoss { target, down_ms }))
             }
+            Self::WrongClockTrusted => Some(boots_with_fast_clocks()),
             Self::VoteInOwnFile => Some(stands_before_its_entries_are_durable()),
             Self::DeadlineFromReceipt => Some(answered_late_and_then_silent()),
             Self::RenewalBeforeOwnTerm => Some(leads_before_it_has_caught_up()),
             Self::RestoreForgotten | Self::ShardDropped => Some(goes_dark_with_work_that_has_saved()),
             _ => None,
         }
+    }
+}
+
+/// All nodes lose power, and start with their clocks 70 days ahead.
+fn boots_with_fast_clocks() -> Plan {
+    let (down_ms, by_ms) = (OUTAGE_MS, 70 * 86_400_000);
+    let faults = (0..3)
+        .map(Target::Replica)
+        .flat_map(|target| [Fault::PowerLoss { target, down_ms }, Fault::ClockStep { target, by_ms }]);
+    Plan {
+        steps: faults.map(|fault| Step { at_ms: 1_000, fault }).collect(),
+        ..Plan::calm(3, 14_000)
     }
 }
 

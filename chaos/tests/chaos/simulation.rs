@@ -125,6 +125,10 @@ fn billing_bugs_are_caught_by_the_checkers_of_money() {
         (Mutant::CommitmentFreeAfterOutage, "commitments"),
         (Mutant::CommitmentBilledWhileDown, "commitments"),
         (Mutant::TermVoided, "commitments"),
+        (Mutant::ClaimedTwice, "commitments"),
+        (Mutant::BalanceUnrounded, "books"),
+        (Mutant::TaxBackdated, "books"),
+        (Mutant::WrongClockTrusted, "time"),
     ] {
         let caught = hunt(mutant, 6, &|| false).unwrap();
         assert_eq!(caught.checker.as_deref(), Some(checker), "{mutant:?}");

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::billing::ledger::{Book, Kind, Record};
 use holdfast_proto::billing::month::Month;
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
+use holdfast_storage::machine::billing::tally::Tally;
 
 /// Checks the books of a replica.
 pub(crate) fn audit(state: &State) -> Result<(), String> {
@@ -35,6 +36,30 @@ pub(crate) fn audit(state: &State) -> Result<(), String> {
             .map(|(book, _, micros)| (book.clone(), micros))
             .collect(),
     )
+}
+
+/// Compares an idle tenant's balance with its invoices, which are rebuilt from the journal. Each lease is taxed by its own tariff.
+pub(crate) fn check_balance(state: &State, tenant: &TenantId, balance_micros: i64) -> Result<(), String> {
+    let (books, mut expected) = (&state.books, 0);
+    for (month, _, currency, totals) in books.statements().filter(|(_, of, ..)| *of == tenant) {
+        let mut invoice = Tally::default();
+        let add = |record| match record {
+            Record::Entry(entry) if entry.item.tenant == *tenant && entry.kind.is_line() => {
+                let lease = entry.item.lease().and_then(|lease| state.leases.get(&lease));
+                let rate = lease.map(|lease| state.policy(lease.requested.tariff).tax_rate(tenant));
+                invoice.add(rate.unwrap_or_else(|| books.tax_on(&entry)), &entry);
+            }
+            _ => {}
+        };
+        books.records(month, add).map_err(|error| error.to_string())?;
+        expected += totals.paid_micros - invoice.sums(currency).gross_micros();
+    }
+    match balance_micros == expected {
+        true => Ok(()),
+        false => Err(format!(
+            "the balance of {tenant} is {balance_micros}, and its invoices leave {expected}"
+        )),
+    }
 }
 
 fn check(records: &[Record], mut balances: BTreeMap<Book, i128>) -> Result<(), String> {

@@ -16,6 +16,8 @@ use super::{Checker, Observation};
 struct Term {
     made: Reservation,
     claimants: BTreeSet<LeaseId>,
+    /// The claimant that is not ending.
+    holder: Option<LeaseId>,
     /// How long a lease could start on it, and how long one could have run.
     least_ms: u64,
     most_ms: u64,
@@ -86,6 +88,7 @@ impl Commitments {
                 let term = Term {
                     made: (**made).clone(),
                     claimants: BTreeSet::new(),
+                    holder: None,
                     least_ms: 0,
                     most_ms: 0,
                 };
@@ -105,6 +108,14 @@ impl Commitments {
                 if let Some(term) = condition::claimed(conditions).and_then(|id| self.terms.get_mut(&id)) =>
             {
                 term.claimants.insert(*lease);
+                if let Some(other) = term.holder.replace(*lease) {
+                    return Err(format!("{lease} claims the GPU that {other} has"));
+                }
+            }
+            Event::LeaseEnding { lease, .. } => {
+                self.terms
+                    .values_mut()
+                    .for_each(|term| term.holder = term.holder.filter(|holder| holder != lease));
             }
             Event::LeaseCharged(line) if line.meter.as_str() == REPORTED_TIME => {
                 let claimed = self

@@ -192,6 +192,9 @@ pub async fn start(parts: Parts) -> Result<Live, String> {
         }),
     };
     let Started { replica, questions, .. } = consensus::start(parts).await.map_err(|error| text(&error))?;
+    if mutant == Some(Mutant::WrongClockTrusted) {
+        replica.clock().anchor(u64::MAX);
+    }
     for class in [Class::Raft, Class::Snapshot, Class::Events] {
         let service = router.service(class).map_err(|error| text(&error))?;
         network.serve(host, class, service);

@@ -26,7 +26,7 @@ use holdfast_storage::machine::state::{Lease, Slot};
 
 use super::assembly::Live;
 use super::cluster::Cluster;
-use super::people;
+use super::{people, planted, renter};
 use crate::check::{Observation, books};
 use crate::report::{LEADER_CHANGES_MIN, LOSSY_CRASHES_MIN};
 use crate::runtime::{self, Host};
@@ -141,6 +141,7 @@ pub(super) async fn give_back(cluster: &Cluster) {
     if !gave_back {
         return;
     }
+    renter::rewind(cluster).await;
     let devices = u32::from(setup::devices_per_node()) * u32::try_from(cluster.members().count()).unwrap_or(1);
     // Five large nodes have more devices than one lease may take.
     let lease = client::lease(devices.min(LEASE_DEVICES_MAX), LAST_WORK_MS, 0, false);
@@ -318,7 +319,9 @@ pub(super) async fn converge(cluster: &Cluster) {
         && demand(cluster, "does not have every event on every replica", whole).await
     {
         for live in cluster.members().filter_map(super::cluster::Machine::live) {
-            if let Err(wrong) = books::audit(&live.state()) {
+            let (state, tenant) = (live.state(), setup::name(renter::RENTER));
+            let balance = planted::balance(&state, &tenant, cluster.mutant);
+            if let Err(wrong) = books::audit(&state).and_then(|()| books::check_balance(&state, &tenant, balance)) {
                 cluster.judge.violate("books", wrong);
             }
         }

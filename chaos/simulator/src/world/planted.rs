@@ -12,7 +12,7 @@ use holdfast_proto::billing::ledger::Kind;
 use holdfast_proto::billing::runtime::RunTime;
 use holdfast_proto::command::Command;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::NodeId;
+use holdfast_proto::id::{NodeId, TenantId};
 use holdfast_proto::lease::Isolation;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Timestamp;
@@ -305,6 +305,25 @@ pub(super) fn report(mut command: Command, state: &State, mutant: Option<Mutant>
         }
     }
     command
+}
+
+/// Returns the balance that a tenant is shown.
+pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) -> i64 {
+    let (funds, month) = (
+        state.funds_of(tenant, state.applied.stamp),
+        state.books.month().unwrap_or_default(),
+    );
+    let sums = state
+        .books
+        .tally(month, tenant, "USD")
+        .map(|tally| tally.sums("USD"))
+        .unwrap_or_default();
+    let current_tax = state.current_policy().tax_rate(tenant).tax(sums.net_micros, "USD");
+    match mutant {
+        Some(Mutant::BalanceUnrounded) => funds.balance_micros + sums.net_micros - funds.spent_micros,
+        Some(Mutant::TaxBackdated) => funds.balance_micros + sums.tax_micros - current_tax,
+        _ => funds.balance_micros,
+    }
 }
 
 /// Plants the bug in what a reader gets.

@@ -1,11 +1,13 @@
-//! Tenants that exercise the billing rules: a commitment, workloads that outlast faults, releases during a start, and scarce funds.
+//! Tenants that exercise the billing rules: a commitment, workloads that outlast faults, releases during a start, scarce funds
+//! and a wrong date.
 
 use std::time::Duration;
 
 use holdfast_proto::billing::Action;
 use holdfast_proto::billing::account::{AccountChange, Movement, Transaction};
 use holdfast_proto::billing::month::STANDARD_MONTH;
-use holdfast_proto::command::{Command, CreateLease};
+use holdfast_proto::command::{Command, CreateLease, CreateLeaseWith};
+use holdfast_proto::condition::{Claim, Condition};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::lease::{Isolation, LeaseStatus, Plan};
@@ -16,13 +18,15 @@ use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Run;
 
+use super::clock::true_wall_ms;
 use super::cluster::Cluster;
 use super::{heal, people};
 use crate::check::money::PREPAID;
+use crate::mutant::Mutant;
 use crate::runtime;
 use crate::workload::{client, setup};
 
-const RENTER: &str = "renter";
+pub(super) const RENTER: &str = "renter";
 /// The label of the gang that is released while it starts.
 const IMPATIENT: &str = "impatient";
 /// The node that the billing mutants' traps fail.
@@ -43,6 +47,9 @@ pub(super) async fn open(cluster: &Cluster) {
         {
             for command in accounts().into_iter().chain(commitment(&state)).chain(missing(&state)) {
                 propose(cluster, command).await;
+            }
+            if let Some((_, live)) = heal::leader(cluster) {
+                propose(cluster, overage(&live.state(), cluster.mutant)).await;
             }
             return;
         }
@@ -78,7 +85,13 @@ pub(super) async fn run(cluster: Cluster) {
 }
 
 async fn propose(cluster: &Cluster, command: Command) {
-    if let Some((node, _)) = heal::leader(cluster).filter(|_| !cluster.is_closed()) {
+    if !cluster.is_closed() {
+        propose_to_leader(cluster, command).await;
+    }
+}
+
+async fn propose_to_leader(cluster: &Cluster, command: Command) {
+    if let Some((node, _)) = heal::leader(cluster) {
         // The outcome shows in the state.
         let _ = runtime::timeout(
             ANSWER_WAIT,
@@ -145,6 +158,56 @@ fn lease(state: &State, tenant: &str, label: &str) -> CreateLease {
         .zones
         .extend(state.nodes.get(&NODE).map(|node| node.spec.zone.clone()));
     lease
+}
+
+/// Returns a second, short request under the reserved plan, for which the commitment has no room.
+fn overage(state: &State, mutant: Option<Mutant>) -> Command {
+    let mut lease = lease(state, RENTER, "overage");
+    (lease.terms.plan, lease.terms.duration) = (Plan::Reserved, Span::seconds(1));
+    match state.reservations.keys().next() {
+        Some(&reservation) if mutant == Some(Mutant::ClaimedTwice) => {
+            let conditions = vec![Condition::Claim(Box::new(Claim { reservation }))];
+            Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }))
+        }
+        _ => Command::CreateLease(Box::new(lease)),
+    }
+}
+
+/// Sets the time 70 days ahead, and rewinds it once the months have closed. A replica is down meanwhile.
+pub(super) async fn rewind(cluster: &Cluster) {
+    let Some((leader, live)) = heal::leader(cluster) else {
+        return;
+    };
+    let (began, began_ms, state) = (live.replica.clock().time(), true_wall_ms(), live.state());
+    if !state.tenants.contains_key(&setup::name(RENTER)) || state.books.is_importing() {
+        return;
+    }
+    if let Some(place) = cluster
+        .machines
+        .iter()
+        .position(|machine| machine.is_member() && machine.id != leader)
+    {
+        cluster.crash(place, false, 300);
+    }
+    let time = began.plus(Span::seconds(70 * 86_400));
+    for command in [Command::SetTime { time }, Action::Tick.into()] {
+        propose_to_leader(cluster, command).await;
+    }
+    for _ in 0..100 {
+        runtime::sleep(LOOK).await;
+        let Some(state) = heal::leader(cluster).map(|(_, live)| live.state()) else {
+            continue;
+        };
+        let to = began.plus(Span(true_wall_ms() - began_ms));
+        if state.cluster.time_floor < time && state.books.month() <= Some(state.books.month_of(to)) {
+            return;
+        }
+        let overbilled = state.books.overbilled(to).unwrap_or_default();
+        propose_to_leader(cluster, Action::Rewind { to, overbilled }.into()).await;
+    }
+    cluster
+        .judge
+        .violate("time", "a rewind does not reopen the real month".to_owned());
 }
 
 fn missing(state: &State) -> Vec<Command> {
