@@ -19,6 +19,7 @@ use crate::attach::{Attached, Found, Lost, attach, attach_in, recorded, unknown}
 use crate::launch::Launcher;
 use crate::processes::{Observed, Processes, exit_of, run_time_of, running};
 use crate::procfs;
+use crate::supervisor::clock;
 use crate::supervisor::control::{ControlError, Status};
 use crate::supervisor::lifecycle::Order;
 use crate::supervisor::progress::Progress;
@@ -57,6 +58,8 @@ pub struct Supervised {
     launcher: Launcher,
     group_root: String,
     held: BTreeMap<RunKey, Held>,
+    /// When each workload's own exit was noticed. It keeps its GPUs from then until its results are saved.
+    noticed_ms: BTreeMap<RunKey, u64>,
     next_silent_ms: u64,
 }
 
@@ -67,6 +70,7 @@ impl Supervised {
             launcher,
             group_root,
             held: BTreeMap::new(),
+            noticed_ms: BTreeMap::new(),
             next_silent_ms: 0,
         }
     }
@@ -109,6 +113,9 @@ impl Supervised {
 
     fn gone(&mut self, run: RunKey, exit: Exit) -> Observed {
         self.held.remove(&run);
+        if exit != Exit::Vanished {
+            self.noticed_ms.entry(run).or_insert_with(clock::boot_ms);
+        }
         Observed::Ended(exit)
     }
 
@@ -230,7 +237,7 @@ impl Processes for Supervised {
     fn run_time(&mut self, run: RunKey, now_ms: u64) -> Option<RunTime> {
         let directory = self.launcher.folder_of(&run.to_string());
         let Some(Held::Attached(attached)) = self.held.get_mut(&run) else {
-            return ended_run_time(&directory, now_ms);
+            return ended_run_time(&directory, self.noticed_ms.get(&run).copied().unwrap_or(now_ms));
         };
         // The guard starts the program at once. A supervisor of an earlier release reports no start time of its own.
         let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
@@ -241,6 +248,7 @@ impl Processes for Supervised {
 
     fn discard(&mut self, run: RunKey) {
         self.held.remove(&run);
+        self.noticed_ms.remove(&run);
         let folder = self.launcher.folder_of(&run.to_string());
         if let Err(error) = remove(&folder) {
             tracing::warn!(%run, %error, "cannot remove the directory of an ended run");

@@ -11,7 +11,7 @@ use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
 /// Milliseconds since boot, time asleep included.
-pub(super) fn boot_ms() -> u64 {
+pub(crate) fn boot_ms() -> u64 {
     OsClock.boot_ms()
 }
 
