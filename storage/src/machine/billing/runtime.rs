@@ -50,6 +50,8 @@ pub(in crate::machine) struct Rank {
     /// It has not reported since the last gap.
     pub asked: bool,
     pub exited: bool,
+    /// A fault of its node ended it.
+    pub vanished: bool,
 }
 
 /// The time that an attempt owes beyond its lines.
@@ -80,6 +82,22 @@ impl AttemptTab {
 
     pub(in crate::machine) fn is_over(&self) -> bool {
         self.ranks.values().all(|rank| rank.exited)
+    }
+
+    /// Returns how long the first rank lived that a fault ended. The attempt is free from then on.
+    pub(in crate::machine) fn first_vanished(&self) -> Option<Span> {
+        self.ranks
+            .values()
+            .filter(|rank| rank.vanished)
+            .map(|rank| rank.alive)
+            .min()
+    }
+
+    /// Leaves out of later reports a freeze that the meter has left out already.
+    pub(in crate::machine) fn skip_frozen(&mut self, frozen: Span) {
+        self.ranks
+            .values_mut()
+            .for_each(|rank| (rank.frozen, rank.counted) = (frozen, frozen));
     }
 
     /// Requests a report from every rank that has not exited.
@@ -131,6 +149,7 @@ impl AttemptTab {
         let alive = shortest
             .or(self.ranks.values().map(|rank| rank.alive).max())
             .unwrap_or_default();
+        let alive = self.first_vanished().map_or(alive, |first| first.min(alive));
         let ran = alive.min(at.since(self.accepted)).0.saturating_sub(self.frozen.0);
         let stop = [self.stopped, lease.expires]
             .into_iter()

@@ -79,8 +79,13 @@ impl Unsettled {
             Exit::NotStarted | Exit::LaunchFailed(_) => Some(RunTime::default()),
             _ => time.or(Some(self.tab.observed(draft.at()))),
         };
+        let vanished = *exit == Exit::Vanished;
+        self.tab
+            .ranks
+            .entry(self.node)
+            .and_modify(|rank| rank.vanished = vanished && time.is_some());
         self.report(draft, time, true);
-        if *exit == Exit::Vanished || (self.tab.faulted && self.tab.is_over()) {
+        if vanished || (self.tab.is_over() && (self.tab.faulted || self.tab.first_vanished().is_some())) {
             self.credit_lost_work(draft);
         }
     }
@@ -238,9 +243,24 @@ impl Unsettled {
             .lines
             .last()
             .filter(|line| line.epoch == self.epoch && line.amount_micros > 0);
-        let is_lost = state.status_of(self.node) != NodeStatus::Ready && !lease.runs_when_isolated();
+        let died = if lease.runs_when_isolated() {
+            let reported = self
+                .tab
+                .started
+                .zip(self.tab.first_vanished())
+                .filter(|_| self.tab.is_over());
+            let proven = self
+                .tab
+                .gap
+                .unwrap_or_default()
+                .max(state.books.tab(self.lease).up_since);
+            reported.map(|(started, alive)| started.plus(alive).max(proven))
+        } else {
+            let is_lost = state.status_of(self.node) != NodeStatus::Ready;
+            self.tab.gap.filter(|_| is_lost).or(self.exited)
+        };
         let dead = last
-            .zip(self.tab.gap.filter(|_| is_lost).or(self.exited))
+            .zip(died)
             .filter(|(line, _)| lease.end_reason().is_some() && line.meter.as_str() == DEVICE_TIME)
             .map_or(Span(0), |(line, died)| line.until.since(died).min(meter::charged(line)))
             .min(UNNOTICED_MAX);

@@ -70,12 +70,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             node,
             exit,
             ..
-        } => {
-            change(state, (*lease, *epoch), |tab| {
-                tab.ranks.entry(*node).and_modify(|rank| rank.exited = true);
-            });
-            remove_if(state, (*lease, *epoch), |tab| *exit == Exit::Vanished || tab.is_over());
-        }
+        } => exited(state, (*lease, *epoch), *node, *exit == Exit::Vanished),
         Event::AllocationEnded { lease, epoch, node } => abandoned(state, (*lease, *epoch), *node),
         Event::CheckpointCommitted { lease, .. } => saved(state, *lease, at, at),
         Event::FieldsSet(set) => fields_set(state, set, record),
@@ -159,12 +154,15 @@ fn adopt_running(state: &mut State) {
         {
             // What was free before the upgrade stays so.
             let (started, billed) = (Some(open.from), open.unpaid);
-            let tab = AttemptTab {
+            let mut tab = AttemptTab {
                 started,
                 billed,
                 saved: billed,
                 ..AttemptTab::new(placement, open.from)
             };
+            if tab.ranks.len() == 1 && !lease.runs_when_isolated() {
+                tab.skip_frozen(open.unpaid);
+            }
             state.books.attempts.insert((lease.id(), open.epoch), Arc::new(tab));
         }
     }
@@ -188,6 +186,17 @@ fn activated(state: &mut State, key: Key, at: Timestamp) {
         }
     });
     pause_for_restarts(state, key.0, at);
+}
+
+fn exited(state: &mut State, key: Key, node: NodeId, vanished: bool) {
+    change(state, key, |tab| {
+        tab.ranks
+            .entry(node)
+            .and_modify(|rank| (rank.exited, rank.vanished) = (true, vanished));
+    });
+    // A gang that runs while isolated owes the time before the fault, which takes every rank's report.
+    let continues = state.leases.get(&key.0).is_some_and(|lease| lease.runs_when_isolated());
+    remove_if(state, key, |tab| (vanished && !continues) || tab.is_over());
 }
 
 fn awaits_restart(state: &State, key: Key) -> bool {
