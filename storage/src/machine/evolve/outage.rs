@@ -47,7 +47,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
         Event::AllocationExited {
             lease,
             epoch,
-            exit: Exit::Vanished | Exit::Stopped,
+            exit: exit @ (Exit::Vanished | Exit::Stopped),
             ..
         } => {
             let found = state
@@ -56,7 +56,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .filter(|lease| lease.epoch == *epoch && lease.meter.open.is_some());
             if found.is_some_and(|lease| state.lease_due(lease).is_none_or(|(due, _)| at < due)) {
                 // The restart that its node announced was a reboot.
-                let active = found.filter(|lease| lease.status == LeaseStatus::Active);
+                let active = found.filter(|lease| lease.status == LeaseStatus::Active && *exit == Exit::Vanished);
                 let announced = active.and_then(|lease| lease.meter.open?.suspended);
                 state.begin_outage(*lease, announced.unwrap_or(at));
             }

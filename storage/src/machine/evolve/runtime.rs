@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast_proto::billing::ledger::{Kind, MINIMUM_TIME};
+use holdfast_proto::billing::ledger::{Entry, Kind, MINIMUM_TIME};
 use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::FieldsSet;
@@ -11,7 +11,7 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::silence::SILENCE_MS_MIN;
-use holdfast_proto::tariff::ChargeLine;
+use holdfast_proto::tariff::{ChargeLine, affordable};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
@@ -74,16 +74,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::AllocationEnded { lease, epoch, node } => abandoned(state, (*lease, *epoch), *node),
         Event::CheckpointCommitted { lease, .. } => saved(state, *lease, at, at),
         Event::FieldsSet(set) => fields_set(state, set, record),
-        // An SLA credit is at most what was paid, so it must not return this part again.
-        Event::LedgerPosted(entry)
-            if entry.kind == Kind::LostWorkCredit
-                && let Some(lease) = entry.item.lease()
-                && state.leases.get(&lease).is_some_and(|lease| !lease.status.is_ended()) =>
-        {
-            state.books.change_tab(lease, |tab| {
-                tab.before_month_micros += entry.amount_micros.unsigned_abs()
-            });
-        }
+        Event::LedgerPosted(entry) if let Some(lease) = entry.item.lease() => credited(state, lease, entry),
         _ => fold_gap(state, record),
     }
 }
@@ -176,6 +167,21 @@ fn charged(state: &mut State, line: &ChargeLine) {
         .filter(|_| line.meter.as_str() == MINIMUM_TIME);
     let epoch = unsettled.map_or(line.epoch, |(epoch, _)| epoch);
     change(state, (line.lease, epoch), |tab| tab.billed.0 += meter::charged(line).0);
+}
+
+/// Keeps one kind of credit from returning what another has.
+fn credited(state: &mut State, id: LeaseId, entry: &Entry) {
+    let micros = entry.amount_micros.unsigned_abs();
+    match entry.kind {
+        _ if state.leases.get(&id).is_none_or(|lease| lease.status.is_ended()) => {}
+        Kind::LostWorkCredit => state.books.change_tab(id, |tab| tab.before_month_micros += micros),
+        Kind::SlaCredit | Kind::Refund => change(state, current(state, id), |tab| {
+            tab.saved = tab
+                .saved
+                .max(affordable(micros, tab.micros_per_hour).unwrap_or_default());
+        }),
+        _ => {}
+    }
 }
 
 fn activated(state: &mut State, key: Key, at: Timestamp) {
