@@ -2,9 +2,10 @@
 
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
-use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
+use holdfast_proto::billing::money::{WHOLE_PPM, minor_unit, scale, signed};
 use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::FREE_GRACE;
+use holdfast_proto::billing::tax::TaxRate;
 use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
@@ -83,7 +84,28 @@ impl State {
             .min(self.funded_term(&made.tenant, made.reservation));
         let left = made.window.from.plus(term).since(at.max(made.window.from));
         let tax = self.books.tax_at(&made.tenant, made.reservation.0);
-        tax.gross(made.price_micros(left).unwrap_or(u64::MAX).into())
+        let rounding = self.tax_rounding(tax, at.max(made.window.from), left);
+        tax.gross(
+            made.price_micros(left)
+                .unwrap_or(u64::MAX)
+                .saturating_add(rounding)
+                .into(),
+        )
+    }
+
+    /// Returns the most that rounding adds to the tax on a charge because later invoices bill a part of it.
+    pub(in crate::machine) fn tax_rounding(&self, tax: TaxRate, from: Timestamp, span: Span) -> u64 {
+        let months = self
+            .books
+            .month_of(from.plus(span))
+            .0
+            .saturating_sub(self.books.month_of(from).0);
+        let half = minor_unit(self.currency(self.cluster.tariff)).unsigned_abs() / 2;
+        if tax.added_ppm() > 0 {
+            u64::from(months) * half
+        } else {
+            0
+        }
     }
 
     /// Whether an idle tenant's credit limit covers its invoice with one more line. Rounding can make that less than the exact sum.

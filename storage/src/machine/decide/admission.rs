@@ -2,11 +2,13 @@
 
 use holdfast_proto::billing::account::{Cause, Scope};
 use holdfast_proto::billing::money::signed;
+use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::command::CreateLease;
 use holdfast_proto::condition::{self, Condition};
-use holdfast_proto::id::{ProjectId, TenantId};
+use holdfast_proto::id::{ProjectId, ReservationId, TenantId};
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::reservation::Window;
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
@@ -114,35 +116,40 @@ pub(super) fn booked(draft: &Draft, tenant: &TenantId, more_micros: u64) -> i128
         .unwrap_or(u64::MAX)
     });
     if draft.level() >= ACCOUNTING {
-        let taxes = state
+        let taxed: i128 = state
             .reservations_of(tenant)
-            .map(|reserved| state.books.tax_at(tenant, reserved.made.reservation.0));
-        let taxed: i128 = costs.zip(taxes).map(|(micros, tax)| tax.gross(micros.into())).sum();
+            .map(|reserved| state.earmark(&reserved.made, draft.at()))
+            .sum();
         return taxed + state.with_tax(tenant, more_micros.into());
     }
     state.with_tax(tenant, costs.chain([more_micros]).map(i128::from).sum())
 }
 
-/// Checks that every hard limit covers a reservation's `first_micros`, and the funds its `funded_micros`.
+/// Checks that every hard limit covers a reservation's first month, and the funds its funded term.
 pub(super) fn admit_reservation(
     draft: &Draft,
     tenant: &TenantId,
     project: Option<&ProjectId>,
-    first_micros: u64,
-    funded_micros: u64,
+    window: Window,
+    micros_per_hour: u64,
 ) -> Result<(), Rejection> {
     let state = draft.state();
+    let terms =
+        [STANDARD_MONTH, state.funded_term(tenant, ReservationId(draft.index()))].map(|term| term.min(window.length()));
+    let [first_micros, funded_micros] = terms.map(|term| amount_micros(term, micros_per_hour).unwrap_or(u64::MAX));
+    let rounding = (draft.level() >= ACCOUNTING)
+        .then(|| state.tax_rounding(state.current_policy().tax_rate(tenant), window.from, terms[1]));
     let budgets_cover = || {
         let mut gauges = state.funds_of(tenant, draft.at()).gauges.into_iter();
         gauges.all(|gauge| {
             gauge.scope == Scope::Funds || !gauge.binds(project) || gauge.left_micros >= signed(first_micros)
         })
     };
-    if draft.level() >= ACCOUNTING && state.covers_as_invoiced(tenant, funded_micros, draft.at()) && budgets_cover() {
+    if rounding == Some(0) && state.covers_as_invoiced(tenant, funded_micros, draft.at()) && budgets_cover() {
         return admit(draft, tenant, project, None);
     }
     admit(draft, tenant, project, Some(first_micros.saturating_sub(1)))?;
-    cover_reservations(draft, tenant, funded_micros)
+    cover_reservations(draft, tenant, funded_micros.saturating_add(rounding.unwrap_or(0)))
 }
 
 /// Checks that a tenant's funds cover a new reservation together with those that it has.

@@ -20,7 +20,6 @@ use holdfast_proto::reservation::{
     AHEAD_MS_MAX, CONDITIONS_LEVEL, LEVEL, MoveReservation, RESERVATIONS_MAX, Reservation, ReservationCharge,
     ReserveDevices, ReserveDevicesWith, WINDOW_MS_MAX, WINDOW_MS_MIN, Window,
 };
-use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::tenant::{Limit, Principal, Role};
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
@@ -111,13 +110,7 @@ fn reserve(
     let slots = devices(draft, (request, conditions), &asked.allocations, window)?;
     let micros_per_hour = draft.state().reservation_rate(tenant, &asked.allocations, months)?;
     bounds(draft, asked, window, &own, &slots, micros_per_hour)?;
-    // A limited account must cover the first month.
-    let first = amount_micros(window.length().min(STANDARD_MONTH), micros_per_hour).unwrap_or(u64::MAX);
-    let funded = window
-        .length()
-        .min(draft.state().funded_term(tenant, ReservationId(draft.index())));
-    let funded = amount_micros(funded, micros_per_hour).unwrap_or(u64::MAX);
-    admission::admit_reservation(draft, tenant, project, first, funded)?;
+    admission::admit_reservation(draft, tenant, project, window, micros_per_hour)?;
     draft.emit(Event::ReservationMade(Box::new(Reservation {
         reservation: ReservationId(draft.index()),
         tenant: tenant.clone(),
