@@ -150,9 +150,10 @@ impl Stamper {
         }
         self.time_us = self.at(now.boot_ms);
         self.at_boot_ms = now.boot_ms;
+        // Not as the leader yet: a running cluster jumps only once it is known whether a node is restarting.
+        self.judge(median_wall_ms, now);
         self.leading = true;
         self.live = true;
-        self.judge(median_wall_ms, now);
     }
 
     /// Follows an operator's rewind, the only way in which time goes back.

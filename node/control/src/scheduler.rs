@@ -82,6 +82,7 @@ impl LeaderDuty {
         let (settled, mut unplaced) = mpsc::unbounded_channel();
         loop {
             let leadership = self.lead.leadership();
+            clock.defer_jump(self.source.state().restarting_with_work(clock.time()).is_some());
             if !leadership.own_term_applied {
                 term = None;
                 // Nothing to look at until it leads.
@@ -108,7 +109,6 @@ impl LeaderDuty {
             let idle = now.leases.len() == now.ended.len() && !now.meters_reservations(now.applied.stamp, soon);
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
-            clock.defer_jump(now.restarting_with_work(clock.time()).is_some());
             if clock.awaits_jump() {
                 commands.retain_mut(|command| hold_start(command, &now, inherited));
             }
