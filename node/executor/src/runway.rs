@@ -45,7 +45,14 @@ impl Runways {
                 // A paused meter tells no rate.
                 let until_ms = match lease.meter.open?.suspended {
                     None => (now_ms + MARGIN_MS).saturating_add(runway(state, lease)?.0),
-                    Some(_) => *self.until_ms.get(&id).filter(|until_ms| now_ms < **until_ms)?,
+                    Some(since) => {
+                        let known_ms = *self.until_ms.get(&id).filter(|until_ms| now_ms < **until_ms)?;
+                        // A payment may have arrived since.
+                        let left_ms = time_left(state, lease)
+                            .0
+                            .saturating_sub(state.applied.stamp.since(since).0);
+                        known_ms.max(now_ms.saturating_add(left_ms))
+                    }
                 };
                 Some((id, until_ms))
             };
@@ -70,7 +77,7 @@ fn time_left(state: &State, lease: &Lease) -> Span {
         .placement
         .as_ref()
         .map_or(0, |placement| placement.micros_per_hour);
-    let capped = lease.requested.terms.cap_micros.and_then(|cap| affordable(cap, rate));
+    let capped = State::cap_left(lease, state.applied.stamp).and_then(|cap| affordable(cap, rate));
     let left = lease
         .expires
         .map_or(lease.duration, |expires| expires.since(state.applied.stamp));

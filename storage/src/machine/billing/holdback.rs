@@ -33,7 +33,9 @@ impl State {
     }
 
     /// Returns what is left of a lease's cap.
-    pub(in crate::machine) fn cap_left(lease: &Lease, at: Timestamp) -> Option<u64> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cap_left(lease: &Lease, at: Timestamp) -> Option<u64> {
         let cap = lease.requested.terms.cap_micros?;
         let running = meter::line(lease, at).map_or(0, |line| line.amount_micros);
         Some(cap.saturating_sub(lease.meter.charged_micros).saturating_sub(running))
