@@ -6,13 +6,14 @@ use holdfast_proto::billing::runtime::{RankReport, RunTime};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::id::{Attempt, Epoch, LeaseId, NodeId};
-use holdfast_proto::lease::{LeaseStatus, Plan};
+use holdfast_proto::lease::{EndReason, LeaseStatus, Plan};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
 
+use super::super::billing::holdback::FUNDED_MIN;
 use super::super::billing::runtime::{AttemptTab, Unbilled};
 use super::super::draft::Draft;
 use super::super::meter;
@@ -85,9 +86,28 @@ impl Unsettled {
             .entry(self.node)
             .and_modify(|rank| rank.vanished = vanished && time.is_some());
         self.report(draft, time, true);
+        if *exit == Exit::Stopped && self.is_spent(draft) {
+            return settle::end(draft, self.lease, EndReason::Capped);
+        }
         if vanished || (self.tab.is_over() && (self.tab.faulted || self.tab.first_vanished().is_some())) {
             self.credit_lost_work(draft);
         }
+    }
+
+    /// Whether its node stopped it, without an order, because its cap or its tenant's funds ran out.
+    fn is_spent(&self, draft: &Draft) -> bool {
+        let (state, at) = (draft.state(), draft.at());
+        let Some((lease, gap)) = state.leases.get(&self.lease).zip(self.tab.gap) else {
+            return false;
+        };
+        let least = state.billed_grace(lease).0 + FUNDED_MIN.0;
+        // The tenant's other leases, and the other ranks, have yet to report the same gap.
+        let unreported = at.since(gap).0;
+        let capped = State::cap_left(lease, at).and_then(|left| affordable(left, self.tab.micros_per_hour));
+        let is_short = capped.is_some_and(|left| left.0 < least + unreported * u64::from(!self.tab.is_over()))
+            || state.funded_span(lease).is_some_and(|left| left.0 < least + unreported);
+        let has_time = lease.expires > Some(at.plus(Span(SILENCE_MS_MIN)));
+        is_short && has_time && self.tab.stopped.is_none() && lease.epoch == self.epoch && lease.end_reason().is_none()
     }
 
     /// Ends the metered interval at an exit that was reported late, after an outage too short for the log to notice.
