@@ -221,7 +221,7 @@ pub(crate) fn views(
             other_balances_micros: others.remove(&tenant).unwrap_or_default(),
             month,
             spent_micros: funds.spent_micros,
-            billed_micros: sums.map(|sums| sums.net_micros.saturating_add(sums.included_micros)),
+            billed_micros: sums.map(|sums| sums.net_micros),
             micros_per_hour: funds.micros_per_hour,
             lasts_ms: stopping.filter_map(|limit| limit.lasts_ms).min(),
             limits,

@@ -234,7 +234,7 @@ pub async fn unreserve(args: UnreserveArgs, client: &Client, console: &mut Conso
 fn confirm_cancel(commitment: &ReservationView, console: &mut Console<'_>) -> Result<(), CliError> {
     let price = |micros| display::amount(micros, &commitment.currency);
     let cost = format!(
-        "{} is a {}: cancelling gives up its GPUs and still owes the remaining term, {} of {} in all, before tax",
+        "{} is a {}: cancelling gives up its GPUs and still owes the remaining term, {} of {} in all, before any added tax",
         commitment.id,
         plan_name(Plan::Reserved, commitment.months),
         price(commitment.cancelled_micros.saturating_sub(commitment.so_far_micros)),

@@ -30,7 +30,7 @@ pub struct AccountView {
     pub month: Month,
     /// That month's charges, before tax.
     pub spent_micros: i64,
-    /// The same as the draft invoice rounds it; absent without charges and below cluster version 19.
+    /// The draft invoice's subtotal, which is without included tax too; absent without charges and below cluster version 19.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub billed_micros: Option<i64>,
     /// The rate of its running leases and reservations, before tax.

@@ -59,6 +59,7 @@ function details({
   note,
   corrects = [],
   tax_ppm,
+  tax_included,
 }: Line): string {
   const gpus = (kind === "gpu" || kind === "reservation") && [
     `${number(gpu_milli / 1_000)} × ${models.join("+")}`,
@@ -67,7 +68,8 @@ function details({
   ];
   const corrected = corrects.map((invoice) => t("corrects {invoice}", { invoice }));
   const tax = typeof tax_ppm === "number" && `${t("Tax")} ${percent(tax_ppm)}`;
-  return [...(gpus || []), reference, note, ...corrected, tax].filter(Boolean).join(" · ");
+  const included = tax && tax_included && t("included in prices");
+  return [...(gpus || []), reference, note, ...corrected, tax, included].filter(Boolean).join(" · ");
 }
 
 function lineKey(line: Line): string {

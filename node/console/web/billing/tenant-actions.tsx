@@ -186,7 +186,7 @@ export function SetBudget({ account, budget, done }: Props & { budget?: Limit })
       <Edit
         name="amount"
         label={`${t("Monthly budget")} (${account.currency})`}
-        hint={t("Limits a calendar month’s charges before tax.")}
+        hint={t("Limits a calendar month’s charges before added tax.")}
         initial={amountText(budget?.limit_micros)}
       />
       {!budget && (

@@ -119,7 +119,7 @@ function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }
       />
       {rows.length > 0 && (
         <p class="row end">
-          {t(bill.is_final ? "Total before tax" : "Total so far, before tax")}
+          {t(bill.is_final ? "Total before added tax" : "Total so far, before added tax")}
           <strong>{money(total, currency)}</strong>
         </p>
       )}

@@ -204,7 +204,7 @@ export const billing = {
     "该租户欠款 {amount}。额度低于此数会立即停止其工作负载。",
   Edit: "编辑",
   "Set budget": "设置预算",
-  "Limits a calendar month’s charges before tax.": "限制每个自然月的税前费用。",
+  "Limits a calendar month’s charges before added tax.": "限制每个自然月的费用（不含价外税）。",
   "Leave empty for the whole tenant.": "留空表示整个租户。",
   "Stop workloads when it is spent": "用尽后停止工作负载",
   Remove: "删除",

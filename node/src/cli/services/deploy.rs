@@ -355,7 +355,7 @@ async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut C
             order.devices, offer.model
         ));
     }
-    console.tell("Billed per second, before tax, until the service is deleted or scales to zero.");
+    console.tell("Billed per second, before any added tax, until the service is deleted or scales to zero.");
     console.ask("deploy?")?.then_some(()).ok_or(CliError::Declined)
 }
 
