@@ -122,7 +122,16 @@ fn row(
 /// Reports every lease of a month. Blocks on the disk.
 pub(super) fn of_month(ledger: &Ledger<'_>, scope: &Scope, month: Month) -> Result<SlaReport, Failure> {
     let mut rows = Rows::default();
-    ledger.visit(month, scope, |record| rows.record(record))?;
+    ledger.visit(month, scope, |record| {
+        // Only a rewind posts an adjustment of nothing. It voids the rows that counted the rest of the month as an outage.
+        if let Record::Entry(entry) = &record
+            && (entry.kind, entry.amount_micros) == (Kind::Adjustment, 0)
+        {
+            let rest = ledger.state.books.month_end(month).since(entry.until);
+            rows.reservations.retain(|row| row.down_ms < rest.0);
+        }
+        rows.record(record);
+    })?;
     if month == ledger.month {
         rows.live(ledger, scope, |_| true);
         let months = ledger

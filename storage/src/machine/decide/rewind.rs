@@ -53,7 +53,26 @@ pub(super) fn decide(draft: &mut Draft, to: Timestamp, overbilled: &[(Item, u64)
         entries.push(reversal(item, Kind::Reservation, signed(posted), signed(excess)));
     }
     entries.extend(early_closings(state, to).map(|(item, kind, micros)| reversal(item, kind, 0, micros)));
-    fees::post(draft, entries.into_iter().filter(|entry| entry.amount_micros != 0));
+    entries.retain(|entry| entry.amount_micros != 0);
+    let books = &state.books;
+    for (void, tenant, currency, _) in books
+        .statements()
+        .filter(|(void, ..)| (books.month_of(to)..month).contains(void))
+    {
+        let number = books
+            .invoice_number(void, tenant, currency)
+            .map_or(void.to_string(), str::to_owned);
+        entries.push(Entry {
+            note: format!("{NOTE}: invoice {number} is void"),
+            ..reversal(
+                Item::account(tenant.clone(), currency.to_owned()),
+                Kind::Adjustment,
+                0,
+                0,
+            )
+        });
+    }
+    fees::post(draft, entries);
     draft.rewind(to);
     Ok(())
 }
