@@ -149,6 +149,8 @@ fields! {
     rank_report: Box<RankReport> = version::ACCOUNTING;
     /// Reservation: an operator cancels it without its fee.
     waive_fee: bool = version::ACCOUNTING;
+    /// Refund: only charges at this tax rate are refunded.
+    tax_ppm: u32 = version::ACCOUNTING;
 }
 
 impl Fields {

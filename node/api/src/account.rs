@@ -22,6 +22,7 @@ use holdfast_proto::billing::Action;
 use holdfast_proto::billing::account::{AccountChange, Budget, Scope};
 use holdfast_proto::billing::ledger::Book;
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::command::Command;
 use holdfast_proto::id::{ProjectId, RequestId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
@@ -157,7 +158,7 @@ impl FromRequestParts<Api> for Target {
 }
 
 impl Target {
-    async fn issue(&self, action: Action) -> Result<Response, Failure> {
+    async fn issue(&self, action: impl Into<Command>) -> Result<Response, Failure> {
         let done = issue(&self.api, &self.caller, self.request, action.into()).await?;
         Ok(done.applied())
     }

@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::file::{Change, Terms};
+pub(super) use self::settings::tax_rate;
 use super::console::Console;
 use super::error::CliError;
 use super::job::text;

@@ -97,7 +97,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::MoveReservation(_)
         | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields),
         Command::Service { service, action } => service::decide(draft, project, service, action),
-        Command::Billing { action } => billing::decide(draft, action),
+        Command::Billing { action } => billing::decide(draft, action, fields.tax_ppm),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
         Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),

@@ -6,10 +6,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::account::{TransactionKind, TransactionOrder};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::options::{Options, TransactionOptions, WithOptions};
 use holdfast_client::wire::problem::code;
 use holdfast_proto::billing::Action;
 use holdfast_proto::billing::account::{Movement, Transaction};
 use holdfast_proto::billing::ledger::{Kind, Record};
+use holdfast_proto::command::Command;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::rejection::Rejection;
 use holdfast_storage::machine::state::State as Machine;
@@ -23,7 +25,14 @@ use crate::read::fresh;
 #[utoipa::path(post, path = "/v1/tenants/{tenant}/transactions", tag = "accounts", request_body = TransactionOrder,
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Transaction recorded", body = Applied)))]
-pub(crate) async fn post(target: Target, Posted(order): Posted<TransactionOrder>) -> Result<Response, Failure> {
+pub(crate) async fn post(
+    target: Target,
+    Posted(request): Posted<WithOptions<TransactionOrder, TransactionOptions>>,
+) -> Result<Response, Failure> {
+    let (order, fields) = (request.order, request.options.fields());
+    if fields.tax_ppm.is_some() && order.month.is_none() {
+        return Err(Failure::bad_request("only the refund of a month takes `tax_ppm`"));
+    }
     let state = fresh(&target.api).await?.state;
     open_month(&state)?;
     let currency = order
@@ -48,7 +57,9 @@ pub(crate) async fn post(target: Target, Posted(order): Posted<TransactionOrder>
         reference: order.reference,
         note: order.note,
     };
-    target.issue(Action::Post(transaction)).await
+    target
+        .issue(Command::from(Action::Post(transaction)).with_fields(fields))
+        .await
 }
 
 /// Reads a lease's posted charges net of automatic credits. The state machine subtracts earlier refunds, so that two

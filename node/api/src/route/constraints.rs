@@ -1,7 +1,7 @@
 //! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
 
 use holdfast_client::wire::account::NoticeView;
-use holdfast_client::wire::options::{ComparisonOptions, LeaseOptions, TenantOptions};
+use holdfast_client::wire::options::{ComparisonOptions, LeaseOptions, TenantOptions, TransactionOptions};
 use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::billing::money::WHOLE_PPM;
@@ -292,6 +292,7 @@ fn add_options<O: ToSchema>(schemas: &mut Value, order: &str) -> Vec<String> {
 }
 
 fn add_all_options(schemas: &mut Value) {
+    add_options::<TransactionOptions>(schemas, "TransactionOrder");
     add_options::<TenantOptions>(schemas, "TenantOrder");
     add_options::<ComparisonOptions>(schemas, "ComparisonOrder");
     // A service's instance takes none.

@@ -83,6 +83,14 @@ options! {
     }
 }
 
+options! {
+    /// The options of a transaction that [`super::account::TransactionOrder`] lacks.
+    pub struct TransactionOptions {
+        /// Refunds only the month's charges at this tax rate, in millionths.
+        tax_ppm: u32 => tax_ppm;
+    }
+}
+
 /// The body of `PUT /v1/tenants/{tenant}`.
 pub type TenantRequest = WithOptions<TenantOrder, TenantOptions>;
 

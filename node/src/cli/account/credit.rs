@@ -4,15 +4,16 @@ use clap::{ArgGroup, Args, Subcommand};
 use holdfast_client::Client;
 use holdfast_client::wire::account::{AccountView, CreditLimitOrder, TransactionKind, TransactionOrder};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::options::{TransactionOptions, WithOptions};
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::month::Month;
 use reqwest::Method;
 
 use super::{Tenant, TenantAmount, balance, parse_amount};
-use crate::cli::amount;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::which::{self, Which};
+use crate::cli::{amount, tariff};
 
 const LIMIT_HELP: &str = "\
 AMOUNT may also be `prepaid` (the same as 0) or `none` (the default for a new tenant).
@@ -34,6 +35,9 @@ pub enum CreditCommand {
         /// Month to refund, such as 2027-01.
         #[arg(long, group = "against")]
         month: Option<Month>,
+        /// Refund only the month's charges at this tax rate, such as 13%.
+        #[arg(long, conflicts_with = "lease", value_name = "PERCENT", value_parser = tariff::tax_rate)]
+        tax_rate: Option<u32>,
     },
     /// Add a charge to a tenant's current invoice.
     Charge(TransactionArgs),
@@ -65,6 +69,7 @@ pub(in crate::cli) async fn credit(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
+    let mut options = TransactionOptions::default();
     let (kind, args, lease, month) = match command {
         CreditCommand::Add(args) => (TransactionKind::Payment, args, None, None),
         CreditCommand::Charge(args) => (TransactionKind::Adjustment, args, None, None),
@@ -73,7 +78,11 @@ pub(in crate::cli) async fn credit(
             transaction,
             lease,
             month,
-        } => (TransactionKind::Refund, transaction, lease, month),
+            tax_rate,
+        } => {
+            options.tax_ppm = tax_rate;
+            (TransactionKind::Refund, transaction, lease, month)
+        }
         CreditCommand::Limit(target) => return set_limit(target, client, console).await,
     };
     let currency = args.currency.map(|code| code.to_ascii_uppercase());
@@ -91,7 +100,8 @@ pub(in crate::cli) async fn credit(
         month,
     };
     let path = tenant.path("transactions");
-    let done: Applied = client.command(Method::POST, &path, &order).await?.body;
+    let request = WithOptions::new(order.clone(), options);
+    let done: Applied = client.command(Method::POST, &path, &request).await?.body;
     let what = match kind {
         TransactionKind::Payment => "payment",
         TransactionKind::Payout => "payout",

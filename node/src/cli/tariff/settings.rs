@@ -83,7 +83,7 @@ impl Setting<'_> {
             Self::Price(member) => *member = price(text, currency)?,
             Self::Duration(member, range) => *member = span(text, range)?,
             Self::LostWork(member) => *member = Some(span(text, Span(0)..=LOST_WORK_MAX)?).filter(|most| most.0 > 0),
-            Self::Percent(member) => *member = share(text, 0..=WHOLE_PPM)?,
+            Self::Percent(member) => *member = tax_rate(text)?,
             Self::Switch(member) => {
                 *member = match &*text.trim().to_ascii_lowercase() {
                     "true" | "yes" | "on" => true,
@@ -214,6 +214,10 @@ fn amount(text: &str, currency: &str, most: u64) -> Result<u64, String> {
 pub(super) fn share(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
     let share = Some(ppm(unsigned(text)?)?).filter(|share| range.contains(share));
     share.ok_or_else(|| format!("must be {} to {}", percent(*range.start()), percent(*range.end())))
+}
+
+pub(in crate::cli) fn tax_rate(text: &str) -> Result<u32, String> {
+    share(text, 0..=WHOLE_PPM)
 }
 
 fn unsigned(text: &str) -> Result<&str, String> {

@@ -132,7 +132,7 @@ fn close(draft: &mut Draft, tenant: &TenantId) {
     files.into_iter().for_each(|lease| checkpoint::remove_all(draft, lease));
 }
 
-pub(super) fn transact(draft: &mut Draft, asked: &Transaction) -> Result<(), Rejection> {
+pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u32>) -> Result<(), Rejection> {
     let Transaction {
         tenant,
         currency,
@@ -167,7 +167,7 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction) -> Result<(), Rej
         Movement::Adjustment => (Kind::Adjustment, signed(asked.micros)),
         Movement::RefundMonth(_) | Movement::RefundLease { .. } => (Kind::Refund, -signed(asked.micros)),
     };
-    let (most, what) = most(draft, asked);
+    let (most, what) = most(draft, asked, tax_ppm);
     if i128::from(asked.micros) > most {
         let allowed = format!("at most {}, {what}", shown(most.max(0), currency));
         return Err(shape::out_of_range(
@@ -191,7 +191,7 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction) -> Result<(), Rej
         _ => {}
     }
     match kind == Kind::Refund && draft.level() >= ACCOUNTING {
-        true => fees::post(draft, refund::split(draft, asked, &entry)),
+        true => fees::post(draft, refund::split(draft, asked, tax_ppm, &entry)),
         false => fees::post(draft, [entry]),
     }
     review(draft, Some(tenant));
@@ -199,13 +199,13 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction) -> Result<(), Rej
 }
 
 /// Returns the largest amount that a transaction may have, and what bounds it.
-fn most(draft: &Draft, asked: &Transaction) -> (i128, &'static str) {
+fn most(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>) -> (i128, &'static str) {
     let (state, tenant, currency) = (draft.state(), &asked.tenant, asked.currency.as_str());
     let books = &state.books;
     let owed = books.owed(tenant, currency);
     let refundable = |months, most: u64| {
         let left: i128 = match draft.level() >= ACCOUNTING {
-            true => refund::sources(books, asked)
+            true => refund::sources(books, asked, tax_ppm)
                 .iter()
                 .map(|(.., left)| i128::from(*left))
                 .sum(),

@@ -18,14 +18,14 @@ use super::{account, shape, tariff};
 /// Most months that one tick closes one by one; it bounds the work after the clock was set far ahead.
 const MONTHS_MAX: u32 = 120;
 
-pub(super) fn decide(draft: &mut Draft, action: &Action) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -> Result<(), Rejection> {
     shape::level(draft.level(), BILLING, "billing")?;
     match action {
         Action::SetTariff(change) => tariff::set(draft, change),
         Action::CancelTariff => tariff::cancel(draft),
         Action::AnnounceSpot { model, micros } => tariff::announce(draft, model, *micros),
         Action::SetAccount { tenant, change } => account::set(draft, tenant, change),
-        Action::Post(transaction) => account::transact(draft, transaction),
+        Action::Post(transaction) => account::transact(draft, transaction, tax_ppm),
         Action::Import(batch) => import(draft, batch),
         Action::Rewind { to, overbilled } => super::rewind::decide(draft, *to, overbilled),
         Action::Tick => {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_proto::billing::Action;
 use holdfast_proto::checkpoint::{RETENTION_MAX, RETRIES_MAX};
 use holdfast_proto::command::Command;
 use holdfast_proto::event::Event;
@@ -78,6 +79,7 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         // Their rules read these, and nothing stores them.
         Command::ReportStarted { .. } | Command::ReportExited { .. } => &["run_time"],
         Command::CancelReservation { .. } => &["waive_fee"],
+        Command::Billing { action } if matches!(**action, Action::Post(_)) => &["tax_ppm"],
         _ => target(draft, base).map_or(&[][..], |(_, accepted)| accepted),
     };
     if let Some((field, _)) = fields.present().find(|(field, _)| !accepted.contains(field)) {

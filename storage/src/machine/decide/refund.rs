@@ -10,7 +10,7 @@ use super::super::billing::Books;
 use super::super::draft::Draft;
 
 /// Returns the charges that a transaction can refund, oldest first.
-pub(super) fn sources(books: &Books, asked: &Transaction) -> Vec<(Month, TaxRate, u64)> {
+pub(super) fn sources(books: &Books, asked: &Transaction, tax_ppm: Option<u32>) -> Vec<(Month, TaxRate, u64)> {
     let (tenant, currency) = (&asked.tenant, asked.currency.as_str());
     let (months, own) = match asked.movement {
         Movement::RefundMonth(month) => (month..=month, None),
@@ -25,15 +25,16 @@ pub(super) fn sources(books: &Books, asked: &Transaction) -> Vec<(Month, TaxRate
         bands.map(move |(rate, left)| (month, rate, left))
     });
     bands
+        .filter(|(_, rate, _)| tax_ppm.is_none_or(|ppm| ppm == rate.ppm))
         .filter(|(month, rate, _)| !books.is_tallied(*month) || own.is_none_or(|own| own == *rate))
         .collect()
 }
 
 /// Returns one part of the `whole` entry for each source that it draws on.
-pub(super) fn split(draft: &Draft, asked: &Transaction, whole: &Entry) -> Vec<Entry> {
+pub(super) fn split(draft: &Draft, asked: &Transaction, tax_ppm: Option<u32>, whole: &Entry) -> Vec<Entry> {
     let (books, mut done, mut parts) = (&draft.state().books, 0, Vec::new());
     let rounded = |micros| round(signed(micros), &asked.currency);
-    for (month, rate, left) in sources(books, asked) {
+    for (month, rate, left) in sources(books, asked, tax_ppm) {
         let micros = left.min(asked.micros - done);
         parts.extend((micros > 0).then(|| Entry {
             from: books.month_start(month),

@@ -77,7 +77,7 @@ async fn balance_invoice_usage_and_payout_agree() {
         assert_eq!(rental.balance(currency), if included { -10 } else { -12 } * unit);
         assert_eq!(
             rental.json("/v1/tenants/blue/account").await["billed_micros"],
-            10 * unit
+            if included { 8 } else { 10 } * unit
         );
         post("payment", 5_000_000_000, "wire").await;
         rental.tariff(currency, |policy| policy.tax_ppm = 88_750);
