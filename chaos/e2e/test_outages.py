@@ -69,3 +69,14 @@ def test_a_lease_that_starts_as_its_daemon_dies_ends_in_time():
         node.stop(signal.SIGKILL)
         (rank,) = wait(lambda: [rank for rank in ranks(run, lease) if rank.exited], "the exit")
         assert 1.5 < (rank.term - rank.forked) / SECOND < 7
+
+
+def test_a_lease_whose_funds_run_out_in_a_restart_is_not_started_again():
+    with scenario(ONE_NODE) as run:
+        run.cluster.ok("credit", "withdraw", "prepaid", str(run.paid["prepaid"] / 1e6 - 1)[:4], "--reference", "out")
+        lease = start(run, tenant="prepaid")
+        with run.fault("restart", run.cluster.nodes, 0):
+            wait(lambda: ranks(run, lease)[0].exited, "the node's own stop")
+        wait(lambda: run.get(f"leases/{lease}")["status"] == "ended", "the end")
+        assert len(ranks(run, lease)) == 1
+        assert all(row["down_ms"] == 0 for row in run.get("sla")["leases"])

@@ -295,7 +295,7 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
     let Some(placement) = lease.placement.as_ref().filter(|placement| placement.epoch == epoch) else {
         return settle(draft, id);
     };
-    if matches!(lease.status, LeaseStatus::Ending(_)) || was_over {
+    if matches!(lease.status, LeaseStatus::Ending(_) | LeaseStatus::Ended(_)) || was_over {
         return settle(draft, id);
     }
     if exit.is_success() {
