@@ -7,6 +7,7 @@ use holdfast_proto::billing::month::STANDARD_MONTH;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::billing::tax::TaxRate;
 use holdfast_proto::id::{ReservationId, TenantId};
+use holdfast_proto::lease::EndReason;
 use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
@@ -210,7 +211,8 @@ impl State {
             .and_then(|cap| affordable(cap, rate))
             .filter(|paid| *paid < FREE_GRACE);
         // A supervisor keeps the figure that it starts with for the lease's expiry, so funds count only if a stop is near.
-        let stops = !lease.stays() || lease.duration < FREE_GRACE || self.notice_of(lease).is_some();
+        // A stop that the tenant did not choose keeps its time for a last checkpoint.
+        let stops = lease.end_reason() == Some(EndReason::Released) || lease.duration < FREE_GRACE;
         let tab = self
             .books
             .attempts
