@@ -4,6 +4,7 @@ import signal
 import time
 
 import pytest
+
 from cluster import wait
 from money_model import SECOND, read_journals
 from money_scenario import FOREVER, PRICES, scenario
