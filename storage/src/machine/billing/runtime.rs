@@ -35,6 +35,8 @@ pub(in crate::machine) struct AttemptTab {
     pub saved: Span,
     /// How long any rank was frozen, as of the last complete set of reports.
     pub frozen: Span,
+    /// The part of that which the last set added.
+    pub last_frozen: Span,
     /// A fault of the platform has stalled its start or ended it.
     pub faulted: bool,
     #[rkyv(with = rkyv::with::AsVec)]
@@ -120,7 +122,8 @@ impl AttemptTab {
                 .ranks
                 .values_mut()
                 .map(|rank| rank.frozen.0 - std::mem::replace(&mut rank.counted, rank.frozen).0);
-            self.frozen.0 = self.frozen.0.saturating_add(new.max().unwrap_or(0));
+            self.last_frozen = Span(new.max().unwrap_or(0));
+            self.frozen.0 = self.frozen.0.saturating_add(self.last_frozen.0);
         }
         completes
     }
@@ -156,8 +159,11 @@ impl AttemptTab {
             .flatten()
             .fold(at, Timestamp::min);
         let started = self.started.unwrap_or(stop).min(stop);
+        // A lone rank reports after each thaw, so a freeze that only its exit reveals came last, after all that it ran.
+        let ended_frozen = self.is_over() && self.ranks.len() == 1;
+        let frozen_earlier = self.frozen.0 - self.last_frozen.0 * u64::from(ended_frozen);
         let mut running = ran
-            .min(stop.since(started).0.saturating_sub(self.frozen.0))
+            .min(stop.since(started).0.saturating_sub(frozen_earlier))
             .max(billed.0);
         let (mut stopping, grace) = (0, lease.requested.terms.grace.0);
         if self.is_over() {
