@@ -48,7 +48,7 @@ impl SimulatedClock {
 
 /// True wall-clock time.
 pub fn true_wall_ms() -> u64 {
-    EPOCH_MS + runtime::true_now_ns() / 1_000_000
+    EPOCH_MS + runtime::elapsed_ns() / 1_000_000
 }
 
 fn local_ms(host: Host) -> u64 {

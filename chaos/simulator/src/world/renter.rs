@@ -13,7 +13,7 @@ use holdfast_proto::id::NodeId;
 use holdfast_proto::lease::{Isolation, LeaseStatus, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::reservation::ReserveDevices;
-use holdfast_proto::time::Span;
+use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Run;
@@ -178,7 +178,7 @@ pub(super) async fn rewind(cluster: &Cluster) {
     let Some((leader, live)) = heal::leader(cluster) else {
         return;
     };
-    let (began, began_ms, state) = (live.replica.clock().time(), true_wall_ms(), live.state());
+    let (began, state) = (live.replica.clock().time(), live.state());
     if !state.tenants.contains_key(&setup::name(RENTER)) || state.books.is_importing() {
         return;
     }
@@ -190,17 +190,20 @@ pub(super) async fn rewind(cluster: &Cluster) {
         cluster.crash(place, false, 300);
     }
     let time = began.plus(Span::seconds(70 * 86_400));
-    for command in [Command::SetTime { time }, Action::Tick.into()] {
-        propose_to_leader(cluster, command).await;
-    }
+    propose_to_leader(cluster, Command::SetTime { time }).await;
+    let (subject, text) = (setup::name("clock"), "the new time applies from this entry".to_owned());
+    propose_to_leader(cluster, Command::Annotate { subject, text }).await;
     for _ in 0..100 {
         runtime::sleep(LOOK).await;
         let Some(state) = heal::leader(cluster).map(|(_, live)| live.state()) else {
             continue;
         };
-        let to = began.plus(Span(true_wall_ms() - began_ms));
-        if state.cluster.time_floor < time && state.books.month() <= Some(state.books.month_of(to)) {
+        let to = Timestamp(true_wall_ms());
+        if state.cluster.time_floor < time && state.books.month() < Some(state.books.month_of(time)) {
             return;
+        }
+        if state.books.month() < Some(state.books.month_of(time)) {
+            continue;
         }
         let overbilled = state.books.overbilled(to).unwrap_or_default();
         propose_to_leader(cluster, Action::Rewind { to, overbilled }.into()).await;
