@@ -1,8 +1,8 @@
 //! Saves a run's results: to buckets periodically and at its end, and to another zone at its end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -19,9 +19,10 @@ use holdfast_proto::id::Fence;
 use holdfast_proto::job::{FILES_MAX, Job, Output, relative_parts};
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
+use object_store::path::Path as Key;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, Dialect, PART_BYTES, Writer, in_parallel, key_name, summary};
 use crate::context::{PUBLIC_DIR, Parts};
 use crate::secret::Values;
 use crate::tree::{Kind, Visit};
@@ -44,9 +45,44 @@ fn stamp(found: &fs::Metadata) -> Stamp {
 
 #[derive(Default)]
 struct Uploaded {
-    /// By URL and path.
-    files: BTreeMap<(String, PathBuf), Stamp>,
+    /// Each file's stamp and its object's version, by URL and path.
+    files: Mutex<BTreeMap<(String, PathBuf), (Stamp, String)>>,
+    /// By URL.
+    dialects: BTreeMap<String, Dialect>,
     checkpoint: u64,
+    /// The objects that a failed round of the mirror did write, with their checkpoint.
+    mirrored: Mutex<BTreeSet<(u64, Key)>>,
+    /// The last warning on each subject.
+    warnings: BTreeMap<String, String>,
+}
+
+impl Uploaded {
+    fn writer<'a>(&mut self, url: &str, bucket: &'a Bucket) -> io::Result<Writer<'a>> {
+        let dialect = self.dialects.get(url).copied().map_or_else(|| bucket.dialect(), Ok)?;
+        self.dialects.insert(url.to_owned(), dialect);
+        bucket.writer(dialect)
+    }
+}
+
+/// The entries that a bucket cannot hold as they are.
+#[derive(Default)]
+struct Exceptions {
+    links: Vec<String>,
+    renamed: Vec<String>,
+}
+
+impl Exceptions {
+    fn link(&mut self, path: &Path, target: &Path) {
+        self.links.push(format!("{} -> {}", path.display(), target.display()));
+    }
+
+    fn name(&mut self, path: &Path) -> String {
+        let name = key_name(path);
+        if path.to_str() != Some(name.as_str()) {
+            self.renamed.push(name.clone());
+        }
+        name
+    }
 }
 
 /// One rank of an attempt that may still write results.
@@ -340,38 +376,80 @@ impl Member {
         result
     }
 
+    /// Warns once of each subject, and again at the end if the details have changed.
+    fn warn(&self, uploaded: &mut Uploaded, subject: String, details: String) {
+        let last = uploaded.warnings.get(&subject);
+        if !details.is_empty() && last.is_none_or(|last| *last != details && self.is_finishing()) {
+            self.parts.report(self.run, &format!("Warning: {subject}: {details}"));
+            uploaded.warnings.insert(subject, details);
+        }
+    }
+
+    fn warn_of(&self, uploaded: &mut Uploaded, url: &str, exceptions: &Exceptions) {
+        self.warn(
+            uploaded,
+            format!("{url} has percent-encoded names"),
+            summary(&exceptions.renamed),
+        );
+        self.warn(uploaded, format!("{url} omits symlinks"), summary(&exceptions.links));
+    }
+
+    fn is_finishing(&self) -> bool {
+        self.deadline_ms.get().is_some()
+    }
+
     fn upload_output(&self, output: &Output, url: &str, variables: &Values, uploaded: &mut Uploaded) -> io::Result<()> {
         let (bucket, base) = (Bucket::open(&self.parts, url, variables)?, base(output));
-        self.walk(output, &mut |entry, file| {
-            let (Kind::File(bytes), Some(file)) = (entry.kind, file) else {
-                return Ok(());
-            };
-            let (before, name) = (stamp(&file.metadata()?), (url.to_owned(), entry.path));
-            if uploaded.files.get(&name) == Some(&before) {
-                return Ok(());
-            }
-            let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
-                Some(rest) => bucket.below(&rest.to_string_lossy())?,
-                None if bucket.is_prefix => bucket.below(&crate::tree::top_name(&base).to_string_lossy())?,
-                None => bucket.key.clone(),
-            };
-            let changed = || {
-                file.metadata()
-                    .is_ok_and(|now| stamp(&now) != before || now.len() != bytes)
-            };
-            let permit = || {
-                if changed() {
-                    Err(io::ErrorKind::Interrupted.into())
-                } else {
-                    self.permit()
+        let (writer, mut exceptions) = (&uploaded.writer(url, &bucket)?, Exceptions::default());
+        // Without fencing, a superseded attempt's delayed write may have replaced an object.
+        let (verify, files) = (self.is_finishing() && !writer.is_fenced(), &uploaded.files);
+        let result = in_parallel(|pool| {
+            self.walk(output, &mut |entry, file| {
+                if let Kind::Link(target) = &entry.kind {
+                    exceptions.link(&entry.path, target);
                 }
-            };
-            match bucket.put(&key, &mut &file, bytes, &permit) {
-                // A torn copy must not replace a whole one. The next round takes it.
-                Err(_) if changed() => Ok(()),
-                put => put.map(|()| uploaded.files.extend([(name, before)])),
-            }
-        })
+                let (Kind::File(bytes), Some(file)) = (entry.kind, file) else {
+                    return Ok(());
+                };
+                let (before, name) = (stamp(&file.metadata()?), (url.to_owned(), entry.path));
+                let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
+                    Some(rest) => bucket.below(&exceptions.name(rest))?,
+                    None if bucket.is_prefix => {
+                        bucket.below(&exceptions.name(Path::new(&crate::tree::top_name(&base))))?
+                    }
+                    None => bucket.key.clone(),
+                };
+                let known = lock(files).get(&name).filter(|known| known.0 == before).cloned();
+                if known.is_some() && !verify {
+                    return Ok(());
+                }
+                let task = move || {
+                    if known.map_or(Ok(false), |(_, version)| writer.holds(&key, &version))? {
+                        return Ok(());
+                    }
+                    let changed = || {
+                        file.metadata()
+                            .is_ok_and(|now| stamp(&now) != before || now.len() != bytes)
+                    };
+                    let permit = || match changed() {
+                        true => Err(io::ErrorKind::Interrupted.into()),
+                        false => self.permit(),
+                    };
+                    match writer.put(&key, &mut &file, bytes, &permit) {
+                        // A torn copy must not replace a whole one. The next round takes it.
+                        Err(_) if changed() => Ok(()),
+                        put => put.map(|version| lock(files).extend([(name, (before, version))])),
+                    }
+                };
+                if bytes > PART_BYTES {
+                    pool.run(task)
+                } else {
+                    pool.spawn(task)
+                }
+            })
+        });
+        self.warn_of(uploaded, url, &exceptions);
+        result
     }
 
     /// Copies the newest checkpoint to `URL/LEASE/ID/`, then names it in `URL/LEASE/latest`.
@@ -380,34 +458,75 @@ impl Member {
         let newest = (parts.state)()
             .checkpoints_of(lease)
             .and_then(|set| set.list.last().cloned());
-        let Some(checkpoint) = newest.filter(|checkpoint| checkpoint.id != uploaded.checkpoint) else {
+        // Without fencing, a superseded attempt's delayed write may have replaced `latest`.
+        let rewrite = self.is_finishing() && uploaded.dialects.get(url).is_some_and(|dialect| !dialect.is_fenced());
+        let Some(checkpoint) = newest.filter(|checkpoint| checkpoint.id != uploaded.checkpoint || rewrite) else {
             return Ok(());
         };
-        let (bucket, id, permit) = (Bucket::open(parts, url, variables)?, checkpoint.id, || self.permit());
-        let unreadable = |error: holdfast_checkpoint::Error| io::Error::other(chain(&error));
-        let archive = parts.runtime.block_on(
-            parts
+        let (bucket, id) = (Bucket::open(parts, url, variables)?, checkpoint.id);
+        let writer = uploaded.writer(url, &bucket)?;
+        if id != uploaded.checkpoint {
+            let unreadable = |error: holdfast_checkpoint::Error| io::Error::other(chain(&error));
+            let archive = parts
                 .engine
-                .archive(lease, self.requested.tenant.clone(), checkpoint, 0),
-        );
-        let archive = StreamReader::new(archive.map_err(unreadable)?.map_err(unreadable));
-        for file in tar::Archive::new(SyncIoBridge::new_with_handle(archive, parts.runtime.clone())).entries()? {
-            let mut file = file?;
-            let (key, bytes) = (
-                bucket.below(&format!("{lease}/{id}/{}", file.path()?.display()))?,
-                file.size(),
-            );
-            bucket.put(&key, &mut file, bytes, &permit)?;
+                .archive(lease, self.requested.tenant.clone(), checkpoint, 0);
+            let archive = parts.runtime.block_on(archive).map_err(unreadable)?;
+            let archive =
+                SyncIoBridge::new_with_handle(StreamReader::new(archive.map_err(unreadable)), parts.runtime.clone());
+            let exceptions = self.mirror_files(&bucket, &writer, id, archive, uploaded)?;
+            self.warn_of(uploaded, url, &exceptions);
         }
-        let latest = format!("{id}\n");
-        bucket.put(
-            &bucket.below(&format!("{lease}/latest"))?,
-            &mut latest.as_bytes(),
-            latest.len() as u64,
-            &permit,
-        )?;
+        let (key, latest) = (bucket.below(&format!("{lease}/latest"))?, format!("{id}\n"));
+        writer.put(&key, &mut latest.as_bytes(), latest.len() as u64, &|| self.permit())?;
         uploaded.checkpoint = id;
-        bucket.prune(&bucket.below(&lease.to_string())?, KEPT)
+        if let Err(error) = bucket.prune(&bucket.below(&lease.to_string())?, KEPT) {
+            self.warn(
+                uploaded,
+                format!("cannot delete old checkpoints in {url}"),
+                error.to_string(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Uploads the regular files of a checkpoint's tar stream.
+    fn mirror_files(
+        &self,
+        bucket: &Bucket,
+        writer: &Writer<'_>,
+        id: u64,
+        archive: impl Read,
+        uploaded: &Uploaded,
+    ) -> io::Result<Exceptions> {
+        let (lease, mirrored, mut exceptions) = (self.run.lease, &uploaded.mirrored, Exceptions::default());
+        lock(mirrored).retain(|(checkpoint, _)| *checkpoint == id);
+        let put = |key: Key, content: &mut dyn Read, bytes: u64| {
+            let put = writer.put(&key, content, bytes, &|| self.permit());
+            put.map(|_| lock(mirrored).extend([(id, key)]))
+        };
+        in_parallel(|pool| {
+            tar::Archive::new(archive).entries()?.try_for_each(|entry| {
+                let mut entry = entry?;
+                let (path, bytes) = (entry.path()?.into_owned(), entry.size());
+                if let Some(target) = entry.link_name()? {
+                    exceptions.link(&path, &target);
+                }
+                if !entry.header().entry_type().is_file() {
+                    return Ok(());
+                }
+                let key = bucket.below(&format!("{lease}/{id}/{}", exceptions.name(&path)))?;
+                if lock(mirrored).contains(&(id, key.clone())) {
+                    return Ok(());
+                }
+                if bytes > PART_BYTES {
+                    return pool.run(|| put(key, &mut entry, bytes));
+                }
+                let mut content = vec![0; bytes as usize];
+                entry.read_exact(&mut content)?;
+                pool.spawn(move || put(key, &mut content.as_slice(), bytes))
+            })
+        })?;
+        Ok(exceptions)
     }
 }
 
@@ -418,7 +537,7 @@ fn base(output: &Output) -> PathBuf {
 /// A file whose reading stops with the member's permit, because a sparse one can be of any size.
 struct Permitted<'a>(File, &'a Member);
 
-impl io::Read for Permitted<'_> {
+impl Read for Permitted<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.1.permit().and_then(|()| self.0.read(buffer))
     }

@@ -47,9 +47,23 @@ fn variables(config: &Config) -> io::Result<Values> {
     if id.1.is_none() || secret.1.is_none() {
         return Err(io::Error::other("set access_key_id and secret_access_key in [backup]"));
     }
-    let endpoint = ("AWS_ENDPOINT_URL", config.endpoint.clone());
-    let all = [id, secret, endpoint, ("AWS_REGION", config.region.clone())].into_iter();
+    // The environment's other settings belong to its keys, and must not redirect the configured ones.
+    let inherited = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .filter(|value| config.access_key_id.is_none() && !value.is_empty())
+    };
+    let endpoint = inherited("AWS_ENDPOINT_URL_S3").or(inherited("AWS_ENDPOINT_URL"));
+    let region = inherited("AWS_REGION").or(inherited("AWS_DEFAULT_REGION"));
+    let all = [
+        id,
+        secret,
+        ("AWS_ENDPOINT_URL", config.endpoint.clone().or(endpoint)),
+        ("AWS_REGION", config.region.clone().or(region)),
+        ("AWS_SESSION_TOKEN", inherited("AWS_SESSION_TOKEN")),
+    ];
     Ok(all
+        .into_iter()
         .filter_map(|(name, value)| Some((name.to_owned(), value?)))
         .collect())
 }
@@ -103,9 +117,8 @@ impl Store for Bucket {
         self.get(&self.below(name)?)
     }
 
-    fn write(&self, name: &str, mut bytes: &[u8]) -> io::Result<()> {
-        let length = bytes.len() as u64;
-        self.put(&self.below(name)?, &mut bytes, length, &|| Ok(()))
+    fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.overwrite(&self.below(name)?, bytes)
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {

@@ -1,0 +1,309 @@
+//! Fenced writes, in the dialect of S3 that a server speaks.
+
+use std::collections::VecDeque;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3, Checksum};
+use object_store::multipart::{MultipartStore, PartId};
+use object_store::path::Path as Key;
+use object_store::{Error, MultipartId, ObjectStore, PutMode, PutPayload, UpdateVersion};
+use reqwest::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
+use ring::rand::{SystemRandom, generate};
+use tokio::task::JoinHandle;
+
+use super::{Bucket, Endpoint, PROBE, TRANSFER_TRIES, text};
+use crate::{failed, lock};
+
+/// Larger files are uploaded in parts. S3 allows 10,000 of them, so the parts of very large files are larger.
+pub(crate) const PART_BYTES: u64 = 8 << 20;
+const PARTS_MAX: u64 = 10_000;
+/// Most bytes of one file in memory, unless a single part is larger.
+const WINDOW_BYTES: u64 = 64 << 20;
+
+/// What stops a superseded attempt's delayed write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Fencing {
+    /// `If-Match` and `If-None-Match`.
+    #[default]
+    Quoted,
+    /// Ceph compares `If-Match` without removing its quotes.
+    Unquoted,
+    /// The server rejects or ignores those headers; see [`super::abort`].
+    Abort,
+    Unsupported,
+}
+
+/// How to write to a bucket.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Dialect {
+    fencing: Fencing,
+    /// Object Lock requires a checksum header, which some other servers reject.
+    checksum: bool,
+}
+
+impl Dialect {
+    pub(crate) fn is_fenced(self) -> bool {
+        self.fencing != Fencing::Unsupported
+    }
+}
+
+/// Writes objects to a bucket.
+pub(crate) struct Writer<'a> {
+    bucket: &'a Bucket,
+    endpoint: Endpoint,
+    store: AmazonS3,
+    fencing: Fencing,
+}
+
+/// A path as part of a key, with control characters and invalid UTF-8 percent-encoded.
+pub(crate) fn key_name(path: &Path) -> String {
+    let (mut name, escape) = (String::new(), |byte: u8| format!("%{byte:02X}"));
+    for chunk in path.as_os_str().as_bytes().utf8_chunks() {
+        for character in chunk.valid().chars() {
+            match character.is_ascii_control() {
+                true => name.push_str(&escape(character as u8)),
+                false => name.push(character),
+            }
+        }
+        name.extend(chunk.invalid().iter().copied().map(escape));
+    }
+    name
+}
+
+impl Bucket {
+    pub(crate) fn writer(&self, dialect: Dialect) -> io::Result<Writer<'_>> {
+        let (mut endpoint, mut store) = (self.endpoint.clone(), self.store.clone());
+        if dialect.checksum {
+            endpoint.builder = endpoint.builder.with_checksum_algorithm(Checksum::SHA256);
+            store = endpoint.connect(self.connector.clone())?;
+        }
+        Ok(Writer {
+            bucket: self,
+            endpoint,
+            store,
+            fencing: dialect.fencing,
+        })
+    }
+
+    /// Writes an object that needs no fencing.
+    pub(crate) fn overwrite(&self, key: &Key, content: &[u8]) -> io::Result<()> {
+        let put = |fencing, checksum| {
+            self.writer(Dialect { fencing, checksum })?
+                .put(key, &mut &*content, content.len() as u64, &|| Ok(()))
+        };
+        // Object Lock requires a checksum, and a bucket policy can require a condition.
+        let others = || put(Fencing::Unsupported, true).or_else(|_| put(Fencing::Quoted, false));
+        put(Fencing::Unsupported, false)
+            .or_else(|error| others().or(Err(error)))
+            .map(drop)
+    }
+
+    /// Whether the server rejected the form of the last request. An outage must not pass for a missing feature.
+    fn was_unsupported(&self) -> bool {
+        matches!(lock(&self.endpoint.observations).status, Some(400 | 412 | 501))
+    }
+
+    fn was_denied(&self) -> bool {
+        lock(&self.endpoint.observations).status == Some(403)
+    }
+
+    /// Finds out how to write, by creating, overwriting and deleting a small object.
+    pub(crate) fn dialect(&self) -> io::Result<Dialect> {
+        let random = generate::<[u8; 8]>(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
+        let name = format!("{PROBE}{}", hex::encode(random.expose()));
+        if self.is_prefix {
+            return self.probe(&self.below(&name)?);
+        }
+        // Beside the key first: a server that stores files cannot have both `KEY` and `KEY/NAME`.
+        let beside = Key::parse(format!("{}{name}", self.key)).map_err(io::Error::other)?;
+        let probed = match self.probe(&beside) {
+            Err(_) if self.was_denied() => self.probe(&self.below(&name)?),
+            probed => probed,
+        };
+        if probed.is_ok() || !self.was_denied() {
+            return probed;
+        }
+        // The credentials may cover this one key. Starting an upload tests that without changing the object.
+        let Ok(id) = self.wait(self.store.create_multipart(&self.key)) else {
+            return probed;
+        };
+        let _ = self.wait(self.store.abort_multipart(&self.key, &id));
+        Ok(Dialect::default())
+    }
+
+    fn probe(&self, key: &Key) -> io::Result<Dialect> {
+        let mut rejection = io::ErrorKind::Unsupported.into();
+        for fencing in [Fencing::Quoted, Fencing::Unsupported] {
+            for checksum in [false, true] {
+                let writer = self.writer(Dialect { fencing, checksum })?;
+                match writer.put_whole(key, PROBE.into(), None) {
+                    Ok(version) => {
+                        let fencing = writer.probe_conditions(key, &version).and_then(|found| match found {
+                            Fencing::Unsupported if self.can_abort(key)? => Ok(Fencing::Abort),
+                            found => Ok(found),
+                        });
+                        // Outputs need no permission to delete.
+                        let _ = self.remove(key);
+                        return fencing.map(|fencing| Dialect { fencing, checksum });
+                    }
+                    Err(error) if self.was_unsupported() => rejection = error,
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Err(rejection)
+    }
+}
+
+impl Writer<'_> {
+    /// Finds the form of condition with which the right version passes and a wrong one fails.
+    fn probe_conditions(mut self, key: &Key, version: &str) -> io::Result<Fencing> {
+        if !self.is_fenced() {
+            return Ok(self.fencing);
+        }
+        for fencing in [Fencing::Quoted, Fencing::Unquoted] {
+            self.fencing = fencing;
+            let put = |version: &str| self.put_whole(key, PROBE.into(), Some(version));
+            match put(version) {
+                Ok(_) if put(&format!("\"{:032}\"", 0)).is_ok() => break,
+                Err(_) if self.bucket.was_unsupported() => {}
+                // A write-once bucket denies this, and still takes new files.
+                Err(error) if !self.bucket.was_denied() => return Err(error),
+                _ => return Ok(fencing),
+            }
+        }
+        Ok(Fencing::Unsupported)
+    }
+
+    /// Whether the server stops a superseded attempt's delayed write.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.fencing != Fencing::Unsupported
+    }
+
+    /// Whether an object still has the version that `put` returned.
+    pub(crate) fn holds(&self, key: &Key, version: &str) -> io::Result<bool> {
+        let found = self.bucket.head(key)?.and_then(|object| object.e_tag);
+        Ok(found.is_some_and(|found| found.trim_matches('"') == version.trim_matches('"')))
+    }
+
+    fn mode(&self, version: Option<&str>) -> PutMode {
+        let tag = match (self.fencing, version) {
+            (Fencing::Abort | Fencing::Unsupported, _) => return PutMode::Overwrite,
+            (_, None) => return PutMode::Create,
+            (Fencing::Quoted, Some(tag)) => tag,
+            (Fencing::Unquoted, Some(tag)) => tag.trim_matches('"'),
+        };
+        PutMode::Update(UpdateVersion {
+            e_tag: Some(tag.to_owned()),
+            version: None,
+        })
+    }
+
+    fn put_whole(&self, key: &Key, content: PutPayload, version: Option<&str>) -> io::Result<String> {
+        let put = self.store.put_opts(key, content, self.mode(version).into());
+        Ok(self.bucket.wait(put)?.e_tag.unwrap_or_default())
+    }
+
+    /// Writes an object unless `permit` fails, or someone else writes it first. Returns its version.
+    ///
+    /// The object's version is read before `permit` is asked, and a conditional write depends on that version. So if `permit` proves
+    /// that no newer attempt has started, this cannot overwrite what one writes, however long it stalls in between.
+    pub(crate) fn put(
+        &self,
+        key: &Key,
+        content: &mut dyn Read,
+        bytes: u64,
+        permit: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<String> {
+        permit()?;
+        let bucket = self.bucket;
+        let found = match self.fencing {
+            Fencing::Quoted | Fencing::Unquoted => bucket.head(key)?,
+            Fencing::Abort => bucket.abort_uploads(key, permit).map(|()| None)?,
+            Fencing::Unsupported => None,
+        };
+        let version = found.map(|object| object.e_tag.unwrap_or_default());
+        let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
+        let mut next_part = |offset: u64| {
+            let mut part = vec![0; part_bytes.min(bytes - offset) as usize];
+            content
+                .read_exact(&mut part)
+                .and_then(|()| permit())
+                .map(|()| PutPayload::from(part))
+        };
+        if bytes <= part_bytes && self.fencing != Fencing::Abort {
+            return self.put_whole(key, next_part(0)?, version.as_deref());
+        }
+        // The library has no conditional completion, so a client of its own adds the header.
+        let header = |value: &str| value.parse().map_err(|error| failed("invalid ETag", &error));
+        let condition = match self.mode(version.as_deref()) {
+            PutMode::Overwrite => None,
+            PutMode::Create => Some((IF_NONE_MATCH, header("*")?)),
+            PutMode::Update(old) => Some((IF_MATCH, header(&old.e_tag.unwrap_or_default())?)),
+        };
+        let completer = match condition {
+            Some(condition) => self
+                .endpoint
+                .connect(self.endpoint.connector(HeaderMap::from_iter([condition]))?)?,
+            None => self.store.clone(),
+        };
+        let id = bucket.wait(self.store.create_multipart(key))?;
+        let parts = (0..bytes).step_by(part_bytes as usize).map(next_part);
+        let window = (WINDOW_BYTES / part_bytes).max(1) as usize;
+        let completed = self.put_parts(key, &id, parts, window).and_then(|sent| {
+            permit()?;
+            bucket.wait(completer.complete_multipart(key, &id, sent))
+        });
+        if completed.is_err() {
+            // If this fails too, the bucket's lifecycle rules must remove the parts.
+            let _ = bucket.wait(self.store.abort_multipart(key, &id));
+        }
+        match completed {
+            // Not every server takes an empty part.
+            Err(_) if bytes == 0 => permit().and_then(|()| self.put_whole(key, PutPayload::new(), None)),
+            completed => Ok(completed?.e_tag.unwrap_or_default()),
+        }
+    }
+
+    fn put_parts(
+        &self,
+        key: &Key,
+        id: &MultipartId,
+        parts: impl Iterator<Item = io::Result<PutPayload>>,
+        window: usize,
+    ) -> io::Result<Vec<PartId>> {
+        let (mut parts, mut running, mut sent) = (parts.enumerate(), VecDeque::new(), Vec::new());
+        let mut send = || loop {
+            for (index, part) in parts.by_ref().take(window - running.len()) {
+                let upload = put_part(self.store.clone(), key.clone(), id.clone(), index, part?);
+                running.push_back(self.bucket.runtime.spawn(upload));
+            }
+            let Some(oldest) = running.front_mut() else {
+                return io::Result::Ok(());
+            };
+            let joined = self.bucket.wait(async { Ok(oldest.await) })?;
+            sent.push(joined.map_err(io::Error::other)??);
+            running.pop_front();
+        };
+        let result = send();
+        running.iter().for_each(JoinHandle::abort);
+        result.map(|()| sent)
+    }
+}
+
+/// Outlasts a short outage, which would otherwise cost all the earlier parts.
+async fn put_part(store: AmazonS3, key: Key, id: MultipartId, index: usize, part: PutPayload) -> io::Result<PartId> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
+        match store.put_part(&key, &id, index, part.clone()).await {
+            Err(Error::Generic { .. }) if tries < TRANSFER_TRIES => {
+                tokio::time::sleep(Duration::from_secs(tries)).await
+            }
+            result => return result.map_err(text),
+        }
+    }
+}
