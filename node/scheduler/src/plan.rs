@@ -3,7 +3,7 @@
 //! Pure: the same picture and request give the same plan on every replica and in every test. The scheduler calls it;
 //! `decide` checks every rule again at the entry. The one rule: a gang is planned whole, or not at all.
 //!
-//! In this order: what the tenant prefers, zones and models; models in the order of the request, or by price; nodes that have not failed to launch this lease; nodes that do not
+//! In this order: nodes that the lease does not avoid; what the tenant prefers, zones and models; models in the order of the request, or by price; nodes that do not
 //! vote; the one node where the pool loses least, else as few nodes as will do, in one zone. What is to be spread over zones is over as many
 //! as can be, before all of that but nodes that failed.
 
@@ -39,6 +39,17 @@ pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason>
 
 /// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
 pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    let plan = find_safest(picture, packing, ask)?;
+    if !plan.iter().any(|member| ask.failed_on.contains(&member.node)) {
+        return Some(plan);
+    }
+    // Leaving an avoided node outranks every preference: zone, model, price and GPU risk.
+    let mut others = picture.nodes.clone();
+    others.retain(|node, _| !ask.failed_on.contains(node));
+    find_safest(&picture.with(others), None, ask).or(Some(plan))
+}
+
+fn find_safest(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
     let plan = find_any(picture, packing, ask)?;
     if !ask.is_risky(&plan) {
         return Some(plan);

@@ -509,6 +509,9 @@ fn what_is_preferred_comes_first_and_rules_nothing_out() {
     for (request, placed) in [
         ("2 any", "n1:2"),
         ("2 any prefer=h100:1", "n4:2"),
+        ("2 any prefer=a:1 failed=n1", "n2:2"),
+        ("4 any prefer=h100:1,a:1 failed=n3", "n1:4"),
+        ("4 h100 prefer=b:1 failed=n3", "n3:4"),
         ("4 any prefer=h100:1", "n3:4"),
         ("2 any prefer=b:1", "n2:2"),
         ("2 any prefer=h100:1,b:1", "n3:2"),
