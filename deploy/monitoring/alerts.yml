@@ -26,6 +26,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} nodes are lost. See `holdfast nodes`.'}
+      - alert: HoldfastDataUnderReplicated
+        expr: max by (job) (holdfast_under_replicated_leases{status="degraded"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: 'Stored data of {{ $value }} leases has only one reachable replica. See `holdfast cluster status`.'}
+      - alert: HoldfastDataUnavailable
+        expr: max by (job) (holdfast_under_replicated_leases{status="unavailable"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: 'Stored data of {{ $value }} leases has no reachable replica. See `holdfast cluster status`.'}
       - alert: HoldfastGpuUnhealthy
         expr: holdfast_device_grade{grade=~"quarantined|missing"} == 1
         for: 1m

@@ -6,12 +6,14 @@ use holdfast_client::wire::cluster::{
     Applied, ClusterStatus, ClusterView, ClusterWarning, NoteOrder, PreemptionOrder, TariffView,
 };
 use holdfast_proto::command::Command;
+use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::preemption::Preemption;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Span;
+use holdfast_scheduler::replicas;
 use holdfast_storage::machine::state::State as Machine;
 
 use crate::auth::Caller;
@@ -28,6 +30,9 @@ use crate::{Api, clock};
     responses((status = 200, description = "Cluster status", body = ClusterStatus)))]
 pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let mut status = public_status(&api, &reading.state).await;
+    if caller.role == Role::Operator {
+        status.warnings.extend(replica_warnings(&reading.state));
+    }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
     Ok(reading.answer(&status))
 }
@@ -42,6 +47,38 @@ pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
         clock,
         backup: None,
     }
+}
+
+/// Leases named in one message.
+const NAMED_MAX: usize = 5;
+
+/// Names the first few leases and counts the rest. `None` if there are none.
+pub(crate) fn name_leases(leases: impl IntoIterator<Item = LeaseId>) -> Option<String> {
+    let mut leases = leases.into_iter().fuse();
+    let named = Vec::from_iter(leases.by_ref().take(NAMED_MAX).map(|lease| lease.to_string())).join(", ");
+    match leases.count() {
+        0 => (!named.is_empty()).then_some(named),
+        more => Some(format!("{named} and {more} more")),
+    }
+}
+
+/// Warns of checkpoints, uploads and outputs that lack replicas. It names leases of all tenants.
+fn replica_warnings(state: &Machine) -> impl Iterator<Item = ClusterWarning> {
+    let missing = replicas::missing(state);
+    let mut draining = Vec::from_iter(state.drains.keys().flat_map(|node| replicas::needed_on(state, *node)));
+    draining.sort_unstable();
+    draining.dedup();
+    let kinds = [
+        ("replicas-unavailable", missing.unavailable, "has no reachable replica"),
+        ("replicas-missing", missing.degraded, "has only one reachable replica"),
+        ("replicas-draining", draining, "is only on draining or drained nodes"),
+    ];
+    kinds.into_iter().filter_map(|(code, leases, problem)| {
+        Some(ClusterWarning {
+            code: code.to_owned(),
+            message: format!("stored data of {} {problem}", name_leases(leases)?),
+        })
+    })
 }
 
 /// The fewest voters that survive the loss of one.

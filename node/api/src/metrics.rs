@@ -146,6 +146,7 @@ fn write_state(out: &mut Exposition, state: &Machine) {
 
     write_subscriptions(out, state);
     write_webhooks(out, state);
+    write_replicas(out, state);
 
     out.family(
         "holdfast_nodes",
@@ -179,6 +180,14 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     for ((model, free), count) in devices {
         out.sample(&[("model", model), ("free", &free.to_string())], count);
     }
+}
+
+fn write_replicas(out: &mut Exposition, state: &Machine) {
+    let missing = holdfast_scheduler::replicas::missing(state);
+    let help = "Leases with a checkpoint, upload or output that has too few reachable replicas, or none.";
+    out.family("holdfast_under_replicated_leases", Kind::Gauge, help);
+    out.sample(&[("status", "degraded")], missing.degraded.len());
+    out.sample(&[("status", "unavailable")], missing.unavailable.len());
 }
 
 fn sample_of(out: &mut Exposition, key: &SubscriptionKey, value: u64) {

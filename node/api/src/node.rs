@@ -8,11 +8,13 @@ use holdfast_proto::command::Command;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
+use holdfast_scheduler::replicas;
 use holdfast_storage::machine::state::{Node, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
+use crate::cluster::name_leases;
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
@@ -83,8 +85,27 @@ pub async fn remove(
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
     let node = find(&api.parts().committed.state(), &name)?;
+    // One at a time, or both holders of a shard could each count on the other.
+    static REMOVING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _removing = REMOVING.lock().await;
+    check_replicas(&api.parts().committed.state(), node)?;
     let removed = issue(&api, &caller, request, Command::RemoveNode { node }).await;
     Ok(removed.map_err(guided)?.applied())
+}
+
+/// Rejects the removal of a node that holds needed replicas. The CLI retries while it "hands over replicas".
+fn check_replicas(state: &Machine, node: NodeId) -> Result<(), Failure> {
+    // The state machine rejects these, and waiting would not help.
+    let is_busy = state.cluster.voters.contains(&node) || !state.leases_on(node).is_empty();
+    let Some(leases) = name_leases(replicas::needed_on(state, node)).filter(|_| !is_busy) else {
+        return Ok(());
+    };
+    let (holds, remedy) = match replicas::has_successor(state, node) {
+        true => ("hands over replicas", "a copy on another node with free disk space"),
+        false => ("holds replicas", "another node: join, start or uncordon one"),
+    };
+    let (holds, next) = (holds.to_owned(), format!("stored data of {leases} needs {remedy}"));
+    Err(Failure::refused(Rejection::NodeInUse { node, holds, next }, None))
 }
 
 /// What to do about a node that votes: the vote moves by itself, but only away from a node that is gone.

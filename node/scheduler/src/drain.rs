@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::command::Command;
+use holdfast_proto::fleet::StepPhase;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::time::Timestamp;
@@ -17,7 +18,7 @@ use holdfast_storage::machine::state::Lease;
 use crate::cluster_view::Picture;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::{FLIGHT_MS, calendar, request};
+use crate::{FLIGHT_MS, calendar, replicas, request};
 
 /// Places elsewhere are looked for at most this often: a picture of all nodes is made for it.
 const LOOK_MS: u64 = 1_000;
@@ -30,6 +31,8 @@ pub(crate) struct Drains {
     /// By node, and by lease where one is sent away.
     flying: BTreeMap<(NodeId, Option<LeaseId>), u64>,
     looked_ms: Option<u64>,
+    /// When each node was last found to hold needed replicas. The check reads every shard, so it is not made at each step.
+    copying: BTreeMap<NodeId, u64>,
 }
 
 /// What becomes of a lease on a node that is drained.
@@ -62,6 +65,7 @@ impl Drains {
     /// What to propose about the nodes that are drained.
     pub(crate) fn step(&mut self, now_ms: u64, stamp: Timestamp, state: &State) -> Vec<Command> {
         self.flying.retain(|_, at| now_ms < *at + FLIGHT_MS);
+        self.copying.retain(|_, at| now_ms < *at + LOOK_MS);
         let mut commands = Vec::new();
         if state.drains.is_empty() {
             return commands;
@@ -70,8 +74,12 @@ impl Drains {
         let mut elsewhere = None;
         for (node, drain) in state.drains.iter().filter(|(_, drain)| drain.drained.is_none()) {
             let leases = state.leases_on(*node);
-            if leases.is_empty() && self.fly(*node, None, now_ms) {
-                commands.push(Command::FinishDrain { node: *node });
+            if leases.is_empty() && !self.copying.contains_key(node) {
+                if awaits_replicas(state, *node, stamp >= drain.until) {
+                    self.copying.insert(*node, now_ms);
+                } else if self.fly(*node, None, now_ms) {
+                    commands.push(Command::FinishDrain { node: *node });
+                }
             }
             for lease in leases.iter().filter_map(|lease| state.leases.get(lease)) {
                 let goes = match leaving(lease) {
@@ -105,6 +113,16 @@ impl Drains {
             false => self.flying.insert((node, lease), now_ms).is_none(),
         }
     }
+}
+
+/// Whether a drain waits for the node's data to be copied.
+fn awaits_replicas(state: &State, node: NodeId, is_overdue: bool) -> bool {
+    // Rolling maintenance returns the node with its disk, so full disks elsewhere must not stop it.
+    let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
+    if is_overdue && steps.any(|step| step.node == node && step.phase == StepPhase::Draining) {
+        return false;
+    }
+    replicas::has_successor(state, node) && replicas::needed_on(state, node).next().is_some()
 }
 
 /// Whether there is a place for a lease elsewhere; it is then held in the picture, so that no two count on it.

@@ -30,6 +30,7 @@ pub mod power;
 mod preempt;
 pub mod queue;
 pub mod reason;
+pub mod replicas;
 pub mod request;
 pub mod reserve;
 mod retention;

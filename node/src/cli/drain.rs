@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_base::moment::{self, Moment};
-use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::cluster::{Applied, ClusterStatus};
 use holdfast_client::wire::node::{DrainLease, DrainOrder, DrainView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::time::Span;
@@ -84,17 +84,37 @@ pub async fn drain(args: DrainArgs, client: &Client, console: &mut Console<'_>) 
             });
         }
     }
-    let mut told = Vec::new();
+    let (mut told, mut reported) = (Vec::new(), None);
     loop {
         let view: DrainView = client.get(&path).await?.body;
         for line in news(&mut told, &view.leases) {
             console.tell(&line);
+        }
+        if view.leases.is_empty() {
+            let line = replica_news(client, &view).await;
+            if let Some(line) = line.filter(|line| Some(line) != reported.as_ref()) {
+                console.tell(&line);
+                reported = Some(line);
+            }
         }
         if view.drained_ms.is_some() {
             return console.show(&view, |_, _| format!("{name} is drained: no leases remain"));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Describes the data that only draining nodes hold. The drain does not depend on this request.
+async fn replica_news(client: &Client, view: &DrainView) -> Option<String> {
+    let status: ClusterStatus = client.get("/v1/cluster").await.ok()?.body;
+    let warning = status
+        .warnings
+        .iter()
+        .find(|warning| warning.code == "replicas-draining")?;
+    Some(match view.drained_ms {
+        Some(_) => format!("warning: {}; keep their disks", warning.message),
+        None => format!("{}; waiting for a copy on a node with free disk space", warning.message),
+    })
 }
 
 /// What is new since the last look: leases in another state, and those that are gone.

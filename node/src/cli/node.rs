@@ -1,11 +1,14 @@
 //! `holdfast nodes`, `gpus`, `cordon`, `uncordon`, `node drain` and `node remove`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
-use holdfast_client::{Client, segment};
+use holdfast_client::{Client, ClientError, segment};
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::label::Label;
+use holdfast_proto::rejection::Rejection;
 use reqwest::Method;
 use serde_json::json;
 
@@ -186,6 +189,27 @@ pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'
         NodeCommand::Remove(args) => args,
     };
     let path = format!("/v1/nodes/{}", segment(&args.node));
-    let done: Applied = client.command(Method::DELETE, &path, &json!({})).await?.body;
+    let mut reported = String::new();
+    let done: Applied = loop {
+        match client.command(Method::DELETE, &path, &json!({})).await {
+            Err(error) if awaits_replicas(&error) => {
+                let line = format!("waiting: {error}");
+                if line != reported {
+                    console.tell(&line);
+                    reported = line;
+                }
+                tokio::time::sleep(REMOVE_RETRY).await;
+            }
+            result => break result?.body,
+        }
+    };
     console.show(&done, |_, _| format!("{} removed", render::plain(&args.node)))
+}
+
+/// Time between attempts to remove a node whose replicas are being copied.
+const REMOVE_RETRY: Duration = Duration::from_secs(3);
+
+fn awaits_replicas(error: &ClientError) -> bool {
+    let rejection = error.problem().and_then(|problem| problem.rejection.as_ref());
+    matches!(rejection, Some(Rejection::NodeInUse { holds, .. }) if holds == "hands over replicas")
 }
