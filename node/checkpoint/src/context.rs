@@ -40,6 +40,9 @@ const TRIES: u32 = 3;
 /// Reads in flight in each direction. Each holds up to 2 MiB, so this bounds memory.
 const READS_MAX: usize = 32;
 
+/// The most of a disk that replicas leave free for workloads.
+const HEADROOM_PERCENT: u64 = 20;
+
 /// What an engine runs on.
 pub struct Setup {
     /// This node.
@@ -173,6 +176,22 @@ impl Context {
         match self.platform.room(directory) {
             room if room < needed => Err(Error::Full(needed, room)),
             _ => Ok(()),
+        }
+    }
+
+    /// Fails unless a store can grow by `needed` bytes and still leave headroom for workloads. Blocks.
+    ///
+    /// The headroom is at most the store's own size, so that a disk full of other data still takes a small tenant's replicas.
+    pub(crate) fn check_budget(&self, store: &Store, needed: u64) -> Result<()> {
+        self.check_room(store, &store.directory, needed)?;
+        let most = self.platform.capacity(&store.directory) / 100 * HEADROOM_PERCENT;
+        if needed == 0 || self.platform.room(&store.directory) >= needed + most {
+            return Ok(());
+        }
+        let headroom = most.min(store.bytes() + needed);
+        match self.check_room(store, &store.directory, needed + headroom) {
+            Err(Error::Full(_, room)) => Err(Error::Full(needed, room.saturating_sub(headroom))),
+            result => result,
         }
     }
 

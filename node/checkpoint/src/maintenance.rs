@@ -1,4 +1,4 @@
-//! Keeps this node's stores in line with the log: collects garbage, repairs its own copies, and rebuilds lost replicas.
+//! Keeps this node's stores in line with the log: collects garbage, scrubs and repairs its own copies, and rebuilds lost replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -11,12 +11,19 @@ use holdfast_storage::machine::State;
 
 use crate::context::{Context, is_ready};
 use crate::error::{Error, Result};
+use crate::store::Store;
 use crate::wire::Request;
 use crate::{lock, replicate, tree};
 
 pub(crate) const EVERY_MS: u64 = 3_000;
 /// How long a node is lost before its replicas are rebuilt, so that failover has the network first.
 const LOST_MS: u64 = 10_000;
+/// Bytes scrubbed in one round: about 11 MiB/s. A small chunk counts as `SEEK_BYTES`.
+const SCRUB_BYTES: u64 = 32 << 20;
+const SEEK_BYTES: u64 = 32 << 10;
+/// Rounds of rest for each round of scrubbing, and at most a week of them between two passes.
+const REST_ROUNDS: u64 = 100;
+const REST_ROUNDS_MAX: u64 = 7 * 86_400_000 / EVERY_MS;
 
 /// The committed shards that this node holds, newest first within a lease.
 fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
@@ -33,6 +40,61 @@ type Root = (Chunk, bool);
 pub(crate) struct Maintenance {
     /// By tenant, each root at the last collection, and whether it was whole.
     marked: Mutex<BTreeMap<TenantId, BTreeMap<Root, bool>>>,
+    scrubber: Mutex<Scrubber>,
+}
+
+/// Rereads stored chunks, so that corruption is found while another replica can repair it.
+#[derive(Default)]
+struct Scrubber {
+    /// What is left of this pass: the roots of shards, and the chunks of the shard in progress.
+    roots: BTreeSet<(TenantId, Chunk)>,
+    chunks: Option<(Arc<Store>, Vec<Chunk>)>,
+    /// Rounds between the end of this pass and the next.
+    rest: u64,
+}
+
+impl Scrubber {
+    /// Blocks.
+    fn round(&mut self, context: &Context, state: &State) {
+        if self.roots.is_empty() && self.chunks.is_none() {
+            self.rest = self.rest.saturating_sub(1);
+            if self.rest == 0 {
+                // A damaged replica that cannot be repaired is given up, with its intact files. So a last one is left alone.
+                let is_source = |node: &NodeId| *node != context.node && is_ready(state, *node);
+                let shards = held(state, context.node).filter(|(.., shard)| shard.holders.iter().any(is_source));
+                self.roots = shards.map(|(_, tenant, shard)| (tenant.clone(), shard.root)).collect();
+            }
+            return;
+        }
+        self.rest = (self.rest + REST_ROUNDS).min(REST_ROUNDS_MAX);
+        let mut bytes = 0;
+        while bytes < SCRUB_BYTES
+            && let Some((store, chunk)) = self.next_chunk(context)
+        {
+            bytes += SEEK_BYTES.max(chunk.bytes.into());
+            // The store forgets a corrupt chunk, and `heal` fetches it. A missing one may just have been collected.
+            match store.read_verified(&[chunk]) {
+                Ok(_) | Err(Error::Missing(_)) => {}
+                Err(error) => tracing::warn!(error = chain(&error), "scrubbing found a damaged replica"),
+            }
+        }
+    }
+
+    fn next_chunk(&mut self, context: &Context) -> Option<(Arc<Store>, Chunk)> {
+        loop {
+            if let Some((store, chunks)) = &mut self.chunks
+                && let Some(chunk) = chunks.pop()
+            {
+                return Some((store.clone(), chunk));
+            }
+            self.chunks = None;
+            let (tenant, root) = self.roots.pop_first()?;
+            // Collection handles a store or a tree that cannot be read.
+            if let Ok(store) = context.open_store(&tenant) {
+                self.chunks = tree::chunks_below(&store, root).ok().map(|chunks| (store, chunks));
+            }
+        }
+    }
 }
 
 impl Maintenance {
@@ -49,6 +111,7 @@ impl Maintenance {
                 tracing::warn!(%tenant, error = chain(&error), "cannot remove old checkpoints");
             }
         }
+        lock(&self.scrubber).round(context, &state);
     }
 
     fn collect_tenant(&self, context: &Context, tenant: &TenantId) -> Result<()> {
@@ -133,9 +196,12 @@ pub(crate) async fn rebuild(context: &Context) {
     let Some(state) = context.caught_up() else { return };
     let mut seen = BTreeSet::new();
     let leads = |shard: &Shard| shard.holders.iter().find(|node| is_ready(&state, **node)) == Some(&context.node);
-    let own: Vec<_> = held(&state, context.node)
+    let mut own: Vec<_> = held(&state, context.node)
         .filter(|(lease, _, shard)| leads(shard) && seen.insert((*lease, shard.root)))
         .collect();
+    // Drains wait for the shards that have no replica on a node in service.
+    let in_service = |node: &&NodeId| is_ready(&state, **node) && !state.drains.contains_key(*node);
+    own.sort_by_cached_key(|(.., shard)| shard.holders.iter().filter(in_service).count());
     for (lease, tenant, shard) in own {
         let targets = rebuild_targets(&context.state(), lease, shard, context.clock.wall_ms());
         if targets.is_empty() {

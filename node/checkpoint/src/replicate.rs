@@ -21,11 +21,13 @@ use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, batches, total};
 use crate::wire::{Request, Round};
 
 /// Nodes tried for one replica before the failure is reported.
-const TARGETS_MAX: usize = 4;
+const TARGETS_MAX: usize = 12;
+/// The best targets are always tried. The others take turns, so that retries find any node with room.
+const TARGETS_FIXED: usize = 4;
 
 /// Nodes that could take a replica, best first. Empty only if there are no others at all.
 ///
-/// Reachable nodes come first, then those in another zone than `holders`, those not draining, and those that hold the rank's last
+/// Reachable nodes come first, then those not draining, those in another zone than `holders`, and those that hold the rank's last
 /// shard and so most chunks. Rendezvous hashing spreads the rest.
 pub(crate) fn targets(state: &State, lease: LeaseId, rank: u32, holders: &[NodeId]) -> Vec<NodeId> {
     let zones: BTreeSet<_> = holders
@@ -51,19 +53,23 @@ pub(crate) fn targets(state: &State, lease: LeaseId, rank: u32, holders: &[NodeI
         );
         (
             !is_ready(state, spec.node),
-            zones.contains(&spec.zone),
             state.drains.contains_key(&spec.node),
+            zones.contains(&spec.zone),
             !warm,
             weight,
         )
     });
-    others.into_iter().take(TARGETS_MAX).map(|spec| spec.node).collect()
+    others.into_iter().map(|spec| spec.node).collect()
 }
 
 /// Sends a `Replicate` request to one target after another, and returns the one that succeeded or the first error.
-pub(crate) async fn to_any(context: &Context, targets: Vec<NodeId>, request: Request) -> Result<NodeId> {
+pub(crate) async fn to_any(context: &Context, mut targets: Vec<NodeId>, request: Request) -> Result<NodeId> {
     let mut first = None;
-    for target in targets {
+    if targets.len() > TARGETS_MAX {
+        let others = &mut targets[TARGETS_FIXED..];
+        others.rotate_left(context.clock.boot_ms() as usize % others.len());
+    }
+    for target in targets.into_iter().take(TARGETS_MAX) {
         match context.call(target, request.clone()).await {
             Ok(_) => return Ok(target),
             Err(error) => first = first.or(Some(error)),
@@ -119,10 +125,14 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
     let (files, list, data) = fetcher.tree(shard).await?;
     let pin = fetcher.store.pin();
     let (store, pinned) = (fetcher.store.clone(), pin.clone());
+    let is_repair = shard.holders.contains(&fetcher.context.node);
     let missing = fetcher.context.blocking(move |context| {
         let chunks = files.into_iter().flat_map(|file| file.chunks);
         let missing: Vec<_> = chunks.filter(|chunk| store.needs(&pinned, *chunk)).collect();
-        context.check_room(&store, &store.directory, total(&missing))?;
+        match is_repair {
+            true => context.check_room(&store, &store.directory, total(&missing))?,
+            false => context.check_budget(&store, total(&missing))?,
+        }
         claim.map_or(Ok(()), |claim| store.claim(claim))?;
         // The file list goes first, so that a collection keeps what arrives of an interrupted transfer.
         if list.iter().filter(|chunk| store.needs(&pinned, **chunk)).count() > 0 {
@@ -148,6 +158,14 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
 fn pull_pack<'a>(fetcher: &'a Fetcher, holders: &'a [NodeId], chunks: Vec<Chunk>) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let runtime = &fetcher.context.runtime;
+        // Concurrent transfers were all admitted against the same free space.
+        let (store, bytes) = (fetcher.store.clone(), total(&chunks));
+        if !holders.contains(&fetcher.context.node) {
+            fetcher
+                .context
+                .blocking(move |context| context.check_budget(&store, bytes))
+                .await?;
+        }
         let read = |batch: Vec<Chunk>| fetcher.data(holders, batch.clone()).map(|data| (batch, data));
         let mut reads = stream::iter(batches(chunks, READ_BYTES, |chunk| chunk.bytes))
             .map(read)

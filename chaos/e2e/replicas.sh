@@ -1,0 +1,6 @@
+# shellcheck shell=bash
+# Replicas through drains, removals, full disks and corruption.
+
+need_venv failover pytest
+tools_ready
+pytest -rs chaos/e2e/test_replicas.py
