@@ -80,7 +80,9 @@ pub(super) fn inspect(file: &dyn DiskFile, stat: &Stat) -> (Option<bool>, Option
         // torch.save and numpy.savez write zip files.
         [b'P', b'K', 3, 4] => {
             let tail = read_part(file, stat.bytes.saturating_sub(ZIP_TAIL_BYTES), ZIP_TAIL_BYTES);
-            Some(rfind(&tail, b"PK\x05\x06").is_some_and(|at| at + 22 <= tail.len()) && !lacks_tensors(file, &tail))
+            // A .distcp file is many archives in a row, so its first pickle says nothing of its last directory.
+            let lacks_tensors = || names::extension(name) != "distcp" && lacks_tensors(file, &tail);
+            Some(rfind(&tail, b"PK\x05\x06").is_some_and(|at| at + 22 <= tail.len()) && !lacks_tensors())
         }
         // A pickle ends with STOP. Protocol 2 may be torch.save's old format, which appends raw data.
         [0x80, 3..=5, ..] if names::extension(name) == "pkl" => {
