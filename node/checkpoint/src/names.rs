@@ -22,7 +22,9 @@ pub(crate) fn number_after(name: &str, keyword: &str) -> Option<u64> {
 
 /// The step in a name. With `maybe_rank`, names such as `ckpt_1.pt` have none, because ranks are numbered that way too.
 pub(crate) fn step(name: &str, maybe_rank: bool) -> Option<u64> {
-    let ambiguous = ["checkpoint", "ckpt"].into_iter().filter(|_| !maybe_rank);
+    // Accelerate numbers its registered objects that way.
+    let is_index = maybe_rank || name.starts_with("custom_checkpoint_");
+    let ambiguous = ["checkpoint", "ckpt"].into_iter().filter(|_| !is_index);
     ["step", "iteration", "iter", "epoch"]
         .into_iter()
         .chain(ambiguous)

@@ -117,7 +117,7 @@ pub(super) fn items(listings: &[Listing]) -> impl Iterator<Item = Item<'_>> {
 }
 
 /// Every rank has a copy of each restored file. One rank answers for it, until any rank rewrites or deletes its copy.
-fn distinct(listings: &[Listing]) -> Vec<Item<'_>> {
+pub(super) fn distinct(listings: &[Listing]) -> Vec<Item<'_>> {
     let mut intact: BTreeMap<&str, usize> = BTreeMap::new();
     for item in items(listings).filter(|item| item.origin != Origin::Written) {
         *intact.entry(item.path()).or_default() += 1;
@@ -140,7 +140,12 @@ fn runs<'a>(items: &[Item<'a>]) -> BTreeSet<&'a str> {
         let mut steps = path
             .rmatch_indices('/')
             .filter_map(|(end, _)| Some((&path[..end], names::step(names::split(&path[..end]).1, false)?)));
-        let innermost = steps.next().map(|(_, step)| step);
+        // DeepSpeed's counter can lag that of the Trainer step around it.
+        let is_inner = |path: &str| {
+            let (parent, name) = names::split(path);
+            name.starts_with("global_step") && names::split(parent.trim_end_matches('/')).1.starts_with("checkpoint-")
+        };
+        let innermost = steps.find(|(path, _)| !is_inner(path)).map(|(_, step)| step);
         runs.extend(
             steps
                 .filter(|(_, step)| Some(*step) != innermost)
@@ -180,6 +185,7 @@ fn enclosing(path: &str, marked: &BTreeSet<&str>, runs: &BTreeSet<&str>) -> (Opt
 pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
     let (pointers, others): (Vec<_>, Vec<_>) = distinct(listings)
         .into_iter()
+        .filter(|item| matches!(item.stat.kind, Kind::File | Kind::Directory))
         .partition(|item| names::is_pointer(item.name()));
     let marked = others
         .iter()
