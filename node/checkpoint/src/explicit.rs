@@ -1,6 +1,6 @@
 //! `holdfast checkpoint commit`, which runs inside a workload. It talks to the daemon through files, so it needs no credentials.
 
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -27,7 +27,7 @@ impl Declared {
         let entries = Linux.list(&directory)?;
         if let Some(entry) = entries.iter().find(|entry| entry.kind == Kind::Unsupported) {
             return Err(io::Error::other(format!(
-                "{} is a symlink, a special file or not UTF-8",
+                "{} is a special file or not UTF-8",
                 entry.path
             )));
         }
@@ -55,6 +55,7 @@ impl Declared {
             for entry in &entries {
                 match entry.kind {
                     Kind::Directory => fs::create_dir(temporary.join(&entry.path))?,
+                    Kind::Link => symlink(directory.join(&entry.path).read_link()?, temporary.join(&entry.path))?,
                     _ => drop(fs::copy(directory.join(&entry.path), temporary.join(&entry.path))?),
                 }
             }

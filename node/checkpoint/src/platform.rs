@@ -27,8 +27,20 @@ pub enum Kind {
     File,
     /// A directory; its path ends in `/`.
     Directory,
-    /// A symlink, a special file, or a name that is not UTF-8.
+    /// A special file, or a name that is not UTF-8.
     Unsupported,
+    /// A symlink.
+    Link,
+    /// It was in the last checkpoint, and the workload has deleted it.
+    Deleted,
+}
+
+/// Who may use an entry. This is a stored format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Access {
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
 }
 
 /// An entry of a checkpoint directory.
@@ -74,6 +86,26 @@ pub trait Platform: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns an entry's mode and owner, and its inode number, on a platform that has them.
+    fn access(&self, _root: &Path, _path: &str) -> Option<(Access, u64)> {
+        None
+    }
+
+    /// Returns a symlink's target, if that is UTF-8.
+    fn read_link(&self, _root: &Path, _path: &str) -> Option<String> {
+        None
+    }
+
+    /// Opens a file that is still as listed, so that it can be read after it is replaced or deleted.
+    fn hold(&self, _root: &Path, _stat: &Stat) -> Option<File> {
+        None
+    }
+
+    /// The size of this directory's disk, or 0 if it is unknown.
+    fn capacity(&self, _directory: &Path) -> u64 {
+        0
+    }
+
     /// Bytes that checkpoints may still use on this directory's disk.
     fn room(&self, directory: &Path) -> u64;
     /// Classifies the exit of the run in this directory.
@@ -92,7 +124,14 @@ fn describe(path: String, metadata: &Metadata) -> Stat {
     ]
     .map(i64::cast_unsigned);
     let mut hasher = blake3::Hasher::new();
-    for part in times.into_iter().chain([metadata.ino(), metadata.len()]) {
+    // A directory's entries have stamps of their own.
+    let parts = match metadata.is_dir() {
+        true => [metadata.mode(), metadata.uid(), metadata.gid()]
+            .map(u64::from)
+            .to_vec(),
+        false => [&times[..], &[metadata.ino(), metadata.len()]].concat(),
+    };
+    for part in parts {
         hasher.update(&part.to_le_bytes());
     }
     let mut stamp = [0; 8];
@@ -101,6 +140,7 @@ fn describe(path: String, metadata: &Metadata) -> Stat {
         _ if path.contains(char::REPLACEMENT_CHARACTER) => (path, Kind::Unsupported),
         file if file.is_file() => (path, Kind::File),
         directory if directory.is_dir() => (path + "/", Kind::Directory),
+        link if link.is_symlink() => (path, Kind::Link),
         _ => (path, Kind::Unsupported),
     };
     let modified = metadata
@@ -134,6 +174,25 @@ fn within<T>(root: &Path, directory: &str, work: impl FnOnce(&Path) -> io::Resul
     work(format!("/proc/self/fd/{}", opened.as_raw_fd()).as_ref())
 }
 
+/// As [`within`] for an entry, which `work` must not follow.
+fn at_entry<T>(root: &Path, path: &str, work: fn(&Path) -> io::Result<T>) -> io::Result<T> {
+    let (directory, name) = crate::names::split(path.trim_end_matches('/'));
+    within(root, directory, |parent| work(&parent.join(name)))
+}
+
+fn open_beneath(root: &Path, path: &str) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
+    Ok(rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)?.into())
+}
+
+/// Whether a held file still has the listed content. Its stamp changes when it is merely unlinked.
+pub(crate) fn is_intact(file: &File, listed: &Stat) -> bool {
+    let now = file.metadata().map(|found| describe(String::new(), &found));
+    now.is_ok_and(|now| (now.bytes, now.modified_ns) == (listed.bytes, listed.modified_ns))
+}
+
 impl Platform for Linux {
     fn list(&self, root: &Path) -> io::Result<Vec<Stat>> {
         if root.is_symlink() {
@@ -161,22 +220,34 @@ impl Platform for Linux {
     }
 
     fn stat(&self, root: &Path, path: &str) -> io::Result<Stat> {
-        let (directory, name) = path
-            .trim_end_matches('/')
-            .rsplit_once('/')
-            .unwrap_or(("", path.trim_end_matches('/')));
         Ok(describe(
-            path.to_owned(),
-            &within(root, directory, |parent| parent.join(name).symlink_metadata())?,
+            path.trim_end_matches('/').to_owned(),
+            &at_entry(root, path, Path::symlink_metadata)?,
         ))
+    }
+
+    fn access(&self, root: &Path, path: &str) -> Option<(Access, u64)> {
+        let found = at_entry(root, path, Path::symlink_metadata).ok()?;
+        let (mode, uid, gid) = (found.mode() & 0o7777, found.uid(), found.gid());
+        Some((Access { mode, uid, gid }, found.ino()))
+    }
+
+    fn read_link(&self, root: &Path, path: &str) -> Option<String> {
+        at_entry(root, path, Path::read_link)
+            .ok()?
+            .into_os_string()
+            .into_string()
+            .ok()
+    }
+
+    fn hold(&self, root: &Path, stat: &Stat) -> Option<File> {
+        let file = open_beneath(root, &stat.path).ok()?;
+        (describe(stat.path.clone(), &file.metadata().ok()?) == *stat).then_some(file)
     }
 
     /// The kernel denies a read lease while a writer exists, mappings included. Without lease support, files count as closed.
     fn is_open(&self, root: &Path, path: &str) -> bool {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty());
-        let Ok(file) = root.and_then(|root| rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)) else {
+        let Ok(file) = open_beneath(root, path) else {
             return false;
         };
         // SAFETY: the descriptor is open, and these commands take an integer.
@@ -195,6 +266,10 @@ impl Platform for Linux {
 
     fn set_owner(&self, file: &Path, uid: u32) -> io::Result<()> {
         std::os::unix::fs::lchown(file, Some(uid), Some(uid))
+    }
+
+    fn capacity(&self, directory: &Path) -> u64 {
+        rustix::fs::statvfs(directory).map_or(0, |disk| disk.f_blocks * disk.f_frsize)
     }
 
     fn room(&self, directory: &Path) -> u64 {

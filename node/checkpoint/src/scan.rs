@@ -1,5 +1,6 @@
 //! Lists one member's checkpoint directory, and tracks how long each file has been closed and unchanged.
 
+mod cadence;
 pub(crate) mod format;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,8 @@ pub(crate) const SETTLED_MS: u64 = 3_000;
 const RESTLESS_MS: u64 = 10_000;
 /// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
 const WATCHED_MS: u64 = 2_000;
+/// The same for a file of any size, such as an open database, unless it holds weights.
+const STUCK_MS: u64 = 60_000;
 const SMALL_BYTES: u64 = 1 << 20;
 
 /// How far a file is from being finished.
@@ -46,6 +49,8 @@ pub enum Saved {
     Outdated,
     /// As it is.
     Current,
+    /// In a plan: whether it is or not, a later step replaces it.
+    Superseded,
 }
 
 /// One entry of a listing.
@@ -55,7 +60,7 @@ pub struct Entry {
     pub(crate) age: Age,
     /// Whether it is whole, if its format shows that.
     pub(crate) whole: Option<bool>,
-    /// The checkpoint that its content names.
+    /// The checkpoint that its content names, or the target of a symlink.
     pub(crate) refers_to: Option<String>,
     /// How many ranks write this step, if it is a manifest that says so.
     pub(crate) ranks: Option<u32>,
@@ -80,6 +85,9 @@ struct Tracked {
     /// When it appeared or was last settled.
     rested_ms: u64,
     largest: u64,
+    inode: Option<u64>,
+    /// How long it must rest, if it is saved too often for the usual time.
+    rest_ms: Option<u64>,
 }
 
 impl Tracked {
@@ -99,16 +107,34 @@ impl Tracked {
             changed_ms: now_ms,
             rested_ms: now_ms,
             largest: 0,
+            inode: None,
+            rest_ms: None,
         }
     }
 
-    fn age(&mut self, open: bool, now_ms: u64) -> Age {
+    /// Learns from a change how often it is saved.
+    fn rewritten(&mut self, stat: &Stat, inode: Option<u64>, now_ms: u64) {
+        let replaced = std::mem::replace(&mut self.inode, inode) != inode;
+        // A file that only grows may be written in several sittings.
+        let is_save = replaced || stat.bytes <= self.entry.stat.bytes || self.entry.whole == Some(true);
+        if self.entry.age > Age::Open && self.entry.stat.stamp != stat.stamp {
+            self.rest_ms = cadence::of_file(now_ms - self.changed_ms, replaced).filter(|_| is_save);
+        }
+    }
+
+    fn is_minor(&self) -> bool {
+        let path = &self.entry.stat.path;
+        names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path))
+    }
+
+    fn age(&mut self, open: bool, rest_ms: Option<u64>, now_ms: u64) -> Age {
         if !open && self.entry.age <= Age::Open {
             self.changed_ms = now_ms;
         }
         match (open, now_ms.saturating_sub(self.changed_ms)) {
             (true, ..SETTLED_MS) => Age::Writing,
             (true, _) => Age::Open,
+            (false, rested_ms) if rest_ms.is_some_and(|rest_ms| rested_ms >= rest_ms) => Age::Settled,
             (false, ..STABLE_MS) => Age::Fresh,
             (false, STABLE_MS..SETTLED_MS) => Age::Stable,
             (false, _) => Age::Settled,
@@ -152,9 +178,12 @@ impl Tracked {
             self.rested_ms = now_ms;
         }
         self.largest = self.largest.max(*bytes);
-        let minor = || names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path));
-        self.entry.incidental =
-            names::is_log(path) || names::is_media(path) || (now_ms >= self.rested_ms + RESTLESS_MS && minor());
+        let is_restless = match now_ms.saturating_sub(self.rested_ms) {
+            ..RESTLESS_MS => false,
+            RESTLESS_MS..STUCK_MS => self.is_minor(),
+            _ => !names::is_weights(path),
+        };
+        self.entry.incidental = names::is_log(path) || names::is_media(path) || is_restless;
     }
 }
 
@@ -166,6 +195,11 @@ pub(crate) struct Scanner {
     /// When the last scan was. Before the first, when watching began.
     scanned_ms: u64,
     pub(crate) record: Record,
+    /// Every node can store symlinks and deletions.
+    pub(crate) whole_tree: bool,
+    steps: cadence::Steps,
+    /// How many recorded paths are gone, and since when.
+    deleted: (usize, u64),
 }
 
 impl Scanner {
@@ -187,19 +221,33 @@ impl Scanner {
     ) -> io::Result<Listing> {
         let found = platform.list(root)?;
         let mut before = std::mem::take(&mut self.tracked);
-        for stat in found {
-            let known = before.remove(&stat.path);
+        // Beside weights, a small file that keeps changing reports progress. Alone, it is the job's state.
+        let has_state = before.values().any(|file| !file.is_minor() && !file.entry.incidental);
+        for mut stat in found {
+            let target = (stat.kind == Kind::Link && self.whole_tree)
+                .then(|| platform.read_link(root, &stat.path))
+                .flatten();
+            if stat.kind == Kind::Link && target.is_none() {
+                stat.kind = Kind::Unsupported;
+            }
+            let (known, is_file) = (before.remove(&stat.path), stat.kind == Kind::File);
             let changed = known.as_ref().is_none_or(|known| known.entry.stat.stamp != stat.stamp);
+            if known.is_none() && is_file && self.whole_tree && !self.record.restored.contains_key(&stat.path) {
+                self.steps.add(&stat.path, now_ms);
+            }
             let mut file = known.unwrap_or_else(|| Tracked::new(&stat, now_ms));
             if changed {
+                if is_file && self.whole_tree {
+                    file.rewritten(&stat, platform.access(root, &stat.path).map(|(_, inode)| inode), now_ms);
+                }
                 (file.entry.stat, file.changed_ms) = (stat.clone(), now_ms);
+                file.entry.refers_to = target.or(file.entry.refers_to);
                 // A long transfer may have passed since the last scan.
                 if file.entry.age == Age::Settled {
                     file.rested_ms = now_ms;
                 }
             }
             if changed || (file.entry.age < Age::Settled && !self.ended) {
-                let is_file = stat.kind == Kind::File;
                 let open = is_file && end.is_none() && platform.is_open(root, &stat.path);
                 if is_file
                     && !open
@@ -210,16 +258,56 @@ impl Scanner {
                     (file.entry.whole, file.entry.refers_to) = format::inspect(&*opened, &stat);
                     file.entry.ranks = format::declared_ranks(&*opened, &stat);
                 }
+                let is_saved = !has_state || !file.is_minor() || names::is_pointer(names::split(&stat.path).1);
+                let rest_ms = file
+                    .rest_ms
+                    .filter(|_| is_saved)
+                    .or_else(|| self.steps.rest_ms(&stat.path));
                 file.entry.age = match end {
                     Some(end) => file.final_age(end, changed, now_ms < self.scanned_ms + WATCHED_MS),
-                    None => file.age(open, now_ms),
+                    None => file.age(open, rest_ms.filter(|_| is_file), now_ms),
                 };
             }
             file.classify(&self.record, now_ms);
             self.tracked.insert(stat.path, file);
         }
         (self.ended, self.scanned_ms) = (end.is_some(), now_ms);
-        let entries = self.tracked.values().map(|file| file.entry.clone()).collect();
+        let deletion = self.deletion(now_ms, end);
+        let entries = self
+            .tracked
+            .values()
+            .map(|file| file.entry.clone())
+            .chain(deletion)
+            .collect();
         Ok(Listing { entries, end })
+    }
+
+    /// One entry that stands for all that the last checkpoint has and the directory lacks.
+    fn deletion(&mut self, now_ms: u64, end: Option<End>) -> Option<Entry> {
+        let recorded = self.record.committed.keys().chain(self.record.restored.keys());
+        let count = recorded
+            .filter(|path| self.whole_tree && !self.tracked.contains_key(*path))
+            .count();
+        if count != self.deleted.0 {
+            self.deleted = (count, now_ms);
+        }
+        let stat = Stat {
+            path: String::new(),
+            kind: Kind::Deleted,
+            bytes: 0,
+            modified_ns: 0,
+            stamp: 0,
+        };
+        let mut entry = Tracked::new(&stat, now_ms).entry;
+        if end == Some(End::Clean) || now_ms >= self.deleted.1 + SETTLED_MS {
+            entry.age = Age::Settled;
+        }
+        (count > 0).then_some(entry)
+    }
+
+    /// Records the stamps of a checkpoint that was planned from the last scan.
+    pub(crate) fn commit(&mut self, stamps: BTreeMap<String, u64>) {
+        self.record.committed = stamps;
+        self.record.restored.retain(|path, _| self.tracked.contains_key(path));
     }
 }
