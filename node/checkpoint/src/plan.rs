@@ -1,10 +1,11 @@
 //! Chooses the files of the next checkpoint from all ranks' listings. No IO.
 //!
-//! A checkpoint is the directory without its unfinished [`group`]s, and without a framework's older steps. It is taken when it has
+//! A checkpoint is the directory without its unfinished [`group`]s. It is taken when it has
 //! something new, unless it would lack a file of the last one that is being rewritten.
 
 mod framework;
 mod group;
+mod remainder;
 mod series;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::framework::{Proof, declares};
 use self::group::{Group, Item, Key};
+pub(crate) use self::remainder::Older;
+use self::remainder::{Remainder, leads_to};
 use self::series::{Gang, Series};
 pub(crate) use self::warning::Warning;
 use self::warning::{Patience, Warnings};
@@ -36,8 +39,22 @@ pub(crate) enum Step {
 pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) step: Step,
-    /// By rank.
-    pub(crate) files: BTreeMap<u32, Vec<Entry>>,
+    pub(crate) files: Files,
+}
+
+/// By rank.
+type Files = BTreeMap<u32, Vec<Entry>>;
+
+impl Plan {
+    /// The size of its older steps.
+    pub(crate) fn superseded_bytes(&self) -> u64 {
+        let older = self
+            .files
+            .values()
+            .flatten()
+            .filter(|entry| entry.saved == Saved::Superseded && entry.stat.kind == Kind::File);
+        older.map(|entry| entry.stat.bytes).fold(0, u64::saturating_add)
+    }
 }
 
 struct Judged<'a> {
@@ -50,6 +67,10 @@ struct Judged<'a> {
 }
 
 impl Judged<'_> {
+    fn is_unfinished(&self) -> bool {
+        self.problem.is_some() && !self.superseded
+    }
+
     fn name(&self) -> &str {
         let all = self
             .group
@@ -76,6 +97,10 @@ pub(crate) struct Planner {
     /// Something other than text has been committed.
     had_state: bool,
     warnings: Warnings,
+    /// Set once every node can store whole trees. Until then, a checkpoint has only files, and of a framework the newest step.
+    pub(crate) older: Option<Older>,
+    /// The last checkpoint omits the older steps.
+    pub(crate) is_partial: bool,
 }
 
 impl Planner {
@@ -104,14 +129,30 @@ impl Planner {
         };
         let judged = self.judge(group::groups(listings), gang);
         let clash = clash(listings);
-        let blocked = clash.is_some() || judged.iter().any(|group| self.blocks(group, &judged));
-        let selected = if blocked { Vec::new() } else { self.select(&judged) };
+        let items = group::distinct(listings);
+        let links: Vec<_> = items.iter().filter(|item| item.stat.kind == Kind::Link).collect();
+        // Without the step that a link has moved on to, the job would find no checkpoint through it.
+        let is_awaited = |step: &Judged<'_>| {
+            step.is_unfinished()
+                && links
+                    .iter()
+                    .any(|link| link.saved == Saved::Outdated && leads_to(link, step))
+        };
+        let blocked = clash.is_some() || judged.iter().any(|step| self.blocks(step, &judged) || is_awaited(step));
+        let selected = if blocked {
+            Vec::new()
+        } else {
+            self.select(&judged, &links)
+        };
         let mut problems = self.problems(&judged, &selected, gang);
         let unsupported = group::items(listings).find(|item| item.stat.kind == Kind::Unsupported);
         let unsupported = unsupported.map(|item| {
             (
                 item.path(),
-                "symlinks, special files and non-UTF-8 names are not copied",
+                match self.older {
+                    Some(_) => "special files and non-UTF-8 names are not copied",
+                    None => "symlinks, special files and non-UTF-8 names are not copied",
+                },
             )
         });
         if let Some((path, reason)) = clash
@@ -122,7 +163,7 @@ impl Planner {
             problems.insert(format!("~{path}"), (Patience::None, Warning { step: 0, text }));
         }
         (
-            self.assemble(&selected, &judged, gang),
+            self.assemble(&selected, &judged, &items, gang),
             self.warnings.update(problems, now_ms),
         )
     }
@@ -204,6 +245,9 @@ impl Planner {
                 has(|file| file.saved == Saved::Outdated && !names::is_text(file.path()))
                     && !all.iter().any(is_declared)
             }
+            Some(_) if step.superseded && self.older.is_some() => {
+                has(|file| file.saved == Saved::Outdated && file.age < Age::Stable)
+            }
             Some(_) if step.superseded => has(|file| file.saved == Saved::Outdated),
             Some(_) => {
                 has(|file| file.saved != Saved::Never || names::is_pointer(file.name()))
@@ -221,26 +265,7 @@ impl Planner {
                 .any(|step| step.key.series == series && step.problem.is_none() && step.key.order() >= saved)
     }
 
-    fn assemble(&mut self, selected: &[&Judged<'_>], all: &[Judged<'_>], gang: Gang) -> Option<Plan> {
-        let is_state = |file: &Item<'_>| !names::is_text(file.path());
-        let has_state = all
-            .iter()
-            .flat_map(|step| &step.group.files)
-            .any(|file| is_state(file) && !file.is_new());
-        self.had_state |= has_state;
-        // Once the job has deleted its weights, a new log or metrics file must not displace the checkpoint that has them.
-        let emptied = (self.had_state && !has_state) || self.series.keys().any(|series| self.is_deleted(series, all));
-        let is_new = |Judged { key, group, .. }: &Judged<'_>| match emptied {
-            true => group
-                .files
-                .iter()
-                .any(|file| file.is_new() && (is_state(file) || gang.clean || !key.is_loose())),
-            false => group.is_new() || (gang.clean && group.incidental.iter().any(Item::is_new)),
-        };
-        let newest = selected
-            .iter()
-            .filter(|step| is_new(step))
-            .max_by_key(|step| (step.group.is_new(), step.key.order(), step.key.directory.is_some()))?;
+    fn files_of(&self, selected: &[&Judged<'_>], all: &[Judged<'_>]) -> Files {
         let unfinished = all
             .iter()
             .find(|step| step.key.is_loose() && step.problem.is_some() && self.automatic);
@@ -260,6 +285,55 @@ impl Planner {
                 });
             }
         }
+        files
+    }
+
+    fn assemble(
+        &mut self,
+        selected: &[&Judged<'_>],
+        all: &[Judged<'_>],
+        items: &[Item<'_>],
+        gang: Gang,
+    ) -> Option<Plan> {
+        let is_state = |file: &Item<'_>| !names::is_text(file.path());
+        let has_state = all
+            .iter()
+            .flat_map(|step| &step.group.files)
+            .any(|file| is_state(file) && !file.is_new());
+        self.had_state |= has_state;
+        // Once the job has deleted its weights, a new log or metrics file must not displace the checkpoint that has them.
+        let emptied = (self.had_state && !has_state) || self.series.keys().any(|series| self.is_deleted(series, all));
+        let is_new = |Judged { key, group, .. }: &Judged<'_>| match emptied {
+            true => group
+                .files
+                .iter()
+                .any(|file| file.is_new() && (is_state(file) || gang.clean || !key.is_loose())),
+            false => group.is_new() || (gang.clean && group.incidental.iter().any(Item::is_new)),
+        };
+        let newest = selected
+            .iter()
+            .filter(|step| is_new(step))
+            .max_by_key(|step| (step.group.is_new(), step.key.order(), step.key.directory.is_some()));
+        // A job may delete a checkpoint just before it writes the next, so other changes wait until no save is in progress.
+        let may_amend = !emptied
+            && selected.iter().any(|step| !step.group.files.is_empty())
+            && self.older.is_some_and(|older| older != Older::Omitted)
+            && !all.iter().any(Judged::is_unfinished)
+            && (self.is_partial || items.iter().any(|item| item.is_new() && !item.incidental));
+        let mut files = (newest.is_some() || may_amend).then(|| self.files_of(selected, all))?;
+        let automatic = self.automatic;
+        let differs = self.older.is_some_and(|older| {
+            Remainder {
+                all,
+                selected,
+                items,
+                gang,
+                older,
+                automatic,
+            }
+            .add_to(&mut files)
+        });
+        let newest = newest.or(selected.first().filter(|_| differs || self.is_partial))?;
         let step = match newest.key.step {
             _ if !newest.group.is_new() => Step::Same,
             Some(step) => Step::Named(step),
@@ -279,13 +353,16 @@ impl Planner {
         })
     }
 
-    fn select<'a, 'b>(&self, judged: &'b [Judged<'a>]) -> Vec<&'b Judged<'a>> {
+    fn select<'a, 'b>(&self, judged: &'b [Judged<'a>], links: &[&Item<'_>]) -> Vec<&'b Judged<'a>> {
         let complete = || judged.iter().filter(|step| step.problem.is_none());
         // Trainer loads its best checkpoint at the end.
         let newest = complete()
             .filter(|step| !step.superseded)
             .flat_map(|step| &step.group.files);
-        let referred: BTreeSet<_> = newest.filter_map(|file| file.entry.refers_to.as_deref()).collect();
+        let targets = newest
+            .chain(links.iter().copied())
+            .filter_map(|file| file.entry.refers_to.as_deref());
+        let referred: BTreeSet<_> = targets.flat_map(|target| target.split('/')).collect();
         let is_referred = |step: &Judged<'_>| {
             step.key
                 .parent_and_name()

@@ -1,5 +1,7 @@
 //! Real directories through the scanner and the planner, with a hand-driven clock.
 
+mod whole_tree;
+
 use std::fs;
 use std::path::PathBuf;
 
@@ -91,10 +93,8 @@ impl Job {
             committed.clear();
             for (rank, files) in plan.files {
                 committed.extend(files.iter().map(|file| format!("{rank}/{}", file.stat.path)));
-                self.scanners[rank as usize].record.committed = files
-                    .into_iter()
-                    .map(|file| (file.stat.path, file.stat.stamp))
-                    .collect();
+                let stamps = files.into_iter().map(|file| (file.stat.path, file.stat.stamp));
+                self.scanners[rank as usize].commit(stamps.collect());
             }
         }
         committed.sort();

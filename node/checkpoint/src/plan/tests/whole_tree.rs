@@ -1,0 +1,80 @@
+//! What a checkpoint holds beside its newest step.
+
+use super::*;
+
+fn whole(ranks: u32) -> Job {
+    let mut job = Job::new(ranks);
+    job.planner.older = Some(Older::Kept);
+    job.scanners.iter_mut().for_each(|scanner| scanner.whole_tree = true);
+    job
+}
+
+fn link(job: &Job, path: &str, target: &str) {
+    std::os::unix::fs::symlink(target, job.path("new")).unwrap();
+    fs::rename(job.path("new"), job.path(path)).unwrap();
+}
+
+#[test]
+fn older_steps_stay_until_the_job_deletes_them_and_a_begun_one_is_held_back() {
+    let mut job = whole(1);
+    job.write("0/checkpoint-1/trainer_state.json<{} 0/checkpoint-2/trainer_state.json<{}");
+    fs::create_dir(job.path("0/checkpoint-3")).unwrap();
+    fs::create_dir(job.path("0/empty")).unwrap();
+    let rest = "0/checkpoint-2/ 0/checkpoint-2/trainer_state.json 0/empty/";
+    assert_eq!(
+        job.after(5),
+        format!("0/checkpoint-1/ 0/checkpoint-1/trainer_state.json {rest}")
+    );
+    assert_eq!(job.after(5), "");
+    fs::remove_dir_all(job.path("0/checkpoint-1")).unwrap();
+    assert_eq!(job.after(5), rest);
+    assert_eq!(job.after(5), "");
+}
+
+#[test]
+fn a_link_never_leads_to_a_step_that_is_held_back() {
+    let mut job = whole(1);
+    job.write("0/step_1.pt");
+    link(&job, "0/last.pt", "step_1.pt");
+    assert_eq!(job.after(5), "0/last.pt 0/step_1.pt");
+    job.write("0/step_2.pt<PK\x03\x04cut 0/config.json");
+    link(&job, "0/last.pt", "step_2.pt");
+    assert_eq!(job.after(9), "");
+    job.write("0/step_2.pt");
+    assert_eq!(job.after(5), "0/config.json 0/last.pt 0/step_1.pt 0/step_2.pt");
+}
+
+#[test]
+fn frequent_saves_commit_in_the_pause_between_two() {
+    let mut job = whole(1);
+    let mut save = || {
+        job.write("0/model.pt");
+        assert_eq!(job.after(1), "");
+        job.write("0/adam.pt");
+        job.after(2)
+    };
+    assert_eq!(
+        [save(), save(), save()],
+        ["", "0/adam.pt 0/model.pt", "0/adam.pt 0/model.pt"]
+    );
+}
+
+#[test]
+fn trainer_judges_a_step_whose_deepspeed_counter_lags() {
+    let mut job = whole(1);
+    job.write("0/checkpoint-8/training_args.bin 0/checkpoint-8/global_step7/m_model_states.pt");
+    job.write("0/checkpoint-8/latest<global_step7");
+    assert_eq!(job.after(9), "");
+    job.write("0/checkpoint-8/trainer_state.json<{}");
+    assert!(job.after(1).contains("m_model_states.pt"));
+}
+
+#[test]
+fn an_open_database_holds_weights_back_for_a_minute_only() {
+    let mut job = whole(1);
+    job.write("0/model.pt");
+    let database = fs::File::create(job.path("0/runs.db")).unwrap();
+    database.set_len(2 << 20).unwrap();
+    assert_eq!(job.after(59), "");
+    assert!(job.after(2).contains("model.pt"));
+}
