@@ -10,9 +10,10 @@ use tokio::sync::mpsc;
 
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
-use crate::restore::{Batch, layout};
+use crate::layout::{Batch, Layout};
+use crate::metadata::Row;
 use crate::store::total;
-use crate::tree::{File, Merged};
+use crate::tree::File;
 
 const BLOCK_BYTES: u64 = 512;
 /// Pieces that wait for a slow client.
@@ -24,11 +25,14 @@ pub(crate) async fn archive(
     fetcher: Fetcher,
     checkpoint: &ShardedCheckpoint,
     rank: u32,
+    all_steps: bool,
 ) -> Result<BoxStream<'static, Result<Bytes>>> {
-    let (files, batches) = layout(&fetcher, checkpoint, rank).await?;
+    let mut layout = Layout::read(&fetcher, checkpoint, rank, None).await?;
+    layout.omit_superseded(|_, _| all_steps);
+    let batches = layout.batches(&fetcher, checkpoint);
     let (sender, mut receiver) = mpsc::channel(QUEUE);
     fetcher.context.runtime.clone().spawn(async move {
-        if let Err(error) = fetcher.finish(send(&fetcher, files, batches, &sender).await) {
+        if let Err(error) = fetcher.finish(send(&fetcher, layout, batches, &sender).await) {
             // The client may be gone.
             let _ = sender.send(Err(error)).await;
         }
@@ -36,24 +40,52 @@ pub(crate) async fn archive(
     Ok(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
 }
 
-fn header(file: &File) -> io::Result<Bytes> {
+fn header(file: &File, row: Option<&Row>) -> io::Result<Bytes> {
     let (mut builder, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
     header.set_size(total(&file.chunks));
-    header.set_mode(0o644);
+    let mode = row
+        .and_then(|row| row.access)
+        .map_or(0o644, |access| access.mode & 0o777);
+    header.set_mode(mode);
     header.set_mtime(file.modified_ns / 1_000_000_000);
     // The builder adds the extension for long names. The data follows separately.
-    builder.append_data(&mut header, &file.path, io::empty())?;
+    if let Some(target) = row.and_then(|row| row.link.as_ref()) {
+        header.set_entry_type(tar::EntryType::Symlink);
+        builder.append_link(&mut header, &file.path, target)?;
+    } else {
+        if file.path.ends_with('/') {
+            header.set_entry_type(tar::EntryType::Directory);
+            header.set_mode(mode | 0o700);
+        }
+        builder.append_data(&mut header, &file.path, io::empty())?;
+    }
     Ok(std::mem::take(builder.get_mut()).into())
 }
 
-async fn send(fetcher: &Fetcher, files: Vec<Merged>, batches: Vec<Batch>, sender: &Sender) -> Result<()> {
+async fn send(fetcher: &Fetcher, layout: Layout, batches: Vec<Batch>, sender: &Sender) -> Result<()> {
     let put = |bytes: Bytes| async move { sender.send(Ok(bytes)).await.map_err(|_| Error::Disconnected) };
     let zeros = |count: u64| Bytes::from(vec![0; count as usize]);
     // One at a time: a read that waited for a stalled client would keep its slot from replication.
     let mut reads = stream::iter(batches).then(|batch| batch.fetch(fetcher)).boxed();
     let mut data = Bytes::new();
-    for Merged { file, .. } in files {
-        put(header(&file).map_err(Error::at(file.path.as_ref()))?).await?;
+    let modified_ns = layout
+        .files
+        .iter()
+        .map(|merged| merged.file.modified_ns)
+        .max()
+        .unwrap_or(0);
+    let mut files: Vec<_> = layout.files.into_iter().map(|merged| merged.file).collect();
+    // Symlinks come after the files, so that nothing is unpacked through one.
+    for (_, row) in layout.rows.values().filter(|(_, row)| !row.is_file()) {
+        files.push(File {
+            path: row.path.clone(),
+            modified_ns,
+            chunks: Vec::new(),
+        });
+    }
+    for file in files {
+        let row = layout.rows.get(&file.path).map(|(_, row)| row);
+        put(header(&file, row).map_err(Error::at(file.path.as_ref()))?).await?;
         for chunk in &file.chunks {
             if data.len() < chunk.bytes as usize {
                 (_, data) = reads.try_next().await?.ok_or(Error::Missing(chunk.digest))?;

@@ -1,8 +1,10 @@
 //! Copies planned files from a workload's directory into the local store, from where they can be sent at leisure.
 //!
-//! The workload keeps running. Each file's stamp is compared with the planned one after the copy, and any change voids the capture.
+//! The workload keeps running. Files are held open, so it may replace or delete them meanwhile. A write to one voids the capture.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -14,6 +16,8 @@ use holdfast_transfer::manifest::{self, MANIFEST_NAME, ManifestError};
 
 use crate::context::Context;
 use crate::error::{Error, Result};
+use crate::metadata::{self, Metadata};
+use crate::platform::{Kind, Stat, is_intact};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
 use crate::scan::{Age, Entry, Saved};
@@ -27,6 +31,12 @@ const CHUNK_BYTES: u32 = 256 << 10;
 const LARGE_BYTES: u64 = 2 << 30;
 /// Bounds the memory for chunk lists, which a sparse file could otherwise make as large as it likes.
 const SHARD_TIB_MAX: u128 = 4;
+
+/// Open files of one capture. The others, which are the smallest, must stay in place.
+const HELD_MAX: usize = 128;
+
+type ReadAt<'a> = dyn Fn(&mut [u8], u64) -> io::Result<usize> + 'a;
+type Held = BTreeMap<String, std::fs::File>;
 
 /// Captured files with their stamps, by path.
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
@@ -51,6 +61,8 @@ pub(crate) struct Capture {
 pub(crate) struct Stored {
     pub(crate) root: Chunk,
     pub(crate) files: Files,
+    /// Of its files, symlinks and directories.
+    pub(crate) stamps: BTreeMap<String, u64>,
     /// See [`crate::wire::Captured`].
     pub(crate) manifest: Option<(Digest, u64)>,
 }
@@ -68,15 +80,40 @@ impl Capture {
         }
         let capture = Arc::new(self);
         let (runtime, this) = (&capture.context.runtime, capture.clone());
-        let (reused, pieces) = runtime.blocking(move || this.cut()).await;
+        let (held, metadata, (reused, pieces)) = runtime
+            .blocking(move || (Arc::new(this.hold()), this.metadata(), this.cut()))
+            .await;
         let copy = |pieces: Vec<Piece>| {
-            let this = capture.clone();
-            runtime.blocking(move || this.copy(&pieces))
+            let (this, held) = (capture.clone(), held.clone());
+            runtime.blocking(move || this.copy(&pieces, &held))
         };
         let packs = stream::iter(batches(pieces, PACK_BYTES, |piece| piece.bytes));
         let copied: Vec<_> = packs.map(copy).buffered(PACKS_AT_ONCE).try_concat().await?;
         let this = capture.clone();
-        runtime.blocking(move || this.finish(reused, copied)).await
+        runtime
+            .blocking(move || this.finish(reused, copied, &held, metadata))
+            .await
+    }
+
+    fn hold(&self) -> Held {
+        let is_fresh = |stat: &&Stat| {
+            stat.kind == Kind::File
+                && self
+                    .previous
+                    .get(&stat.path)
+                    .is_none_or(|(stamp, _)| *stamp != stat.stamp)
+        };
+        let mut fresh: Vec<_> = self.entries.iter().map(|entry| &entry.stat).filter(is_fresh).collect();
+        fresh.sort_by_key(|stat| std::cmp::Reverse(stat.bytes));
+        let hold = |stat: &Stat| Some((stat.path.clone(), self.context.platform.hold(&self.directory, stat)?));
+        fresh.into_iter().take(HELD_MAX).filter_map(hold).collect()
+    }
+
+    fn metadata(&self) -> Option<Metadata> {
+        // The coordinator may have applied the upgrade first.
+        let is_whole_tree = self.context.state().cluster.level >= metadata::VERSION
+            || self.entries.iter().any(|entry| entry.stat.kind != Kind::File);
+        is_whole_tree.then(|| Metadata::of(&*self.context.platform, &self.directory, &self.entries))
     }
 
     /// The last capture's version of a file, pinned, if the store still has it.
@@ -90,7 +127,12 @@ impl Capture {
 
     fn cut(&self) -> (Files, Vec<Piece>) {
         let (mut reused, mut pieces) = (Files::new(), Vec::new());
-        for (entry, Entry { stat, .. }) in self.entries.iter().enumerate() {
+        for (entry, Entry { stat, .. }) in self
+            .entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| entry.stat.kind == Kind::File)
+        {
             if let Some(same) = self.earlier(&stat.path).filter(|(stamp, _)| *stamp == stat.stamp) {
                 reused.insert(stat.path.clone(), same.clone());
                 continue;
@@ -119,13 +161,24 @@ impl Capture {
         (reused, pieces)
     }
 
-    fn is_unchanged(&self, entry: &Entry) -> bool {
+    fn is_unchanged(&self, entry: &Entry, held: &Held) -> bool {
+        if let Some(file) = held.get(&entry.stat.path) {
+            return is_intact(file, &entry.stat);
+        }
         let now = self.context.platform.stat(&self.directory, &entry.stat.path);
         now.is_ok_and(|now| now.stamp == entry.stat.stamp)
     }
 
+    fn open<'a>(&self, path: &str, held: &'a Held) -> io::Result<Box<ReadAt<'a>>> {
+        if let Some(file) = held.get(path) {
+            return Ok(Box::new(|data, offset| file.read_at(data, offset)));
+        }
+        let file = self.context.disk.open_beneath(&self.directory, path)?;
+        Ok(Box::new(move |data, offset| file.read_at(data, offset)))
+    }
+
     /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
-    fn copy(&self, pieces: &[Piece]) -> Result<Vec<(usize, Chunk)>> {
+    fn copy(&self, pieces: &[Piece], held: &Held) -> Result<Vec<(usize, Chunk)>> {
         self.context.check_room(
             &self.store,
             &self.store.directory,
@@ -135,19 +188,15 @@ impl Capture {
         let (mut writer, mut chunks) = (PackWriter::new(&self.store), Vec::new());
         for pieces in pieces.chunk_by(|a, b| a.entry == b.entry) {
             let entry = &self.entries[pieces[0].entry];
-            let file = match self.context.disk.open_beneath(&self.directory, &entry.stat.path) {
-                Ok(file) => file,
+            let read_at = match self.open(&entry.stat.path, held) {
+                Ok(read_at) => read_at,
                 Err(_) if entry.incidental => continue,
-                Err(error) if self.is_unchanged(entry) => return Err(Error::at(entry.stat.path.as_ref())(error)),
+                Err(error) if self.is_unchanged(entry, held) => return Err(Error::at(entry.stat.path.as_ref())(error)),
                 Err(_) => return Err(Error::Changed(entry.stat.path.clone())),
             };
             for piece in pieces {
                 let data = &mut buffer[..piece.bytes as usize];
-                if file
-                    .read_at(data, piece.offset)
-                    .map_err(Error::at(entry.stat.path.as_ref()))?
-                    < data.len()
-                {
+                if read_at(data, piece.offset).map_err(Error::at(entry.stat.path.as_ref()))? < data.len() {
                     break;
                 }
                 let chunk = chunk_of(data);
@@ -161,7 +210,13 @@ impl Capture {
         Ok(chunks)
     }
 
-    fn finish(&self, mut files: Files, copied: Vec<(usize, Chunk)>) -> Result<Stored> {
+    fn finish(
+        &self,
+        mut files: Files,
+        copied: Vec<(usize, Chunk)>,
+        held: &Held,
+        metadata: Option<Metadata>,
+    ) -> Result<Stored> {
         let mut chunks = vec![Vec::new(); self.entries.len()];
         for (entry, chunk) in copied {
             chunks[entry].push(chunk);
@@ -170,7 +225,7 @@ impl Capture {
             .entries
             .iter()
             .zip(chunks)
-            .filter(|(entry, _)| !files.contains_key(&entry.stat.path))
+            .filter(|(entry, _)| entry.stat.kind == Kind::File && !files.contains_key(&entry.stat.path))
             .collect();
         // Before the stamps are compared, so that they vouch for what was verified too.
         let manifest = self.verify_manifests();
@@ -183,7 +238,7 @@ impl Capture {
             let appended =
                 entry.incidental && (names::is_log(&path) || (names::is_table(&path) && entry.stat.bytes > 0));
             let finished = !entry.incidental || (entry.age > Age::Open && entry.whole != Some(false));
-            if complete && (appended || (finished && self.is_unchanged(entry))) {
+            if complete && (appended || (finished && self.is_unchanged(entry, held))) {
                 files.insert(
                     path.clone(),
                     (
@@ -206,14 +261,48 @@ impl Capture {
         if let Some((_, file)) = files.values().find(|(_, file)| !self.store.has(&file.chunks)) {
             return Err(Error::Changed(file.path.clone()));
         }
+        let others = self
+            .entries
+            .iter()
+            .map(|entry| &entry.stat)
+            .filter(|stat| stat.kind != Kind::File);
+        let stamps = files
+            .iter()
+            .map(|(path, (stamp, _))| (path.clone(), *stamp))
+            .chain(others.map(|stat| (stat.path.clone(), stat.stamp)))
+            .collect();
+        let root = self.store_list(&files, metadata)?;
+        Ok(Stored {
+            root,
+            files,
+            stamps,
+            manifest,
+        })
+    }
+
+    fn store_list(&self, files: &Files, metadata: Option<Metadata>) -> Result<Chunk> {
         let mut writer = PackWriter::new(&self.store);
-        let list = files.values().map(|(_, file)| file.clone()).collect();
-        let root = tree::encode(&list, |chunk, data| match self.store.needs(&self.pin, chunk) {
+        let mut put = |chunk, data: &[u8]| match self.store.needs(&self.pin, chunk) {
             true => writer.append(&[chunk], data),
             false => Ok(()),
-        })?;
-        writer.seal()?;
-        Ok(Stored { root, files, manifest })
+        };
+        let mut list: Vec<_> = files.values().map(|(_, file)| file.clone()).collect();
+        if let Some(mut metadata) = metadata {
+            metadata
+                .rows
+                .retain(|row| !row.is_file() || files.contains_key(&row.path));
+            let mut chunks = Vec::new();
+            for data in metadata.encode()?.chunks(CHUNK_BYTES as usize) {
+                put(*chunks.push_mut(chunk_of(data)), data)?;
+            }
+            list.push(File {
+                path: metadata::PATH.to_owned(),
+                modified_ns: 0,
+                chunks,
+            });
+        }
+        let root = tree::encode(&list, put)?;
+        writer.seal().map(|()| root)
     }
 
     /// Checks each directory of the manifest protocol in which this rank has written something new.
@@ -227,7 +316,7 @@ impl Capture {
             let is_new = |other: &Entry| {
                 other.stat.path.starts_with(directory)
                     && other.origin == Origin::Written
-                    && other.saved != Saved::Current
+                    && matches!(other.saved, Saved::Never | Saved::Outdated)
             };
             if !self.entries.iter().any(is_new) {
                 continue;

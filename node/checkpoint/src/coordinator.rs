@@ -12,8 +12,9 @@ use holdfast_storage::machine::state::Lease;
 use crate::context::is_ready;
 use crate::error::{Error, Result};
 use crate::member::Member;
-use crate::plan::{Plan, Planner, Step, Warning};
-use crate::platform::End;
+use crate::metadata;
+use crate::plan::{Older, Plan, Planner, Step, Warning};
+use crate::platform::{End, Kind};
 use crate::scan::Listing;
 use crate::wire::{Captured, MemberRequest, Reply, Round};
 
@@ -45,6 +46,8 @@ pub(crate) struct Coordinator {
     failures: u32,
     /// Whether a file changed under the last failed capture; idle rounds between such failures are no recovery.
     outpaced: bool,
+    /// Why the last plan with older steps failed.
+    older_error: Option<String>,
 }
 
 impl Coordinator {
@@ -59,6 +62,7 @@ impl Coordinator {
             scan_ms: 0,
             failures: 0,
             outpaced: false,
+            older_error: None,
         }
     }
 
@@ -126,7 +130,9 @@ impl Coordinator {
             return Ok(());
         }
         let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
-        let ((plan, warning), planner) = context
+        let older = self.older();
+        planner.older = Some(older).filter(|_| context.state().cluster.level >= metadata::VERSION);
+        let ((plan, mut warning), planner) = context
             .runtime
             .blocking(move || (planner.plan(&listings, began_ms), planner))
             .await;
@@ -134,15 +140,37 @@ impl Coordinator {
         match plan {
             Some(plan) => {
                 self.outpaced = false;
-                let captured = self.capture(round, &plan).await?;
-                self.commit(round, &plan, captured, taken).await?;
+                let captured = self.capture(round, &plan).await;
+                if older != Older::Omitted {
+                    let error = captured.as_ref().err().filter(|_| plan.superseded_bytes() > 0);
+                    self.older_error = error.map(|error| chain(error));
+                }
+                self.commit(round, &plan, captured?, taken).await?;
+                self.planner.get_or_insert_default().is_partial = older == Older::Omitted;
             }
             None if self.outpaced && warning.text.is_empty() => return Ok(()),
             None => {}
         }
         self.failures = 0;
+        let is_partial = self.planner.as_ref().is_some_and(|planner| planner.is_partial);
+        if let Some(error) = self
+            .older_error
+            .as_ref()
+            .filter(|_| warning.text.is_empty() && (is_partial || older == Older::Omitted))
+        {
+            warning.text = format!("older steps are not protected: {error}");
+        }
         self.warn(warning).await;
         Ok(())
+    }
+
+    /// The last try before the tenant is warned, and every other one after it, goes without the older steps.
+    fn older(&self) -> Older {
+        match self.failures.checked_sub(FAILURES_MAX - 1) {
+            _ if self.outpaced => Older::IfPresent,
+            Some(more) if more.is_multiple_of(2) && self.older_error.is_some() => Older::Omitted,
+            _ => Older::Kept,
+        }
     }
 
     async fn scan(&mut self, round: Round) -> Result<()> {
@@ -212,10 +240,16 @@ impl Coordinator {
             }
             tracing::info!(lease = %member.lease, step = checkpoint.step, name = checkpoint.name, "checkpoint committed");
         }
-        let notices = plan
-            .files
-            .keys()
-            .map(|rank| member.ask(*rank, MemberRequest::Committed(round)));
+        let has_deleted = |listing: &Listing| {
+            listing
+                .entries
+                .last()
+                .is_some_and(|entry| entry.stat.kind == Kind::Deleted)
+        };
+        let notices = (0..)
+            .zip(self.listings.iter())
+            .filter(|(rank, listing)| plan.files.contains_key(rank) || has_deleted(listing))
+            .map(|(rank, _)| member.ask(rank, MemberRequest::Committed(round)));
         join_all(notices)
             .await
             .into_iter()
@@ -253,6 +287,13 @@ fn describe(
     taken: Timestamp,
     last: Option<ShardedCheckpoint>,
 ) -> ShardedCheckpoint {
+    // A step that is only amended keeps the digest and the size of its `manifest.json`.
+    let declared = last
+        .as_ref()
+        .filter(|last| plan.step == Step::Same && last.shards.iter().all(|shard| shard.root.digest != last.manifest));
+    let declared = captured[0]
+        .manifest
+        .or(declared.map(|last| (last.manifest, last.bytes)));
     let (step, name, taken) = match (plan.step, last) {
         (Step::Named(step), _) => (step, printable(&plan.name), taken),
         // A failover would still go back to that step.
@@ -263,12 +304,11 @@ fn describe(
             taken,
         ),
     };
-    let (first, all_bytes) = (&captured[0], captured.iter().map(|one| one.shard.bytes).sum());
-    let manifest = first.manifest.map_or(first.shard.root.digest, |(digest, _)| digest);
-    let bytes = first
-        .manifest
+    let (first, all_bytes) = (&captured[0], captured.iter().map(|one| one.shard.bytes).sum::<u64>());
+    let manifest = declared.map_or(first.shard.root.digest, |(digest, _)| digest);
+    let bytes = declared
         .filter(|_| captured.len() == 1)
-        .map_or(all_bytes, |(_, bytes)| bytes);
+        .map_or(all_bytes.saturating_sub(plan.superseded_bytes()), |(_, bytes)| bytes);
     let shards = captured.into_iter().map(|one| one.shard).collect();
     ShardedCheckpoint {
         id: 0,

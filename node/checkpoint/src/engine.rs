@@ -30,6 +30,7 @@ use crate::jobs::Jobs;
 use crate::maintenance::{self, Maintenance};
 use crate::member::Member;
 use crate::rdma::Links;
+use crate::record::Record;
 use crate::wire::{Reply, Request};
 use crate::{archive, exit, lock, restore};
 
@@ -204,7 +205,23 @@ impl Engine {
             .then(|| restore::restore(&self.context, lease, order.fence, &order.folder).boxed())
     }
 
-    /// Streams a checkpoint as a tar archive, with the files that `rank` would be given.
+    /// Records a prepared run's checkpoint directory, whose files may have been added to or given to another user since the restore.
+    ///
+    /// # Errors
+    /// When the record cannot be written.
+    pub async fn record_start(&self, run: PathBuf) -> Result<()> {
+        let record = move |context: &Context| {
+            let restored = Record::load(&*context.disk, &run).restored.into_iter();
+            restore::record(
+                context,
+                &run,
+                restored.map(|(path, (_, origin))| (path, origin)).collect(),
+            )
+        };
+        self.context.blocking(record).await
+    }
+
+    /// Streams a checkpoint as a tar archive, with the files that `rank` would be given, but without a framework's older steps.
     pub fn archive(
         &self,
         lease: LeaseId,
@@ -212,11 +229,24 @@ impl Engine {
         checkpoint: ShardedCheckpoint,
         rank: u32,
     ) -> BoxFuture<'_, Result<BoxStream<'static, Result<Bytes>>>> {
+        self.archive_steps(lease, tenant, checkpoint, rank, false)
+    }
+
+    /// As [`Self::archive`], with the older steps if `all` is set.
+    pub fn archive_steps(
+        &self,
+        lease: LeaseId,
+        tenant: TenantId,
+        checkpoint: ShardedCheckpoint,
+        rank: u32,
+        all: bool,
+    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<Bytes>>>> {
         Box::pin(async move {
             archive::archive(
                 Fetcher::new(&self.context, lease, &tenant, "download").await?,
                 &checkpoint,
                 rank,
+                all,
             )
             .await
         })

@@ -1,6 +1,6 @@
 //! This node's part in one attempt of a lease: it lists and captures its files at the coordinator's request.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -25,7 +25,7 @@ use crate::scan::{Entry, Listing, Scanner};
 use crate::store::claim::Claim;
 use crate::store::total;
 use crate::wire::{Captured, MemberRequest, Reply, Request, Round};
-use crate::{lock, replicate};
+use crate::{lock, metadata, replicate};
 
 pub(crate) struct Member {
     pub(crate) context: Arc<Context>,
@@ -42,7 +42,9 @@ pub(crate) struct Member {
     /// The engine has let go of it. A stop makes an ended attempt current again, but with a new member.
     pub(crate) is_dropped: AtomicBool,
     scanner: Mutex<Option<Scanner>>,
-    captured: Mutex<Option<(Round, Arc<Files>)>>,
+    captured: Mutex<Arc<Files>>,
+    /// What the last capture holds, by path.
+    stamps: Mutex<Option<(Round, BTreeMap<String, u64>)>>,
     /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
     pub(crate) wake: Notify,
     flushed: Mutex<BTreeSet<u32>>,
@@ -65,6 +67,7 @@ impl Member {
             is_dropped: AtomicBool::new(false),
             scanner: Mutex::default(),
             captured: Mutex::default(),
+            stamps: Mutex::default(),
             wake: Notify::new(),
             flushed: Mutex::default(),
             flushed_changed: Notify::new(),
@@ -179,6 +182,7 @@ impl Member {
     fn scan(&self, known: Option<Digest>) -> Result<Reply> {
         let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
         self.take_end_from(&context.state());
+        self.with_scanner(|scanner| scanner.whole_tree = context.state().cluster.level >= metadata::VERSION);
         let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
             end @ Some(End::Vanished) => Ok(Listing {
                 entries: Vec::new(),
@@ -206,13 +210,7 @@ impl Member {
     async fn capture(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         let store = context.store(&self.tenant).await?;
-        let (pin, previous) = (
-            store.pin(),
-            lock(&self.captured)
-                .as_ref()
-                .map(|(_, files)| files.clone())
-                .unwrap_or_default(),
-        );
+        let (pin, previous) = (store.pin(), lock(&self.captured).clone());
         let directory = self.run.join(CHECKPOINTS_DIR);
         let capture = Capture {
             context: context.clone(),
@@ -237,7 +235,8 @@ impl Member {
             .await?;
         drop(pin);
         let bytes = stored.files.values().map(|(_, file)| total(&file.chunks)).sum();
-        *lock(&self.captured) = Some((round, Arc::new(stored.files)));
+        *lock(&self.captured) = Arc::new(stored.files);
+        *lock(&self.stamps) = Some((round, stored.stamps));
         let mut shard = Shard {
             rank,
             root,
@@ -266,12 +265,14 @@ impl Member {
     }
 
     fn committed(&self, round: Round) -> Result<()> {
-        let (_, files) = lock(&self.captured)
-            .clone()
-            .filter(|(last, _)| *last == round)
-            .ok_or(Error::Fenced)?;
+        let stamps = match lock(&self.stamps).clone() {
+            Some((last, _)) if last > round => return Err(Error::Fenced),
+            Some((last, stamps)) if last == round => stamps,
+            // This rank has no shard in it.
+            _ => BTreeMap::new(),
+        };
         self.with_scanner(|scanner| {
-            scanner.record.committed = files.iter().map(|(path, (stamp, _))| (path.clone(), *stamp)).collect();
+            scanner.commit(stamps);
             scanner.record.save(&*self.context.disk, &self.run)
         })
     }

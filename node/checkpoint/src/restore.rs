@@ -2,90 +2,27 @@
 //!
 //! Nothing is fsynced or renamed: a run starts only if the daemon that restored it reports success.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
-use holdfast_proto::checkpoint::{Chunk, Shard, ShardedCheckpoint};
-use holdfast_proto::id::{Fence, LeaseId, NodeId};
+use holdfast_proto::checkpoint::ShardedCheckpoint;
+use holdfast_proto::id::{Fence, LeaseId};
 use holdfast_storage::disk::{Disk, Open};
 use holdfast_storage::machine::State;
 
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READS_AT_ONCE};
-use crate::rdma::READ_BYTES;
+use crate::layout::{Batch, Layout, Part};
 use crate::record::{Origin, Record};
-use crate::store::{Store, batches, total};
-use crate::tree::{self, Merged};
+use crate::store::Store;
+use crate::tree::Merged;
 
 /// Tries, a second apart: long enough for holders to repair a corrupt shard or declare it lost.
 const TRIES: u32 = 15;
-
-/// A chunk and where it belongs.
-pub(crate) struct Part {
-    pub(crate) file: usize,
-    pub(crate) offset: u64,
-    pub(crate) chunk: Chunk,
-}
-
-/// One request's worth of a checkpoint.
-pub(crate) struct Batch {
-    pub(crate) holders: Vec<NodeId>,
-    pub(crate) parts: Vec<Part>,
-}
-
-impl Batch {
-    pub(crate) async fn fetch(self, fetcher: &Fetcher) -> Result<(Vec<Part>, bytes::Bytes)> {
-        let data = fetcher
-            .data(&self.holders, self.parts.iter().map(|part| part.chunk).collect())
-            .await?;
-        Ok((self.parts, data))
-    }
-}
-
-/// Returns the files that `rank` gets, and their data as batches in file order.
-pub(crate) async fn layout(
-    fetcher: &Fetcher,
-    checkpoint: &ShardedCheckpoint,
-    rank: u32,
-) -> Result<(Vec<Merged>, Vec<Batch>)> {
-    let list = |shard: Shard| async move { fetcher.tree(&shard).await.map(|(files, ..)| (shard.rank, files)) };
-    let files = tree::union(
-        stream::iter(checkpoint.shards.clone())
-            .map(list)
-            .buffered(READS_AT_ONCE)
-            .try_collect()
-            .await?,
-        rank,
-    );
-    let mut all = Vec::new();
-    for shard in &checkpoint.shards {
-        let mut parts = Vec::new();
-        for (file, merged) in files.iter().enumerate().filter(|(_, merged)| merged.rank == shard.rank) {
-            let mut offset = 0;
-            for &chunk in &merged.file.chunks {
-                parts.push(Part { file, offset, chunk });
-                offset += u64::from(chunk.bytes);
-            }
-        }
-        all.extend(
-            batches(parts, READ_BYTES, |part| part.chunk.bytes)
-                .into_iter()
-                .map(|parts| Batch {
-                    holders: shard.holders.clone(),
-                    parts,
-                }),
-        );
-    }
-    fetcher.report(|transfer| transfer.total_bytes = size(&files));
-    Ok((files, all))
-}
-
-fn size(files: &[Merged]) -> u64 {
-    files.iter().map(|merged| total(&merged.file.chunks)).sum()
-}
 
 /// Restores the lease's newest checkpoint. The log keeps that the same for all ranks until they have started.
 pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence, run: &Path) -> Result<()> {
@@ -99,7 +36,7 @@ pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence
         let member = placement
             .member(context.node)
             .filter(|_| placement.token == fence.token && !placement.given_up)?;
-        Some(member.allocation.rank)
+        Some((member.allocation.rank, placement.members.len() as u32))
     };
     let try_once = || async {
         let Some(set) = context.state().checkpoints_of(lease).cloned() else {
@@ -129,10 +66,20 @@ pub(crate) async fn restore(context: &Arc<Context>, lease: LeaseId, fence: Fence
         .unwrap_or(Err(Error::Fenced))
 }
 
-pub(crate) async fn write(fetcher: &Fetcher, checkpoint: &ShardedCheckpoint, rank: u32, run: &Path) -> Result<()> {
+pub(crate) async fn write(
+    fetcher: &Fetcher,
+    checkpoint: &ShardedCheckpoint,
+    (rank, ranks): (u32, u32),
+    run: &Path,
+) -> Result<()> {
     let context = &fetcher.context;
-    let (files, batches) = layout(fetcher, checkpoint, rank).await?;
-    let target = Arc::new((run.join(CHECKPOINTS_DIR), files));
+    let mut layout = Layout::read(fetcher, checkpoint, rank, Some(run)).await?;
+    // Half of the room is left for the steps to come. Each older shard stays with one rank at least, which saves it again.
+    if layout.bytes() > context.platform.room(run) / 2 {
+        layout.omit_superseded(|shard, row| shard % ranks == rank || !row.is_file());
+    }
+    let batches = layout.batches(fetcher, checkpoint);
+    let target = Arc::new((run.join(CHECKPOINTS_DIR), layout));
     let (shared, store) = (target.clone(), fetcher.store.clone());
     context
         .blocking(move |context| create(context, &store, &shared.0, &shared.1))
@@ -142,7 +89,7 @@ pub(crate) async fn write(fetcher: &Fetcher, checkpoint: &ShardedCheckpoint, ran
         async move {
             let (parts, data) = batch.fetch(fetcher).await?;
             context
-                .blocking(move |context| fill(&*context.disk, &shared.0, &shared.1, &parts, &data))
+                .blocking(move |context| fill(&*context.disk, &shared.0, &shared.1.files, &parts, &data))
                 .await
         }
     };
@@ -153,19 +100,26 @@ pub(crate) async fn write(fetcher: &Fetcher, checkpoint: &ShardedCheckpoint, ran
         .await?;
     let (run, owner) = (run.to_owned(), context.state().sandbox_uid(&fetcher.tenant));
     context
-        .blocking(move |context| record(context, &target.0, &target.1, rank, owner)?.save(&*context.disk, &run))
+        .blocking(move |context| {
+            set_metadata(context, &target.0, &target.1, owner)?;
+            record(context, &run, origins(&target.1, rank, ranks))
+        })
         .await
 }
 
 /// Starts from an empty directory, so that no path leads through a symlink.
-fn create(context: &Context, store: &Store, directory: &Path, files: &[Merged]) -> Result<()> {
+fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout) -> Result<()> {
     let disk = &context.disk;
     let emptied = disk.create_dir(directory).and_then(|()| disk.remove_all(directory));
     emptied
         .and_then(|()| disk.create_dir(directory))
         .map_err(Error::at(directory))?;
-    context.check_room(store, directory, size(files))?;
-    for merged in files {
+    context.check_room(store, directory, layout.bytes())?;
+    for (_, row) in layout.rows.values().filter(|(_, row)| !row.is_file()) {
+        disk.create_dir(&row.directory(directory))
+            .map_err(Error::at(row.path.as_ref()))?;
+    }
+    for merged in &layout.files {
         let path = directory.join(&merged.file.path);
         disk.create_dir(path.parent().unwrap_or(directory))
             .and_then(|()| disk.open(&path, Open::Create))
@@ -186,25 +140,57 @@ fn fill(disk: &dyn Disk, directory: &Path, files: &[Merged], parts: &[Part], mut
     Ok(())
 }
 
-fn record(context: &Context, directory: &Path, files: &[Merged], own: u32, owner: Option<u32>) -> Result<Record> {
-    let mut record = Record::default();
-    for Merged { file, rank, differs } in files {
+fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: Option<u32>) -> Result<()> {
+    let platform = &context.platform;
+    for Merged { file, .. } in &layout.files {
         let path = directory.join(&file.path);
-        context
-            .platform
+        platform
             .set_modified(&path, file.modified_ns)
             .map_err(Error::at(&path))?;
-        // Before the stamp is taken, which a later change of owner would invalidate.
-        if let Some(uid) = owner {
-            context.platform.set_owner(&path, uid).map_err(Error::at(&path))?;
+        if let Some(uid) = layout
+            .owner
+            .or(sandbox)
+            .filter(|_| rustix::process::geteuid().is_root())
+        {
+            platform.set_owner(&path, uid).map_err(Error::at(&path))?;
         }
-        let stat = context.platform.stat(directory, &file.path).map_err(Error::at(&path))?;
-        let origin = if *differs && *rank == own {
-            Origin::Own
-        } else {
-            Origin::Shared(*rank)
-        };
+    }
+    // Children first, because a directory may be read-only.
+    for (_, row) in layout.rows.values().rev() {
+        row.apply(directory).map_err(Error::at(row.path.as_ref()))?;
+    }
+    // A container whose user is another takes everything over.
+    let owner = layout.owner.filter(|_| rustix::process::geteuid().is_root());
+    owner
+        .map_or(Ok(()), |uid| platform.set_owner(directory, uid))
+        .map_err(Error::at(directory))
+}
+
+fn origins(layout: &Layout, own: u32, ranks: u32) -> BTreeMap<String, Origin> {
+    let rows = layout.rows.iter().map(|(path, (rank, _))| (path, *rank, false));
+    let files = layout
+        .files
+        .iter()
+        .map(|merged| (&merged.file.path, merged.rank, merged.differs));
+    let origin = |(path, rank, differs): (&String, u32, bool)| {
+        // Other ranks may lack an older step without having deleted it.
+        let is_older = layout.rows.get(path).is_some_and(|(_, row)| row.superseded);
+        let is_own = (differs && rank == own) || (is_older && rank % ranks == own);
+        (path.clone(), if is_own { Origin::Own } else { Origin::Shared(rank) })
+    };
+    rows.chain(files).map(origin).collect()
+}
+
+/// Records all that a run starts with. What no shard has supplied is the same on every rank: an upload, or an input.
+pub(crate) fn record(context: &Context, run: &Path, mut origins: BTreeMap<String, Origin>) -> Result<()> {
+    let (mut record, directory) = (Record::default(), run.join(CHECKPOINTS_DIR));
+    // The scans report a directory that cannot be listed.
+    for stat in context.platform.list(&directory).unwrap_or_default() {
+        let origin = origins.remove(&stat.path).unwrap_or(Origin::Shared(0));
         record.restored.insert(stat.path, (stat.stamp, origin));
     }
-    Ok(record)
+    match record.restored.is_empty() {
+        true => Ok(()),
+        false => record.save(&*context.disk, run),
+    }
 }

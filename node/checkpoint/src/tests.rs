@@ -203,7 +203,7 @@ async fn every_rank_and_a_download_get_the_union() {
         .await
         .unwrap();
     for rank in [1, 2] {
-        restore::write(&fetcher, &checkpoint, rank, &rig.path(&rank.to_string()))
+        restore::write(&fetcher, &checkpoint, (rank, 3), &rig.path(&rank.to_string()))
             .await
             .unwrap();
     }

@@ -18,7 +18,7 @@ use crate::store::{Store, chunk_of, total};
 const MAGIC: &[u8] = b"HFT1";
 pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
 /// Enough for the largest shard in the smallest chunks.
-const LIST_BYTES_MAX: u64 = 1 << 30;
+pub(crate) const LIST_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(crate) struct File {
@@ -52,15 +52,20 @@ pub(crate) fn decode_root(root: &[u8]) -> Result<Vec<Chunk>> {
     parts.ok_or_else(|| Error::Tree("unknown format, or larger than 1 GiB".to_owned()))
 }
 
+pub(crate) fn check_path(path: &str) -> Result<()> {
+    match path.contains('\0') || path.split('/').any(|part| matches!(part, "" | "." | "..")) {
+        true => Err(Error::Tree(format!("{path:?} is not a plain relative path"))),
+        false => Ok(()),
+    }
+}
+
 pub(crate) fn decode_list(list: &[u8]) -> Result<Vec<File>> {
     let mut aligned: AlignedVec = AlignedVec::with_capacity(list.len());
     aligned.extend_from_slice(list);
     let files = frame::view::<Vec<File>>(&aligned).and_then(frame::own::<Vec<File>>);
     let files = files.map_err(|error| Error::Tree(error.to_string()))?;
     for File { path, chunks, .. } in &files {
-        if path.contains('\0') || path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            return Err(Error::Tree(format!("{path:?} is not a plain relative path")));
-        }
+        check_path(path)?;
         if !are_bounded(chunks) {
             return Err(Error::Tree(format!("{path:?} has an oversized chunk")));
         }

@@ -128,5 +128,7 @@ async fn prepare(
         .await
         .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
     engine.prepare(order, preparing).await?;
-    jobs.prepare(order).await
+    jobs.prepare(order).await?;
+    let recorded = engine.record_start(order.folder.clone()).await;
+    recorded.map_err(|error| holdfast_base::error::chain(&error))
 }

@@ -1,0 +1,129 @@
+//! The union of a checkpoint's shards as one rank gets it, and the requests that fetch its data.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_proto::checkpoint::{Chunk, Shard, ShardedCheckpoint};
+use holdfast_proto::id::NodeId;
+
+use crate::error::{Error, Result};
+use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::metadata::{self, Metadata, Row};
+use crate::rdma::READ_BYTES;
+use crate::store::{batches, total};
+use crate::tree::{self, File, Merged};
+
+/// A chunk and where it belongs.
+pub(crate) struct Part {
+    pub(crate) file: usize,
+    pub(crate) offset: u64,
+    pub(crate) chunk: Chunk,
+}
+
+/// One request's worth of a checkpoint.
+pub(crate) struct Batch {
+    pub(crate) holders: Vec<NodeId>,
+    pub(crate) parts: Vec<Part>,
+}
+
+impl Batch {
+    pub(crate) async fn fetch(self, fetcher: &Fetcher) -> Result<(Vec<Part>, bytes::Bytes)> {
+        let data = fetcher
+            .data(&self.holders, self.parts.iter().map(|part| part.chunk).collect())
+            .await?;
+        Ok((self.parts, data))
+    }
+}
+
+pub(crate) struct Layout {
+    pub(crate) files: Vec<Merged>,
+    /// By path, with the shard that supplies it. Shards of earlier releases have none.
+    pub(crate) rows: BTreeMap<String, (u32, Row)>,
+    pub(crate) owner: Option<u32>,
+}
+
+async fn read_shard(fetcher: &Fetcher, shard: Shard) -> Result<(u32, Vec<File>, Metadata)> {
+    let (mut files, ..) = fetcher.tree(&shard).await?;
+    let Some(stored) = files.pop_if(|file| file.path == metadata::PATH) else {
+        return Ok((shard.rank, files, Metadata::default()));
+    };
+    if total(&stored.chunks) > tree::LIST_BYTES_MAX {
+        return Err(Error::Tree("its metadata is larger than 1 GiB".to_owned()));
+    }
+    let mut data = Vec::new();
+    for batch in batches(stored.chunks, READ_BYTES, |chunk| chunk.bytes) {
+        data.extend_from_slice(&fetcher.read(&shard.holders, batch).await?);
+    }
+    Ok((shard.rank, files, Metadata::decode(&data)?))
+}
+
+impl Layout {
+    /// Reads what rank `own` gets, for the directory of a `run` or for a download.
+    pub(crate) async fn read(
+        fetcher: &Fetcher,
+        checkpoint: &ShardedCheckpoint,
+        own: u32,
+        run: Option<&Path>,
+    ) -> Result<Self> {
+        let shards = stream::iter(checkpoint.shards.clone()).map(|shard| read_shard(fetcher, shard));
+        let shards: Vec<_> = shards.buffered(READS_AT_ONCE).try_collect().await?;
+        let (mut lists, mut rows, mut owner) = (Vec::new(), BTreeMap::new(), None);
+        for (rank, files, mut metadata) in shards {
+            run.into_iter().for_each(|run| metadata.move_to(run));
+            for row in metadata.rows {
+                if rank == own || !rows.contains_key(&row.path) {
+                    rows.insert(row.path.clone(), (rank, row));
+                }
+            }
+            owner = owner.or(metadata.owner);
+            lists.push((rank, files));
+        }
+        let mut files = tree::union(lists, own);
+        // One rank may have a symlink where another has a file.
+        files.retain(|merged| rows.get(&merged.file.path).is_none_or(|(_, row)| row.is_file()));
+        Ok(Self { files, rows, owner })
+    }
+
+    /// Leaves out the older steps, but for the chosen entries of each shard.
+    pub(crate) fn omit_superseded(&mut self, keeps: impl Fn(u32, &Row) -> bool) {
+        let is_kept = |(rank, row): &(u32, Row)| !row.superseded || keeps(*rank, row);
+        self.files
+            .retain(|merged| self.rows.get(&merged.file.path).is_none_or(is_kept));
+        self.rows.retain(|_, row| is_kept(row));
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.files.iter().map(|merged| total(&merged.file.chunks)).sum()
+    }
+
+    /// Returns the data as batches in file order.
+    pub(crate) fn batches(&self, fetcher: &Fetcher, checkpoint: &ShardedCheckpoint) -> Vec<Batch> {
+        let mut all = Vec::new();
+        for shard in &checkpoint.shards {
+            let mut parts = Vec::new();
+            for (file, merged) in self
+                .files
+                .iter()
+                .enumerate()
+                .filter(|(_, merged)| merged.rank == shard.rank)
+            {
+                let mut offset = 0;
+                for &chunk in &merged.file.chunks {
+                    parts.push(Part { file, offset, chunk });
+                    offset += u64::from(chunk.bytes);
+                }
+            }
+            all.extend(
+                batches(parts, READ_BYTES, |part| part.chunk.bytes)
+                    .into_iter()
+                    .map(|parts| Batch {
+                        holders: shard.holders.clone(),
+                        parts,
+                    }),
+            );
+        }
+        fetcher.report(|transfer| transfer.total_bytes = self.bytes());
+        all
+    }
+}

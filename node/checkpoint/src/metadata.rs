@@ -1,0 +1,148 @@
+//! A shard's directories, symlinks, modes and owners. They are one more file of the shard, in rkyv, so replication, repair and
+//! collection need not know them. This is a stored format.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, lchown, symlink};
+use std::path::{Path, PathBuf};
+
+use holdfast_proto::{frame, version};
+
+use crate::error::{Error, Result};
+use crate::platform::{Access, Kind, Platform};
+use crate::scan::{Entry, Saved};
+use crate::tree;
+
+/// The cluster version from which checkpoints are whole trees.
+pub(crate) const VERSION: u32 = version::ACCOUNTING;
+/// No workload's file is stored under a name with this character.
+pub(crate) const PATH: &str = "\u{fffd}metadata";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(crate) struct Metadata {
+    /// The run's directory, into which absolute links may lead.
+    pub(crate) run: String,
+    /// The owner of the checkpoint directory. Other owners mean nothing to a workload that runs as someone else.
+    pub(crate) owner: Option<u32>,
+    pub(crate) rows: Vec<Row>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub(crate) struct Row {
+    /// That of a directory ends in `/`.
+    pub(crate) path: String,
+    pub(crate) access: Option<Access>,
+    pub(crate) link: Option<String>,
+    /// It belongs to a step that a later one replaces.
+    pub(crate) superseded: bool,
+}
+
+impl Metadata {
+    pub(crate) fn of(platform: &dyn Platform, directory: &Path, entries: &[Entry]) -> Self {
+        let access = |path: &str| platform.access(directory, path).map(|(access, _)| access);
+        let row = |entry: &Entry| Row {
+            path: entry.stat.path.clone(),
+            access: access(&entry.stat.path),
+            link: entry.refers_to.clone().filter(|_| entry.stat.kind == Kind::Link),
+            superseded: entry.saved == Saved::Superseded,
+        };
+        Self {
+            run: directory.parent().unwrap_or(directory).to_string_lossy().into_owned(),
+            owner: access(".").map(|access| access.uid),
+            rows: entries.iter().map(row).collect(),
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Result<Vec<u8>> {
+        let encoded = rkyv::to_bytes::<rkyv::rancor::Error>(self);
+        Ok(encoded.map_err(|error| Error::Tree(error.to_string()))?.into_vec())
+    }
+
+    pub(crate) fn decode(data: &[u8]) -> Result<Self> {
+        let decoded: Self = frame::decode_payload(data).map_err(|error| Error::Tree(error.to_string()))?;
+        for Row { path, link, .. } in &decoded.rows {
+            tree::check_path(path.strip_suffix('/').filter(|_| link.is_none()).unwrap_or(path))?;
+        }
+        Ok(decoded)
+    }
+
+    /// Makes the absolute links into the old run's directory lead into another.
+    pub(crate) fn move_to(&mut self, run: &Path) {
+        for link in self.rows.iter_mut().flat_map(|row| &mut row.link) {
+            if let Ok(rest) = Path::new(link).strip_prefix(&self.run) {
+                *link = run.join(rest).to_string_lossy().into_owned();
+            }
+        }
+    }
+}
+
+impl Row {
+    pub(crate) fn is_file(&self) -> bool {
+        self.link.is_none() && !self.path.ends_with('/')
+    }
+
+    /// The directory that it is or is in.
+    pub(crate) fn directory(&self, root: &Path) -> PathBuf {
+        root.join(crate::names::split(&self.path).0)
+    }
+
+    /// Creates it if it is a link, and sets its owner and mode. All directories and files must exist, so that no link can take
+    /// the place of one.
+    pub(crate) fn apply(&self, root: &Path) -> io::Result<()> {
+        let path = root.join(&self.path);
+        self.link.iter().try_for_each(|target| symlink(target, &path))?;
+        let Some(Access { mode, uid, gid }) = self.access else {
+            return Ok(());
+        };
+        // A daemon that is not root runs every workload as itself.
+        if rustix::process::geteuid().is_root() {
+            lchown(&path, Some(uid), Some(gid))?;
+        }
+        // The daemon creates no set-user-ID programs for a tenant.
+        let allowed = if self.is_file() { 0o777 } else { 0o3777 };
+        match self.link {
+            Some(_) => Ok(()),
+            None => fs::set_permissions(&path, Permissions::from_mode(mode & allowed)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_link(path: &str) -> Metadata {
+        let access = Some(Access {
+            mode: 0o755,
+            uid: 1,
+            gid: 2,
+        });
+        let row = Row {
+            path: path.into(),
+            access,
+            link: Some("/old/work/a".into()),
+            superseded: true,
+        };
+        Metadata {
+            run: "/old".into(),
+            owner: Some(1),
+            rows: vec![row],
+        }
+    }
+
+    #[test]
+    fn the_stored_format_does_not_change() {
+        let data = with_link("latest").encode().unwrap();
+        assert_eq!(crate::store::chunk_of(&data).digest.to_string(), "DIGEST");
+        let mut decoded = Metadata::decode(&data).unwrap();
+        decoded.move_to("/new".as_ref());
+        assert_eq!(decoded.rows[0].link.as_deref(), Some("/new/work/a"));
+    }
+
+    #[test]
+    fn a_link_outside_the_directory_is_rejected() {
+        for path in ["../a", "/a", "a/", ""] {
+            assert!(Metadata::decode(&with_link(path).encode().unwrap()).is_err(), "{path}");
+        }
+    }
+}
