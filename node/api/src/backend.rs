@@ -310,6 +310,7 @@ pub trait Checkpoints: Send + Sync + 'static {
         tenant: TenantId,
         checkpoint: ShardedCheckpoint,
         rank: u32,
+        all_steps: bool,
     ) -> BoxFuture<'_, io::Result<Archive>>;
 
     /// Lists running and recent transfers.

@@ -103,12 +103,15 @@ pub(crate) struct DownloadQuery {
     id: Option<u64>,
     #[serde(default)]
     rank: u32,
+    #[serde(default)]
+    all: bool,
 }
 
 /// Downloads a checkpoint: the union of its shards. The connection is broken off if any data fails verification.
 #[utoipa::path(get, path = "/v1/leases/{lease}/checkpoints/archive", tag = "leases", operation_id = "download_checkpoint",
     params(("lease" = String, Path, description = "Lease ID"),
         ("id" = Option<u64>, Query, description = "Checkpoint ID (default: the newest)"),
+        ("all" = Option<bool>, Query, description = "Include the steps that a framework saved before its newest"),
         ("rank" = Option<u32>, Query, description = "Whose file to take where ranks wrote the same path (default 0)")),
     responses((status = 200, description = "A tar archive", content_type = "application/x-tar", body = Vec<u8>)))]
 pub(crate) async fn download(
@@ -132,6 +135,7 @@ pub(crate) async fn download(
         set.tenant.clone(),
         checkpoint.clone(),
         query.rank,
+        query.all,
     );
     let archive = opened.await.map_err(|error| {
         Failure::new(

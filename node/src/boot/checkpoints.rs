@@ -98,8 +98,9 @@ impl Checkpoints for Served {
         tenant: TenantId,
         checkpoint: ShardedCheckpoint,
         rank: u32,
+        all_steps: bool,
     ) -> BoxFuture<'_, io::Result<Archive>> {
-        let archive = self.0.archive(lease, tenant, checkpoint, rank);
+        let archive = self.0.archive_steps(lease, tenant, checkpoint, rank, all_steps);
         Box::pin(async {
             Ok(archive
                 .await

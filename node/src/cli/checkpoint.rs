@@ -66,6 +66,9 @@ pub struct DownloadArgs {
     /// Whose file to take where several ranks wrote the same path.
     #[arg(long, default_value_t = 0)]
     rank: u32,
+    /// Include the steps that a framework saved before its newest.
+    #[arg(long)]
+    all: bool,
 }
 
 /// Checkpoints to delete.
@@ -183,10 +186,28 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
         .tempdir_in(&directory)
         .map_err(&failed)?;
     let path = format!(
-        "/v1/leases/{lease}/checkpoints/archive?id={}&rank={}",
-        checkpoint.id, args.rank
+        "/v1/leases/{lease}/checkpoints/archive?id={}&rank={}{}",
+        checkpoint.id,
+        args.rank,
+        if args.all { "&all=true" } else { "" }
     );
-    unpack(client, &path, partial.path(), checkpoint.bytes, console).await?;
+    let stored: u64 = checkpoint.shards.iter().map(|shard| shard.bytes).sum();
+    let received = unpack(
+        client,
+        &path,
+        partial.path(),
+        if args.all { stored } else { checkpoint.bytes },
+        console,
+    )
+    .await?;
+    // The size of a declared checkpoint leaves out its manifest too.
+    let is_declared = checkpoint
+        .shards
+        .iter()
+        .all(|shard| shard.root.digest != checkpoint.manifest);
+    if !args.all && stored > checkpoint.bytes && (!is_declared || stored > received) {
+        console.tell("older steps were left out; --all downloads them too");
+    }
     for entry in fs::read_dir(partial.path()).map_err(&failed)? {
         entry
             .and_then(|entry| fs::rename(entry.path(), directory.join(entry.file_name())))
@@ -204,7 +225,7 @@ async fn unpack(
     into: &Path,
     bytes: u64,
     console: &mut Console<'_>,
-) -> Result<(), CliError> {
+) -> Result<u64, CliError> {
     let (mut reader, mut writer) = io::pipe().map_err(CliError::Io)?;
     let target = into.to_owned();
     let unpacking = tokio::task::spawn_blocking(move || {
@@ -233,8 +254,9 @@ async fn unpack(
         .map_err(CliError::Io);
     // Either failure causes the other; report the first.
     if local_failure {
-        unpacked.and(fetched)
+        unpacked.and(fetched)?;
     } else {
-        fetched.and(unpacked)
+        fetched.and(unpacked)?;
     }
+    Ok(received as u64)
 }
