@@ -1,8 +1,10 @@
 //! Fills a run's directory before its launch, and writes its [`Setup`]. The lease is not billed meanwhile.
 
 mod container;
+mod seed;
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -153,6 +155,7 @@ impl Wanted {
         }
         let owner = plan.as_ref().and_then(Plan::owner);
         self.fill_workspace(preparation, &secrets, owner)?;
+        self.seed_checkpoints(parts, plan.as_ref())?;
         let cache = storage::claim_cache(parts, directory, self.tenant(), owner)?;
         let seen_cache = if self.contained {
             oci::CACHE.to_owned()
@@ -199,8 +202,9 @@ impl Wanted {
         scratch::discard(parts, &directory.join(WORK_DIR));
         let run = Dir::open(directory, owner)?;
         let work = run.create(WORK_DIR.as_ref())?;
-        if owner.is_some_and(|uid| uid != 0) {
-            // The restore does not know the image's user.
+        let restored_for = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());
+        if owner.is_some_and(|uid| Some(uid) != restored_for) {
+            // The checkpoint was written as another user, or has no owners.
             run.create(CHECKPOINTS_DIR.as_ref())?.give_all()?;
         }
         if let Some(upload) = &self.job.upload {

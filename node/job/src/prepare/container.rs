@@ -177,6 +177,12 @@ impl Wanted {
     fn inputs(&self, cwd: &Path) -> io::Result<Vec<Bind>> {
         let work = self.order.folder.join(WORK_DIR);
         let elsewhere = self.job.inputs.iter().filter(|_| cwd != Path::new(oci::WORKSPACE));
+        let seeded = self.covered_by_checkpoints(cwd).map(|covered| cwd.join(covered));
+        let elsewhere = elsewhere.filter(|input| {
+            !seeded
+                .as_ref()
+                .is_some_and(|seeded| cwd.join(&input.path).starts_with(seeded))
+        });
         let binds = elsewhere.map(|input| {
             let (root, path) = (Dir::open(&work, None)?, Path::new(&input.path));
             // The upload may have put a symlink there.

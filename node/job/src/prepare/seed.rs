@@ -1,0 +1,54 @@
+//! Gives a run without a checkpoint what its upload and its inputs have put at `--checkpoint-dir`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::record::WORK_DIR;
+
+use super::Wanted;
+use crate::context::Parts;
+use crate::oci::{Plan, WORKSPACE};
+use crate::scratch;
+use crate::tree::{Dir, normal};
+
+impl Wanted {
+    /// Returns the directory of the workspace that `--checkpoint-dir` covers, for a workload that starts in `cwd`.
+    pub(super) fn covered_by_checkpoints(&self, cwd: &Path) -> Option<PathBuf> {
+        let target = normal(&cwd.join(self.fields.checkpoint_dir.as_ref()?));
+        // Inputs also appear below an image's own WORKDIR.
+        let mut inputs = self.job.inputs.iter().map(|input| normal(&cwd.join(&input.path)));
+        let has_input = self.contained && inputs.any(|input| input.starts_with(&target) || target.starts_with(&input));
+        let covered = target
+            .strip_prefix(if has_input { cwd } else { WORKSPACE.as_ref() })
+            .ok()?;
+        covered.file_name().map(|_| covered.to_owned())
+    }
+
+    pub(super) fn seed_checkpoints(&self, parts: &Parts, plan: Option<&Plan>) -> io::Result<()> {
+        let (run, lease) = (&self.order.folder, self.order.run.lease);
+        let cwd = plan.map_or(&self.order.work.requested.workload.folder, |plan| &plan.cwd);
+        let work = Dir::open(&run.join(WORK_DIR), plan.and_then(Plan::owner))?;
+        // Nothing runs yet, so a path without symlinks stays one.
+        let covered = self.covered_by_checkpoints(cwd.as_deref().unwrap_or(WORKSPACE).as_ref());
+        let Some(covered) = covered.filter(|covered| work.descend(covered).is_ok()) else {
+            return Ok(());
+        };
+        let (given, checkpoints) = (run.join(WORK_DIR).join(&covered), run.join(CHECKPOINTS_DIR));
+        if given.read_dir()?.next().is_none() {
+            return Ok(());
+        }
+        let is_restored = self.order.work.restore.is_some()
+            || (parts.state)()
+                .checkpoints_of(lease)
+                .is_some_and(|set| !set.list.is_empty());
+        if is_restored {
+            // The checkpoint has these files, unless the job has deleted them.
+            scratch::discard(parts, &given);
+        } else {
+            scratch::discard(parts, &checkpoints);
+            std::fs::rename(given, checkpoints)?;
+        }
+        work.create(&covered).map(drop)
+    }
+}
