@@ -262,7 +262,7 @@ pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<Pa
     found
 }
 
-/// As [`Dir::walk`] for one of a run's paths, with the inputs that are mounted below it.
+/// As [`Dir::walk`] for one of a run's paths, with the inputs and the checkpoint directory that are mounted below it.
 pub(crate) fn walk(
     parts: &Parts,
     run: RunKey,
@@ -273,9 +273,16 @@ pub(crate) fn walk(
 ) -> io::Result<()> {
     let view = view(parts, run, layers)?;
     let top = view.absolute(path);
+    let protected = Some(whole(parts.directory(run).join(CHECKPOINTS_DIR)));
+    let checkpoints = view
+        .roots
+        .iter()
+        .find(|(seen, place)| *place == protected && seen != oci::CHECKPOINTS);
+    let checkpoints = checkpoints.map(|(seen, _)| normal(seen));
     let mut mounts: Vec<_> = view
         .inputs
         .iter()
+        .chain(&checkpoints)
         .filter(|input| input.starts_with(&top))
         .chain([&top])
         .collect();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use holdfast_client::wire::job::Control;
+use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::{Client, segment};
 use holdfast_job::tree::{Dir, top_name};
 use holdfast_proto::id::LeaseId;
@@ -70,7 +71,10 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
                 "cp uses no standard stream; try `holdfast exec LEASE -- cat PATH`".to_owned(),
             )),
             (Some((lease, path)), None) => {
-                download(lease.find(client).await?, *rank, path, destination, client, console).await
+                let lease = lease.find(client).await?;
+                download(lease, *rank, path, destination, client, console).await?;
+                name_other_ranks(lease, *rank, client, console).await;
+                Ok(())
             }
             (None, Some((lease, path))) => {
                 upload(source, lease.find(client).await?, *rank, path, client, console).await
@@ -87,6 +91,18 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
     console.show(&json!({ "source": source, "destination": destination }), |_, _| {
         String::new()
     })
+}
+
+/// Each node of a gang has its own files, so a copy from one may be incomplete.
+async fn name_other_ranks(lease: LeaseId, rank: u32, client: &Client, console: &mut Console<'_>) {
+    let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
+    let nodes = found.ok().map_or(0, |found| found.body.members.len());
+    if nodes > 1 {
+        console.tell(&format!(
+            "copied the files of rank {rank} only; {lease} has ranks 0 to {}, which --rank selects",
+            nodes - 1
+        ));
+    }
 }
 
 pub(super) async fn download(
