@@ -1,0 +1,84 @@
+"""Saves a random tree in one of several ways, and journals its checkpoint directory after each finished change.
+
+usage: saver.py JOURNAL SEED STYLE PAUSE
+"""
+
+import hashlib
+import itertools
+import json
+import os
+import random
+import shutil
+import sys
+import time
+from pathlib import Path
+
+journal, seed, style, pause = Path(sys.argv[1]), sys.argv[2], sys.argv[3], float(sys.argv[4])
+start = f"{os.environ['HOLDFAST_EPOCH']}-{os.environ['HOLDFAST_ATTEMPT']}"
+draw = random.Random(seed + start)
+os.chdir(os.environ["HOLDFAST_CHECKPOINT_DIR"])
+
+
+def describe(path: Path) -> str:
+    if path.is_symlink():
+        return f"-> {path.readlink()}"
+    found = path.stat()
+    content = "directory" if path.is_dir() else hashlib.sha256(path.read_bytes()).hexdigest()[:12]
+    return f"{found.st_mode:o} {found.st_uid} {content}"
+
+
+def note(event: str) -> None:
+    paths = (Path(parent, name) for parent, directories, files in os.walk(".") for name in directories + files)
+    line = {"event": event, "at": time.time(), "tree": {str(path): describe(path) for path in paths}}
+    with (journal / start).open("a") as file:
+        file.write(json.dumps(line) + "\n")
+
+
+def write(path: Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(draw.randbytes(40_000))
+
+
+def plant(top: Path) -> None:
+    """Replaces the last start's side files."""
+    for old in Path().glob("side-*"):
+        shutil.rmtree(old)
+    for name in draw.sample(["run.sh", "a b", "数据", ".hidden", "deep/er/x", "vocab.json", "-n"], 4):
+        write(top / name)
+        (top / name).chmod(draw.choice([0o755, 0o640, 0o444]))
+        os.chown(top / name, draw.choice([0, 1234]), 0)
+    (top / "empty").mkdir(draw.choice([0o700, 0o755]))
+    (top / "link").symlink_to(draw.choice(["/etc", "..", "missing", "empty"]))
+
+
+def save(step: int) -> None:
+    if style == "renamed":
+        write(Path("last.pt.tmp"))
+        Path("last.pt.tmp").rename("last.pt")
+    elif style == "pair":
+        write(Path("model.pt"))
+        time.sleep(pause / 8)
+        write(Path("optim.pt"))
+    elif style == "linked":
+        write(Path(f"step_{step}.pt"))
+        note("saved")
+        Path("latest.tmp").symlink_to(f"step_{step}.pt")
+        Path("latest.tmp").rename("latest.pt")
+    else:
+        write(Path(f"checkpoint-{step}/training_args.bin"))
+        time.sleep(pause / 2)
+        write(Path(f"checkpoint-{step}/optimizer.pt"))
+        Path(f"checkpoint-{step}/trainer_state.json").write_text("{}")
+        if style == "rotated":
+            note("saved")
+            shutil.rmtree(f"checkpoint-{step - 2}", ignore_errors=True)
+    note("saved")
+
+
+note("found")
+plant(Path(f"side-{start}"))
+note("planted")
+time.sleep(4)
+for number in itertools.count(1000 * len(list(journal.iterdir()))):
+    save(number)
+    time.sleep(pause)
