@@ -1,0 +1,293 @@
+"""Buckets on a server that imitates the ways in which S3 providers differ. It checks no signatures."""
+
+import hashlib
+import os
+import re
+import threading
+import uuid
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl, unquote, urlsplit
+from xml.sax.saxutils import escape
+
+import pytest
+
+from cluster import HOST, TIMEOUT, Cluster, Machine, wait
+
+PROVIDERS = {
+    "aws": {"region", "object-lock"},
+    "ceph": {"unquoted"},
+    "gcs": {"ignores-conditions"},
+    "oss": {"rejects-conditions", "SecondLevelDomainForbidden"},
+    "cos": {"ignores-conditions", "PathStyleDomainForbidden"},
+}
+
+
+def etag(data):
+    return f'"{hashlib.md5(data).hexdigest()}"'
+
+
+def xml(name, **fields):
+    inner = "".join(f"<{key}>{escape(str(value))}</{key}>" for key, value in fields.items())
+    return f"<{name}>{inner}</{name}>".replace("\n", "&#xA;").encode()
+
+
+def error(status, code, headers=None):
+    return status, xml("Error", Code=code), headers or {}
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+    def log_message(self, *_):
+        pass
+
+    def serve(self):
+        url, self.cut = urlsplit(self.path), None
+        self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.virtual = self.headers["host"].startswith("lab.")
+        self.key = unquote(url.path[1:] if self.virtual else url.path[1:].partition("/")[2])
+        self.query = dict(parse_qsl(url.query, keep_blank_values=True))
+        self.commits = self.command == ("POST" if "uploadId" in self.query else "PUT")
+        response = self.server.hook(self)
+        with self.server.lock:
+            status, body, headers = response or self.reject() or (self.object() if self.key else self.listing())
+            self.status = status
+        self.send_response(status)
+        for name, value in {**headers, "Content-Length": len(body)}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(b"" if self.command == "HEAD" else body[: self.cut])
+        self.close_connection = self.cut is not None
+
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve
+
+    def reject(self):
+        quirks, old = self.server.quirks, self.server.objects.get(self.key)
+        match, absent = self.headers["if-match"], self.headers["if-none-match"]
+        if "region" in quirks and "/eu-west-1/" not in self.headers["authorization"]:
+            return error(301, "PermanentRedirect", {"x-amz-bucket-region": "eu-west-1"})
+        if not self.virtual and (codes := [quirk for quirk in quirks if quirk.endswith("Forbidden")]):
+            return error(403, codes[0])
+        if self.command == "PUT" and ("object-lock" in quirks) != ("x-amz-checksum-sha256" in self.headers):
+            return error(400, "InvalidRequest")
+        if "delete" in self.query or ("rejects-conditions" in quirks and (match or absent)):
+            return error(400, "NotImplemented")
+        version = None if old is None else etag(old).strip('"' if "unquoted" in quirks else "")
+        failed = "ignores-conditions" not in quirks and ((absent and version) or (match and match != version))
+        return error(412, "PreconditionFailed") if failed else None
+
+    def listing(self):
+        prefix, entries = self.query.get("prefix", ""), {}
+        if "uploads" in self.query:
+            found = [xml("Upload", Key=key, UploadId=n) for key, n in self.server.uploads if key.startswith(prefix)]
+            return 200, b"<Result>%b</Result>" % b"".join(found), {}
+        for key, data in self.server.below(prefix).items():
+            if "delimiter" in self.query and "/" in key:
+                entries[xml("CommonPrefixes", Prefix=f"{prefix}{key.split('/')[0]}/")] = None
+            else:
+                entries[xml("Contents", Key=prefix + key, Size=len(data), LastModified="2026-01-01T00:00:00Z")] = None
+        return 200, b"<Result>%b</Result>" % b"".join(sorted(entries)), {}
+
+    def multipart(self):
+        uploads, upload = self.server.uploads, (self.key, self.query.get("uploadId", uuid.uuid4().hex))
+        if "uploads" in self.query:
+            uploads[upload] = {}
+            return 200, xml("Result", UploadId=upload[1]), {}
+        if upload not in uploads:
+            return error(404, "NoSuchUpload")
+        if self.command == "PUT":
+            uploads[upload][etag(self.body).strip('"')] = self.body
+            return 200, b"", {"ETag": etag(self.body)}
+        parts = uploads.pop(upload)
+        if self.command == "DELETE":
+            return 204, b"", {}
+        data = b"".join(parts[tag] for tag in re.findall("[0-9a-f]{32}", self.body.decode()))
+        self.server.objects[self.key] = data
+        return 200, xml("Result", ETag=etag(data)), {}
+
+    def object(self):
+        objects = self.server.objects
+        if self.query:
+            return self.multipart()
+        if self.command == "PUT":
+            objects[self.key] = self.body
+            return 200, b"", {"ETag": etag(self.body)}
+        if (data := objects.get(self.key)) is None:
+            return error(404, "NoSuchKey")
+        if self.command == "DELETE":
+            del objects[self.key]
+            return 204, b"", {}
+        headers = {"ETag": etag(data), "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
+        if wanted := self.headers["range"]:
+            start = int(re.split("[=-]", wanted)[1])
+            return 206, data[start:], {**headers, "Content-Range": f"bytes {start}-{len(data) - 1}/{len(data)}"}
+        return 200, data, headers
+
+
+class Server(ThreadingHTTPServer):
+    request_queue_size = 64
+
+    def __init__(self):
+        super().__init__((HOST, 0), Handler)
+        self.objects, self.uploads, self.quirks, self.lock = {}, {}, set(), threading.Lock()
+        # Sees each request first, and may return its response.
+        self.hook = lambda _: None
+        endpoint = f"http://localhost:{self.server_port}"
+        self.env = {"AWS_ENDPOINT_URL": endpoint, "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
+        self.flags = [f"--env={name}={value}" for name, value in self.env.items()]
+
+    def below(self, prefix):
+        return {key.removeprefix(prefix): data for key, data in self.objects.copy().items() if key.startswith(prefix)}
+
+
+@pytest.fixture
+def s3():
+    with Server() as server:
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        yield server
+        server.shutdown()
+
+
+def add_node(cluster, settings="", env=None):
+    """Starts a node with a private hosts file, in which the bucket has a name."""
+    hosts, config = cluster.root / "hosts", cluster.root / "node.toml"
+    hosts.write_text(f"{HOST} localhost lab.localhost\n")
+    config.write_text(f'[webhooks]\nnetworks = ["{HOST}/32"]\n{settings}')
+    enter = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts))
+    cluster.add("--simulate=8xh100", "--config", config, env=env, machine=Machine(enter=enter))
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster() as cluster:
+        add_node(cluster)
+        yield cluster
+
+
+def run(cluster, s3, script, *flags, code=0):
+    result = cluster.run(script, *s3.flags, *flags)
+    assert result.returncode == code, result.stderr
+    return result
+
+
+@pytest.mark.parametrize("provider", PROVIDERS)
+def test_files_are_read_written_and_overwritten(cluster, s3, provider, tmp_path):
+    s3.quirks, s3.objects["big"] = PROVIDERS[provider], (big := os.urandom(9 << 20))
+    script = f"echo 1 >o/small; touch o/empty; until [ -e {tmp_path}/go ]; do sleep 0.1; done; echo 2 | tee -a o/[bs]*"
+    lease = cluster.lease(
+        script, *s3.flags, "--sync-interval=1s", "--input=s3://lab/big:o/big", "--output=o:s3://lab/run"
+    )
+    wait(lambda: len(s3.below("run/")) == 3, "the first round")
+    (tmp_path / "go").touch()
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    assert s3.below("run") == {"/big": big + b"2\n", "/small": b"1\n2\n", "/empty": b""} and not s3.uploads
+
+
+@pytest.mark.parametrize("provider", PROVIDERS)
+def test_a_delayed_write_cannot_replace_a_later_one(cluster, s3, provider):
+    held, go, key = [], threading.Event(), "run/a & b"
+
+    def hold(request):
+        if request.commits and request.key == key:
+            if not held:
+                request.status = None
+                held.append(request)
+                go.wait(TIMEOUT)
+            elif go.is_set():
+                # The first writer's lease is still current, so it would try again.
+                return error(403, "AccessDenied")
+        return None
+
+    s3.quirks, s3.hook, s3.objects[key] = PROVIDERS[provider], hold, b"original"
+    first = cluster.lease("mkdir o; echo old >'o/a & b'", *s3.flags, "--output=o:s3://lab/run")
+    wait(lambda: held, "the first write")
+    run(cluster, s3, "mkdir o; echo new >'o/a & b'", "--output=o:s3://lab/run")
+    go.set()
+    assert wait(lambda: held[0].status, "the delayed write") and s3.objects[key] == b"new\n"
+    s3.hook = lambda _: None
+    cluster.reaches(first, "ended")
+
+
+def test_without_any_fencing_the_last_round_repairs_objects(cluster, s3, tmp_path):
+    s3.quirks, s3.hook = {"ignores-conditions"}, lambda request: "uploads" in request.query and error(403, "Denied")
+    script = f"echo new >o; until [ -e {tmp_path}/go ]; do sleep 0.1; done"
+    lease = cluster.lease(script, *s3.flags, "--sync-interval=1s", "--output=o:s3://lab/o")
+    wait(lambda: s3.objects.get("o"), "the first round")
+    s3.objects["o"] = b"stale"
+    (tmp_path / "go").touch()
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0 and s3.objects == {"o": b"new\n"}
+
+
+@pytest.mark.parametrize(
+    ("allowed", "script", "code"), [("none", "echo ran", 126), ("o", "echo >o", 0), ("o/.*", "mkdir o; echo >o/f", 0)]
+)
+def test_the_permission_to_write_is_checked_before_the_start(cluster, s3, allowed, script, code):
+    s3.hook = lambda request: request.key and not re.fullmatch(allowed, request.key) and error(403, "AccessDenied")
+    assert "ran\n" not in run(cluster, s3, script, "--output=o:s3://lab/o", code=code).stdout
+    assert len(s3.objects) == (code == 0)
+
+
+@pytest.mark.parametrize("odd", ["a//b", "../up", "new\nline", "dir", "full/", "n" * 256], ids=lambda key: key[:4])
+def test_an_odd_key_is_named_and_the_rest_arrives(cluster, s3, odd):
+    s3.objects.update({f"in/{odd}": b"odd", "in/dir/a&b": b"1"})
+    assert run(cluster, s3, "find in -type f", "--input=s3://lab/in:in").stdout == "in/dir/a&b\n"
+    assert f"cannot be file paths: in/{odd[:3]}" in cluster.ok("events")
+
+
+def test_links_and_odd_names_are_named_and_directories_are_no_objects(cluster, s3):
+    script = """mkdir -p o/empty; echo 1 >o/w; echo 2 >"$(printf 'o/a\\tb')"; ln -s w o/last
+        cp -a o "$HOLDFAST_CHECKPOINT_DIR"/o"""
+    run(cluster, s3, script, "--output=o:s3://lab/run", "--checkpoint-mirror=s3://lab/mirror")
+    latest = next(key for key in s3.objects if key.endswith("/latest"))
+    mirror = latest.replace("latest", f"{int(s3.objects[latest])}/o")
+    assert s3.below("run") == s3.below(mirror) == {"/w": b"1\n", "/a%09b": b"2\n"}
+    for name in ("run", "mirror"):
+        assert f"s3://lab/{name} omits symlinks: o/last -> w" in cluster.ok("events")
+
+
+def test_a_rejected_file_does_not_stop_the_others(cluster, s3):
+    s3.hook = lambda request: request.key == "run/3" and error(400, "KeyTooLongError")
+    run(cluster, s3, "mkdir o; cd o; touch $(seq 50)", "--output=o:s3://lab/run", code=74)
+    assert len(s3.objects) == 49 and "run/3" in cluster.ok("events")
+
+
+@pytest.mark.parametrize("script", ["touch 1 2 3", "truncate -s 17M big"], ids=["files", "parts"])
+def test_uploads_are_parallel(cluster, s3, script):
+    together = threading.Barrier(3, timeout=20)
+
+    def meet(request):
+        if request.command == "PUT" and request.key.startswith("run/"):
+            together.wait()
+
+    s3.hook = meet
+    run(cluster, s3, f"mkdir n; (cd n; {script}); mv n o", "--output=o:s3://lab/run")
+    assert s3.objects and not together.broken
+
+
+def test_transfers_resume(cluster, s3):
+    starts, outage = [], []
+
+    def disturb(request):
+        part = request.query.get("partNumber")
+        if request.command == "GET" and request.key:
+            request.cut = 1 << 20
+        if part == "1" or (request.cut and not request.headers["range"]):
+            starts.append(request.command)
+        if part == "2":
+            outage.append(part)
+        return part == "2" and len(outage) < 6 and error(503, "SlowDown")
+
+    s3.hook, s3.objects["in"] = disturb, os.urandom(9 << 20)
+    run(cluster, s3, "true", "--input=s3://lab/in:f", "--output=f:s3://lab/out")
+    assert s3.objects["out"] == s3.objects["in"] and starts == ["GET", "PUT"]
+
+
+@pytest.mark.parametrize("provider", ["aws", "oss"])
+def test_backups_are_rotated_with_temporary_credentials(s3, provider):
+    s3.quirks, seen = PROVIDERS[provider], set()
+    s3.hook = lambda request: request.headers["x-amz-security-token"] != "t" and error(403, "InvalidToken")
+    settings = f'destination = "s3://lab/b"\nendpoint = "{s3.env["AWS_ENDPOINT_URL"]}"\ninterval = "1s"\nkeep = 2\n'
+    with Cluster() as cluster:
+        add_node(cluster, f"[backup]\n{settings}", {**s3.env, "AWS_SESSION_TOKEN": "t"})
+        wait(lambda: seen.update(s3.below("b/")) or len(seen) >= 5, "five backups")
+        assert len(s3.objects) <= 3
