@@ -134,6 +134,7 @@ impl Planner {
         // Without the step that a link has moved on to, the job would find no checkpoint through it.
         let is_awaited = |step: &Judged<'_>| {
             step.is_unfinished()
+                && !is_in_use(step, &judged)
                 && links
                     .iter()
                     .any(|link| link.saved == Saved::Outdated && leads_to(link, step))
@@ -159,7 +160,10 @@ impl Planner {
             .map(|path| (path, "it is a file on one rank and a directory on another"))
             .or(unsupported)
         {
-            let text = format!("{path} is not protected: {reason}");
+            let text = match path {
+ "" => "older steps did not fit on this node's disk; `holdfast checkpoint download --all` has them until the next checkpoints replace them".to_owned(),
+ _ => format!("{path} is not protected: {reason}"),
+};
             problems.insert(format!("~{path}"), (Patience::None, Warning { step: 0, text }));
         }
         (
@@ -246,7 +250,7 @@ impl Planner {
                     && !all.iter().any(is_declared)
             }
             Some(_) if step.superseded && self.older.is_some() => {
-                has(|file| file.saved == Saved::Outdated && file.age < Age::Stable)
+                has(|file| file.saved == Saved::Outdated && (file.age < Age::Stable || !names::is_text(file.path())))
             }
             Some(_) if step.superseded => has(|file| file.saved == Saved::Outdated),
             Some(_) => {
@@ -419,6 +423,17 @@ impl Planner {
         }
         problems
     }
+}
+
+/// Whether the job works in this step's directory, and so never finishes it before the last one waits to be committed.
+fn is_in_use(step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
+    let waits =
+        |other: &Judged<'_>| other.key.series == step.key.series && other.problem.is_none() && other.group.is_new();
+    step.group
+        .files
+        .iter()
+        .any(|file| file.age <= Age::Open && !names::is_weights(file.path()))
+        && all.iter().any(waits)
 }
 
 /// A path that could not be restored.

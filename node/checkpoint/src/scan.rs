@@ -21,8 +21,10 @@ pub(crate) const SETTLED_MS: u64 = 3_000;
 const RESTLESS_MS: u64 = 10_000;
 /// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
 const WATCHED_MS: u64 = 2_000;
-/// The same for a file of any size, such as an open database, unless it holds weights.
+/// The same for a file of any size that stays open and idle, such as a database.
 const STUCK_MS: u64 = 60_000;
+/// A job may delete its only checkpoint this long before it writes the next.
+const DELETED_STATE_MS: u64 = 600_000;
 const SMALL_BYTES: u64 = 1 << 20;
 
 /// How far a file is from being finished.
@@ -115,10 +117,23 @@ impl Tracked {
     /// Learns from a change how often it is saved.
     fn rewritten(&mut self, stat: &Stat, inode: Option<u64>, now_ms: u64) {
         let replaced = std::mem::replace(&mut self.inode, inode) != inode;
-        // A file that only grows may be written in several sittings.
-        let is_save = replaced || stat.bytes <= self.entry.stat.bytes || self.entry.whole == Some(true);
+        // One save may reopen a file to append to it, or to update an array in place.
+        let is_update =
+            stat.bytes > self.entry.stat.bytes || matches!(names::extension(&stat.path), "h5" | "hdf5" | "npy");
+        let is_habit = self.rest_ms.is_some() || now_ms >= self.rested_ms + RESTLESS_MS / 2;
+        let is_save = replaced || self.entry.whole == Some(true) || (is_habit && !is_update);
         if self.entry.age > Age::Open && self.entry.stat.stamp != stat.stamp {
             self.rest_ms = cadence::of_file(now_ms - self.changed_ms, replaced).filter(|_| is_save);
+        }
+    }
+
+    fn inspect(&mut self, disk: &dyn Disk, root: &Path) {
+        let entry = &mut self.entry;
+        if format::is_known(&entry.stat.path)
+            && let Ok(opened) = disk.open_beneath(root, &entry.stat.path)
+        {
+            (entry.whole, entry.refers_to) = format::inspect(&*opened, &entry.stat);
+            entry.ranks = format::declared_ranks(&*opened, &entry.stat);
         }
     }
 
@@ -178,13 +193,25 @@ impl Tracked {
             self.rested_ms = now_ms;
         }
         self.largest = self.largest.max(*bytes);
-        let is_restless = match now_ms.saturating_sub(self.rested_ms) {
-            ..RESTLESS_MS => false,
-            RESTLESS_MS..STUCK_MS => self.is_minor(),
-            _ => !names::is_weights(path),
-        };
+        let is_stuck = (self.entry.age, self.entry.saved) == (Age::Open, Saved::Never)
+            && now_ms >= self.changed_ms + STUCK_MS
+            && !names::is_weights(path)
+            && names::final_name(path).is_none();
+        let is_restless = is_stuck || (now_ms >= self.rested_ms + RESTLESS_MS && self.is_minor());
         self.entry.incidental = names::is_log(path) || names::is_media(path) || is_restless;
     }
+}
+
+/// An entry without a path, which speaks of the directory as a whole.
+fn notice(kind: Kind) -> Entry {
+    let stat = Stat {
+        path: String::new(),
+        kind,
+        bytes: 0,
+        modified_ns: 0,
+        stamp: 0,
+    };
+    Tracked::new(&stat, 0).entry
 }
 
 #[derive(Default)]
@@ -223,6 +250,9 @@ impl Scanner {
         let mut before = std::mem::take(&mut self.tracked);
         // Beside weights, a small file that keeps changing reports progress. Alone, it is the job's state.
         let has_state = before.values().any(|file| !file.is_minor() && !file.entry.incidental);
+        // A scan can fall between the renames of two files.
+        let is_alone = before.values().filter(|file| file.rest_ms == Some(0)).count() <= 1;
+        let least_ms = if is_alone { 0 } else { STABLE_MS };
         for mut stat in found {
             let target = (stat.kind == Kind::Link && self.whole_tree)
                 .then(|| platform.read_link(root, &stat.path))
@@ -249,14 +279,8 @@ impl Scanner {
             }
             if changed || (file.entry.age < Age::Settled && !self.ended) {
                 let open = is_file && end.is_none() && platform.is_open(root, &stat.path);
-                if is_file
-                    && !open
-                    && (changed || file.entry.age < Age::Stable)
-                    && format::is_known(&stat.path)
-                    && let Ok(opened) = disk.open_beneath(root, &stat.path)
-                {
-                    (file.entry.whole, file.entry.refers_to) = format::inspect(&*opened, &stat);
-                    file.entry.ranks = format::declared_ranks(&*opened, &stat);
+                if is_file && !open && (changed || file.entry.age < Age::Stable) {
+                    file.inspect(disk, root);
                 }
                 let is_saved = !has_state || !file.is_minor() || names::is_pointer(names::split(&stat.path).1);
                 let rest_ms = file
@@ -265,41 +289,37 @@ impl Scanner {
                     .or_else(|| self.steps.rest_ms(&stat.path));
                 file.entry.age = match end {
                     Some(end) => file.final_age(end, changed, now_ms < self.scanned_ms + WATCHED_MS),
-                    None => file.age(open, rest_ms.filter(|_| is_file), now_ms),
+                    None => file.age(open, rest_ms.filter(|_| is_file).map(|ms| ms.max(least_ms)), now_ms),
                 };
             }
             file.classify(&self.record, now_ms);
             self.tracked.insert(stat.path, file);
         }
         (self.ended, self.scanned_ms) = (end.is_some(), now_ms);
+        let omission = self.record.lacks_older.then(|| notice(Kind::Unsupported));
         let deletion = self.deletion(now_ms, end);
-        let entries = self
-            .tracked
-            .values()
-            .map(|file| file.entry.clone())
-            .chain(deletion)
-            .collect();
+        let entries = self.tracked.values().map(|file| file.entry.clone());
+        let entries = entries.chain(omission).chain(deletion).collect();
         Ok(Listing { entries, end })
     }
 
     /// One entry that stands for all that the last checkpoint has and the directory lacks.
     fn deletion(&mut self, now_ms: u64, end: Option<End>) -> Option<Entry> {
         let recorded = self.record.committed.keys().chain(self.record.restored.keys());
-        let count = recorded
-            .filter(|path| self.whole_tree && !self.tracked.contains_key(*path))
-            .count();
+        let mut gone = recorded.filter(|path| self.whole_tree && !self.tracked.contains_key(*path));
+        let count = gone.clone().count();
+        let is_state =
+            |path: &String| !path.ends_with('/') && !names::is_text(path) && cadence::step_of(path).is_none();
+        let wait_ms = if gone.any(is_state) {
+            DELETED_STATE_MS
+        } else {
+            SETTLED_MS
+        };
         if count != self.deleted.0 {
             self.deleted = (count, now_ms);
         }
-        let stat = Stat {
-            path: String::new(),
-            kind: Kind::Deleted,
-            bytes: 0,
-            modified_ns: 0,
-            stamp: 0,
-        };
-        let mut entry = Tracked::new(&stat, now_ms).entry;
-        if end == Some(End::Clean) || now_ms >= self.deleted.1 + SETTLED_MS {
+        let mut entry = notice(Kind::Deleted);
+        if end == Some(End::Clean) || now_ms >= self.deleted.1 + wait_ms {
             entry.age = Age::Settled;
         }
         (count > 0).then_some(entry)

@@ -22,9 +22,11 @@ pub(crate) enum Older {
 
 /// Whether a symlink leads to a step's directory or to one of its files.
 pub(super) fn leads_to(link: &Item<'_>, step: &Judged<'_>) -> bool {
-    let mut names = link.refers_to.as_deref().unwrap_or_default().rsplit('/');
+    let target = link.refers_to.as_deref().unwrap_or_default();
+    let may_reach = target.starts_with(['/', '.']) || step.key.series.starts_with(names::split(link.path()).0);
+    let mut names = target.rsplit('/');
     match step.key.parent_and_name() {
-        _ if step.key.is_loose() => false,
+        _ if step.key.is_loose() || !may_reach => false,
         Some((_, directory)) => names.any(|name| name == directory),
         None => names
             .next()
@@ -76,12 +78,13 @@ impl Remainder<'_, '_> {
             let is_wanted = self.older != Older::Omitted && (self.automatic || step.problem.is_none());
             step.superseded && !selected.contains(&step.key) && is_wanted && !is_deleted
         });
+        // After the workload's end, a file that is merely stable may have been cut short.
+        let rested = if self.gang.ended { Age::Settled } else { Age::Stable };
         let mut is_new = false;
         for Judged { group, problem, .. } in older {
-            let closed = group
-                .files
-                .iter()
-                .filter(|file| problem.is_none() || file.age >= Age::Stable || !file.is_new());
+            let closed = group.files.iter().filter(|file| {
+                problem.is_none() || !file.is_new() || (file.age >= rested && file.whole != Some(false))
+            });
             for item in closed.chain(&group.incidental) {
                 is_new |= item.is_new() && !item.incidental;
                 let incidental = item.incidental || self.older == Older::IfPresent;
@@ -117,7 +120,7 @@ impl Remainder<'_, '_> {
         for link in self.items.iter().filter(|item| item.stat.kind == Kind::Link) {
             if let Some(saved) = self.place(link, &taken)
                 && names::final_name(link.name()).is_none()
-                && !unfinished.iter().any(|step| leads_to(link, step))
+                && (link.saved != Saved::Never || !unfinished.iter().any(|step| leads_to(link, step)))
             {
                 is_new |= push(files, link, saved);
             }

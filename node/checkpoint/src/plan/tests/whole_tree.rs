@@ -60,6 +60,18 @@ fn frequent_saves_commit_in_the_pause_between_two() {
 }
 
 #[test]
+fn neither_a_torn_slot_nor_a_deletion_before_a_save_replaces_a_checkpoint() {
+    let mut job = whole(1);
+    job.write("0/ckpt_0.pt 0/ckpt_1.pt 0/last.pt");
+    assert_ne!(job.after(5), "");
+    fs::remove_file(job.path("0/last.pt")).unwrap();
+    assert_eq!(job.after(30), "");
+    job.write("0/ckpt_0.pt<PK\x03\x04cut");
+    job.end = Some(End::Killed);
+    assert_eq!(job.after(1), "");
+}
+
+#[test]
 fn trainer_judges_a_step_whose_deepspeed_counter_lags() {
     let mut job = whole(1);
     job.write("0/checkpoint-8/training_args.bin 0/checkpoint-8/global_step7/m_model_states.pt");
