@@ -24,7 +24,7 @@ use crate::scan::{Age, Entry, Saved};
 use crate::store::pack::PackWriter;
 use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, batches, chunk_of};
 use crate::tree::{self, CHUNK_BYTES_MAX, File};
-use crate::{lock, names};
+use crate::{layout, lock, names};
 
 /// Small chunks follow changes closely. Files above [`LARGE_BYTES`] use the largest, to keep the index small.
 const CHUNK_BYTES: u32 = 256 << 10;
@@ -83,6 +83,8 @@ impl Capture {
         let (held, metadata, (reused, pieces)) = runtime
             .blocking(move || (Arc::new(this.hold()), this.metadata(), this.cut()))
             .await;
+        let (this, fresh_bytes) = (capture.clone(), pieces.iter().map(|piece| u64::from(piece.bytes)).sum());
+        runtime.blocking(move || this.check_headroom(fresh_bytes)).await?;
         let copy = |pieces: Vec<Piece>| {
             let (this, held) = (capture.clone(), held.clone());
             runtime.blocking(move || this.copy(&pieces, &held))
@@ -93,6 +95,20 @@ impl Capture {
         runtime
             .blocking(move || this.finish(reused, copied, &held, metadata))
             .await
+    }
+
+    /// Twice the usual, because the workload writes each step to this disk too.
+    fn check_headroom(&self, fresh_bytes: u64) -> Result<()> {
+        let sizes = self
+            .entries
+            .iter()
+            .map(|entry| (entry.stat.bytes, entry.saved == Saved::Superseded));
+        match layout::headroom(sizes) {
+            0 => Ok(()),
+            bytes => self
+                .context
+                .check_room(&self.store, &self.store.directory, fresh_bytes + 2 * bytes),
+        }
     }
 
     fn hold(&self) -> Held {

@@ -26,6 +26,8 @@ const SCAN_UNASKED_MS: u64 = 1_000;
 const SCAN_MS_MAX: u64 = 5_000;
 /// Failed rounds in a row, about 6 s of backoff, before the tenant is warned and ended ranks stop waiting.
 const FAILURES_MAX: u32 = 5;
+/// How long checkpoints go without their older steps once those have failed.
+const OMIT_MS: u64 = 20_000;
 /// Longest name or warning in the log.
 const TEXT_CHARS: usize = 500;
 
@@ -48,6 +50,8 @@ pub(crate) struct Coordinator {
     outpaced: bool,
     /// Why the last plan with older steps failed.
     older_error: Option<String>,
+    /// Until when the older steps are not tried again.
+    omit_until_ms: u64,
 }
 
 impl Coordinator {
@@ -63,6 +67,7 @@ impl Coordinator {
             failures: 0,
             outpaced: false,
             older_error: None,
+            omit_until_ms: 0,
         }
     }
 
@@ -151,6 +156,9 @@ impl Coordinator {
             None if self.outpaced && warning.text.is_empty() => return Ok(()),
             None => {}
         }
+        if older == Older::Omitted && self.failures > 0 {
+            self.omit_until_ms = context.clock.boot_ms() + OMIT_MS;
+        }
         self.failures = 0;
         let is_partial = self.planner.as_ref().is_some_and(|planner| planner.is_partial);
         if let Some(error) = self
@@ -167,6 +175,7 @@ impl Coordinator {
     /// The last try before the tenant is warned, and every other one after it, goes without the older steps.
     fn older(&self) -> Older {
         match self.failures.checked_sub(FAILURES_MAX - 1) {
+            _ if self.member.context.clock.boot_ms() < self.omit_until_ms => Older::Omitted,
             _ if self.outpaced => Older::IfPresent,
             Some(more) if more.is_multiple_of(2) && self.older_error.is_some() => Older::Omitted,
             _ => Older::Kept,
@@ -304,11 +313,11 @@ fn describe(
             taken,
         ),
     };
-    let (first, all_bytes) = (&captured[0], captured.iter().map(|one| one.shard.bytes).sum::<u64>());
+    let (first, all_bytes) = (&captured[0], captured.iter().map(|one| one.shard.bytes).sum());
     let manifest = declared.map_or(first.shard.root.digest, |(digest, _)| digest);
     let bytes = declared
         .filter(|_| captured.len() == 1)
-        .map_or(all_bytes.saturating_sub(plan.superseded_bytes()), |(_, bytes)| bytes);
+        .map_or(all_bytes, |(_, bytes)| bytes);
     let shards = captured.into_iter().map(|one| one.shard).collect();
     ShardedCheckpoint {
         id: 0,

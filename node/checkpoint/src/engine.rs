@@ -211,11 +211,14 @@ impl Engine {
     /// When the record cannot be written.
     pub async fn record_start(&self, run: PathBuf) -> Result<()> {
         let record = move |context: &Context| {
-            let restored = Record::load(&*context.disk, &run).restored.into_iter();
+            let Record {
+                restored, lacks_older, ..
+            } = Record::load(&*context.disk, &run);
             restore::record(
                 context,
                 &run,
-                restored.map(|(path, (_, origin))| (path, origin)).collect(),
+                restored.into_iter().map(|(path, (_, origin))| (path, origin)).collect(),
+                lacks_older,
             )
         };
         self.context.blocking(record).await

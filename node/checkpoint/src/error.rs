@@ -14,6 +14,9 @@ pub enum Error {
     /// Bytes needed, and bytes free above the reserve.
     #[error("not enough disk space: {} MiB needed, {} MiB available", .0.div_ceil(1 << 20), .1 >> 20)]
     Full(u64, u64),
+    /// Older steps exceed the tenant's storage quota.
+    #[error("the storage quota is used up")]
+    Quota,
     /// The local store lacks a chunk.
     #[error("chunk {0} is missing")]
     Missing(Digest),

@@ -1,10 +1,10 @@
 //! The union of a checkpoint's shards as one rank gets it, and the requests that fetch its data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_proto::checkpoint::{Chunk, Shard, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{Chunk, KEPT, Shard, ShardedCheckpoint};
 use holdfast_proto::id::NodeId;
 
 use crate::error::{Error, Result};
@@ -45,17 +45,50 @@ pub(crate) struct Layout {
 
 async fn read_shard(fetcher: &Fetcher, shard: Shard) -> Result<(u32, Vec<File>, Metadata)> {
     let (mut files, ..) = fetcher.tree(&shard).await?;
-    let Some(stored) = files.pop_if(|file| file.path == metadata::PATH) else {
-        return Ok((shard.rank, files, Metadata::default()));
+    let metadata = read_metadata(fetcher, &shard, &files).await?;
+    files.pop_if(|file| file.path == metadata::PATH);
+    Ok((shard.rank, files, metadata))
+}
+
+async fn read_metadata(fetcher: &Fetcher, shard: &Shard, files: &[File]) -> Result<Metadata> {
+    let Some(stored) = files.last().filter(|file| file.path == metadata::PATH) else {
+        return Ok(Metadata::default());
     };
     if total(&stored.chunks) > tree::LIST_BYTES_MAX {
         return Err(Error::Tree("its metadata is larger than 1 GiB".to_owned()));
     }
     let mut data = Vec::new();
-    for batch in batches(stored.chunks, READ_BYTES, |chunk| chunk.bytes) {
+    for batch in batches(stored.chunks.clone(), READ_BYTES, |chunk| chunk.bytes) {
         data.extend_from_slice(&fetcher.read(&shard.holders, batch).await?);
     }
-    Ok((shard.rank, files, Metadata::decode(&data)?))
+    Metadata::decode(&data)
+}
+
+/// Returns the room that must remain beside a shard with these sizes, of which some may be `superseded`. Older steps are freed only
+/// once every kept checkpoint is without them, so that many more must fit.
+pub(crate) fn headroom(sizes: impl Iterator<Item = (u64, bool)> + Clone) -> u64 {
+    let newest: u64 = sizes
+        .clone()
+        .filter(|(_, superseded)| !superseded)
+        .map(|(bytes, _)| bytes)
+        .sum();
+    newest * KEPT as u64 * u64::from(sizes.into_iter().any(|(_, superseded)| superseded))
+}
+
+/// The [`headroom`] of a stored shard.
+pub(crate) async fn headroom_of(fetcher: &Fetcher, shard: &Shard, files: &[File]) -> Result<u64> {
+    let metadata = read_metadata(fetcher, shard, files).await?;
+    let older: BTreeSet<_> = metadata
+        .rows
+        .iter()
+        .filter(|row| row.superseded)
+        .map(|row| &row.path)
+        .collect();
+    Ok(headroom(
+        files
+            .iter()
+            .map(|file| (total(&file.chunks), older.contains(&file.path))),
+    ))
 }
 
 impl Layout {

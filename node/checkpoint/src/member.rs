@@ -21,7 +21,7 @@ use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::platform::End;
 use crate::record::Record;
-use crate::scan::{Entry, Listing, Scanner};
+use crate::scan::{Entry, Listing, Saved, Scanner};
 use crate::store::claim::Claim;
 use crate::store::total;
 use crate::wire::{Captured, MemberRequest, Reply, Request, Round};
@@ -212,6 +212,14 @@ impl Member {
         let store = context.store(&self.tenant).await?;
         let (pin, previous) = (store.pin(), lock(&self.captured).clone());
         let directory = self.run.join(CHECKPOINTS_DIR);
+        let older = entries.iter().filter(|entry| entry.saved == Saved::Superseded);
+        // The log does not know their size, so each node holds them to the quota.
+        let older_bytes = older.clone().map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
+        let quota = context.state().storage_quota(&self.tenant).filter(|_| older_bytes > 0);
+        if quota.is_some_and(|quota| older_bytes.max(store.bytes()) > quota) {
+            return Err(Error::Quota);
+        }
+        let older: BTreeSet<_> = older.map(|entry| entry.stat.path.clone()).collect();
         let capture = Capture {
             context: context.clone(),
             store: store.clone(),
@@ -234,7 +242,9 @@ impl Member {
             })
             .await?;
         drop(pin);
-        let bytes = stored.files.values().map(|(_, file)| total(&file.chunks)).sum();
+        // Fees follow this size, and would count an older step again with every checkpoint.
+        let newest = stored.files.values().filter(|(_, file)| !older.contains(&file.path));
+        let bytes = newest.map(|(_, file)| total(&file.chunks)).sum();
         *lock(&self.captured) = Arc::new(stored.files);
         *lock(&self.stamps) = Some((round, stored.stamps));
         let mut shard = Shard {

@@ -133,7 +133,10 @@ mod tests {
     #[test]
     fn the_stored_format_does_not_change() {
         let data = with_link("latest").encode().unwrap();
-        assert_eq!(crate::store::chunk_of(&data).digest.to_string(), "DIGEST");
+        assert_eq!(
+            crate::store::chunk_of(&data).digest.to_string(),
+            "16a7b70011bc483701740dac05e1cc0b95b540aca5dce60d0076a19795e2027f"
+        );
         let mut decoded = Metadata::decode(&data).unwrap();
         decoded.move_to("/new".as_ref());
         assert_eq!(decoded.rows[0].link.as_deref(), Some("/new/work/a"));

@@ -14,6 +14,7 @@ use holdfast_transfer::manifest::digest_of;
 use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::layout;
 use crate::rdma::READ_BYTES;
 use crate::store::claim::Claim;
 use crate::store::pack::PackWriter;
@@ -125,13 +126,17 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
     let (files, list, data) = fetcher.tree(shard).await?;
     let pin = fetcher.store.pin();
     let (store, pinned) = (fetcher.store.clone(), pin.clone());
+    let headroom = match claim {
+        Some(_) => layout::headroom_of(fetcher, shard, &files).await?,
+        None => 0,
+    };
     let is_repair = shard.holders.contains(&fetcher.context.node);
     let missing = fetcher.context.blocking(move |context| {
         let chunks = files.into_iter().flat_map(|file| file.chunks);
         let missing: Vec<_> = chunks.filter(|chunk| store.needs(&pinned, *chunk)).collect();
         match is_repair {
             true => context.check_room(&store, &store.directory, total(&missing))?,
-            false => context.check_budget(&store, total(&missing))?,
+            false => context.check_budget(&store, total(&missing) + headroom)?,
         }
         claim.map_or(Ok(()), |claim| store.claim(claim))?;
         // The file list goes first, so that a collection keeps what arrives of an interrupted transfer.
@@ -144,7 +149,10 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
     });
     let missing = missing.await?;
     fetcher.report(|transfer| {
-        (transfer.total_bytes, transfer.done_bytes) = (shard.bytes, shard.bytes.saturating_sub(total(&missing)))
+        (transfer.total_bytes, transfer.done_bytes) = (
+            shard.bytes.max(total(&missing)),
+            shard.bytes.saturating_sub(total(&missing)),
+        )
     });
     let packs = stream::iter(batches(missing, PACK_BYTES, |chunk| chunk.bytes));
     packs

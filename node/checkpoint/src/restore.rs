@@ -78,6 +78,15 @@ pub(crate) async fn write(
     if layout.bytes() > context.platform.room(run) / 2 {
         layout.omit_superseded(|shard, row| shard % ranks == rank || !row.is_file());
     }
+    let (store, directory, bytes) = (fetcher.store.clone(), run.to_owned(), layout.bytes());
+    if context
+        .blocking(move |context| context.check_room(&store, &directory, bytes))
+        .await
+        .is_err()
+    {
+        layout.omit_superseded(|_, _| false);
+    }
+    let lacks_older = layout.bytes() < bytes;
     let batches = layout.batches(fetcher, checkpoint);
     let target = Arc::new((run.join(CHECKPOINTS_DIR), layout));
     let (shared, store) = (target.clone(), fetcher.store.clone());
@@ -102,7 +111,7 @@ pub(crate) async fn write(
     context
         .blocking(move |context| {
             set_metadata(context, &target.0, &target.1, owner)?;
-            record(context, &run, origins(&target.1, rank, ranks))
+            record(context, &run, origins(&target.1, rank, ranks), lacks_older)
         })
         .await
 }
@@ -182,8 +191,14 @@ fn origins(layout: &Layout, own: u32, ranks: u32) -> BTreeMap<String, Origin> {
 }
 
 /// Records all that a run starts with. What no shard has supplied is the same on every rank: an upload, or an input.
-pub(crate) fn record(context: &Context, run: &Path, mut origins: BTreeMap<String, Origin>) -> Result<()> {
+pub(crate) fn record(
+    context: &Context,
+    run: &Path,
+    mut origins: BTreeMap<String, Origin>,
+    lacks_older: bool,
+) -> Result<()> {
     let (mut record, directory) = (Record::default(), run.join(CHECKPOINTS_DIR));
+    record.lacks_older = lacks_older;
     // The scans report a directory that cannot be listed.
     for stat in context.platform.list(&directory).unwrap_or_default() {
         let origin = origins.remove(&stat.path).unwrap_or(Origin::Shared(0));

@@ -191,27 +191,14 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
         args.rank,
         if args.all { "&all=true" } else { "" }
     );
-    let stored: u64 = checkpoint.shards.iter().map(|shard| shard.bytes).sum();
-    let received = unpack(
-        client,
-        &path,
-        partial.path(),
-        if args.all { stored } else { checkpoint.bytes },
-        console,
-    )
-    .await?;
-    // The size of a declared checkpoint leaves out its manifest too.
-    let is_declared = checkpoint
-        .shards
-        .iter()
-        .all(|shard| shard.root.digest != checkpoint.manifest);
-    if !args.all && stored > checkpoint.bytes && (!is_declared || stored > received) {
-        console.tell("older steps were left out; --all downloads them too");
-    }
+    unpack(client, &path, partial.path(), checkpoint.bytes, console).await?;
     for entry in fs::read_dir(partial.path()).map_err(&failed)? {
         entry
             .and_then(|entry| fs::rename(entry.path(), directory.join(entry.file_name())))
             .map_err(&failed)?;
+    }
+    if !args.all {
+        console.tell("any older steps of a framework are left out; --all includes them");
     }
     let done = json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });
     console.show(&done, |_, _| {
@@ -225,7 +212,7 @@ async fn unpack(
     into: &Path,
     bytes: u64,
     console: &mut Console<'_>,
-) -> Result<u64, CliError> {
+) -> Result<(), CliError> {
     let (mut reader, mut writer) = io::pipe().map_err(CliError::Io)?;
     let target = into.to_owned();
     let unpacking = tokio::task::spawn_blocking(move || {
@@ -254,9 +241,8 @@ async fn unpack(
         .map_err(CliError::Io);
     // Either failure causes the other; report the first.
     if local_failure {
-        unpacked.and(fetched)?;
+        unpacked.and(fetched)
     } else {
-        fetched.and(unpacked)?;
+        fetched.and(unpacked)
     }
-    Ok(received as u64)
 }

@@ -43,7 +43,14 @@ impl Wanted {
                 .checkpoints_of(lease)
                 .is_some_and(|set| !set.list.is_empty());
         if is_restored {
-            // The checkpoint has these files, unless the job has deleted them.
+            if self.first {
+                let text = format!(
+                    "Warning: {} holds the checkpoint of --resume-from, not the files given for it",
+                    covered.display()
+                );
+                parts.report(self.order.run, &text);
+            }
+            // Otherwise the checkpoint has these files, unless the job has deleted them.
             scratch::discard(parts, &given);
         } else {
             scratch::discard(parts, &checkpoints);
