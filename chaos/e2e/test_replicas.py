@@ -1,5 +1,6 @@
 """Stored data while nodes leave, fill up and corrupt it. n0 is the only voter, so any other node may be powered off."""
 
+import json
 import os
 import subprocess
 
@@ -134,3 +135,36 @@ def test_migrate_leaves_a_preferred_node(cluster):
     cluster.ok("migrate", lease, "--from", "n0")
     cluster.prints(lease, "start 2")
     assert cluster.node_of(lease) is other
+
+
+def test_older_steps_that_fill_the_replica_give_way_to_the_newest():
+    script = """cd $HOLDFAST_CHECKPOINT_DIR; for n in $(seq 14); do mkdir step$n; head -c 2M /dev/urandom >step$n/w
+    $0 checkpoint commit step$n --timeout 40s || exit; done"""
+    with Cluster() as pair:
+        pair.add("--simulate", "1xh100")
+        (disk := pair.add("--simulate", "1xh100").data / "checkpoints/chunks/full").mkdir(parents=True)
+        pair.ok("tenant", "set", "full", "--trusted")
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", disk], check=True)
+        try:
+            lease = pair.lease(["sh", "-c", script, pair.binary], "--checkpoints", "--zone=a", "--tenant=full")
+            ended = pair.reaches(lease, "ended")
+            assert (ended["exit_code"], ended["checkpoint_step"]) == (0, 14)
+            assert ended["failover"]["warning"].startswith("older steps are not protected")
+        finally:
+            subprocess.run(["umount", "--lazy", disk], check=False)
+
+
+def test_deleting_an_older_step_costs_no_transfer_fee():
+    script = """cd $HOLDFAST_CHECKPOINT_DIR; for n in 1 2; do mkdir step$n; head -c 999 /dev/urandom >step$n/w
+    $0 checkpoint commit step$n; done; rm -r step1"""
+    with Cluster() as pair:
+        for _ in range(2):
+            pair.add("--simulate", "1xh100")
+        (tariff := pair.root / "tariff.toml").write_text("fees.transfer_per_gb = 1")
+        wait(lambda: pair.cli("tariff", "apply", tariff).returncode == 0, "the tariff")
+        pair.reaches(pair.lease(["sh", "-c", script, pair.binary], "--checkpoints"), "ended")
+        commits, metered = (
+            [json.loads(line)["data"] for line in pair.ok("--json", "events", f"--type={kind}").splitlines()]
+            for kind in ("checkpoint-committed", "transfer-metered")
+        )
+        assert (len(commits), [event["bytes"] for event in metered]) == (3, [1000, 1000])

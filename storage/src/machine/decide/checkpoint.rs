@@ -198,7 +198,18 @@ fn commit(
     });
     // Shards of an earlier checkpoint are in the other zones already.
     let is_new = |shard: &&Shard| set.shards().all(|kept| kept.root != shard.root);
-    fees::transfer(draft, &found, checkpoint.shards.iter().filter(is_new));
+    // So is a step that is amended, for example because the job has deleted an older one. It keeps its date.
+    let amended = set.list.last().filter(|last| {
+        draft.level() >= version::ACCOUNTING
+            && (last.step, &last.name, last.taken) == (checkpoint.step, &checkpoint.name, checkpoint.taken)
+    });
+    let added = |shard: &Shard| {
+        let earlier = amended.and_then(|last| last.shards.iter().find(|earlier| earlier.rank == shard.rank));
+        let bytes = shard.bytes.saturating_sub(earlier.map_or(0, |earlier| earlier.bytes));
+        Shard { bytes, ..shard.clone() }
+    };
+    let added: Vec<_> = checkpoint.shards.iter().filter(is_new).map(added).collect();
+    fees::transfer(draft, &found, added.iter());
     // A step that is committed again has gained files or shards, so its earlier form is no fallback.
     set.list
         .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
