@@ -100,6 +100,6 @@ def s3(directory: Path) -> Iterator[str]:
     port = next(ports)
     flags = [f"-{part}.port{kind}={next(ports)}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")]
     flags += [f"-s3.port={port}", f"-s3.port.grpc={next(ports)}", "-s3.port.iceberg=0", "-s3.config=s3.json"]
-    flags += ["-master.telemetry=false", "-master.volumeSizeLimitMB=64", "-volume.max=50"]
+    flags += ["-master.telemetry=false", "-master.volumeSizeLimitMB=64", "-volume.max=100"]
     with server(directory / "log", port, "weed", "server", "-dir=.", f"-ip={HOST}", f"-ip.bind={HOST}", "-s3", *flags):
         yield f"http://{HOST}:{port}"

@@ -139,7 +139,9 @@ def stalling_proxy(endpoint, marker):
 def test_a_superseded_attempt_cannot_overwrite_newer_output(tenant, rental, bucket, endpoint, padding):
     def is_final_write(data):
         line = data.split(b"\r\n")[0]
-        return line.startswith(b"PUT /") if padding == "0" else line.startswith(b"POST /") and b"uploadId" in line
+        if padding == "0":
+            return line.startswith(b"PUT /") and b"/out " in line
+        return line.startswith(b"POST /") and b"uploadId" in line
 
     with stalling_proxy(endpoint, is_final_write) as (proxy, held, go, done):
         script = f"(echo $HOLDFAST_EPOCH; head -c {padding} /dev/zero) >new; mv new out; exec sleep 3600"
