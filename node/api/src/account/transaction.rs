@@ -31,7 +31,8 @@ pub(crate) async fn post(
 ) -> Result<Response, Failure> {
     let (order, fields) = (request.order, request.options.fields());
     if fields.tax_ppm.is_some() && order.month.is_none() {
-        return Err(Failure::bad_request("only the refund of a month takes `tax_ppm`"));
+        let detail = "a refund needs either `lease` or `month`, and `tax_ppm` needs `month`";
+        return Err(Failure::bad_request(detail));
     }
     let state = fresh(&target.api).await?.state;
     open_month(&state)?;
