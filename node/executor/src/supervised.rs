@@ -58,8 +58,9 @@ pub struct Supervised {
     launcher: Launcher,
     group_root: String,
     held: BTreeMap<RunKey, Held>,
-    /// When each workload's own exit was noticed. It keeps its GPUs from then until its results are saved.
-    noticed_ms: BTreeMap<RunKey, u64>,
+    /// For each workload that exited by itself, until when no daemon watched it; 0 if one did throughout. It keeps its GPUs from
+    /// then until its results are saved.
+    unwatched_ms: BTreeMap<RunKey, u64>,
     next_silent_ms: u64,
 }
 
@@ -70,7 +71,7 @@ impl Supervised {
             launcher,
             group_root,
             held: BTreeMap::new(),
-            noticed_ms: BTreeMap::new(),
+            unwatched_ms: BTreeMap::new(),
             next_silent_ms: 0,
         }
     }
@@ -114,7 +115,7 @@ impl Supervised {
     fn gone(&mut self, run: RunKey, exit: Exit) -> Observed {
         self.held.remove(&run);
         if exit != Exit::Vanished {
-            self.noticed_ms.entry(run).or_insert_with(clock::boot_ms);
+            self.unwatched_ms.entry(run).or_insert(0);
         }
         Observed::Ended(exit)
     }
@@ -152,6 +153,9 @@ impl Processes for Supervised {
                 continue;
             }
             found.insert(run, self.look(run, crate::attach::ANSWER_TIMEOUT));
+            self.unwatched_ms
+                .entry(run)
+                .and_modify(|at_ms| *at_ms = clock::boot_ms());
         }
         found
     }
@@ -237,7 +241,7 @@ impl Processes for Supervised {
     fn run_time(&mut self, run: RunKey, now_ms: u64) -> Option<RunTime> {
         let directory = self.launcher.folder_of(&run.to_string());
         let Some(Held::Attached(attached)) = self.held.get_mut(&run) else {
-            return ended_run_time(&directory, self.noticed_ms.get(&run).copied().unwrap_or(now_ms));
+            return ended_run_time(&directory, self.unwatched_ms.get(&run).copied().unwrap_or(now_ms));
         };
         // The guard starts the program at once. A supervisor of an earlier release reports no start time of its own.
         let identity: Identity = record::read(&directory, IDENTITY_FILE).ok()??;
@@ -248,7 +252,7 @@ impl Processes for Supervised {
 
     fn discard(&mut self, run: RunKey) {
         self.held.remove(&run);
-        self.noticed_ms.remove(&run);
+        self.unwatched_ms.remove(&run);
         let folder = self.launcher.folder_of(&run.to_string());
         if let Err(error) = remove(&folder) {
             tracing::warn!(%run, %error, "cannot remove the directory of an ended run");
