@@ -309,21 +309,17 @@ pub(super) fn report(mut command: Command, state: &State, mutant: Option<Mutant>
 
 /// Returns the balance that a tenant is shown.
 pub(super) fn balance(state: &State, tenant: &TenantId, mutant: Option<Mutant>) -> i64 {
-    let (funds, month) = (
-        state.funds_of(tenant, state.applied.stamp),
-        state.books.month().unwrap_or_default(),
-    );
-    let sums = state
-        .books
-        .tally(month, tenant, "USD")
-        .map(|tally| tally.sums("USD"))
-        .unwrap_or_default();
-    let current_tax = state.current_policy().tax_rate(tenant).tax(sums.net_micros, "USD");
-    match mutant {
-        Some(Mutant::BalanceUnrounded) => funds.balance_micros + sums.net_micros - funds.spent_micros,
-        Some(Mutant::TaxBackdated) => funds.balance_micros + sums.tax_micros - current_tax,
-        _ => funds.balance_micros,
-    }
+    let invoices = state.books.statements().filter(|(_, of, ..)| *of == tenant);
+    let errors = invoices.filter_map(|(month, _, currency, totals)| {
+        let sums = state.books.tally(month, tenant, currency)?.sums(currency);
+        let current_tax = state.current_policy().tax_rate(tenant).tax(sums.net_micros, currency);
+        match mutant? {
+            Mutant::BalanceUnrounded => Some(sums.net_micros - totals.lines_micros),
+            Mutant::TaxBackdated => Some(sums.tax_micros - current_tax),
+            _ => None,
+        }
+    });
+    state.funds_of(tenant, state.applied.stamp).balance_micros + errors.sum::<i64>()
 }
 
 /// Plants the bug in what a reader gets.
