@@ -66,17 +66,17 @@ impl Unsettled {
         if attempt < self.tab.attempt {
             return;
         }
+        // Before the meter is closed, which would look like the pause of a restart.
+        let ran_unobserved = draft
+            .lease(self.lease)
+            .is_ok_and(|lease| lease.runs_when_isolated() || self.was_restarting(&lease));
         // The other ranks of a gang hold their GPUs for longer, unless a fault makes them wait.
         if let Some(time) = time.filter(|_| *exit == Exit::Vanished || self.tab.ranks.len() == 1) {
             self.backdate(draft, time);
         }
         let time = match exit {
             // The moments before a fault are free, but not a whole partition or restart through which the workload ran.
-            Exit::Vanished => time.filter(|_| {
-                draft
-                    .lease(self.lease)
-                    .is_ok_and(|lease| lease.runs_when_isolated() || self.was_restarting(&lease))
-            }),
+            Exit::Vanished => time.filter(|_| ran_unobserved),
             Exit::NotStarted | Exit::LaunchFailed(_) => Some(RunTime::default()),
             _ => time.or(Some(self.tab.observed(draft.at()))),
         };
