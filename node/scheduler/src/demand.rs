@@ -25,7 +25,7 @@ pub(crate) struct Demand<'a> {
     pub(crate) unfit: BTreeMap<NodeId, String>,
     /// All its devices must be on one node.
     pub(crate) single_node: bool,
-    /// The state and the lease, for the GPUs that it avoids while others are free.
+    /// The state and the lease, for the GPUs that it avoids while others are free, and the nodes that have its data.
     pub(crate) avoiding: Option<Avoiding<'a>>,
 }
 

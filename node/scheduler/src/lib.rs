@@ -23,6 +23,7 @@ pub mod forecast;
 pub mod gang;
 mod holds;
 mod limits;
+mod locality;
 pub mod pack;
 pub mod packing;
 pub mod plan;

@@ -5,7 +5,7 @@
 //!
 //! In this order: nodes that the lease does not avoid; what the tenant prefers, zones and models; models in the order of the request, or by price; nodes that do not
 //! vote; the one node where the pool loses least, else as few nodes as will do, in one zone. What is to be spread over zones is over as many
-//! as can be, before all of that but nodes that failed.
+//! as can be, before all of that but nodes that failed. The `locality` module then moves ranks to their data.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -22,6 +22,7 @@ pub use crate::demand::Ask;
 use crate::demand::Demand;
 use crate::fit::{is_accepted, model_sets, narrowed, offer, within};
 use crate::gang::{Offer, Want, lay_evenly};
+use crate::locality;
 use crate::pack::WHOLE;
 use crate::pack::mix::Mix;
 use crate::packing::Packing;
@@ -75,6 +76,7 @@ fn find_any(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) 
             (
                 avoided,
                 Reverse(plan.iter().map(|member| member.devices.len()).sum::<usize>()),
+                Reverse(locality::survivors(ask, plan)),
                 plan.len(),
             )
         });
@@ -98,7 +100,12 @@ fn want(ask: &Demand<'_>) -> Want {
     }
 }
 
-fn search(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+fn search(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    let plan = best_fit(picture, packing, ask)?;
+    Some(locality::improve(picture, ask, &plan).unwrap_or(plan))
+}
+
+fn best_fit(picture: &Picture, mut packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
     let want = want(ask);
     // What its earlier epoch holds is free for this lease alone, which the packer does not know.
     let together = want.single_node || want.spread == Spread::Pack || want.most == 1;
@@ -258,7 +265,7 @@ fn is_best(id: NodeId, node: &NodePicture, ask: &Demand<'_>, least: u16) -> bool
     is_open(node, ask) && !node.votes && !ask.failed_on.contains(&id) && weight >= least
 }
 
-fn is_open(node: &NodePicture, ask: &Demand<'_>) -> bool {
+pub(crate) fn is_open(node: &NodePicture, ask: &Demand<'_>) -> bool {
     node.takes == Takes::Work && is_accepted(node, ask)
 }
 
@@ -276,7 +283,12 @@ fn tiers<'a>(picture: &'a Picture, ask: &Demand<'_>) -> Vec<Tier<'a>> {
     tiers
 }
 
-fn allocations(picture: &Picture, ask: &Demand<'_>, models: &[ModelName], shares: &[(NodeId, u32)]) -> Vec<Allocation> {
+pub(crate) fn allocations(
+    picture: &Picture,
+    ask: &Demand<'_>,
+    models: &[ModelName],
+    shares: &[(NodeId, u32)],
+) -> Vec<Allocation> {
     let allocation = |(rank, (node, here)): (u32, &(NodeId, u32))| Allocation {
         node: *node,
         rank,

@@ -1,0 +1,179 @@
+//! Data locality: moves the ranks of a plan to the nodes that already have their files.
+//!
+//! Survivors of a gang keep their node and rank. Other ranks go to a holder of their checkpoint shard, or else to a node with the
+//! lease's downloads. The result is never worse than the plan in GPU count, models, preferred zones or the number of zones.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::device::ModelName;
+use holdfast_proto::id::{NodeId, ZoneId};
+use holdfast_proto::lease::Spread;
+use holdfast_proto::placement::Allocation;
+use holdfast_storage::machine::state::Member;
+
+use crate::cluster_view::Picture;
+use crate::demand::{Avoiding, Demand};
+use crate::fit::{count, offer};
+use crate::gang::Offer;
+use crate::plan::{allocations, is_open};
+
+/// Where a lease's data is.
+struct Locality<'a> {
+    /// Its last placement, by rank.
+    previous: &'a [Member],
+    /// The checkpoint that it would resume from.
+    shards: &'a [Shard],
+    /// How much of its images, inputs and models each node has.
+    downloads: BTreeMap<NodeId, u64>,
+}
+
+/// What a node has of one rank's checkpoint, best first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Affinity {
+    Survivor,
+    Holder,
+    None,
+}
+
+impl<'a> Locality<'a> {
+    fn of(ask: &Demand<'a>) -> Option<Self> {
+        let Avoiding(state, lease) = ask.avoiding?;
+        let checkpoint = state
+            .checkpoints_of(ask.lease)
+            .and_then(|set| state.restorable(set).ok()?);
+        let last = lease.placement.as_ref();
+        let last = last.filter(|last| last.members.len() > 1 || checkpoint.is_some());
+        let downloads = BTreeMap::new();
+        (last.is_some() || checkpoint.is_some() || !downloads.is_empty()).then(|| Self {
+            previous: last.map_or(&[], |last| &last.members),
+            shards: checkpoint.map_or(&[], |checkpoint| &checkpoint.shards),
+            downloads,
+        })
+    }
+
+    fn has(&self, affinity: Affinity, rank: u32, node: NodeId) -> bool {
+        match affinity {
+            Affinity::Survivor => self
+                .previous
+                .get(rank as usize)
+                .is_some_and(|member| member.allocation.node == node),
+            Affinity::Holder => {
+                let shard = self.shards.binary_search_by_key(&rank, |shard| shard.rank);
+                shard.is_ok_and(|index| self.shards[index].holders.contains(&node))
+            }
+            Affinity::None => true,
+        }
+    }
+
+    /// Gives each rank the first of `offers` with the best affinity. Uses at most `zones` zones, or at least that many to spread.
+    fn assign(
+        &self,
+        mut offers: Vec<&Offer<'_>>,
+        sizes: &[u32],
+        spread: Spread,
+        zones: usize,
+    ) -> Option<Vec<(NodeId, u32)>> {
+        let (mut shares, mut used) = (BTreeMap::new(), BTreeSet::new());
+        for affinity in [Affinity::Survivor, Affinity::Holder, Affinity::None] {
+            for (rank, &size) in (0..).zip(sizes) {
+                let allows = |zone: &ZoneId| match spread {
+                    Spread::Pack => used.contains(zone) || used.len() < zones,
+                    Spread::Zones => !used.contains(zone) || used.len() + sizes.len() - shares.len() > zones,
+                };
+                let suits = |offer: &&Offer<'_>| {
+                    offer.fits >= size && self.has(affinity, rank, offer.node) && allows(offer.zone)
+                };
+                let open = if shares.contains_key(&rank) { &[][..] } else { &offers };
+                if let Some(index) = open.iter().position(suits) {
+                    let offer = offers.remove(index);
+                    used.insert(offer.zone.clone());
+                    shares.insert(rank, (offer.node, size));
+                }
+            }
+        }
+        let is_spread = spread == Spread::Pack || used.len() >= zones;
+        (shares.len() == sizes.len() && is_spread).then(|| shares.into_values().collect())
+    }
+
+    /// The nodes that the tenant likes as much as those of `plan`, best first.
+    fn offers<'p>(
+        &self,
+        picture: &'p Picture,
+        ask: &Demand<'_>,
+        plan: &[Allocation],
+        models: &[ModelName],
+    ) -> Vec<Offer<'p>> {
+        let planned: BTreeMap<_, _> = plan.iter().map(|member| (member.node, member.rank)).collect();
+        let weight = |node: &NodeId| ask.prefer.map(|prefer| prefer.of_zone(&picture.nodes[node].zone));
+        let least = planned.keys().filter_map(weight).min();
+        let mut offers: Vec<_> = picture
+            .each()
+            .filter(|(id, node)| is_open(node, ask) && weight(id) >= least)
+            .filter(|(id, _)| planned.contains_key(id) || !ask.failed_on.contains(id))
+            .map(|(id, node)| offer(*id, node, ask, models))
+            .filter(|offer| offer.fits > 0)
+            .collect();
+        offers.sort_by_cached_key(|offer| {
+            let rank = planned.get(&offer.node).copied().unwrap_or(u32::MAX);
+            (
+                picture.nodes[&offer.node].votes,
+                Reverse(self.downloads.get(&offer.node)),
+                rank,
+                offer.free,
+            )
+        });
+        offers
+    }
+}
+
+/// Counts the ranks that `plan` leaves on their nodes.
+pub(crate) fn survivors(ask: &Demand<'_>, plan: &[Allocation]) -> usize {
+    let previous = ask.avoiding.iter().flat_map(|Avoiding(_, lease)| lease.nodes());
+    previous.zip(plan).filter(|(node, member)| *node == member.node).count()
+}
+
+/// For each GPU of a plan, its model's position in the request, sorted.
+fn model_positions(picture: &Picture, ask: &Demand<'_>, plan: &[Allocation]) -> Vec<usize> {
+    let devices = plan.iter().flat_map(|member| {
+        let all = picture.nodes[&member.node].devices.iter();
+        all.filter(|device| member.devices.contains(&device.id))
+    });
+    let mut positions =
+        Vec::from_iter(devices.filter_map(|device| ask.models.iter().position(|model| *model == device.model)));
+    positions.sort_unstable();
+    positions
+}
+
+/// Returns a placement that is as good as `plan` and closer to the lease's data, if there is one.
+pub(crate) fn improve(picture: &Picture, ask: &Demand<'_>, plan: &[Allocation]) -> Option<Vec<Allocation>> {
+    let locality = Locality::of(ask)?;
+    let positions = model_positions(picture, ask, plan);
+    let distinct = positions.chunk_by(PartialEq::eq);
+    let models: Vec<_> = distinct.map(|same| ask.models[same[0]].clone()).collect();
+    let offers = locality.offers(picture, ask, plan, &models);
+    let zones: BTreeSet<_> = plan.iter().map(|member| &picture.nodes[&member.node].zone).collect();
+    let with_sizes = |sizes: Vec<u32>| {
+        // The zone that has the data may be too small for the whole gang.
+        [false, true].into_iter().find_map(|is_confined| {
+            let offers = offers.iter().filter(|offer| !is_confined || zones.contains(offer.zone));
+            let shares = locality.assign(offers.collect(), &sizes, ask.request.spread, zones.len())?;
+            let moved = allocations(picture, ask, &models, &shares);
+            (model_positions(picture, ask, &moved) == positions).then_some(moved)
+        })
+    };
+    let size = |member: &Allocation| count(member.devices.iter());
+    let moved = with_sizes(
+        locality
+            .previous
+            .iter()
+            .map(|member| size(&member.allocation))
+            .collect(),
+    )
+    .filter(|moved| survivors(ask, moved) > 0 && (moved.len() == 1 || !ask.single_node))
+    .or_else(|| with_sizes(plan.iter().map(size).collect()))?;
+    // The packer's choice of GPUs stands if nothing moves.
+    let share = |member: &Allocation| (member.node, size(member));
+    moved.iter().map(share).ne(plan.iter().map(share)).then_some(moved)
+}

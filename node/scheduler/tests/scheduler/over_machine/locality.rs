@@ -1,0 +1,72 @@
+//! Ranks restart where their data is. Nodes 1, 2, 3, 4, ... are in zones a, b, c, a, ...
+
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
+
+use super::*;
+
+/// Runs a gang of three, replicates one rank's shard to `holder`, and loses that rank. Returns the nodes before and after.
+fn fail_over(nodes: usize, spread: Spread, rank: usize, holder: impl Fn(u64) -> u64) -> (Vec<u64>, Vec<u64>) {
+    let (mut cluster, mut scheduler) = (
+        Cluster::at_level(&vec![(1, "a100"); nodes], LEVEL_MAX),
+        Scheduler::new(),
+    );
+    let mut create = cluster.order(3, None);
+    create.request.spread = spread;
+    let lease = cluster.create(create);
+    cluster.second(&mut scheduler);
+    let before = cluster.nodes_of(lease);
+    let (lost, digest) = (NodeId(before[rank]), Digest([1; 32]));
+    let shard = Shard {
+        rank: rank as u32,
+        root: Chunk { digest, bytes: 1 },
+        bytes: 1,
+        holders: vec![lost, NodeId(holder(lost.0))],
+    };
+    let change = Box::new(CheckpointChange::Commit {
+        fence: cluster.state().leases.get(&lease).unwrap().checkpoint_fence().unwrap(),
+        incarnation: cluster.state().nodes.get(&lost).unwrap().incarnation.unwrap(),
+        since: cluster.index,
+        checkpoint: ShardedCheckpoint {
+            id: 0,
+            step: 1,
+            name: "step-1".to_owned(),
+            taken: Timestamp(0),
+            manifest: digest,
+            bytes: 1,
+            shards: vec![shard],
+        },
+    });
+    cluster
+        .apply(Principal::Node(lost), Command::ChangeCheckpoints { lease, change })
+        .unwrap();
+    cluster.lose(lost);
+    cluster.now_ms += 1_000;
+    cluster.settle(&mut scheduler);
+    (before, cluster.nodes_of(lease))
+}
+
+#[test]
+fn survivors_keep_their_ranks_and_a_holder_replaces_the_lost_one() {
+    for spread in [Spread::Pack, Spread::Zones] {
+        for rank in 0..3 {
+            let (mut expected, after) = fail_over(24, spread, rank, |lost| lost + 12);
+            expected[rank] += 12;
+            assert_eq!(after, expected, "{spread:?}");
+        }
+    }
+}
+
+#[test]
+fn a_holder_in_another_zone_neither_splits_nor_narrows_a_gang() {
+    for spread in [Spread::Pack, Spread::Zones] {
+        let (before, after) = fail_over(24, spread, 0, |lost| lost + 13);
+        assert_ne!(after[0], before[0]);
+        assert_eq!((after[0] % 3, &after[1..]), (before[0] % 3, &before[1..]), "{spread:?}");
+    }
+}
+
+#[test]
+fn a_packed_gang_leaves_a_zone_without_a_spare_node() {
+    let (before, after) = fail_over(9, Spread::Pack, 0, |_| 9);
+    assert_eq!((before, after), (vec![2, 5, 8], vec![9, 3, 6]));
+}
