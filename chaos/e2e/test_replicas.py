@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -70,6 +71,29 @@ def test_the_last_holder_is_removed_only_after_a_copy(cluster):
     cluster.ok("uncordon", "n0")
     cluster.ok("node", "remove", "n2")
     assert download(cluster, lease) == WEIGHTS
+
+
+def test_two_api_nodes_cannot_remove_both_holders(cluster):
+    save_on_workers(cluster)
+    other = cluster.add("--config", cluster.root / "small.toml", role="witness", gpus=False)
+    token = cluster.token("operator")
+    wait(lambda: cluster.http("GET", "/v1/nodes", token=token, node=other)[0] == 200, "the second API node")
+
+    def remove(name, node):
+        return json.loads(cluster.http("DELETE", f"/v1/nodes/{name}", token=token, node=node)[1]).get("code")
+
+    with ThreadPoolExecutor() as pool:
+        assert set(pool.map(remove, ["n1", "n2"], [cluster.nodes[0], other])) == {None, "replicas-needed"}
+
+
+def test_a_lost_last_holder_is_removed_only_if_the_loss_is_accepted(cluster):
+    save_on_workers(cluster)
+    for name, node in (("n1", cluster.nodes[1]), ("n2", cluster.nodes[2])):
+        node.power_off()
+        wait(lambda name=name: cluster.view()[name]["status"] == "lost", "the loss")
+        assert cluster.cli("node", "remove", name).returncode == (0 if name == "n1" else 65)
+    cluster.ok("node", "remove", "n2", "--accept-data-loss")
+    assert list(cluster.view()) == ["n0"]
 
 
 def test_missing_replicas_are_reported(cluster):

@@ -49,7 +49,7 @@ pub struct Shard {
     pub rank: u32,
     /// Root of the hash tree over its file list and data.
     pub root: Chunk,
-    /// Total size of its files.
+    /// Total size of its files, without a framework's older steps.
     pub bytes: u64,
     /// Nodes that have all of it, verified and fsynced.
     pub holders: Vec<NodeId>,
@@ -61,7 +61,7 @@ pub struct Shard {
 pub struct ShardedCheckpoint {
     /// Log index of its commit.
     pub id: u64,
-    /// The step in its name, or else one more than that of the checkpoint before.
+    /// The number in its name, or else one more than that of the checkpoint before. It need not be a training step.
     pub step: u64,
     /// Its newest directory or file, such as `checkpoint-500`.
     pub name: String,
@@ -73,9 +73,46 @@ pub struct ShardedCheckpoint {
     pub bytes: u64,
     /// One for each rank that has files, in rank order.
     pub shards: Vec<Shard>,
+    /// Set from cluster version 19.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents: Option<Box<Contents>>,
+}
+
+/// Most directories in [`Contents::incomplete`].
+pub const INCOMPLETE_MAX: usize = 16;
+
+/// What the checkpoint of a whole directory holds.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Contents {
+    /// Size of all files, with older steps.
+    pub total_bytes: u64,
+    /// How much of that the previous checkpoint in the list has too.
+    pub shared_bytes: u64,
+    /// For each shard, the size of the files that were new or changed at this commit.
+    pub added_bytes: Vec<u64>,
+    /// Directories that may hold a torn save. They are restored and downloaded under `.incomplete/`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub incomplete: Vec<String>,
 }
 
 impl ShardedCheckpoint {
+    /// Size of all its files, with older steps.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        match &self.contents {
+            Some(contents) => contents.total_bytes,
+            None => self.shards.iter().map(|shard| shard.bytes).fold(0, u64::saturating_add),
+        }
+    }
+
+    /// See [`Contents::incomplete`].
+    #[must_use]
+    pub fn incomplete(&self) -> &[String] {
+        self.contents.as_ref().map_or(&[], |contents| &contents.incomplete)
+    }
+
     /// Whether every shard has a holder that passes the test.
     pub fn is_held(&self, by: impl Fn(NodeId) -> bool) -> bool {
         self.shards.iter().all(|shard| shard.holders.iter().copied().any(&by))
@@ -134,6 +171,26 @@ impl CheckpointSet {
     pub fn shards(&self) -> impl Iterator<Item = &Shard> {
         let checkpoints = self.list.iter().rev().flat_map(|checkpoint| &checkpoint.shards);
         checkpoints.chain(&self.uploads).chain(&self.outputs)
+    }
+
+    /// Size of its checkpoints, in which a file that several of them have counts once.
+    ///
+    /// `counts` is called once for each shard, and excludes those that are lost or counted elsewhere.
+    pub fn checkpoint_bytes(&self, mut counts: impl FnMut(&Shard) -> bool) -> u64 {
+        let (mut sum, mut previous_bytes) = (0_u64, 0);
+        for checkpoint in &self.list {
+            let counted = checkpoint.shards.iter().filter(|shard| counts(shard));
+            let bytes = counted.map(|shard| shard.bytes).reduce(u64::saturating_add);
+            sum = sum.saturating_add(match (&checkpoint.contents, bytes) {
+                // The checkpoint that it shared files with may have been deleted.
+                (Some(contents), Some(_)) => contents
+                    .total_bytes
+                    .saturating_sub(contents.shared_bytes.min(previous_bytes)),
+                _ => bytes.unwrap_or(0),
+            });
+            previous_bytes = checkpoint.total_bytes();
+        }
+        sum
     }
 
     /// Whether it holds nothing.
@@ -195,6 +252,23 @@ pub enum CheckpointChange {
     },
     /// The owner deletes all that an ended lease has left: checkpoints, uploads and outputs; from [`crate::version::TENANCY`].
     Purge,
+    /// The proposing node frees its intact copy of a shard, unless it is needed; from [`crate::version::ACCOUNTING`].
+    Release {
+        /// The shard.
+        root: Chunk,
+        /// The holder whose copy it has verified. Without one, only a fallback checkpoint of a live lease is released.
+        verified: Option<NodeId>,
+    },
+    /// A member moves the lease off its node, whose disk is full of stored data; from [`crate::version::ACCOUNTING`].
+    Evict {
+        /// The attempt.
+        fence: Fence,
+    },
+    /// A member's host is shutting down, so the lease stops, saves and moves; from [`crate::version::ACCOUNTING`].
+    Evacuate {
+        /// The attempt.
+        fence: Fence,
+    },
 }
 
 archive_as_json!(CheckpointChange, json_archive::exact);

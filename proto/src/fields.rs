@@ -6,6 +6,8 @@
 //! A command carries fields as `Command::Extended`. Its rule emits the released events and then a [`FieldsSet`], which the
 //! state machine merges into the entity's fields.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::billing::account::{Cause, Notice};
@@ -151,6 +153,12 @@ fields! {
     waive_fee: bool = version::ACCOUNTING;
     /// Refund: only charges at this tax rate are refunded.
     tax_ppm: u32 = version::ACCOUNTING;
+    /// Node: an operator removes it although it may hold the last replica of stored data.
+    accept_data_loss: bool = version::ACCOUNTING;
+    /// Lease: how often it was moved because stored data had filled a node's disk.
+    disk_evictions: u32 = version::ACCOUNTING;
+    /// Node: the sizes of its cached downloads, by a hash of their tenant and source.
+    downloads: BTreeMap<String, u64> = version::ACCOUNTING;
 }
 
 impl Fields {

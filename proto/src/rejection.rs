@@ -517,6 +517,18 @@ pub enum Rejection {
         /// Its tenant and name.
         service: String,
     },
+    /// The node holds the last usable replica of checkpoints, uploads or outputs.
+    #[error("node {node} holds the last usable replica of stored data of {lease}{}", if *others > 0 { format!(" and {others} more") } else { String::new() })]
+    ReplicasNeeded {
+        /// The node.
+        node: NodeId,
+        /// The first lease concerned.
+        lease: LeaseId,
+        /// How many others are.
+        others: u32,
+        /// Whether another node can take a copy, so that a retry may succeed.
+        copying: bool,
+    },
 }
 
 fn device_range(min: u32, max: u32) -> String {

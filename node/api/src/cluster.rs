@@ -53,7 +53,7 @@ pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
 const NAMED_MAX: usize = 5;
 
 /// Names the first few leases and counts the rest. `None` if there are none.
-pub(crate) fn name_leases(leases: impl IntoIterator<Item = LeaseId>) -> Option<String> {
+fn name_leases(leases: impl IntoIterator<Item = LeaseId>) -> Option<String> {
     let mut leases = leases.into_iter().fuse();
     let named = Vec::from_iter(leases.by_ref().take(NAMED_MAX).map(|lease| lease.to_string())).join(", ");
     match leases.count() {
@@ -65,7 +65,11 @@ pub(crate) fn name_leases(leases: impl IntoIterator<Item = LeaseId>) -> Option<S
 /// Warns of checkpoints, uploads and outputs that lack replicas. It names leases of all tenants.
 fn replica_warnings(state: &Machine) -> impl Iterator<Item = ClusterWarning> {
     let missing = replicas::missing(state);
-    let mut draining = Vec::from_iter(state.drains.keys().flat_map(|node| replicas::needed_on(state, *node)));
+    let up = state
+        .drains
+        .keys()
+        .filter(|node| matches!(state.status_of(**node), NodeStatus::Ready | NodeStatus::Unreachable));
+    let mut draining = Vec::from_iter(up.flat_map(|node| state.replicas_needed_on(*node)));
     draining.sort_unstable();
     draining.dedup();
     let kinds = [

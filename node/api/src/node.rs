@@ -5,16 +5,16 @@ use axum::response::Response;
 use holdfast_client::wire::cluster::{Applied, LEADER_SILENT_MS};
 use holdfast_client::wire::node::{CordonOrder, NodeList, NodeView};
 use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
-use holdfast_scheduler::replicas;
+use holdfast_proto::version;
 use holdfast_storage::machine::state::{Node, State as Machine};
 
 use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
-use crate::cluster::name_leases;
 use crate::command::issue;
 use crate::problem::Failure;
 use crate::read::Reading;
@@ -84,39 +84,53 @@ pub async fn remove(
     Named(request): Named,
     Path(name): Path<String>,
 ) -> Result<Response, Failure> {
-    let node = find(&api.parts().committed.state(), &name)?;
-    // One at a time, or both holders of a shard could each count on the other.
-    static REMOVING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _removing = REMOVING.lock().await;
-    check_replicas(&api.parts().committed.state(), node)?;
-    let removed = issue(&api, &caller, request, Command::RemoveNode { node }).await;
-    Ok(removed.map_err(guided)?.applied())
-}
-
-/// Rejects the removal of a node that holds needed replicas. The CLI retries while it "hands over replicas".
-fn check_replicas(state: &Machine, node: NodeId) -> Result<(), Failure> {
-    // The state machine rejects these, and waiting would not help.
-    let is_busy = state.cluster.voters.contains(&node) || !state.leases_on(node).is_empty();
-    let Some(leases) = name_leases(replicas::needed_on(state, node)).filter(|_| !is_busy) else {
-        return Ok(());
-    };
-    let (holds, remedy) = match replicas::has_successor(state, node) {
-        true => ("hands over replicas", "a copy on another node with free disk space"),
-        false => ("holds replicas", "another node: join, start or uncordon one"),
-    };
-    let (holds, next) = (holds.to_owned(), format!("stored data of {leases} needs {remedy}"));
-    Err(Failure::refused(Rejection::NodeInUse { node, holds, next }, None))
-}
-
-/// What to do about a node that votes: the vote moves by itself, but only away from a node that is gone.
-fn guided(failure: Failure) -> Failure {
-    match &failure.problem().rejection {
-        Some(Rejection::NodeInUse { holds, .. }) if holds == "votes" => failure.saying(
-            ": stop its daemon and wait until `holdfast nodes` shows it as lost and another node as voter (join a node \
-             first if none can take over); then remove it",
-        ),
-        _ => failure,
+    let state = api.parts().committed.state();
+    let node = find(&state, &name)?;
+    let is_idle = state.leases_on(node).is_empty() || state.status_of(node) == NodeStatus::Lost;
+    let is_removable = is_idle && !state.cluster.voters.contains(&node) && state.status_of(node) != NodeStatus::Removed;
+    // The state machine decides, but not in older cluster versions. This also keeps a waiting client's retries out of the log.
+    if is_removable && let Err(rejection) = state.check_replicas(node) {
+        return Err(guided(&state, Failure::refused(rejection, None)));
     }
+    let removed = issue(&api, &caller, request, Command::RemoveNode { node }).await;
+    Ok(removed.map_err(|failure| guided(&state, failure))?.applied())
+}
+
+/// Removes a node permanently, even if that loses the last replica of checkpoints, uploads or outputs.
+#[utoipa::path(post, path = "/v1/nodes/{node}/abandon", tag = "nodes",
+    params(("node" = String, Path, description = "Node ID or label")),
+    responses((status = 200, description = "Node removed", body = Applied)))]
+pub(crate) async fn abandon(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Path(name): Path<String>,
+) -> Result<Response, Failure> {
+    let (state, mut fields) = (api.parts().committed.state(), Fields::default());
+    let node = find(&state, &name)?;
+    fields.accept_data_loss = (state.cluster.level >= version::ACCOUNTING).then_some(true);
+    let removed = issue(&api, &caller, request, Command::RemoveNode { node }.with_fields(fields)).await;
+    Ok(removed.map_err(|failure| guided(&state, failure))?.applied())
+}
+
+/// Adds the remedy to a rejected removal.
+fn guided(state: &Machine, failure: Failure) -> Failure {
+    let remedy = match &failure.problem().rejection {
+        // The vote moves by itself, but only away from a node that is gone.
+        Some(Rejection::NodeInUse { node, .. }) if state.cluster.voters.contains(node) => {
+            ": stop its daemon and wait until `holdfast nodes` shows it as lost and another node as voter (join a node \
+             first if none can take over); then remove it"
+        }
+        Some(Rejection::ReplicasNeeded { copying: true, .. }) => {
+            "; wait for a copy on a node with free disk space, or pass --accept-data-loss"
+        }
+        Some(Rejection::ReplicasNeeded { node, .. }) if state.status_of(*node) == NodeStatus::Lost => {
+            "; start a node that holds it, or pass --accept-data-loss"
+        }
+        Some(Rejection::ReplicasNeeded { .. }) => "; join, start or uncordon another node, or pass --accept-data-loss",
+        _ => "",
+    };
+    failure.saying(remedy)
 }
 
 /// The node with this id, or with this label among those present.

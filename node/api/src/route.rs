@@ -205,6 +205,7 @@ fn cluster_routes() -> Vec<Route> {
         route::<drain::__path_drain, _, _>(Needs::Operator, drain::drain),
         route::<drain::__path_drained, _, _>(Needs::Operator, drain::drained),
         route::<node::__path_remove, _, _>(Needs::Operator, node::remove),
+route::<node::__path_abandon, _, _>(Needs::Operator, node::abandon),
         route::<gpu::__path_list, _, _>(Needs::Reads, gpu::list),
         route::<gpu::__path_grade, _, _>(Needs::Operator, gpu::grade),
         route::<event::__path_events, _, _>(Needs::AnyToken, event::events),

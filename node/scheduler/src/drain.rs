@@ -18,7 +18,7 @@ use holdfast_storage::machine::state::Lease;
 use crate::cluster_view::Picture;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::{FLIGHT_MS, calendar, replicas, request};
+use crate::{FLIGHT_MS, calendar, request};
 
 /// Places elsewhere are looked for at most this often: a picture of all nodes is made for it.
 const LOOK_MS: u64 = 1_000;
@@ -122,7 +122,7 @@ fn awaits_replicas(state: &State, node: NodeId, is_overdue: bool) -> bool {
     if is_overdue && steps.any(|step| step.node == node && step.phase == StepPhase::Draining) {
         return false;
     }
-    replicas::has_successor(state, node) && replicas::needed_on(state, node).next().is_some()
+    state.can_hand_over(node) && state.replicas_needed_on(node).next().is_some()
 }
 
 /// Whether there is a place for a lease elsewhere; it is then held in the picture, so that no two count on it.

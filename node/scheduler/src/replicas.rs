@@ -1,4 +1,4 @@
-//! Counts the replicas of checkpoints, uploads and outputs, and finds those that keep a node from leaving.
+//! Counts the replicas of checkpoints, uploads and outputs.
 
 use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{LeaseId, NodeId};
@@ -30,11 +30,6 @@ fn ready_holders(state: &State, shard: &Shard) -> impl Iterator<Item = NodeId> {
     holders.filter(|node| state.status_of(*node) == NodeStatus::Ready)
 }
 
-/// An unreachable node counts: it either returns or becomes lost.
-fn is_up(state: &State, node: NodeId) -> bool {
-    matches!(state.status_of(node), NodeStatus::Ready | NodeStatus::Unreachable)
-}
-
 /// Returns the leases whose data lacks replicas.
 #[must_use]
 pub fn missing(state: &State) -> Missing {
@@ -47,21 +42,4 @@ pub fn missing(state: &State) -> Missing {
         }
     }
     missing
-}
-
-/// Returns the leases with a shard on `node` that no other ready, undrained node has. A lost node has nothing to hand over.
-pub fn needed_on(state: &State, node: NodeId) -> impl Iterator<Item = LeaseId> {
-    let leaves = move |holder| holder == node || state.drains.contains_key(&holder);
-    let is_needed = move |shard: &Shard| shard.holders.contains(&node) && ready_holders(state, shard).all(leaves);
-    let sets = is_up(state, node)
-        .then(|| state.checkpoint_sets())
-        .into_iter()
-        .flatten();
-    sets.filter_map(move |(lease, set)| set.shards().any(is_needed).then_some(lease))
-}
-
-/// Whether another node stays in service and could take the replicas of `node`.
-#[must_use]
-pub fn has_successor(state: &State, node: NodeId) -> bool {
-    storage_nodes(state).any(|other| other != node && is_up(state, other) && !state.drains.contains_key(&other))
 }

@@ -35,15 +35,29 @@ pub struct CordonArgs {
     pub reason: String,
 }
 
+/// A node to remove.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    /// Node name or ID.
+    node: String,
+    /// Remove it even if it holds the last replica of checkpoints, uploads or outputs.
+    #[arg(long)]
+    accept_data_loss: bool,
+}
+
 /// What to do with nodes.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// Drain a node and watch until its leases have moved or ended.
     Drain(DrainArgs),
-    /// Remove a node permanently.
+    /// Remove a node permanently, with the default options.
+    #[command(skip)]
     Remove(NodeArgs),
     /// Return a quarantined or suspect GPU to service after a reset or repair.
     ClearGpu(super::gpu::ClearArgs),
+    /// Remove a node permanently.
+    #[command(name = "remove")]
+    RemoveWith(RemoveArgs),
 }
 
 /// Lists nodes.
@@ -186,12 +200,19 @@ pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'
     let args = match command {
         NodeCommand::Drain(args) => return drain::drain(args, client, console).await,
         NodeCommand::ClearGpu(args) => return super::gpu::clear(args, client, console).await,
-        NodeCommand::Remove(args) => args,
+        NodeCommand::Remove(NodeArgs { node }) => RemoveArgs {
+            node,
+            accept_data_loss: false,
+        },
+        NodeCommand::RemoveWith(args) => args,
     };
-    let path = format!("/v1/nodes/{}", segment(&args.node));
+    let (method, path) = match args.accept_data_loss {
+        true => (Method::POST, format!("/v1/nodes/{}/abandon", segment(&args.node))),
+        false => (Method::DELETE, format!("/v1/nodes/{}", segment(&args.node))),
+    };
     let mut reported = String::new();
     let done: Applied = loop {
-        match client.command(Method::DELETE, &path, &json!({})).await {
+        match client.command(method.clone(), &path, &json!({})).await {
             Err(error) if awaits_replicas(&error) => {
                 let line = format!("waiting: {error}");
                 if line != reported {
@@ -211,5 +232,5 @@ const REMOVE_RETRY: Duration = Duration::from_secs(3);
 
 fn awaits_replicas(error: &ClientError) -> bool {
     let rejection = error.problem().and_then(|problem| problem.rejection.as_ref());
-    matches!(rejection, Some(Rejection::NodeInUse { holds, .. }) if holds == "hands over replicas")
+    matches!(rejection, Some(Rejection::ReplicasNeeded { copying: true, .. }))
 }

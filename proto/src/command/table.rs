@@ -143,7 +143,12 @@ impl Command {
             Self::DisplaceLease { cause, .. } => Some(cause.level()),
             Self::ChangeCheckpoints { change, .. } => match **change {
                 CheckpointChange::Output { .. } => Some(JOBS),
+                CheckpointChange::Commit { ref checkpoint, .. } if checkpoint.contents.is_some() => {
+                    Some(crate::version::ACCOUNTING)
+                }
+                CheckpointChange::Evacuate { .. } => Some(crate::version::ACCOUNTING),
                 CheckpointChange::Purge => Some(TENANCY),
+                CheckpointChange::Release { .. } | CheckpointChange::Evict { .. } => Some(crate::version::ACCOUNTING),
                 _ => None,
             },
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
@@ -151,6 +156,7 @@ impl Command {
             Self::Set { setting } => match &**setting {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
+                Setting::Downloads(..) => Some(crate::version::ACCOUNTING),
                 Setting::Fleet(_) => Some(FLEET_HEALTH),
                 Setting::Hold { .. } | Setting::RegistryReached(_) => Some(TENANCY),
                 Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),

@@ -1,7 +1,7 @@
 //! Each rejection's stable code. Append only: the position decides the cluster version.
 
 use super::Rejection;
-use crate::version::{BILLING, FIELDS, READER_DEFAULT, SERVICES, SHARDS};
+use crate::version::{ACCOUNTING, BILLING, FIELDS, READER_DEFAULT, SERVICES, SHARDS};
 
 macro_rules! rejection_table {
     ($($variant:ident $code:literal;)*) => {
@@ -81,6 +81,7 @@ rejection_table! {
     AccountBlocked "account-blocked";
     ServiceUnknown "service-unknown";
     ServiceExists "service-exists";
+    ReplicasNeeded "replicas-needed";
 }
 
 /// Returns the version that a reader needs to decode a rejection.
@@ -91,6 +92,7 @@ pub(crate) fn reader_version(code: &str) -> u32 {
         Some(53..58) => SHARDS,
         Some(58..60) => BILLING,
         Some(60..62) => SERVICES,
-        Some(62..) | None => u32::MAX,
+        Some(62) => ACCOUNTING,
+        Some(63..) | None => u32::MAX,
     }
 }

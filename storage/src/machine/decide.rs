@@ -72,7 +72,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::CordonNode { .. }
         | Command::RemoveNode { .. }
         | Command::QuietNode { .. }
-        | Command::ReportClockSuspect { .. } => node::decide(draft, command, fields.last_heard),
+        | Command::ReportClockSuspect { .. } => node::decide(draft, command, fields),
         Command::DrainNode { .. } | Command::EvictLease { .. } | Command::FinishDrain { .. } => {
             drain::decide(draft, command)
         }

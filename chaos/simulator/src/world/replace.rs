@@ -11,7 +11,7 @@ use holdfast_proto::command::{Command, Envelope};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
-use holdfast_proto::version::FLEETS;
+use holdfast_proto::version::{ACCOUNTING, FLEETS};
 use holdfast_storage::machine::State;
 
 use super::cluster::Cluster;
@@ -78,11 +78,14 @@ fn take_over(cluster: &Cluster, place: usize) -> bool {
                 .get(&old)
                 .is_some_and(|node| node.status == NodeStatus::Removed)
         };
+        let mut fields = Fields::default();
         while !shows(&cluster, removed) {
             ask(&cluster, |member| {
-                setup::of_operator(member, Command::RemoveNode { node: old })
+                setup::of_operator(member, Command::RemoveNode { node: old }.with_fields(fields.clone()))
             })
             .await;
+            let is_needed = |state: &State| state.cluster.level >= ACCOUNTING && state.check_replicas(old).is_err();
+            fields.accept_data_loss = shows(&cluster, is_needed).then_some(true);
         }
         cluster.is_whole();
     });

@@ -49,12 +49,19 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
                 node.unwrap_or_default()
             )
         }
+        _ if let Some(cached) = &fields.downloads => {
+            format!("{} has {} cached downloads", node.unwrap_or_default(), cached.len())
+        }
         _ if let Some(milli) = fields.billed_milli_max => {
             format!(
                 "its CPU or memory is billed as up to {} GPUs for each GPU",
                 f64::from(milli) / 1e3
             )
         }
+        _ if fields.accept_data_loss == Some(true) => {
+            format!("the loss of the data on {} was accepted", node.unwrap_or_default())
+        }
+        _ if let Some(count) = fields.disk_evictions => format!("disk eviction {count} of the lease"),
         _ if let Some(report) = &fields.rank_report => run_time(report),
         _ if fields.private_network == Some(true) => "its nodes share a private network".to_owned(),
         _ if let Some(warned) = fields.idle_warned => {

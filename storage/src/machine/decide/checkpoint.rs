@@ -1,6 +1,8 @@
 //! Decides sharded checkpoints: commits, their holders, inheritance by a new lease, and deletion.
 
-use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Chunk, KEPT, Shard, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{
+    CheckpointChange, CheckpointSet, Chunk, INCOMPLETE_MAX, KEPT, Shard, ShardedCheckpoint,
+};
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
@@ -18,6 +20,8 @@ use super::{fees, shape};
 
 /// Most holders of a shard: two replicas, and some unreachable ones that may return.
 const HOLDERS_MAX: usize = 8;
+/// Most moves of one lease off full disks. A workload that fills every disk must fail in the end.
+const DISK_EVICTIONS_MAX: u32 = 3;
 
 pub(super) fn decide(
     draft: &mut Draft,
@@ -50,6 +54,7 @@ pub(super) fn decide(
             check_writer(draft, *node, lease, *fence)?;
             replace_output(draft, lease, shard)
         }
+        (CheckpointChange::Evacuate { fence }, Principal::Node(node)) => evacuate(draft, *node, lease, *fence),
         (CheckpointChange::AddHolder { root, node }, Principal::Node(holder)) => {
             draft.node(*node)?;
             change_holders(draft, lease, *root, *holder, Some(*node))
@@ -57,6 +62,10 @@ pub(super) fn decide(
         (CheckpointChange::DropHolder { root }, Principal::Node(holder)) => {
             change_holders(draft, lease, *root, *holder, None)
         }
+        (CheckpointChange::Release { root, verified }, Principal::Node(holder)) => {
+            release(draft, lease, *root, *holder, *verified)
+        }
+        (CheckpointChange::Evict { fence }, Principal::Node(node)) => evict(draft, lease, *fence, *node),
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
         // Its nodes may still have its scratch.
         (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
@@ -185,6 +194,19 @@ fn commit(
         .shards
         .iter()
         .try_for_each(|shard| check_holders(draft, shard))?;
+    let mut added = checkpoint.shards.clone();
+    if let Some(contents) = &checkpoint.contents {
+        shape::level(draft.level(), version::ACCOUNTING, "checkpoints of whole directories")?;
+        shape::within("added sizes", contents.added_bytes.len(), added.len()..=added.len())?;
+        shape::within("incomplete saves", contents.incomplete.len(), 0..=INCOMPLETE_MAX)?;
+        contents
+            .incomplete
+            .iter()
+            .try_for_each(|path| shape::text("incomplete save", path))?;
+        for (shard, bytes) in added.iter_mut().zip(&contents.added_bytes) {
+            shard.bytes = *bytes;
+        }
+    }
     let mut set = set_or_empty(draft, lease)?;
     if set.committed > since {
         return Err(Rejection::CheckpointSuperseded { lease });
@@ -198,24 +220,24 @@ fn commit(
     });
     // Shards of an earlier checkpoint are in the other zones already.
     let is_new = |shard: &&Shard| set.shards().all(|kept| kept.root != shard.root);
-    // So is a step that is amended, for example because the job has deleted an older one. It keeps its date.
-    let amended = set.list.last().filter(|last| {
-        draft.level() >= version::ACCOUNTING
-            && (last.step, &last.name, last.taken) == (checkpoint.step, &checkpoint.name, checkpoint.taken)
-    });
-    let added = |shard: &Shard| {
-        let earlier = amended.and_then(|last| last.shards.iter().find(|earlier| earlier.rank == shard.rank));
-        let bytes = shard.bytes.saturating_sub(earlier.map_or(0, |earlier| earlier.bytes));
-        Shard { bytes, ..shard.clone() }
-    };
-    let added: Vec<_> = checkpoint.shards.iter().filter(is_new).map(added).collect();
-    fees::transfer(draft, &found, added.iter());
+    fees::transfer(draft, &found, added.iter().filter(is_new));
     // A step that is committed again has gained files or shards, so its earlier form is no fallback.
     set.list
         .pop_if(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
     set.list.push(checkpoint);
     set.list.drain(..set.list.len().saturating_sub(KEPT));
     store(draft, lease, set);
+    Ok(())
+}
+
+fn evacuate(draft: &mut Draft, node: NodeId, lease: LeaseId, fence: Fence) -> Result<(), Rejection> {
+    shape::level(draft.level(), version::ACCOUNTING, "migration at a shutdown")?;
+    check_writer(draft, node, lease, fence)?;
+    if draft.lease(lease)?.stays() {
+        let (epoch, avoid) = (fence.epoch, vec![node]);
+        draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+        migrate(draft, lease, "its node is shutting down");
+    }
     Ok(())
 }
 
@@ -277,6 +299,62 @@ fn change_holders(
     for checkpoint in lost {
         report_loss(draft, lease, checkpoint.step, Some(checkpoint.id) == newest);
     }
+    Ok(())
+}
+
+/// Frees a replica. The log orders releases, so two holders cannot each count on the other.
+fn release(
+    draft: &mut Draft,
+    lease: LeaseId,
+    root: Chunk,
+    node: NodeId,
+    verified: Option<NodeId>,
+) -> Result<(), Rejection> {
+    shape::level(draft.level(), version::ACCOUNTING, "releasing replicas")?;
+    let (mut set, state) = (set_of(draft, lease)?, draft.state());
+    let other = verified.filter(|other| *other != node && state.is_in_service(*other));
+    let is_covered = |shard: &Shard| other.is_some_and(|other| shard.holders.contains(&other));
+    let is_own = |shard: &&Shard| shard.root == root && shard.holders.contains(&node);
+    if !set.shards().filter(is_own).all(is_covered) && !state.is_fallback(&set, root) {
+        return Err(Rejection::ReplicasNeeded {
+            node,
+            lease,
+            others: 0,
+            copying: state.can_hand_over(node),
+        });
+    }
+    // A fallback that goes with its last replica is not reported as corrupt.
+    let remains = |holder: &NodeId| *holder != node && state.status_of(*holder) != NodeStatus::Removed;
+    set.list.retain(|checkpoint| {
+        checkpoint
+            .shards
+            .iter()
+            .filter(is_own)
+            .all(|shard| shard.holders.iter().any(remains))
+    });
+    store(draft, lease, set);
+    change_holders(draft, lease, root, node, None)
+}
+
+/// Moves a lease as after a node fault, so that the end of its workload is no failure and uses no retry.
+fn evict(draft: &mut Draft, lease: LeaseId, fence: Fence, node: NodeId) -> Result<(), Rejection> {
+    shape::level(draft.level(), version::ACCOUNTING, "disk evictions")?;
+    check_writer(draft, node, lease, fence)?;
+    if !draft.lease(lease)?.stays() {
+        return Ok(());
+    }
+    let evictions = draft.state().lease_fields(lease).disk_evictions.unwrap_or(0) + 1;
+    shape::within("disk evictions", evictions, 1..=DISK_EVICTIONS_MAX)?;
+    let reason = format!(
+        "stored data has filled the disk of node {}",
+        draft.node(node)?.spec.label
+    );
+    let mut fields = Fields::default();
+    fields.disk_evictions = Some(evictions);
+    super::fields::set(draft, Entity::Lease(lease), fields);
+    let (epoch, avoid) = (fence.epoch, vec![node]);
+    draft.emit(Event::PlacementAbandoned { lease, epoch, avoid });
+    migrate(draft, lease, &reason);
     Ok(())
 }
 

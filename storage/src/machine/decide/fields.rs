@@ -60,6 +60,7 @@ fn target(draft: &Draft, command: &Command) -> Option<(Entity, &'static [&'stati
             Some((Entity::Reservation(ReservationId(draft.index())), &["months"]))
         }
         Command::MarkNodeUnreachable { node, .. } => Some((Entity::Node(*node), &["last_heard"])),
+        Command::RemoveNode { node } => Some((Entity::Node(*node), &["accept_data_loss"])),
         Command::ReportLabels { node, .. } => Some((Entity::Node(*node), &["host"])),
         Command::SetTenant { tenant, .. } => Some((Entity::Tenant(tenant.clone()), TENANT_FIELDS)),
         Command::CreateJoinToken { token, .. } => Some((Entity::Token(*token), &["uses"])),

@@ -17,7 +17,7 @@ use super::super::state::{Lease, Node};
 use super::settle::{migrate, settle};
 use super::{fields, shape};
 
-pub(super) fn decide(draft: &mut Draft, command: &Command, last_heard: Option<Timestamp>) -> Result<(), Rejection> {
+pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> Result<(), Rejection> {
     match command {
         Command::AdmitNode { token, secret, spec } => admit(draft, *token, *secret, spec),
         Command::RegisterNode {
@@ -27,7 +27,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, last_heard: Option<Ti
             boot,
             address,
         } => register(draft, *node, *incarnation, *replaces, *boot, address),
-        Command::MarkNodeUnreachable { node, generation } => unreachable(draft, *node, *generation, last_heard),
+        Command::MarkNodeUnreachable { node, generation } => unreachable(draft, *node, *generation, fields.last_heard),
         Command::MarkNodeLost { node, generation } => lost(draft, *node, *generation),
         // The nonce was compared by the leader that refused: it alone knows what it sent.
         Command::ReturnNode {
@@ -38,7 +38,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, last_heard: Option<Ti
             work,
         } => returned(draft, *node, *incarnation, *generation, work),
         Command::CordonNode { node, cordoned, reason } => cordon(draft, *node, *cordoned, reason),
-        Command::RemoveNode { node } => remove(draft, *node),
+        Command::RemoveNode { node } => remove(draft, *node, fields.accept_data_loss == Some(true)),
         Command::QuietNode {
             node,
             incarnation,
@@ -368,7 +368,7 @@ fn cordon(draft: &mut Draft, node: NodeId, cordoned: bool, reason: &str) -> Resu
 }
 
 /// Takes a node out for good. One that is lost cannot come back for its work any more, so its leases move.
-fn remove(draft: &mut Draft, node: NodeId) -> Result<(), Rejection> {
+fn remove(draft: &mut Draft, node: NodeId, accepts_loss: bool) -> Result<(), Rejection> {
     let known = draft.node(node)?;
     let in_use = |holds: String, next: &str| {
         let next = next.to_owned();
@@ -384,6 +384,9 @@ fn remove(draft: &mut Draft, node: NodeId) -> Result<(), Rejection> {
             format!("runs {}", named.join(", ")),
             "release its leases or let them end first",
         );
+    }
+    if draft.level() >= ACCOUNTING && !accepts_loss {
+        draft.state().check_replicas(node)?;
     }
     draft.emit(Event::NodeRemoved { node });
     for lease in leases {

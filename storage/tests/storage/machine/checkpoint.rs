@@ -49,6 +49,9 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                     manifest: root(0).digest,
                     bytes: 1,
                     shards,
+                    contents: words
+                        .opt("contents")
+                        .map(|json| serde_json::from_str(&json.replace('\'', "\"")).unwrap()),
                 },
             }
         }
@@ -71,6 +74,12 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         "delete" => CheckpointChange::Delete {
             id: words.number("id").ok(),
         },
+        "release" => CheckpointChange::Release {
+            root: root(words.number("rank")?),
+            verified: words.opt("verified").map(|label| world.node(label)),
+        },
+        "evict" => CheckpointChange::Evict { fence },
+        "evacuate" => CheckpointChange::Evacuate { fence },
         "purge" => CheckpointChange::Purge,
         "expire" => CheckpointChange::Expire,
         other => return Err(format!("unknown change `{other}`")),
