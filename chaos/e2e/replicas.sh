@@ -3,4 +3,4 @@
 
 need_venv failover pytest
 tools_ready
-pytest -rs chaos/e2e/test_replicas.py
+pytest -rs chaos/e2e/test_{replicas,disk_pressure}.py

@@ -195,9 +195,9 @@ impl Capture {
 
     /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
     fn copy(&self, pieces: &[Piece], held: &Held) -> Result<Vec<(usize, Chunk)>> {
-        self.context.check_room(
+        self.context.check_capture(
             &self.store,
-            &self.store.directory,
+            &self.directory,
             pieces.iter().map(|piece| u64::from(piece.bytes)).sum(),
         )?;
         let mut buffer = vec![0; pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0) as usize];

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
 use holdfast_base::env::Clock;
@@ -42,6 +42,9 @@ const READS_MAX: usize = 32;
 
 /// The most of a disk that replicas leave free for workloads.
 const HEADROOM_PERCENT: u64 = 20;
+/// The same for captures. With the reserve, it is above the free space at which workloads are stopped.
+const CAPTURE_HEADROOM_PERCENT: u64 = 5;
+const CAPTURE_HEADROOM_BYTES_MAX: u64 = 4 << 30;
 
 /// What an engine runs on.
 pub struct Setup {
@@ -74,6 +77,8 @@ pub struct Setup {
 pub(crate) struct Context {
     setup: Setup,
     open: Mutex<BTreeMap<TenantId, Arc<Store>>>,
+    /// The stores of cached downloads.
+    pub(crate) caches: Mutex<Vec<(TenantId, Weak<Store>)>>,
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) holds: Holds,
     pub(crate) receiving: Semaphore,
@@ -109,6 +114,7 @@ impl Context {
             pacer: Arc::new(Pacer::new(setup.runtime.clone(), setup.clock.clone())),
             setup,
             open: Mutex::default(),
+            caches: Mutex::default(),
             holds: Holds::default(),
             free_space: OnceLock::new(),
             receiving: Semaphore::new(READS_MAX),
@@ -183,8 +189,32 @@ impl Context {
     ///
     /// The headroom is at most the store's own size, so that a disk full of other data still takes a small tenant's replicas.
     pub(crate) fn check_budget(&self, store: &Store, needed: u64) -> Result<()> {
+        self.check_headroom(
+            store,
+            needed,
+            self.platform.capacity(&store.directory) / 100 * HEADROOM_PERCENT,
+        )
+    }
+
+    /// As [`Self::check_budget`], for a capture from a run's checkpoint directory. The last one, after the exit, needs no headroom.
+    pub(crate) fn check_capture(&self, store: &Store, directory: &Path, needed: u64) -> Result<()> {
+        let most = self.platform.capacity(&store.directory) / 100 * CAPTURE_HEADROOM_PERCENT;
+        match self.check_headroom(store, needed, most.min(CAPTURE_HEADROOM_BYTES_MAX)) {
+            Err(_) if !directory.parent().is_some_and(holdfast_executor::enter::is_running) => {
+                self.check_room(store, &store.directory, needed)
+            }
+            result => result,
+        }
+    }
+
+    /// The size of all tenants' stores.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let stores = Vec::from_iter(lock(&self.open).values().cloned());
+        stores.iter().map(|store| store.bytes()).sum()
+    }
+
+    fn check_headroom(&self, store: &Store, needed: u64, most: u64) -> Result<()> {
         self.check_room(store, &store.directory, needed)?;
-        let most = self.platform.capacity(&store.directory) / 100 * HEADROOM_PERCENT;
         if needed == 0 || self.platform.room(&store.directory) >= needed + most {
             return Ok(());
         }

@@ -25,14 +25,13 @@ use holdfast_transfer::threads::Threads;
 use crate::context::{Context, Setup, is_ready};
 use crate::coordinator::Coordinator;
 use crate::error::Result;
-use crate::fetch::Fetcher;
 use crate::jobs::Jobs;
 use crate::maintenance::{self, Maintenance};
 use crate::member::Member;
 use crate::rdma::Links;
 use crate::record::Record;
 use crate::wire::{Reply, Request};
-use crate::{archive, exit, lock, restore};
+use crate::{exit, lock, restore};
 
 /// Nodes asked for their transfers at once, and how long each may take.
 const LISTED_AT_ONCE: usize = 64;
@@ -73,7 +72,7 @@ impl Engine {
     /// Starts the engine. Its tasks end with the runtime.
     pub fn start(setup: Setup) -> Arc<Self> {
         let engine = Self::new(setup);
-        // Three loops, so that a long copy delays neither of the others.
+        // Separate loops, so that a long copy delays none of the others.
         engine.repeat(|engine| {
             let runtime = engine.context.runtime.clone();
             let tidy = move || {
@@ -86,6 +85,8 @@ impl Engine {
         });
         engine.repeat(|engine| async move { engine.maintenance.heal(&engine.context).await }.boxed());
         engine.repeat(|engine| async move { maintenance::rebuild(&engine.context).await }.boxed());
+        engine.repeat(|engine| async move { engine.shed(maintenance::Pressure::Move).await }.boxed());
+        engine.repeat(|engine| engine.release_replicas().boxed());
         engine
     }
 
@@ -176,7 +177,8 @@ impl Engine {
         };
         let member = self.member(&self.context.state(), RunKey { lease, epoch, attempt })?;
         member.set_end(exit);
-        Some(exit::hold(member, exit.clone()).boxed())
+        let is_evicted = lock(&self.maintenance.evicted).contains(&RunKey { lease, epoch, attempt });
+        Some(exit::hold(member, exit.clone(), is_evicted).boxed())
     }
 
     /// Restores the checkpoint that a run resumes from. `older` restores one that was committed before the upgrade.
@@ -232,26 +234,10 @@ impl Engine {
         checkpoint: ShardedCheckpoint,
         rank: u32,
     ) -> BoxFuture<'_, Result<BoxStream<'static, Result<Bytes>>>> {
-        self.archive_steps(lease, tenant, checkpoint, rank, false)
-    }
-
-    /// As [`Self::archive`], with the older steps if `all` is set.
-    pub fn archive_steps(
-        &self,
-        lease: LeaseId,
-        tenant: TenantId,
-        checkpoint: ShardedCheckpoint,
-        rank: u32,
-        all: bool,
-    ) -> BoxFuture<'_, Result<BoxStream<'static, Result<Bytes>>>> {
         Box::pin(async move {
-            archive::archive(
-                Fetcher::new(&self.context, lease, &tenant, "download").await?,
-                &checkpoint,
-                rank,
-                all,
-            )
-            .await
+            let mut contents = self.contents(lease, tenant, checkpoint, rank, None).await?;
+            contents.omit_older_steps();
+            Ok(contents.into_archive(|_| true))
         })
     }
 

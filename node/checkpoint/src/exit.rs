@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::placement::Exit;
+use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
 use crate::context::CHECK_MS;
@@ -18,7 +19,14 @@ const FLUSH_MS: u64 = 15 * 60_000;
 const SILENCE_MS: u64 = 10_000;
 
 /// Returns when the exit may be reported.
-pub(crate) async fn hold(member: Arc<Member>, exit: Exit) {
+pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
+    if is_evicted && !exit.is_success() && member.context.state().cluster.level >= version::ACCOUNTING {
+        let fence = member.fence;
+        member
+            .context
+            .change(member.lease, CheckpointChange::Evict { fence })
+            .await;
+    }
     let Some((End::Clean | End::Interrupted | End::Killed, _)) = member.end() else {
         return;
     };

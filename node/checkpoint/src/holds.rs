@@ -1,21 +1,81 @@
 //! Keeps chunks that the log does not name yet: uploads before their lease, and outputs before their commit.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
-use holdfast_proto::id::{Digest, TenantId};
+use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::id::{Digest, LeaseId, NodeId, TenantId};
+use holdfast_storage::machine::State;
 
-use crate::lock;
+use crate::context::Context;
 use crate::store::{Pin, Store};
+use crate::{lock, tree};
 
-/// A hold lasts until the end of the next period: 10 to 20 minutes.
+/// Unless the log names its shard sooner, a hold lasts until the end of the next period: 10 to 20 minutes.
 const PERIOD_MS: u64 = 10 * 60_000;
 
-/// One pin for each tenant and period, with the bytes uploaded in it.
 #[derive(Default)]
-pub(crate) struct Holds(Mutex<BTreeMap<(TenantId, u64), (Pin, u64)>>);
+pub(crate) struct Holds {
+    /// One pin for each tenant and period, with the bytes uploaded in it.
+    pins: Mutex<BTreeMap<(TenantId, u64), (Pin, u64)>>,
+    pending: Mutex<Vec<Pending>>,
+}
+
+/// A whole shard whose holders in the log do not include this node yet.
+struct Pending {
+    tenant: TenantId,
+    root: Chunk,
+    /// The indexes of the leases that it may be for.
+    leases: RangeInclusive<u64>,
+    period: u64,
+}
+
+impl Context {
+    /// Keeps a shard until the log names this node as its holder: for `lease`, or for any later one if that has index 0.
+    pub(crate) fn hold_until_named(&self, lease: LeaseId, tenant: &TenantId, root: Chunk) {
+        let leases = match lease.index {
+            0 => self.state().applied.index + 1..=u64::MAX,
+            index => index..=index,
+        };
+        let (tenant, period) = (tenant.clone(), self.clock.boot_ms() / PERIOD_MS);
+        lock(&self.holds.pending).push(Pending {
+            tenant,
+            root,
+            leases,
+            period,
+        });
+    }
+}
 
 impl Holds {
+    /// Ends the holds of the shards that the log now keeps, so that they go when it drops them. Returns the other roots. Blocks.
+    pub(crate) fn settle(&self, state: &State, node: NodeId, store: &Store, tenant: &TenantId) -> Vec<Chunk> {
+        let is_named = |pending: &Pending| {
+            let sets = state
+                .checkpoint_sets()
+                .filter(|(lease, set)| pending.leases.contains(&lease.index) && set.tenant == *tenant);
+            sets.flat_map(|(_, set)| set.shards())
+                .any(|shard| shard.root == pending.root && shard.holders.contains(&node))
+        };
+        let named = Vec::from_iter(
+            lock(&self.pending).extract_if(.., |pending| pending.tenant == *tenant && is_named(pending)),
+        );
+        for chunk in named
+            .iter()
+            .flat_map(|named| tree::chunks_below(store, named.root).unwrap_or_default())
+        {
+            for (_, (pin, _)) in lock(&self.pins).iter().filter(|((owner, _), _)| owner == tenant) {
+                lock(pin).remove(&chunk.digest);
+            }
+        }
+        let all = lock(&self.pending);
+        all.iter()
+            .filter(|pending| pending.tenant == *tenant)
+            .map(|pending| pending.root)
+            .collect()
+    }
+
     /// Protects chunks from collection, and returns how much the tenant has uploaded recently, with `uploaded`.
     pub(crate) fn add(
         &self,
@@ -25,7 +85,7 @@ impl Holds {
         uploaded: u64,
         now_ms: u64,
     ) -> u64 {
-        let mut holds = lock(&self.0);
+        let mut holds = lock(&self.pins);
         let (pin, bytes) = holds
             .entry((tenant.clone(), now_ms / PERIOD_MS))
             .or_insert_with(|| (store.pin(), 0));
@@ -37,14 +97,15 @@ impl Holds {
 
     /// How much a tenant has uploaded recently.
     pub(crate) fn uploaded(&self, tenant: &TenantId) -> u64 {
-        let holds = lock(&self.0);
+        let holds = lock(&self.pins);
         let own = holds.iter().filter(|((owner, _), _)| owner == tenant);
         own.map(|(_, (_, bytes))| bytes).sum()
     }
 
     /// Lets a tenant's chunks be collected. What it has uploaded still counts towards its rate.
     pub(crate) fn release(&self, store: &Store, tenant: &TenantId) {
-        let mut holds = lock(&self.0);
+        lock(&self.pending).retain(|pending| pending.tenant != *tenant);
+        let mut holds = lock(&self.pins);
         let own = holds.iter_mut().filter(|((owner, _), _)| owner == tenant);
         own.for_each(|(_, (pin, _))| *pin = store.pin());
     }
@@ -56,6 +117,7 @@ impl Holds {
     }
 
     pub(crate) fn prune(&self, now_ms: u64) {
-        lock(&self.0).retain(|(_, period), _| period + 1 >= now_ms / PERIOD_MS);
+        lock(&self.pending).retain(|pending| pending.period + 1 >= now_ms / PERIOD_MS);
+        lock(&self.pins).retain(|(_, period), _| period + 1 >= now_ms / PERIOD_MS);
     }
 }

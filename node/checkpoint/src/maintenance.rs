@@ -1,14 +1,18 @@
 //! Keeps this node's stores in line with the log: collects garbage, scrubs and repairs its own copies, and rebuilds lost replicas.
 
+mod shed;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use holdfast_base::error::chain;
+use holdfast_executor::assignment::RunKey;
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_storage::machine::State;
 
+pub(crate) use self::shed::Pressure;
 use crate::context::{Context, is_ready};
 use crate::error::{Error, Result};
 use crate::store::Store;
@@ -41,6 +45,11 @@ pub(crate) struct Maintenance {
     /// By tenant, each root at the last collection, and whether it was whole.
     marked: Mutex<BTreeMap<TenantId, BTreeMap<Root, bool>>>,
     scrubber: Mutex<Scrubber>,
+    /// A second collection would release the pins that the first relies on.
+    collecting: Mutex<()>,
+    releasing: tokio::sync::Mutex<()>,
+    /// Runs that were killed because of stored data, while their leases are on this node.
+    pub(crate) evicted: Mutex<BTreeSet<RunKey>>,
 }
 
 /// Rereads stored chunks, so that corruption is found while another replica can repair it.
@@ -100,31 +109,47 @@ impl Scrubber {
 impl Maintenance {
     /// Blocks.
     pub(crate) fn collect(&self, context: &Context) {
+        self.sweep(context);
+        if let Some(state) = context.caught_up() {
+            lock(&self.evicted).retain(|run| state.leases_on(context.node).contains(&run.lease));
+            lock(&self.scrubber).round(context, &state);
+        }
+    }
+
+    fn sweep(&self, context: &Context) {
+        let _collecting = lock(&self.collecting);
+        let is_pressed = Pressure::after(context, 0) > Pressure::None;
         // An older state would lack commits whose claims are already gone.
         let Some(state) = context.caught_up() else { return };
         let on_disk = context.disk.list(&context.stores).unwrap_or_default();
         let mut tenants: BTreeSet<TenantId> = on_disk.iter().filter_map(|name| name.parse().ok()).collect();
         tenants.extend(held(&state, context.node).map(|(_, tenant, _)| tenant.clone()));
         for tenant in tenants {
-            if let Err(error) = self.collect_tenant(context, &tenant) {
+            if let Err(error) = self.collect_tenant(context, &tenant, is_pressed) {
                 lock(&self.marked).remove(&tenant);
                 tracing::warn!(%tenant, error = chain(&error), "cannot remove old checkpoints");
             }
         }
-        lock(&self.scrubber).round(context, &state);
     }
 
-    fn collect_tenant(&self, context: &Context, tenant: &TenantId) -> Result<()> {
+    fn collect_tenant(&self, context: &Context, tenant: &TenantId, is_pressed: bool) -> Result<()> {
         let store = context.open_store(tenant)?;
         let changed = store.begin_collection()?;
         let state = context.state();
+        let pending = context.holds.settle(&state, context.node, &store, tenant);
         let sets = state.checkpoint_sets().filter(|(_, set)| set.tenant == *tenant);
         let shards = sets.flat_map(|(_, set)| set.shards());
         let here = shards
             .map(|shard| (shard.root, shard.holders.contains(&context.node)))
-            .filter(|(root, held)| *held || store.has(&[*root]));
+            .filter(|(root, held)| *held || (!is_pressed && store.has(&[*root])));
         let roots: BTreeSet<Root> = here
-            .chain(store.claimed(&state)?.into_iter().map(|root| (root, false)))
+            .chain(
+                store
+                    .claimed(&state)?
+                    .into_iter()
+                    .chain(pending)
+                    .map(|root| (root, false)),
+            )
             .collect();
         if !changed
             && lock(&self.marked)
@@ -200,7 +225,7 @@ pub(crate) async fn rebuild(context: &Context) {
         .filter(|(lease, _, shard)| leads(shard) && seen.insert((*lease, shard.root)))
         .collect();
     // Drains wait for the shards that have no replica on a node in service.
-    let in_service = |node: &&NodeId| is_ready(&state, **node) && !state.drains.contains_key(*node);
+    let in_service = |node: &&NodeId| state.is_in_service(**node);
     own.sort_by_cached_key(|(.., shard)| shard.holders.iter().filter(in_service).count());
     for (lease, tenant, shard) in own {
         let targets = rebuild_targets(&context.state(), lease, shard, context.clock.wall_ms());

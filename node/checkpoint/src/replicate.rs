@@ -15,6 +15,7 @@ use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READS_AT_ONCE};
 use crate::layout;
+use crate::maintenance::Pressure;
 use crate::rdma::READ_BYTES;
 use crate::store::claim::Claim;
 use crate::store::pack::PackWriter;
@@ -100,6 +101,13 @@ pub(crate) async fn receive(
         round,
         root: shard.root,
     });
+    if round.is_none() && !shard.holders.contains(&context.node) {
+        // Otherwise a replica that was shed would come straight back.
+        let bytes = shard.bytes;
+        if context.blocking(move |context| Pressure::after(context, bytes)).await > Pressure::None {
+            return Err(Error::Full(bytes, 0));
+        }
+    }
     let fetcher = Fetcher::new(
         context,
         lease,
@@ -108,6 +116,9 @@ pub(crate) async fn receive(
     )
     .await?;
     let result = context.during(wanted, pull(&fetcher, shard, claim)).await;
+    if round.is_none() && matches!(result, Some(Ok(_))) {
+        context.hold_until_named(lease, tenant, shard.root);
+    }
     fetcher.finish(result.unwrap_or(Err(Error::Fenced)).map(drop))
 }
 
@@ -118,7 +129,8 @@ pub(crate) async fn hold(context: &Arc<Context>, lease: LeaseId, tenant: &Tenant
     fetcher.finish(pulled.map(|pin| {
         context
             .holds
-            .keep(&fetcher.store, tenant, &pin, context.clock.boot_ms())
+            .keep(&fetcher.store, tenant, &pin, context.clock.boot_ms());
+        context.hold_until_named(lease, tenant, shard.root);
     }))
 }
 

@@ -26,7 +26,7 @@ use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE, STDERR_DIR, 
 use holdfast_proto::id::{LeaseId, TenantId};
 
 pub(crate) use self::pressure::watch;
-use crate::context::{CACHES_DIR, EVICTION, IMAGES_DIR, Parts, TMP_DIR, USED_LINKS, size};
+use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, Parts, TMP_DIR, USED_LINKS, size};
 use crate::lock;
 
 /// Time between two looks at the free space while workloads run, and otherwise.
@@ -37,7 +37,7 @@ const TIDY_EVERY_MS: u64 = 5_000;
 /// What a workload writes in its run's directory, least valuable first.
 const WRITTEN_DIRS: [&str; 4] = [TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR, WORK_DIR];
 
-/// What ended runs take of the disk, as of the last housekeeping. It is counted only as far as a run could need it.
+/// What downloads and ended runs take of the disk, as of the last housekeeping. It is counted only as far as a run could need it.
 static EVICTABLE: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Debug, Clone, Copy)]
@@ -93,6 +93,12 @@ impl Disk {
     /// Below 20 % free, or 20 GiB on a large disk, old files are evicted.
     fn is_under_pressure(self) -> bool {
         self.free < (self.total / 5).min(20 << 30)
+    }
+
+    /// Whether this much more causes no eviction.
+    pub(crate) fn can_cache(mut self, bytes: u64) -> bool {
+        self.free = self.free.saturating_sub(bytes);
+        !self.is_under_pressure()
     }
 
     /// Below this, a sandboxed tenant that is over its allowance may write no more. It leaves time to stop a fast writer.
@@ -234,7 +240,7 @@ fn empty_trash(parts: &Parts) {
 
 /// Removes what is never needed again: runs that were prepared but not launched, and the secrets of a supervisor that was killed.
 fn tidy(parts: &Parts) {
-    let (disk, mut evictable) = (Disk::of(parts), 0);
+    let (disk, mut evictable) = (Disk::of(parts), crate::download_cache::bytes(parts));
     for directory in runs(parts)
         .into_iter()
         .flat_map(|(_, ended)| ended)
@@ -278,14 +284,33 @@ fn discard_ended(parts: &Parts, tenant: &TenantId, only: Option<LeaseId>) -> boo
     !live.iter().any(is_chosen)
 }
 
-/// Deletes until the pressure is gone and `bytes` fit: ended runs' files, then unused images and caches, then ended runs' logs; oldest first.
+fn oldest_first(mut paths: Vec<PathBuf>) -> Vec<PathBuf> {
+    paths.sort_by_cached_key(|path| path.metadata().map(|found| (found.mtime(), found.mtime_nsec())).ok());
+    paths
+}
+
+/// Fails unless a copy of a download fits without disk pressure. Only older downloads are evicted for it, and only if that is enough.
+pub(crate) fn admit_download(parts: &Parts, bytes: u64) -> io::Result<()> {
+    if !could_cache(parts, bytes) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    let older = oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)));
+    for path in older.iter().take_while(|_| !Disk::of(parts).can_cache(bytes)) {
+        discard(parts, path);
+        empty_trash(parts);
+    }
+    Ok(())
+}
+
+/// Whether this much would fit in place of all cached downloads.
+pub(crate) fn could_cache(parts: &Parts, bytes: u64) -> bool {
+    Disk::of(parts).can_cache(bytes.saturating_sub(crate::download_cache::bytes(parts)))
+}
+
+/// Deletes until the pressure is gone and `bytes` fit: downloads, ended runs' files, then unused images and caches, then ended runs' logs; oldest first.
 fn evict(parts: &Parts, bytes: u64) {
     empty_trash(parts);
     let Some((_, ended)) = runs(parts) else { return };
-    let oldest_first = |mut paths: Vec<PathBuf>| {
-        paths.sort_by_cached_key(|path| path.metadata().map(|found| (found.mtime(), found.mtime_nsec())).ok());
-        paths
-    };
     let ended = oldest_first(ended.into_iter().map(|run| parts.directory(run)).collect());
     let files = ended.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
     let shared = oldest_first(
@@ -307,7 +332,9 @@ fn evict(parts: &Parts, bytes: u64) {
         .rev()
         .flat_map(|run| children(run))
         .filter(is_log);
-    for path in files
+    for path in oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
+        .into_iter()
+        .chain(files)
         .chain(shared.into_iter().filter(|path| !is_staging(path)))
         .chain(logs)
         .filter(|path| path.exists())
@@ -403,6 +430,7 @@ pub(crate) fn collect(parts: &Weak<Parts>) {
         // A disk that stays full of other data is not searched at every tick.
         if disk.is_under_pressure() && (due || disk.free != evicted_at) {
             evict(&parts, 0);
+            parts.engine.relieve_disk();
             evicted_at = Disk::of(&parts).free;
         }
         if due {

@@ -27,6 +27,9 @@ use crate::mutant::Mutant;
 use crate::runtime::{self, Simulated};
 
 pub(super) const STORES: &str = "/checkpoints/chunks";
+/// Each node finds its disk full during one of every `PRESSURE_TURNS` periods, and sheds replicas. Its writes still succeed.
+const PRESSURE_NS: u64 = 4_000_000_000;
+const PRESSURE_TURNS: u64 = 4;
 
 pub(super) fn start(
     cluster: &Cluster,
@@ -52,7 +55,7 @@ pub(super) fn start(
         },
         clock: Arc::new(machine.clock.clone()),
         disk: Arc::new(machine.disk.clone()),
-        platform: Arc::new(Files(machine.disk.clone(), machine.supervisors.clone())),
+        platform: Arc::new(Files(machine.disk.clone(), machine.supervisors.clone(), machine.id)),
         verbs: None,
         runtime: Runtime::new::<Simulated>(Arc::new(move |task| drop(runtime::spawn_on(host, task)))),
         stores: STORES.into(),
@@ -61,7 +64,7 @@ pub(super) fn start(
 }
 
 /// Simulated workloads write a file in no time and never rewrite it, so none is open and its size is its stamp.
-struct Files(SimulatedDisk, Supervisors);
+struct Files(SimulatedDisk, Supervisors, NodeId);
 
 impl Platform for Files {
     fn list(&self, root: &Path) -> io::Result<Vec<Stat>> {
@@ -93,8 +96,17 @@ impl Platform for Files {
         Ok(())
     }
 
-    fn room(&self, _: &Path) -> u64 {
-        u64::MAX
+    fn capacity(&self, _: &Path) -> u64 {
+        100
+    }
+
+    fn room(&self, directory: &Path) -> u64 {
+        let is_full = runtime::elapsed_ns() / PRESSURE_NS % PRESSURE_TURNS == self.2.0 % PRESSURE_TURNS;
+        if is_full && directory == Path::new(STORES) {
+            0
+        } else {
+            u64::MAX
+        }
     }
 
     fn end(&self, run: &Path, exit: &Exit) -> End {
@@ -138,6 +150,7 @@ impl Propose for FirstShardOnly {
             && let CheckpointChange::Commit { checkpoint, .. } = &mut **change
         {
             checkpoint.shards.truncate(1);
+            checkpoint.contents = None;
         }
         self.0.propose(envelope)
     }

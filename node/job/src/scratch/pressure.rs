@@ -45,6 +45,12 @@ impl Usage {
         self.runs.values().sum::<u64>() + self.cache + self.images
     }
 
+    fn allowance(&self, space: u64) -> u64 {
+        (u128::from(space) * u128::from(self.share) / u128::from(WHOLE))
+            .try_into()
+            .unwrap_or(u64::MAX)
+    }
+
     fn largest_run(&self) -> Option<RunKey> {
         self.runs
             .iter()
@@ -118,10 +124,7 @@ fn furthest_over(tenants: &Tenants, other: u64, least: u64) -> Option<(&TenantId
     let excess = tenants
         .iter()
         .filter(|(_, usage)| usage.total() >= least)
-        .filter_map(|(tenant, usage)| {
-            let allowance = u128::from(space) * u128::from(usage.share) / u128::from(WHOLE);
-            Some((usage.total().checked_sub(allowance.try_into().ok()?)?, tenant))
-        });
+        .filter_map(|(tenant, usage)| Some((usage.total().checked_sub(usage.allowance(space))?, tenant)));
     excess
         .max()
         .filter(|(excess, _)| *excess > 0)
@@ -153,7 +156,26 @@ fn stopped(parts: &Parts, tenant: &TenantId, excess: u64) -> String {
     )
 }
 
-fn nearly_full(why: &str) -> String {
+/// Whether the stores, of `stored` bytes, are more to blame for a full disk than a tenant: they are larger, or it is within its allowance.
+fn is_crowded_out(tenants: &Tenants, usage: &Usage, stored: u64, disk: Disk) -> bool {
+    let space = tenants
+        .values()
+        .map(Usage::total)
+        .fold(stored.saturating_add(disk.free), u64::saturating_add);
+    stored >= disk.floor() && usage.total() <= stored.max(usage.allowance(space).saturating_sub(disk.margin()))
+}
+
+/// Returns the reason for killing a run. If that is stored data, its lease fails over.
+fn assign_blame(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey, why: &str) -> String {
+    let stored = other_space(parts, disk) - disk.free;
+    let usage = tenants.values().find(|usage| usage.runs.contains_key(&run));
+    if usage.is_some_and(|usage| is_crowded_out(tenants, usage, stored, disk)) {
+        parts.engine.evict(run);
+        return format!(
+            "evicted: the node's disk is nearly full, and {} of stored data could not be moved",
+            size(stored)
+        );
+    }
     format!("killed: the node's disk is nearly full, and {why}")
 }
 
@@ -166,7 +188,7 @@ pub(super) fn relieve(parts: &Parts, tenant: &TenantId, bytes: u64) -> bool {
     let Some((run, why)) = over.and_then(|over| choose_victim(parts, &tenants, over)) else {
         return false;
     };
-    let reason = nearly_full(&why);
+    let reason = assign_blame(parts, disk, &tenants, run, &why);
     kill(run, &parts.directory(run), &reason);
     parts.report(run, &format!("The workload was {reason}"));
     if let Some(cache) = large_cache(parts, disk, &tenants, run) {
@@ -261,7 +283,7 @@ impl Meter {
             culprits.extend(self.culprit(parts, disk, &tenants, &measured));
         }
         for (run, why) in &culprits {
-            let (run, reason) = (*run, nearly_full(why));
+            let (run, reason) = (*run, assign_blame(parts, disk, &tenants, *run, why));
             // Also through the log, because the disk may have no room for the workload's output. The kill must not wait for it.
             let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
             parts.runtime.spawn_blocking(move || reporter.report(run, &text));

@@ -1,0 +1,214 @@
+//! Gives a filling disk back to workloads: moves replicas to other nodes, and at last releases those that are not needed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_base::error::chain;
+use holdfast_executor::assignment::RunKey;
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
+use holdfast_proto::version;
+
+use super::held;
+use crate::context::Context;
+use crate::engine::Engine;
+use crate::error::Result;
+use crate::fetch::READS_AT_ONCE;
+use crate::rdma::READ_BYTES;
+use crate::store::batches;
+use crate::wire::Request;
+use crate::{lock, replicate, tree};
+
+/// With less room, replicas move. It is below the headroom that admits them, so that they do not move back and forth.
+const MOVE_PERCENT: u64 = 15;
+/// With less room, they are released without waiting for a copy. Caches are evicted earlier.
+const RELEASE_PERCENT: u64 = 10;
+const RELEASE_BYTES_MAX: u64 = 16 << 30;
+/// Stores below 1 % of the disk, and below this size, are not why it is full.
+const NEGLIGIBLE_BYTES: u64 = 256 << 20;
+/// Failures after which a round ends: the other nodes are probably full too.
+const FAILURES_MAX: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pressure {
+    None,
+    Move,
+    Release,
+}
+
+impl Pressure {
+    fn of(capacity: u64, room: u64, stored: impl FnOnce() -> u64) -> Self {
+        let percent = capacity / 100;
+        if room >= percent * MOVE_PERCENT || stored() <= room.max(percent.min(NEGLIGIBLE_BYTES)) {
+            Self::None
+        } else if room >= (percent * RELEASE_PERCENT).min(RELEASE_BYTES_MAX) {
+            Self::Move
+        } else {
+            Self::Release
+        }
+    }
+
+    /// The pressure on this node's disk once its stores have grown by `added` bytes. Blocks.
+    pub(crate) fn after(context: &Context, added: u64) -> Self {
+        let (platform, stores) = (&context.platform, &context.stores);
+        Self::of(
+            platform.capacity(stores),
+            platform.room(stores).saturating_sub(added),
+            || context.stored_bytes() + added,
+        )
+    }
+}
+
+impl Engine {
+    /// Starts to release replicas if the disk is nearly full, sooner than maintenance would.
+    pub fn relieve_disk(self: &Arc<Self>) {
+        self.context.runtime.spawn(self.clone().release_replicas());
+    }
+
+    /// Has a run that is about to be killed for stored data fail over instead of fail.
+    pub fn evict(&self, run: RunKey) {
+        lock(&self.maintenance.evicted).insert(run);
+    }
+
+    pub(crate) async fn release_replicas(self: Arc<Self>) {
+        // Redundancy is given up only for a workload.
+        if !self.context.state().leases_on(self.context.node).is_empty()
+            && let Ok(_alone) = self.maintenance.releasing.try_lock()
+        {
+            self.shed(Pressure::Release).await;
+        }
+    }
+
+    /// Whether the pressure is at `level` even without garbage.
+    async fn is_pressed(self: &Arc<Self>, level: Pressure) -> bool {
+        let engine = self.clone();
+        let check = move |context: &Context| {
+            if Pressure::after(context, 0) >= level {
+                engine.maintenance.sweep(context);
+            }
+            Pressure::after(context, 0) >= level
+        };
+        self.context.blocking(check).await
+    }
+
+    /// Sheds one replica after another while the pressure is at `level`: fallbacks first, then the largest.
+    pub(crate) async fn shed(self: &Arc<Self>, level: Pressure) {
+        let context = &self.context;
+        if context.state().cluster.level < version::ACCOUNTING || !self.is_pressed(level).await {
+            return;
+        }
+        let Some(state) = context.caught_up() else { return };
+        let (running, mut seen, mut failures) = (state.leases_on(context.node), BTreeSet::new(), 0);
+        let mut own =
+            Vec::from_iter(held(&state, context.node).filter(|(lease, _, shard)| seen.insert((*lease, shard.root))));
+        own.sort_by_cached_key(|(lease, _, shard)| {
+            let is_fallback = state
+                .checkpoints_of(*lease)
+                .is_some_and(|set| state.is_fallback(set, shard.root));
+            // The next capture of a lease that runs here would store its chunks again.
+            (!is_fallback, running.contains(lease), Reverse(shard.bytes))
+        });
+        for (lease, _, shard) in own {
+            match shed_one(context, lease, shard.root, level).await {
+                Ok(true) if !self.is_pressed(level).await => return,
+                Ok(_) => {}
+                Err(_) if failures == FAILURES_MAX => return,
+                Err(error) => {
+                    failures += 1;
+                    tracing::debug!(%lease, error = chain(&error), "cannot shed a replica");
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether this node has ceased to hold the shard.
+async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pressure) -> Result<bool> {
+    let state = context.state();
+    let Some(set) = state.checkpoints_of(lease) else {
+        return Ok(false);
+    };
+    let is_own = |shard: &&Shard| shard.root == root && shard.holders.contains(&context.node);
+    let Some(shard) = set.shards().find(is_own) else {
+        return Ok(false);
+    };
+    let stays = |node: &NodeId| *node != context.node && state.is_in_service(*node);
+    let others: Vec<_> = shard.holders.iter().copied().filter(stays).collect();
+    let verified = match (level, &others[..]) {
+        (Pressure::Release, _) if state.is_fallback(set, root) => None,
+        (Pressure::Release, []) => return Ok(false),
+        (Pressure::Release, [other]) | (_, [other, _, ..]) => Some(*other),
+        _ => {
+            let mut targets = replicate::targets(&state, lease, shard.rank, &others);
+            targets.retain(stays);
+            let (tenant, shard) = (set.tenant.clone(), shard.clone());
+            let node = replicate::to_any(
+                context,
+                targets,
+                Request::Replicate {
+                    lease,
+                    tenant,
+                    shard,
+                    round: None,
+                },
+            )
+            .await?;
+            context.change(lease, CheckpointChange::AddHolder { root, node }).await;
+            Some(node)
+        }
+    };
+    if let Some(other) = verified {
+        verify(context, other, &set.tenant, root).await?;
+    }
+    tracing::info!(%lease, ?level, "shedding a replica to free disk space");
+    Ok(context
+        .change(lease, CheckpointChange::Release { root, verified })
+        .await)
+}
+
+/// Has a holder reread its copy, which may become the only one.
+async fn verify(context: &Arc<Context>, holder: NodeId, tenant: &TenantId, root: Chunk) -> Result<()> {
+    let store = context.store(tenant).await?;
+    let chunks = context.blocking(move |_| tree::chunks_below(&store, root)).await?;
+    stream::iter(batches(chunks, READ_BYTES, |chunk| chunk.bytes))
+        .map(|chunks| {
+            context.call(
+                holder,
+                Request::Verify {
+                    tenant: tenant.clone(),
+                    chunks,
+                },
+            )
+        })
+        .buffer_unordered(READS_AT_ONCE)
+        .map_ok(drop)
+        .try_collect()
+        .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_give_way_only_if_they_matter() {
+        // In GiB.
+        for (capacity, room, stored, expected) in [
+            (1_000, 200, 700, Pressure::None),
+            (1_000, 140, 700, Pressure::Move),
+            (1_000, 140, 100, Pressure::None),
+            (1_000, 17, 100, Pressure::Move),
+            (1_000, 15, 100, Pressure::Release),
+            (1_000, 0, 0, Pressure::None),
+            (100, 12, 50, Pressure::Move),
+        ] {
+            assert_eq!(
+                Pressure::of(capacity << 30, room << 30, || stored << 30),
+                expected,
+                "{room} {stored}"
+            );
+        }
+    }
+}
