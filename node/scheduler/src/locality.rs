@@ -45,7 +45,7 @@ impl<'a> Locality<'a> {
             .and_then(|set| state.restorable(set).ok()?);
         let last = lease.placement.as_ref();
         let last = last.filter(|last| last.members.len() > 1 || checkpoint.is_some());
-        let downloads = BTreeMap::new();
+        let downloads = state.downloaded_bytes(lease);
         (last.is_some() || checkpoint.is_some() || !downloads.is_empty()).then(|| Self {
             previous: last.map_or(&[], |last| &last.members),
             shards: checkpoint.map_or(&[], |checkpoint| &checkpoint.shards),

@@ -1,6 +1,9 @@
 //! Ranks restart where their data is. Nodes 1, 2, 3, 4, ... are in zones a, b, c, a, ...
 
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard, ShardedCheckpoint};
+use holdfast_proto::download::MODELS_VARIABLE;
+use holdfast_proto::setting::Setting;
+use holdfast_storage::machine::download::source_id;
 
 use super::*;
 
@@ -34,6 +37,7 @@ fn fail_over(nodes: usize, spread: Spread, rank: usize, holder: impl Fn(u64) -> 
             manifest: digest,
             bytes: 1,
             shards: vec![shard],
+            contents: None,
         },
     });
     cluster
@@ -69,4 +73,26 @@ fn a_holder_in_another_zone_neither_splits_nor_narrows_a_gang() {
 fn a_packed_gang_leaves_a_zone_without_a_spare_node() {
     let (before, after) = fail_over(9, Spread::Pack, 0, |_| 9);
     assert_eq!((before, after), (vec![2, 5, 8], vec![9, 3, 6]));
+}
+
+#[test]
+fn a_lease_prefers_the_node_with_its_downloads_but_does_not_wait_for_it() {
+    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100"); 6], LEVEL_MAX), Scheduler::new());
+    for (node, tenant) in [(NodeId(4), "red"), (NodeId(5), "blue")] {
+        let setting = Box::new(Setting::Downloads(
+            node,
+            [(source_id(&name(tenant), "org/model"), 1 << 30)].into(),
+        ));
+        cluster.apply(Principal::Node(node), Command::Set { setting }).unwrap();
+    }
+    for expected in [5, 2] {
+        let mut create = cluster.order(1, None);
+        create
+            .workload
+            .environment
+            .push((MODELS_VARIABLE.to_owned(), "org/model".to_owned()));
+        let lease = cluster.create(create);
+        cluster.second(&mut scheduler);
+        assert_eq!(cluster.nodes_of(lease), [expected]);
+    }
 }
