@@ -5,4 +5,15 @@
 need_apt iproute2 nftables runc slirp4netns skopeo umoci busybox-static python3 libfaketime
 need_venv containers pytest boto3
 tools_ready
-pytest -rs --durations=3 chaos/e2e/test_promises*.py
+
+# Exit code 5 means that PYTEST_ADDOPTS has selected none of these.
+oracles() { pytest -rs --durations=3 "$@" || [[ $? == 5 && -n ${PYTEST_ADDOPTS-} ]]; }
+
+# Data and Status mostly wait, so they run side by side.
+failed=0
+oracles chaos/e2e/test_promises_status.py &
+status=$!
+oracles chaos/e2e/test_promises_data.py || failed=1
+wait "$status" || failed=1
+oracles chaos/e2e/test_promises{,_money}.py || failed=1
+[[ $failed == 0 ]]

@@ -1,0 +1,113 @@
+"""Status: `drained`, `protected`, `resuming from` and `ready` are true. Each scenario acts as soon as it reads one."""
+
+import random
+import re
+import socket
+import time
+
+import pytest
+
+from cluster import HOST, Cluster, wait
+from test_promises import SEEDS
+
+# Each rank journals the steps that it finds, and then those that it was told are protected.
+TRAINER = """cd $HOLDFAST_CHECKPOINT_DIR; journal=$1/$HOLDFAST_EPOCH-$HOLDFAST_RANK
+step=$(cat step_*/rank$HOLDFAST_RANK | sort -n | tail -1); echo ${step:=0} >>$journal
+while step=$((step + 1)); do
+    mkdir -p step_$step; echo $step >step_$step/rank$HOLDFAST_RANK
+    $0 checkpoint commit step_$step && echo $step >>$journal
+    sleep $2
+done"""
+
+
+def holders(cluster, content):
+    """The nodes whose disks have this content."""
+    stores = {node: node.data.glob("checkpoints/chunks/*/*.pack") for node in cluster.nodes}
+    return [node for node, packs in stores.items() if any(content in read(pack) for pack in packs)]
+
+
+def read(path):
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return b""
+
+
+def drained(cluster, draw):
+    """Drains every holder of a finished job's results, and powers each off when it is called drained."""
+    (source := cluster.root / "source").write_bytes(content := draw.randbytes(draw.choice([100, 300_000, 5_000_000])))
+    (project := cluster.root / "project").mkdir()
+    kind = draw.choice(["checkpoint", "output"])
+    flag, target = ("--checkpoints", "$HOLDFAST_CHECKPOINT_DIR") if kind == "checkpoint" else ("--output=source", ".")
+    job = ["run", "1xh100", "--for=1h", "-y", "--name=results", flag, "--", "sh", "-c", f"cp {source} {target}"]
+    cluster.ok(*job, cwd=project)
+    nodes = holders(cluster, content[:100])
+    assert len(nodes) == 2
+    drains = {node: cluster.spawn("node", "drain", node.name) for node in draw.sample(nodes, 2)}
+    for node, drain in drains.items():
+        drain.expect("is drained")
+        node.power_off()
+    (copy := cluster.root / "copy").mkdir()
+    cluster.ok(*(["checkpoint", "download", "results"] if kind == "checkpoint" else ["cp", "results:source"]), copy)
+    assert (copy / "source").read_bytes() == content
+    return nodes
+
+
+def protected(cluster, draw):
+    """Powers off a node of a job when a step is called protected, and compares what each rank then finds."""
+    (journal := cluster.root / "journal").mkdir()
+    ranks, least = range(draw.randint(1, 3)), draw.randint(1, 3)
+    command = ["sh", "-c", TRAINER, cluster.binary, journal, draw.choice([0.2, 0.5, 1])]
+    lease = cluster.lease(command, "--checkpoints", "--nodes", len(ranks), gpus=f"{len(ranks)}xh100")
+
+    def steps(epoch, rank):
+        return [int(step) for step in read(journal / f"{epoch}-{rank}").split()]
+
+    wait(lambda: least in steps(1, 0), "a protected step")
+    before = [cluster.node_of(lease, rank) for rank in ranks]
+    time.sleep(draw.uniform(0, 1))
+    shown = cluster.json("show", lease)["failover"]
+    assert (shown["zones"], shown.get("warning")) == (2, None)
+    (lost := draw.choice(before)).power_off()
+    found = [wait(lambda rank=rank: steps(2, rank), "the restart")[0] for rank in ranks]
+    (announced,) = set(re.findall(r"resuming from step.(\d+)", cluster.ok("why", lease)))
+    assert set(found) == {int(announced)}
+    assert found[0] >= max(int(shown["checkpoint"].removeprefix("step_")), *(steps(1, rank)[-1] for rank in ranks))
+    assert all(node in (lost, cluster.node_of(lease, rank)) for rank, node in enumerate(before))
+    cluster.ok("release", lease)
+    cluster.reaches(lease, "ended")
+    return [lost]
+
+
+def ready_node(cluster, node):
+    """A node that is off ceases to be ready. Once it is ready again, it runs a job at the first attempt."""
+    wait(lambda: cluster.view()[node.name]["status"] != "ready", f"the loss of {node.name}", 30)
+    cluster.ok("uncordon", node.name)
+    node.start()
+    seen = wait(lambda: (seen := cluster.view()[node.name])["status"] == "ready" and seen, node.name)
+    result = cluster.run("echo $HOLDFAST_EPOCH.$HOLDFAST_ATTEMPT $PWD", "--zone", seen["zone"], "--start-by=30s")
+    assert f"1.1 {node.data}/" in result.stdout, result.stderr
+
+
+def ready_service(cluster, draw):
+    """Connects to a slow server when its service is called ready."""
+    port = cluster.root / "port"
+    server = f"echo $PORT >{port}; sleep {draw.uniform(1, 3):.1f}; exec python3 -m http.server -b {HOST} $PORT"
+    cluster.ok("service", "create", "web", "1xh100", "--no-upload", "-y", "--wait", "--", "sh", "-c", server)
+    socket.create_connection((HOST, int(port.read_text()))).close()
+    return []
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_status(seed):
+    draw = random.Random(seed)
+    with Cluster() as cluster:
+        (config := cluster.root / "small.toml").write_text("storage = { segment_mib = 8, reserve_mib = 0 }")
+        for _ in range(5):
+            cluster.add("--config", config, "--simulate", "2xh100", role="worker").serve_flags = ["--config", config]
+        wait(lambda: cluster.cli("invoices").returncode == 0, "the cluster version")
+        # The only voter gets neither workloads nor replicas, so it is never powered off.
+        cluster.ok("node", "drain", "n0")
+        for scenario in draw.sample([drained, protected, ready_service], 3):
+            for node in scenario(cluster, draw):
+                ready_node(cluster, node)
