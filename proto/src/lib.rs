@@ -21,6 +21,7 @@ pub mod command;
 pub mod condition;
 pub mod device;
 pub mod displacement;
+pub mod download;
 pub mod event;
 pub mod fields;
 pub mod fleet;

@@ -124,6 +124,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Image { .. } => Allowed::Operator,
         Setting::Progress { .. } => Allowed::LeaseOwner,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
+        Setting::Downloads(node, _) => Allowed::Node(*node),
         Setting::OwnToken(_) | Setting::RevokeOwn(_) => Allowed::Bearer,
         Setting::Fleet(FleetAction::Policy(_) | FleetAction::Start(..) | FleetAction::Stop) => Allowed::Operator,
         Setting::Fleet(FleetAction::Report(node, _) | FleetAction::Finish(node, ..)) => Allowed::Node(*node),

@@ -1,10 +1,12 @@
 //! Small replicated values that are set as a whole: secrets, catalog images, a lease's progress and self-service tokens.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::billing::account::Cause;
 use crate::fleet::FleetAction;
-use crate::id::{Epoch, LeaseId, Name, TenantId, TokenId};
+use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::json_archive::{self, archive_as_json};
 use crate::tenant::AccessToken;
@@ -85,6 +87,8 @@ pub enum Setting {
     },
     /// A voter has reached the registry of a waiting lease's image, so the lease may start on nodes that lack the image.
     RegistryReached(LeaseId),
+    /// A node reports the sizes of all its cached downloads, by source ID.
+    Downloads(NodeId, BTreeMap<String, u64>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

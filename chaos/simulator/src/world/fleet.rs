@@ -1,12 +1,14 @@
-//! Stands in for a node's health watch and its maintenance commands, with drawn findings.
+//! Stands in for a node's health watch, its download cache, its shutdowns and its maintenance commands, with drawn findings.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_consensus::Propose;
-use holdfast_proto::command::by_node;
+use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::fleet::{FleetAction, NodeHealth, Risk, StepPhase};
 use holdfast_proto::id::NodeId;
+use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
 
 use super::assembly::Live;
@@ -57,6 +59,28 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
                         maintainable: true,
                     },
                 )
+            }
+            None if state.cluster.level >= version::ACCOUNTING && state.applied.index.is_multiple_of(16) => {
+                let cached = state
+                    .leases_on(node)
+                    .into_iter()
+                    .map(|lease| (lease.to_string(), lease.index));
+                let setting = Box::new(Setting::Downloads(node, cached.collect()));
+                propose.propose(by_node(node, Command::Set { setting })).await;
+                continue;
+            }
+            None if state.cluster.level >= version::ACCOUNTING && state.applied.index % 64 == 1 => {
+                let attempt = state
+                    .live_leases()
+                    .filter(|lease| lease.requested.workload.checkpoints && lease.nodes().any(|member| member == node))
+                    .find_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)));
+                if let Some((lease, fence)) = attempt {
+                    let change = Box::new(CheckpointChange::Evacuate { fence });
+                    propose
+                        .propose(by_node(node, Command::ChangeCheckpoints { lease, change }))
+                        .await;
+                }
+                continue;
             }
             None => continue,
         };

@@ -1,6 +1,7 @@
 //! Decides a lease's job options, secrets, catalog images and progress reports.
 
 use holdfast_proto::command::CreateLease;
+use holdfast_proto::download::{CACHED_MAX, SOURCE_ID_BYTES};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Epoch, LeaseId, Name, TenantId};
 use holdfast_proto::image::{CATALOG_MAX, VARIANTS_MAX, Variant};
@@ -154,6 +155,16 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             draft.lease(*lease)?;
             fields::forget_image_nodes(draft, *lease);
             return Ok(());
+        }
+        Setting::Downloads(node, cached) => {
+            shape::level(draft.level(), version::ACCOUNTING, "this setting")?;
+            draft.node(*node)?;
+            shape::within("number of downloads", cached.len(), 0..=CACHED_MAX)?;
+            for source in cached.keys() {
+                shape::within("bytes of a source ID", source.len(), 1..=SOURCE_ID_BYTES)?;
+            }
+            changed.downloads = Some(cached.clone());
+            Entity::Node(*node)
         }
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked),
