@@ -3,17 +3,21 @@
 //! A bundle is a shard of two files: `entries`, a JSON list of [`FileEntry`], and `data`, whose chunks are those of all entries.
 //! So replication, repair and collection need not tell it from a checkpoint. This is a stored format.
 
+mod cache;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
 use holdfast_proto::id::{Fence, LeaseId, TenantId};
 use holdfast_proto::job::{CHUNK_BYTES, FileEntry, UPLOAD_BYTES_MAX};
 
+pub use self::cache::Cache;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -27,6 +31,8 @@ use crate::wire::Request;
 
 /// Stands for the lease that an upload does not have yet. Being constant, it sends a tenant's uploads to the same replica.
 const NO_LEASE: LeaseId = LeaseId { cell: 0, index: 0 };
+/// Reads that one reader makes at once.
+const READ_AHEAD: usize = 4;
 
 /// Adds file contents to a tenant's store. All calls block.
 pub struct Writer {
@@ -36,9 +42,23 @@ pub struct Writer {
     pin: Pin,
     pack: PackWriter,
     pack_bytes: u64,
+    /// The store is a [`Cache`], which is never collected and for which nothing is evicted.
+    is_cache: bool,
 }
 
 impl Writer {
+    fn new(context: &Arc<Context>, tenant: &TenantId, store: Arc<Store>) -> Self {
+        Self {
+            context: context.clone(),
+            tenant: tenant.clone(),
+            pin: store.pin(),
+            pack: PackWriter::new(&store),
+            store,
+            pack_bytes: 0,
+            is_cache: false,
+        }
+    }
+
     /// Stores everything that `reader` has, and returns its chunks.
     pub fn add(&mut self, mut reader: impl Read) -> Result<Vec<Chunk>> {
         let (mut chunks, mut data) = (Vec::new(), Vec::new());
@@ -55,8 +75,10 @@ impl Writer {
 
     fn put(&mut self, chunk: Chunk, data: &[u8]) -> Result<()> {
         if self.store.needs(&self.pin, chunk) {
-            self.context
-                .check_room(&self.store, &self.store.directory, data.len() as u64)?;
+            if !self.is_cache {
+                self.context
+                    .check_room(&self.store, &self.store.directory, data.len() as u64)?;
+            }
             self.pack.append(&[chunk], data)?;
             self.pack_bytes += data.len() as u64;
         }
@@ -108,7 +130,9 @@ impl Writer {
     pub fn finish(mut self, entries: &[FileEntry]) -> Result<Result<Shard, Vec<Chunk>>> {
         self.flush()?;
         let data: Vec<Chunk> = entries.iter().flat_map(|entry| &entry.chunks).copied().collect();
-        self.hold(&data, 0);
+        if !self.is_cache {
+            self.hold(&data, 0);
+        }
         let missing: BTreeSet<Chunk> = data
             .iter()
             .copied()
@@ -129,9 +153,11 @@ impl Writer {
         let files = vec![file("entries", self.add(&list[..])?), file("data", data)];
         let root = tree::encode(&files, |chunk, data| self.put(chunk, data))?;
         self.flush()?;
-        self.context
-            .holds
-            .keep(&self.store, &self.tenant, &self.pin, self.context.clock.boot_ms());
+        if !self.is_cache {
+            self.context
+                .holds
+                .keep(&self.store, &self.tenant, &self.pin, self.context.clock.boot_ms());
+        }
         Ok(Ok(Shard {
             rank: 0,
             root,
@@ -150,6 +176,30 @@ pub struct Reader {
 }
 
 impl Reader {
+    async fn open(fetcher: Fetcher, shard: Shard) -> Result<Self> {
+        let (files, ..) = fetcher.tree(&shard).await?;
+        let list = files
+            .into_iter()
+            .find(|file| file.path == "entries" && total(&file.chunks) <= LIST_BYTES_MAX);
+        let mut json = Vec::new();
+        for chunk in list.ok_or_else(|| Error::Tree("not an upload".to_owned()))?.chunks {
+            json.extend_from_slice(&fetcher.read(&shard.holders, vec![chunk]).await?);
+        }
+        let entries: Vec<FileEntry> = serde_json::from_slice(&json).map_err(|error| Error::Tree(error.to_string()))?;
+        if entries
+            .iter()
+            .flat_map(|entry| &entry.chunks)
+            .any(|chunk| chunk.bytes as usize > CHUNK_BYTES)
+        {
+            return Err(Error::Tree("oversized chunk".to_owned()));
+        }
+        Ok(Self {
+            fetcher,
+            shard,
+            entries,
+        })
+    }
+
     /// Returns the entries, and their contents back to back.
     pub fn into_data(self) -> (Vec<FileEntry>, BoxStream<'static, Result<Bytes>>) {
         let chunks = self.entries.iter().flat_map(|entry| &entry.chunks).copied();
@@ -158,13 +208,21 @@ impl Reader {
             .report(|transfer| transfer.total_bytes = self.entries.iter().map(FileEntry::bytes).sum());
         let start = (self.fetcher, self.shard.holders, batches);
         let data = stream::try_unfold(start, |(fetcher, holders, mut batches)| async move {
-            let Some(batch) = batches.next() else { return Ok(None) };
-            let data = fetcher.data(&holders, batch).await?;
+            if batches.len() == 0 {
+                return fetcher.finish(Ok(())).map(|()| None);
+            }
+            // No read stays in flight between two items, where a slow consumer would hold the node's slots.
+            let mut reads = Vec::new();
+            for batch in batches.by_ref().take(READ_AHEAD) {
+                reads.push(fetcher.data(&holders, batch));
+            }
+            let data = try_join_all(reads).await?;
             if batches.len() == 0 {
                 fetcher.finish(Ok(()))?;
             }
             Ok(Some((data, (fetcher, holders, batches))))
         });
+        let data = data.map_ok(|group| stream::iter(group).map(Ok)).try_flatten();
         (self.entries, data.boxed())
     }
 }
@@ -172,15 +230,7 @@ impl Reader {
 impl Engine {
     /// Opens a tenant's store for a bundle. Blocks.
     pub fn write_bundle(&self, tenant: &TenantId) -> Result<Writer> {
-        let store = self.context.open_store(tenant)?;
-        Ok(Writer {
-            context: self.context.clone(),
-            tenant: tenant.clone(),
-            pin: store.pin(),
-            pack: PackWriter::new(&store),
-            store,
-            pack_bytes: 0,
-        })
+        Ok(Writer::new(&self.context, tenant, self.context.open_store(tenant)?))
     }
 
     /// Has `free_space` called with a tenant and the bytes that it needs, before a write fails for lack of them. It may block.
@@ -239,6 +289,7 @@ impl Engine {
     /// Copies a bundle to another node, in another zone if there is one. A cluster of one node keeps one copy.
     pub async fn replicate_bundle(&self, lease: Option<LeaseId>, tenant: &TenantId, mut shard: Shard) -> Result<Shard> {
         let (lease, state) = (lease.unwrap_or(NO_LEASE), self.context.state());
+        self.context.hold_until_named(lease, tenant, shard.root);
         let mut targets = replicate::targets(&state, lease, shard.rank, &shard.holders);
         // With no other node up, one copy beats none; maintenance adds the second later.
         targets.retain(|node| crate::context::is_ready(&state, *node));
@@ -267,27 +318,7 @@ impl Engine {
     /// Reads the list of a bundle from its holders.
     pub async fn read_bundle(&self, lease: LeaseId, tenant: &TenantId, shard: Shard) -> Result<Reader> {
         let fetcher = Fetcher::new(&self.context, lease, tenant, "download").await?;
-        let (files, ..) = fetcher.tree(&shard).await?;
-        let list = files
-            .into_iter()
-            .find(|file| file.path == "entries" && total(&file.chunks) <= LIST_BYTES_MAX);
-        let mut json = Vec::new();
-        for chunk in list.ok_or_else(|| Error::Tree("not an upload".to_owned()))?.chunks {
-            json.extend_from_slice(&fetcher.read(&shard.holders, vec![chunk]).await?);
-        }
-        let entries: Vec<FileEntry> = serde_json::from_slice(&json).map_err(|error| Error::Tree(error.to_string()))?;
-        if entries
-            .iter()
-            .flat_map(|entry| &entry.chunks)
-            .any(|chunk| chunk.bytes as usize > CHUNK_BYTES)
-        {
-            return Err(Error::Tree("oversized chunk".to_owned()));
-        }
-        Ok(Reader {
-            fetcher,
-            shard,
-            entries,
-        })
+        Reader::open(fetcher, shard).await
     }
 }
 

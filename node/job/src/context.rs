@@ -98,6 +98,8 @@ pub(crate) const IMAGES_DIR: &str = "images";
 pub(crate) const TENANTS_DIR: &str = "tenants";
 /// The tenants' caches, beside the runs.
 pub(crate) const CACHES_DIR: &str = "caches";
+/// Copies of downloads, beside the runs.
+pub(crate) const DOWNLOADS_DIR: &str = "downloads";
 /// In a run: symlinks to the image and the cache that it uses, which protect them from eviction.
 pub(crate) const USED_LINKS: [&str; 2] = ["image", "cache"];
 /// In a run: its `/tmp`.
@@ -111,6 +113,13 @@ pub(crate) static EVICTION: Mutex<()> = Mutex::new(());
 impl Parts {
     pub(crate) fn directory(&self, run: RunKey) -> PathBuf {
         self.runs.join(format!("lease-{run}"))
+    }
+
+    /// Where an image is unpacked, by its pinned reference or its tenant and upload.
+    pub(crate) fn image_directory(&self, source: &str) -> PathBuf {
+        self.runs
+            .join(IMAGES_DIR)
+            .join(&blake3::hash(source.as_bytes()).to_hex()[..32])
     }
 
     /// Every run that has a directory, oldest lease first.

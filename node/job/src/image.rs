@@ -1,5 +1,6 @@
 //! The node's cache of unpacked images: one directory per digest, shared read-only by all runs.
 
+mod layout;
 mod shifted;
 mod staging;
 
@@ -15,9 +16,10 @@ use holdfast_proto::id::TenantId;
 use holdfast_proto::image::Image;
 use serde_json::Value;
 
+use self::layout::Layout;
 use self::staging::Staging;
 use crate::confine::{self, Role};
-use crate::context::{IMAGES_DIR, Parts, TENANTS_DIR, USED_LINKS, size};
+use crate::context::{TENANTS_DIR, USED_LINKS, size};
 use crate::oci::config::{Config, architecture};
 use crate::preparation::Preparation;
 use crate::registry::{self, Registry};
@@ -33,20 +35,14 @@ static PULLS: Slots = Slots::new(32, 4);
 const WAIT: Duration = Duration::from_millis(50);
 /// In an image's directory: its files.
 const ROOT_DIR: &str = "rootfs";
+/// In an image's directory: the one tenant that may use it, if its layers may have passed through a worker.
+const OWNER_FILE: &str = "owner";
 const ARCHIVE_FILE: &str = "image.tar";
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
 pub(crate) struct Unpacked {
     pub(crate) root: PathBuf,
     pub(crate) config: Config,
-}
-
-/// Where an image is cached, by its pinned reference or its tenant and upload.
-pub(crate) fn directory_of(parts: &Parts, source: &str) -> PathBuf {
-    parts
-        .runs
-        .join(IMAGES_DIR)
-        .join(&blake3::hash(source.as_bytes()).to_hex()[..32])
 }
 
 /// Returns the image from the cache, pulling it first if necessary. With `shift`, its files have those ids. Blocks.
@@ -62,8 +58,32 @@ pub(crate) fn ensure(
         .archive
         .as_ref()
         .map(|archive| format!("{tenant} {}", archive.root.digest)));
-    let directory = directory_of(parts, &source.unwrap_or_default());
-    scratch::claim(&directory, &parts.directory(preparation.run).join(USED_LINKS[0]))?;
+    let source = source.unwrap_or_default();
+    let mut directory = claim(preparation, image, secrets, &source)?;
+    if fs::read_to_string(directory.join(OWNER_FILE)).is_ok_and(|owner| owner != tenant.as_str()) {
+        directory = claim(preparation, image, secrets, &format!("{tenant} {source}"))?;
+    }
+    fs::create_dir_all(directory.join(TENANTS_DIR))?;
+    fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
+    storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_final.set(true))?;
+    Ok(Unpacked {
+        config: Config::of(serde_json::from_slice(&fs::read(directory.join("config.json"))?)?),
+        root: match shift {
+            Some(ids) => shifted::ensure(preparation, &directory, ids)?,
+            None => directory.join(ROOT_DIR),
+        },
+    })
+}
+
+/// Returns the directory of `source`, with the image in it and protected from eviction.
+fn claim(preparation: &Preparation<'_>, image: &Image, secrets: &Values, source: &str) -> io::Result<PathBuf> {
+    let (parts, tenant) = (preparation.parts, preparation.tenant);
+    let directory = parts.image_directory(source);
+    let link = parts.directory(preparation.run).join(USED_LINKS[0]);
+    if link.read_link().is_ok_and(|claimed| claimed != directory) {
+        fs::remove_file(&link)?;
+    }
+    scratch::claim(&directory, &link)?;
     // Before the claim on the image, so that a tenant's wait for its turn holds up no other tenant.
     let waiting = || {
         preparation.progress(|| format!("Waiting for other pulls before {}", image.name));
@@ -82,17 +102,7 @@ pub(crate) fn ensure(
         pull(preparation, tenant, image, secrets, &directory)
     };
     lock(&PULLING).remove(&directory);
-    pulled?;
-    fs::create_dir_all(directory.join(TENANTS_DIR))?;
-    fs::write(directory.join(TENANTS_DIR).join(tenant.as_str()), "")?;
-    storage::check_image(parts, tenant, &directory).inspect_err(|_| preparation.is_final.set(true))?;
-    Ok(Unpacked {
-        config: Config::of(serde_json::from_slice(&fs::read(directory.join("config.json"))?)?),
-        root: match shift {
-            Some(ids) => shifted::ensure(preparation, &directory, ids)?,
-            None => directory.join(ROOT_DIR),
-        },
-    })
+    pulled.map(|()| directory)
 }
 
 fn pull(
@@ -125,7 +135,13 @@ fn download(
     match (&image.pinned, &image.archive) {
         (Some(pinned), _) => {
             let registry = Registry::new(parts, pinned, secrets, restricted).map_err(io::Error::other)?;
-            registry.copy(&staging.work, &|| watch().and_then(|()| staging.check_rate()))?;
+            let layout = Layout {
+                parts,
+                registry,
+                staging,
+                check: &watch,
+            };
+            crate::download::obtain(preparation, pinned, Some(architecture()), &layout)
         }
         (None, archive) => {
             // No program has run in the directory yet, so its paths are the daemon's own.
@@ -136,15 +152,10 @@ fn download(
             let source = format!("{}:{ARCHIVE_FILE}", archive_format(File::open(file)?)?);
             let skopeo = confine::command(parts, Role::Convert, "skopeo", &staging.work)?;
             tool::run(&mut registry::copy(skopeo, &[], &source), watch)?;
+            // It would count towards the limit.
+            fs::remove_file(staging.work.join(ARCHIVE_FILE))
         }
     }
-    // umoci needs neither, and the archive would count towards the limit.
-    let spent = if image.pinned.is_some() {
-        registry::AUTH_FILE
-    } else {
-        ARCHIVE_FILE
-    };
-    fs::remove_file(staging.work.join(spent))
 }
 
 /// Decompresses an archive in place, if it is compressed: skopeo cannot read every `docker save | gzip`.

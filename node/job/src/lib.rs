@@ -4,6 +4,8 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
+//! Images, inputs and each Hugging Face `model` pass through `download`, which copies them from another node's `download_cache` if it can.
+//!
 //! `fpga` programs and resets the declared [`boards`], and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.
 //!
 //! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
@@ -21,9 +23,13 @@ mod bucket;
 mod cdi;
 pub mod confine;
 mod context;
+mod download;
+mod download_cache;
 mod files;
 mod fpga;
 mod image;
+mod manifest;
+mod model;
 pub mod mpi;
 mod network;
 mod oci;

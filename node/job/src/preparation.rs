@@ -17,7 +17,7 @@ const REPORT_EVERY_MS: u64 = 5_000;
 /// Its calls block.
 pub(crate) struct Preparation<'a> {
     pub(crate) parts: &'a Parts,
-    tenant: &'a TenantId,
+    pub(crate) tenant: &'a TenantId,
     pub(crate) run: RunKey,
     rank: u32,
     pub(crate) began_ms: u64,

@@ -12,6 +12,7 @@ use holdfast_executor::core::PrepareOrder;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{IdMap, SECRETS_FILE, SETUP_FILE, Setup, Stdin};
+use holdfast_proto::download::models;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::job::{Job, relative_parts};
@@ -27,7 +28,7 @@ use crate::scratch::{self, quota, storage};
 use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
-use crate::{failed, fpga, image, mpi, probe, upload, voter};
+use crate::{failed, fpga, image, model, mpi, probe, upload, voter};
 
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
@@ -57,7 +58,8 @@ impl Wanted {
             state.lease_fields(lease.id()),
             state.is_contained(state.needs_of(lease)),
         );
-        let is_needed = contained || fields.job.is_some() || lease.requested.kind == LeaseKind::Session;
+        let has_models = models(&lease.requested.workload).next().is_some();
+        let is_needed = contained || has_models || fields.job.is_some() || lease.requested.kind == LeaseKind::Session;
         Ok(is_needed.then(|| Self {
             order: order.clone(),
             job: fields.job.as_deref().cloned().unwrap_or_default(),
@@ -131,7 +133,8 @@ impl Wanted {
     fn fill(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
         let (parts, directory) = (preparation.parts, &self.order.folder);
         let mut setup = Setup::default();
-        if !self.contained && self.job == Job::default() {
+        if !self.contained && self.job == Job::default() && models(&self.order.work.requested.workload).next().is_none()
+        {
             return Ok(setup);
         }
         let secrets = match self.job == Job::default() {
@@ -157,6 +160,7 @@ impl Wanted {
         self.fill_workspace(preparation, &secrets, owner)?;
         self.seed_checkpoints(parts, plan.as_ref())?;
         let cache = storage::claim_cache(parts, directory, self.tenant(), owner)?;
+        self.prefetch_models(preparation, image.as_ref(), &secrets, &Dir::open(&cache, owner)?);
         let seen_cache = if self.contained {
             oci::CACHE.to_owned()
         } else {
@@ -175,6 +179,27 @@ impl Wanted {
             .filter(|(name, _)| self.job.secrets.contains(name) || name == mpi::KEY_VARIABLE)
             .collect();
         record::write_atomic(directory, SECRETS_FILE, &shown).map(|()| setup)
+    }
+
+    /// A failure is only a warning, because the workload can still download the model itself.
+    fn prefetch_models(
+        &self,
+        preparation: &Preparation<'_>,
+        image: Option<&image::Unpacked>,
+        secrets: &Values,
+        cache: &Dir,
+    ) {
+        let workload = &self.order.work.requested.workload;
+        let mut variables = image.map(|image| image.config.environment()).unwrap_or_default();
+        // The run's default replaces the image's.
+        variables.remove("XDG_CACHE_HOME");
+        variables.extend(credentials(secrets.clone(), &workload.environment));
+        for name in models(workload) {
+            if let Err(error) = model::prefetch(preparation, name, &variables, cache) {
+                let warning = format!("Warning: cannot download {name:.200} before the start: {error}");
+                preparation.parts.report(self.order.run, &warning);
+            }
+        }
     }
 
     /// Lets the workload call `holdfast`, and starts it through that if it uses MPI.
@@ -213,8 +238,11 @@ impl Wanted {
         let variables = credentials(secrets.clone(), &self.order.work.requested.workload.environment);
         for input in &self.job.inputs {
             let bucket = Bucket::open(parts, &input.url, &variables);
-            let downloaded = bucket.and_then(|bucket| bucket.download(preparation, &work, &input.path));
-            downloaded.map_err(|error| failed(format!("cannot download {}", input.url), &error))?;
+            let downloaded = bucket.and_then(|bucket| bucket.download(preparation, &work, input));
+            let admit = |bytes| preparation.check(bytes);
+            downloaded
+                .and_then(|()| crate::manifest::apply(&work, &input.path, directory, &admit))
+                .map_err(|error| failed(format!("cannot download {}", input.url), &error))?;
         }
         // Before any charge, rather than when the results are due.
         for url in self.job.urls().skip(self.job.inputs.len()).filter(|_| self.first) {

@@ -21,7 +21,7 @@ use crate::secret::{REGISTRY_AUTH, Values};
 use crate::{scratch, tool};
 
 /// The credentials, in skopeo's directory.
-pub(crate) const AUTH_FILE: &str = "auth.json";
+const AUTH_FILE: &str = "auth.json";
 const DEFAULT_HOST: &str = "docker.io";
 /// The names of Docker Hub; the last is that of its API.
 const HUB_HOSTS: [&str; 3] = [DEFAULT_HOST, "index.docker.io", "registry-1.docker.io"];

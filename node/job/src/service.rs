@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_api::backend::{self, Archive, FromNodes, JobError, JobFuture, Pinned};
+use holdfast_api::merge::Selection;
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::assignment::RunKey;
@@ -59,6 +60,7 @@ impl Jobs {
                 .name(name.to_owned())
                 .spawn(move || task(&parts))?;
         }
+        crate::download_cache::start(&parts)?;
         let owner = Arc::downgrade(&parts);
         parts.engine.on_shortage(move |tenant, bytes| {
             // The engine looks at the disk again, and reports what it finds.
@@ -190,11 +192,25 @@ impl backend::Jobs for Jobs {
         })
     }
 
-    fn scratch(self: Arc<Self>, lease: LeaseId, path: String) -> JobFuture<Archive> {
-        Box::pin(files::scratch(self.parts.clone(), lease, path))
+    fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive> {
+        Box::pin(files::download::scratch(self.parts.clone(), lease, path, selection))
     }
 
-    fn output(self: Arc<Self>, lease: LeaseId, tenant: TenantId, shard: Shard, path: String) -> JobFuture<Archive> {
-        Box::pin(files::output(self.parts.clone(), lease, tenant, shard, path))
+    fn output(
+        self: Arc<Self>,
+        lease: LeaseId,
+        tenant: TenantId,
+        shard: Shard,
+        path: String,
+        selection: Selection,
+    ) -> JobFuture<Archive> {
+        Box::pin(files::download::output(
+            self.parts.clone(),
+            lease,
+            tenant,
+            shard,
+            path,
+            selection,
+        ))
     }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::context::Parts;
-use crate::image;
+use crate::download_cache::{self, Key};
 use crate::mpi::KEY_VARIABLE;
 use crate::registry::{self, Registry};
 use crate::scratch::storage;
@@ -54,6 +54,10 @@ pub(crate) enum Request {
     },
     /// Returns whether the node has this pinned image.
     HasImage(String),
+    /// Returns the node's `Status` of a download.
+    Download(Key),
+    /// Returns the node that downloads from the origin, which is none of these.
+    Elect(Key, Vec<NodeId>),
     /// Returns the `NodeStorage` of a tenant.
     Storage(TenantId),
     /// Returns whether nothing of them is left.
@@ -141,7 +145,9 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 json!((pinned.reference, pinned.architectures))
             })
         }
-        Request::HasImage(pinned) => Ok(json!(image::directory_of(parts, &pinned).exists())),
+        Request::HasImage(pinned) => Ok(json!(parts.image_directory(&pinned).exists())),
+        Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
+        Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
         Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),
         Request::Delete(tenant, files, lease) if state.may_vote(from) => {
             Ok(json!(storage::delete(parts, &tenant, files, lease)))
@@ -182,7 +188,7 @@ pub(crate) fn ask<T: DeserializeOwned>(parts: &Parts, request: &Request) -> Resu
     serde_json::from_value(result?).map_err(|_| JobError::Unavailable("malformed response from a voter".to_owned()))
 }
 
-async fn call(parts: &Parts, node: NodeId, index: u64, request: &Request) -> Result<Value, JobError> {
+pub(crate) async fn call(parts: &Parts, node: NodeId, index: u64, request: &Request) -> Result<Value, JobError> {
     let message = frame::encode_payload(KIND, json!((index, request)).to_string().as_bytes());
     match tokio::time::timeout(ANSWER_WITHIN, parts.transport.call(node, Class::Control, message)).await {
         Ok(Ok(response)) => match serde_json::from_slice(&response) {

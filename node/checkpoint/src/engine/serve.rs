@@ -122,7 +122,7 @@ impl Engine {
         context.pacer.admit(total(&chunks)).await;
         let read = context.blocking(move |context| {
             let data = context
-                .open_store(&tenant)
+                .store_with(&tenant, &chunks)
                 .and_then(|store| store.read(&chunks))
                 .map_err(refuse)?;
             match link {

@@ -2,68 +2,141 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use holdfast_proto::job::{FILES_MAX, Input};
 use object_store::{Error, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt};
 
 use super::{Bucket, PROBE, TRANSFER_TRIES, summary, text};
 use crate::context::size;
+use crate::download::{self, Source, Watch};
 use crate::lock;
 use crate::preparation::Preparation;
-use crate::tree::Dir;
+use crate::tree::{Dir, Entry, Kind};
 
 const DOWNLOADS_AT_ONCE: usize = 8;
 /// Most objects of one input, whose list is held in memory.
 const OBJECTS_MAX: usize = 1_000_000;
 /// Longest file name on Linux.
 const NAME_BYTES_MAX: usize = 255;
+/// The progress that a finished object counts for, so that a download of many small ones is not judged slow.
+const REQUEST_BYTES: u64 = 256 << 10;
 
 fn parents(key: &str) -> impl Iterator<Item = String> {
     key.match_indices('/').map(|(at, _)| key[..at].to_owned())
 }
 
-impl Bucket {
-    /// Downloads the object, or else everything below the prefix, to `path`.
-    pub(crate) fn download(&self, preparation: &Preparation<'_>, into: &Dir, path: &str) -> io::Result<()> {
-        let objects = self.inputs(preparation, path)?;
-        let total: u64 = objects.iter().fold(0, |sum, object| sum.saturating_add(object.size));
-        preparation.check(total)?;
-        let is_directory = path.ends_with('/') || into.descend(path.as_ref()).is_ok();
-        let done = Cell::new(0);
-        let fetch = |object: ObjectMeta| {
-            let rest = object
-                .location
-                .as_ref()
-                .strip_prefix(self.key.as_ref())
-                .unwrap_or_default()
-                .trim_start_matches('/');
-            let rest = if rest.is_empty() && is_directory {
-                self.key.filename().unwrap_or_default()
-            } else {
-                rest
-            };
-            let target = Path::new(path).join(rest).components().collect();
-            self.fetch(preparation, object, into, target, &done)
+/// Some servers quote an ETag in headers but not in listings.
+fn etag(object: &ObjectMeta) -> Option<&str> {
+    object
+        .e_tag
+        .as_deref()
+        .map(|tag| tag.trim_matches('"'))
+        .filter(|tag| !tag.is_empty())
+}
+
+/// An input's objects as they were just listed. An entry's path is its object's key.
+struct Listing<'a> {
+    bucket: &'a Bucket,
+    preparation: &'a Preparation<'a>,
+    objects: Vec<ObjectMeta>,
+    into: &'a Dir,
+    path: &'a str,
+    is_directory: bool,
+}
+
+impl Listing<'_> {
+    /// `None` if a change could go unnoticed, or a bundle cannot list so many files.
+    fn version(&self) -> Option<String> {
+        let mut hasher = blake3::Hasher::new();
+        for object in &self.objects {
+            let line = format!(
+                "{}\0{}\0{}\0{}\0",
+                object.location,
+                object.size,
+                object.last_modified,
+                etag(object)?
+            );
+            hasher.update(line.as_bytes());
+        }
+        (self.objects.len() <= FILES_MAX).then(|| format!("{} {}", self.bucket.endpoint.url, hasher.finalize()))
+    }
+
+    fn target(&self, key: &str) -> PathBuf {
+        let rest = match key
+            .strip_prefix(self.bucket.key.as_ref())
+            .unwrap_or_default()
+            .trim_start_matches('/')
+        {
+            "" if self.is_directory => self.bucket.key.filename().unwrap_or_default(),
+            rest => rest,
         };
-        let mut all = Box::pin(
-            stream::iter(objects)
-                .map(fetch)
-                .buffer_unordered(DOWNLOADS_AT_ONCE)
-                .try_collect::<()>(),
-        );
+        Path::new(self.path).join(rest).components().collect()
+    }
+}
+
+impl Source for Listing<'_> {
+    fn download(&self, watch: &Watch<'_>) -> io::Result<Option<Vec<Entry>>> {
+        let (preparation, path, total) = (self.preparation, self.path, self.bytes());
+        let (done, finished, has_changed) = (Cell::new(0), Cell::new(0), Cell::new(false));
+        let fetch = async |object: &ObjectMeta| {
+            let key: &str = object.location.as_ref();
+            let found = self
+                .bucket
+                .fetch(preparation, object, self.into, self.target(key), &done)
+                .await?;
+            finished.set(finished.get() + 1);
+            has_changed.set(has_changed.get() || found.as_ref().is_some_and(|found| etag(found) != etag(object)));
+            io::Result::Ok(found.map(|found| download::entry(key, Kind::File(found.size))))
+        };
+        let fetches = stream::iter(&self.objects).map(|object| Box::pin(fetch(object)));
+        let mut all = Box::pin(fetches.buffer_unordered(DOWNLOADS_AT_ONCE).try_collect::<Vec<_>>());
         loop {
             preparation.check(0)?;
             preparation.progress(|| format!("Downloading {path}: {} of {}", size(done.get()), size(total)));
-            if let Ok(result) = self
-                .runtime
-                .block_on(async { tokio::time::timeout(Duration::from_secs(1), &mut all).await })
-            {
-                return result;
+            watch(done.get() + finished.get() * REQUEST_BYTES)?;
+            let second = async { tokio::time::timeout(Duration::from_secs(1), &mut all).await };
+            if let Ok(result) = self.bucket.runtime.block_on(second) {
+                let mut entries: Vec<Entry> = result?.into_iter().flatten().collect();
+                entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+                return Ok((!has_changed.get()).then_some(entries));
             }
         }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.objects
+            .iter()
+            .fold(0, |sum, object| sum.saturating_add(object.size))
+    }
+
+    fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()> {
+        let path = self.target(&entry.path.to_string_lossy());
+        self.into.write(&Entry { path, ..entry }, content)
+    }
+
+    fn open(&self, entry: &Entry) -> io::Result<impl Read> {
+        self.into.read(&self.target(&entry.path.to_string_lossy()))
+    }
+}
+
+impl Bucket {
+    /// Puts the object, or else everything below the prefix, at the input's path.
+    pub(crate) fn download(&self, preparation: &Preparation<'_>, into: &Dir, input: &Input) -> io::Result<()> {
+        let path = input.path.as_str();
+        let listing = Listing {
+            bucket: self,
+            preparation,
+            objects: self.inputs(preparation, path)?,
+            into,
+            path,
+            is_directory: path.ends_with('/') || into.descend(path.as_ref()).is_ok(),
+        };
+        preparation.check(listing.bytes())?;
+        download::obtain(preparation, &input.url, listing.version().as_deref(), &listing)
     }
 
     /// Lists the objects to download, and warns of those that cannot be files.
@@ -107,21 +180,21 @@ impl Bucket {
         Ok(objects)
     }
 
-    /// Downloads one object. The S3 client resumes a broken stream only in its first minutes; this does so at any time.
+    /// Downloads an object and returns its version. The S3 client resumes a broken stream only in its first minutes; this does so at any time.
     async fn fetch(
         &self,
         preparation: &Preparation<'_>,
-        object: ObjectMeta,
+        object: &ObjectMeta,
         into: &Dir,
         target: PathBuf,
         done: &Cell<u64>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<ObjectMeta>> {
         let first = match self.store.get(&object.location).await {
             // The marker of an empty directory.
-            Err(Error::NotFound { .. }) if object.size == 0 => return Ok(()),
+            Err(Error::NotFound { .. }) if object.size == 0 => return Ok(None),
             response => response.map_err(text)?,
         };
-        let (mut file, version) = (into.overwrite(&target)?, first.meta.e_tag.clone());
+        let (mut file, found) = (into.overwrite(&target)?, first.meta.clone());
         let (mut body, mut offset, mut failures) = (first.into_stream(), 0, 0);
         while let Some(piece) = body.next().await {
             match piece {
@@ -131,7 +204,7 @@ impl Bucket {
                     done.set(done.get() + piece.len() as u64);
                     (offset, failures) = (offset + piece.len() as u64, 0);
                 }
-                Err(error) if failures == TRANSFER_TRIES || version.is_none() => return Err(text(error)),
+                Err(error) if failures == TRANSFER_TRIES || found.e_tag.is_none() => return Err(text(error)),
                 Err(_) => {
                     failures += 1;
                     tokio::time::sleep(Duration::from_secs(failures)).await;
@@ -140,7 +213,7 @@ impl Bucket {
                         ..GetOptions::default()
                     };
                     body = match self.store.get_opts(&object.location, rest).await {
-                        Ok(rest) if rest.meta.e_tag == version => rest.into_stream(),
+                        Ok(rest) if rest.meta.e_tag == found.e_tag => rest.into_stream(),
                         Ok(_) => {
                             return Err(io::Error::other(format!(
                                 "{} changed during the download",
@@ -152,6 +225,6 @@ impl Bucket {
                 }
             }
         }
-        Ok(())
+        Ok(Some(found))
     }
 }

@@ -26,6 +26,8 @@ pub(super) struct Staging<'a> {
     root: PathBuf,
     /// What confined programs see. It may hold anything, so the daemon reads it only through [`Self::open`].
     pub(super) work: PathBuf,
+    /// The layers came from a cached copy rather than from the registry.
+    pub(super) is_copied: Cell<bool>,
     /// The directory cannot be over its limit while more than this is free.
     safe_above: Cell<u64>,
     next_ms: Cell<u64>,
@@ -43,10 +45,11 @@ impl<'a> Staging<'a> {
             preparation,
             work: root.join("work"),
             root,
+            is_copied: Cell::new(false),
             safe_above: Cell::new(u64::MAX),
             next_ms: Cell::new(0),
             scanned: Cell::new(0),
-            downloaded: Cell::new((0, preparation.parts.clock.boot_ms())),
+            downloaded: Cell::default(),
         };
         fs::create_dir(&staging.work).map(|()| staging)
     }
@@ -58,6 +61,11 @@ impl<'a> Staging<'a> {
             self.measure()?;
         }
         self.preparation.check(0)
+    }
+
+    /// Starts the clock of [`Self::check_rate`].
+    pub(super) fn reset_rate(&self) {
+        self.downloaded.set((0, self.preparation.parts.clock.boot_ms()));
     }
 
     /// Fails once a download has stalled.
@@ -83,7 +91,7 @@ impl<'a> Staging<'a> {
     }
 
     /// What an image of this size leaves of the limit.
-    fn left(&self, used: u64) -> io::Result<u64> {
+    pub(super) fn left(&self, used: u64) -> io::Result<u64> {
         let parts = self.preparation.parts;
         let limit = Disk::of(parts).image_limit(parts);
         limit.checked_sub(used).ok_or_else(|| {
@@ -120,6 +128,10 @@ impl<'a> Staging<'a> {
         fs::create_dir(&image)?;
         fs::rename(self.work.join("rootfs"), image.join("rootfs"))?;
         fs::write(image.join("config.json"), config.to_string())?;
+        let state = (self.preparation.parts.state)();
+        if self.is_copied.get() && state.present_nodes().any(|node| !state.may_vote(node.spec.node)) {
+            fs::write(image.join(super::OWNER_FILE), self.preparation.tenant.as_str())?;
+        }
         // Without this, a power loss could leave a complete-looking image with empty files.
         rustix::fs::syncfs(File::open(&image)?)?;
         fs::rename(image, directory)

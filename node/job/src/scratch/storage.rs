@@ -187,7 +187,7 @@ pub(crate) fn delete(parts: &Parts, tenant: &TenantId, kind: NodeFiles, lease: O
     match kind {
         NodeFiles::Uploads => return parts.engine.release_uploads(tenant),
         NodeFiles::Scratch => return scratch::discard_ended(parts, tenant, lease),
-        _ => {}
+        _ => crate::download_cache::delete_files(parts, tenant, kind),
     }
     let own = files(parts).remove(tenant).unwrap_or_default();
     let chosen = own.iter().filter(|(other, _)| *other == kind);

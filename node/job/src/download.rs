@@ -1,0 +1,388 @@
+//! Downloads content once for each tenant: a run takes it from this node's cache, else from other nodes, else from its origin.
+//!
+//! A voter elects the node that goes to the origin, and the others wait while that makes progress. Safety depends on none of this:
+//! a key names immutable content, so a wrong election only costs another download.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use holdfast_checkpoint::bundle::Reader;
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::job::FileEntry;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::version;
+use holdfast_storage::machine::download::source_id;
+use serde::de::DeserializeOwned;
+
+use crate::context::{Parts, size};
+use crate::download_cache::{self, Key, Status};
+use crate::preparation::Preparation;
+use crate::scratch::{self, Disk};
+use crate::tree::{Entry, Kind};
+use crate::upload::{self, entry_of, stored_as};
+use crate::voter::{self, Request};
+
+const POLL: Duration = Duration::from_millis(250);
+/// A downloader that averages less than 1 MB/s for 20 s is replaced. The next gets twice as long, in case the origin is slow.
+const SLOWEST_BYTES_PER_MS: u64 = 1_000;
+const PATIENCE_MS: u64 = 20_000;
+/// After so many downloaders have ended without a copy, a node stops waiting for others.
+const FAILURES_MAX: u32 = 2;
+/// Holders that are asked and read from, nearest first.
+const HOLDERS_MAX: usize = 8;
+/// How often a downloader looks whether another node has finished.
+const LOOK_EVERY_MS: u64 = 3_000;
+
+/// Takes the bytes that have come from the origin so far, and fails once the download must stop.
+pub(crate) type Watch<'a> = dyn Fn(u64) -> io::Result<()> + 'a;
+
+/// An origin, and the place where a run needs its files. All calls block.
+pub(crate) trait Source {
+    const IS_IMAGE: bool = false;
+
+    /// Puts the files in place from the origin. Lists them, unless they are not of the expected version.
+    fn download(&self, watch: &Watch<'_>) -> io::Result<Option<Vec<Entry>>>;
+
+    /// The size of the files, or 0 if it is not known beforehand.
+    fn bytes(&self) -> u64 {
+        0
+    }
+
+    /// Whether an entry is in place already.
+    fn has(&self, _entry: &Entry) -> bool {
+        false
+    }
+
+    /// Puts an entry in place.
+    fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()>;
+
+    /// Reads a file that is in place.
+    fn open(&self, entry: &Entry) -> io::Result<impl Read>;
+}
+
+/// An entry that is the same on every node, so that all copies of a download have one root.
+pub(crate) fn entry(path: impl Into<std::path::PathBuf>, kind: Kind) -> Entry {
+    Entry {
+        path: path.into(),
+        mode: 0o644,
+        modified_s: 0,
+        kind,
+    }
+}
+
+pub(crate) fn bytes_of(entry: &Entry) -> u64 {
+    if let Kind::File(bytes) = entry.kind { bytes } else { 0 }
+}
+
+/// Puts a source's files in place. `name` is as the lease has it, and `version` must change with the content. Blocks.
+pub(crate) fn obtain<S: Source>(
+    preparation: &Preparation<'_>,
+    name: &str,
+    version: Option<&str>,
+    source: &S,
+) -> io::Result<()> {
+    let parts = preparation.parts;
+    let Some(version) = version.filter(|_| (parts.state)().cluster.level >= version::ACCOUNTING) else {
+        return source.download(&|_| Ok(())).map(drop);
+    };
+    let key = Key {
+        tenant: preparation.tenant.clone(),
+        source_id: source_id(preparation.tenant, name),
+        version: blake3::hash(format!("{name}\0{version}").as_bytes()).to_string(),
+        is_image: S::IS_IMAGE,
+    };
+    let mut download = Download {
+        preparation,
+        parts,
+        name,
+        key,
+        source,
+        progress: Arc::default(),
+        bad_holders: RefCell::default(),
+    };
+    let mut has_waited = false;
+    let is_first = loop {
+        match download_cache::begin(parts, &download.key) {
+            Some(progress) => {
+                download.progress = progress;
+                break !has_waited;
+            }
+            None => download.pause()?,
+        }
+        has_waited = true;
+    };
+    let cached = download_cache::find(parts, &download.key);
+    // Runs that read the local copy, or have waited for one in vain, do not take turns.
+    if cached.is_some() || !is_first {
+        download.progress = Arc::default();
+    }
+    if let Some(copy) = cached {
+        let bundle = parts
+            .engine
+            .read_cache(preparation.run.lease, &copy.chunks, copy.record.shard.clone());
+        if download.copy(parts.runtime.block_on(bundle))?.is_some() {
+            return Ok(());
+        }
+        copy.delete();
+    }
+    if let Some(entries) = download.fetch()?
+        && let Err(error) = download.keep(&entries)
+    {
+        tracing::info!(%error, run = %preparation.run, "a download is not cached");
+    }
+    Ok(())
+}
+
+struct Download<'a, S> {
+    preparation: &'a Preparation<'a>,
+    parts: &'a Parts,
+    name: &'a str,
+    key: Key,
+    source: &'a S,
+    /// Bytes moved, by which other nodes judge this one.
+    progress: Arc<AtomicU64>,
+    /// Nodes whose copies could not be read.
+    bad_holders: RefCell<Vec<NodeId>>,
+}
+
+/// How a wait for another node ended.
+enum Outcome {
+    Cached(Shard),
+    /// It was elected for an earlier download, and has no usable copy.
+    Outdated,
+    Failed,
+    Slow,
+}
+
+impl<S: Source> Download<'_, S> {
+    fn pause(&self) -> io::Result<()> {
+        self.preparation
+            .progress(|| format!("Waiting for another download of {}", self.name));
+        std::thread::sleep(POLL);
+        self.preparation.check(0)
+    }
+
+    /// `None` as soon as the log says that the node is unreachable.
+    async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Option<T> {
+        let mut call = std::pin::pin!(voter::call(self.parts, node, 0, &request));
+        while (self.parts.state)().status_of(node) == NodeStatus::Ready {
+            if let Ok(response) = tokio::time::timeout(POLL, &mut call).await {
+                return serde_json::from_value(response.ok()?).ok();
+            }
+        }
+        None
+    }
+
+    /// A copy cannot be checked against its origin, so a worker supplies only the tenants whose leases it could change anyway.
+    fn trusts(&self, node: NodeId) -> bool {
+        let state = (self.parts.state)();
+        let own = state
+            .leases
+            .values()
+            .filter(|lease| lease.requested.tenant == self.key.tenant);
+        state.may_vote(node) || own.flat_map(|lease| lease.nodes()).any(|member| member == node)
+    }
+
+    async fn status(&self, node: NodeId) -> Option<Status> {
+        let mut status = self.ask(node, Request::Download(self.key.clone())).await?;
+        if let Status::Cached(shard) = &mut status {
+            shard.holders = self.trusts(node).then(|| vec![node])?;
+        }
+        (!self.bad_holders.borrow().contains(&node)).then_some(status)
+    }
+
+    /// Returns the bundle with the other nodes that have it.
+    fn holders(&self) -> Option<Shard> {
+        let (state, own) = ((self.parts.state)(), self.parts.node);
+        let zone = |node| state.nodes.get(&node).map(|node| &node.spec.zone);
+        let mut nodes: Vec<_> = state
+            .download_holders(&self.key.source_id)
+            .map(|(node, _)| node)
+            .collect();
+        nodes.retain(|node| *node != own && state.status_of(*node) == NodeStatus::Ready);
+        nodes.sort_by_key(|node| (zone(*node) != zone(own), node.0 ^ own.0));
+        nodes.chunks(HOLDERS_MAX).find_map(|nodes| {
+            let responses = self
+                .parts
+                .runtime
+                .block_on(join_all(nodes.iter().map(|node| self.status(*node))));
+            let mut shards = responses.into_iter().filter_map(|status| match status {
+                Some(Status::Cached(shard)) => Some(shard),
+                _ => None,
+            });
+            let mut first = shards.next()?;
+            first.holders.extend(
+                shards
+                    .filter(|other| other.root == first.root)
+                    .flat_map(|other| other.holders),
+            );
+            Some(first)
+        })
+    }
+
+    /// Asks the first voter that responds. `None` if this node is to download.
+    fn elect(&self, failed: &[NodeId]) -> Option<NodeId> {
+        let (voters, own) = ((self.parts.state)().cluster.voters.clone(), self.parts.node);
+        let elected = voters.into_iter().find_map(|voter| match voter == own {
+            true => Some(download_cache::elect(self.key.clone(), own, failed)),
+            false => self
+                .parts
+                .runtime
+                .block_on(self.ask(voter, Request::Elect(self.key.clone(), failed.to_vec()))),
+        });
+        elected.filter(|node| *node != own)
+    }
+
+    fn wait_for(&self, node: NodeId, patience_ms: u64) -> io::Result<Outcome> {
+        let mut window = None;
+        loop {
+            let bytes = match self.parts.runtime.block_on(self.status(node)) {
+                Some(Status::Cached(shard)) => return Ok(Outcome::Cached(shard)),
+                Some(Status::Active(bytes)) => bytes,
+                _ => return Ok(window.map_or(Outcome::Outdated, |_| Outcome::Failed)),
+            };
+            let now_ms = self.parts.clock.boot_ms();
+            let (before, since_ms) = *window.get_or_insert((bytes, now_ms));
+            if bytes.abs_diff(before) >= SLOWEST_BYTES_PER_MS * patience_ms {
+                window = Some((bytes, now_ms));
+            } else if now_ms > since_ms + patience_ms {
+                return Ok(Outcome::Slow);
+            }
+            self.pause()?;
+        }
+    }
+
+    /// Returns a bundle on other nodes, once there is one. `None` if this node must go to the origin.
+    fn locate(&self) -> io::Result<Option<Shard>> {
+        let (mut failed, mut failures, mut patience_ms) = (Vec::new(), 0, PATIENCE_MS);
+        loop {
+            let held = self.holders();
+            // Nobody should wait for a node that has no room for both the files and their copy.
+            let has_room = scratch::could_cache(self.parts, self.source.bytes().saturating_mul(2));
+            if held.is_some() || failures == FAILURES_MAX || !has_room {
+                return Ok(held);
+            }
+            let Some(node) = self.elect(&failed) else {
+                return Ok(None);
+            };
+            match self.wait_for(node, patience_ms)? {
+                Outcome::Cached(shard) => return Ok(Some(shard)),
+                Outcome::Outdated => {}
+                Outcome::Failed => failures += 1,
+                Outcome::Slow => patience_ms *= 2,
+            }
+            failed.push(node);
+        }
+    }
+
+    /// Gets the files from other nodes or the origin, and lists them if they may be cached.
+    fn fetch(&self) -> io::Result<Option<Vec<Entry>>> {
+        let parts = self.parts;
+        loop {
+            if let Some(shard) = self.locate()? {
+                let bundle = parts
+                    .engine
+                    .read_bundle(self.preparation.run.lease, &self.key.tenant, shard.clone());
+                match self.copy(parts.runtime.block_on(bundle))? {
+                    None => self.bad_holders.borrow_mut().extend(shard.holders),
+                    entries => return Ok(entries),
+                }
+                continue;
+            }
+            let (next_ms, is_overtaken) = (Cell::new(parts.clock.boot_ms() + LOOK_EVERY_MS), Cell::new(false));
+            let downloaded = self.source.download(&|bytes| {
+                self.progress.store(bytes, Relaxed);
+                if !is_overtaken.get() && parts.clock.boot_ms() >= next_ms.get() {
+                    is_overtaken.set(self.holders().is_some());
+                    next_ms.set(parts.clock.boot_ms() + LOOK_EVERY_MS);
+                }
+                match is_overtaken.get() {
+                    true => Err(io::Error::other("another node has finished first")),
+                    false => Ok(()),
+                }
+            });
+            if downloaded.is_ok() || !is_overtaken.get() {
+                return downloaded;
+            }
+        }
+    }
+
+    /// Unpacks a bundle and lists it. `None` if another copy may do better.
+    fn copy(&self, bundle: Result<Reader, holdfast_checkpoint::Error>) -> io::Result<Option<Vec<Entry>>> {
+        let Ok(mut bundle) = bundle else { return Ok(None) };
+        let entries = bundle.entries.iter().map(entry_of).collect();
+        bundle.entries.retain(|stored| !self.source.has(&entry_of(stored)));
+        let (total, done) = (bundle.entries.iter().map(FileEntry::bytes).sum(), Cell::new(0));
+        // An image has a limit of its own.
+        self.preparation.check(if S::IS_IMAGE { 0 } else { total })?;
+        let step = |bytes| {
+            done.set(done.get() + bytes);
+            self.preparation
+                .progress(|| format!("Copying {}: {} of {}", self.name, size(done.get()), size(total)));
+            self.advance(bytes)
+        };
+        let modified_s = self.parts.clock.wall_ms() / 1_000;
+        let copied = upload::read(self.parts, bundle, |entry, content| {
+            self.source
+                .write(Entry { modified_s, ..entry }, &mut metered(content, step))
+        });
+        match copied {
+            Ok(()) => Ok(Some(entries)),
+            Err(error) if self.preparation.is_final.get() || self.preparation.is_disk_full.get() => Err(error),
+            Err(error) => {
+                tracing::warn!(%error, run = %self.preparation.run, "cannot copy a cached download");
+                self.preparation.check(0).map(|()| None)
+            }
+        }
+    }
+
+    fn advance(&self, bytes: u64) -> io::Result<()> {
+        self.progress.fetch_add(bytes, Relaxed);
+        self.preparation.check(0)
+    }
+
+    /// Caches the files, before a workload can change them. They replace other versions of the source.
+    fn keep(&self, entries: &[Entry]) -> io::Result<()> {
+        let (parts, key) = (self.parts, &self.key);
+        if download_cache::find(parts, key).is_some() {
+            return Ok(());
+        }
+        download_cache::delete(parts, |old| old.tenant == key.tenant && old.source_id == key.source_id);
+        scratch::admit_download(parts, entries.iter().map(bytes_of).sum())?;
+        let step = |bytes| match Disk::of(parts).can_cache(bytes) {
+            true => self.advance(bytes),
+            false => Err(io::ErrorKind::StorageFull.into()),
+        };
+        download_cache::insert(parts, key, |mut writer| {
+            let mut stored = Vec::new();
+            for entry in entries {
+                let chunks = match entry.kind {
+                    Kind::File(_) => writer.add(metered(self.source.open(entry)?, step)),
+                    _ => Ok(Vec::new()),
+                };
+                stored.push(stored_as(entry, chunks.map_err(io::Error::other)?));
+            }
+            let shard = writer.finish(&stored).map_err(io::Error::other)?;
+            shard.map_err(|_| io::Error::other("chunks are missing"))
+        })
+    }
+}
+
+/// Passes the size of each read to `step`, which may end the reading.
+fn metered(content: impl Read, step: impl Fn(u64) -> io::Result<()>) -> impl Read {
+    struct Metered<R, F>(R, F);
+
+    impl<R: Read, F: Fn(u64) -> io::Result<()>> Read for Metered<R, F> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            let count = self.0.read(buffer)?;
+            self.1(count as u64).map(|()| count)
+        }
+    }
+
+    io::BufReader::with_capacity(256 << 10, Metered(content, step))
+}

@@ -1,0 +1,247 @@
+//! This node's copies of downloads, and what it tells other nodes about them.
+//!
+//! Each copy is a directory with a chunk store and a [`Record`]. It may be deleted at any moment; its readers then go elsewhere.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, UNIX_EPOCH};
+
+use holdfast_checkpoint::bundle::{Cache, Writer};
+use holdfast_client::wire::storage::NodeFiles;
+use holdfast_executor::supervisor::record::write_atomic;
+use holdfast_proto::billing::account::Status as AccountStatus;
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::download::CACHED_MAX;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::{NodeId, TenantId};
+use holdfast_proto::setting::Setting;
+use holdfast_proto::version;
+use serde::{Deserialize, Serialize};
+
+use crate::context::{DOWNLOADS_DIR, Parts};
+use crate::lock;
+
+const RECORD_FILE: &str = "download.json";
+/// Least time between two reports, each of which is a log entry.
+const TICK: Duration = Duration::from_secs(1);
+/// A copy that nothing has used for a week is deleted.
+const UNUSED_MS_MAX: u64 = 7 * 86_400_000;
+/// Elections that a voter remembers. Forgetting one costs at most another download.
+const ELECTIONS_MAX: usize = 4_096;
+
+static COPIES: Mutex<Vec<Arc<Cached>>> = Mutex::new(Vec::new());
+/// The progress of each download that a run is working on.
+static ACTIVE: Mutex<BTreeMap<(NodeId, Key), Weak<AtomicU64>>> = Mutex::new(BTreeMap::new());
+static ELECTED: Mutex<VecDeque<(Key, NodeId)>> = Mutex::new(VecDeque::new());
+
+/// Names immutable content.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Key {
+    pub(crate) tenant: TenantId,
+    pub(crate) source_id: String,
+    /// A hash of the source and of its version at the origin.
+    pub(crate) version: String,
+    pub(crate) is_image: bool,
+}
+
+/// Written last, so a directory without one is incomplete.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Record {
+    key: Key,
+    pub(crate) shard: Shard,
+}
+
+pub(crate) struct Cached {
+    directory: PathBuf,
+    pub(crate) record: Record,
+    pub(crate) chunks: Cache,
+}
+
+/// What a node has of a download.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Status {
+    Absent,
+    /// It has moved this many bytes so far.
+    Active(u64),
+    Cached(Shard),
+}
+
+impl Cached {
+    fn used_ms(&self) -> u64 {
+        let modified = self.directory.metadata().and_then(|found| found.modified());
+        let since = modified.ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        since.map_or(0, |since| since.as_millis() as u64)
+    }
+
+    pub(crate) fn delete(&self) {
+        // The record goes first. What a failure leaves is deleted under disk pressure or at the next start.
+        let _ = fs::remove_file(self.directory.join(RECORD_FILE));
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+fn copies(parts: &Parts) -> Vec<Arc<Cached>> {
+    let mut all = lock(&COPIES);
+    all.retain(|copy| copy.directory.join(RECORD_FILE).exists());
+    all.iter()
+        .filter(|copy| copy.directory.starts_with(&parts.runs))
+        .cloned()
+        .collect()
+}
+
+/// The size of all copies.
+pub(crate) fn bytes(parts: &Parts) -> u64 {
+    copies(parts).iter().map(|copy| copy.record.shard.bytes).sum()
+}
+
+fn touch(parts: &Parts, directory: &Path) -> io::Result<()> {
+    File::open(directory)?.set_modified(UNIX_EPOCH + Duration::from_millis(parts.clock.wall_ms()))
+}
+
+/// Returns a copy, and marks it as recently used.
+pub(crate) fn find(parts: &Parts, key: &Key) -> Option<Arc<Cached>> {
+    copies(parts)
+        .into_iter()
+        .find(|copy| copy.record.key == *key && touch(parts, &copy.directory).is_ok())
+}
+
+/// Deletes the copies that `is_chosen` selects.
+pub(crate) fn delete(parts: &Parts, is_chosen: impl Fn(&Key) -> bool) {
+    copies(parts)
+        .iter()
+        .filter(|copy| is_chosen(&copy.record.key))
+        .for_each(|copy| copy.delete());
+}
+
+/// Deletes a tenant's images, or with its cache its inputs and models.
+pub(crate) fn delete_files(parts: &Parts, tenant: &TenantId, kind: NodeFiles) {
+    delete(parts, |key| {
+        key.tenant == *tenant && key.is_image == (kind == NodeFiles::Images)
+    });
+}
+
+/// Adds the bundle that `fill` writes.
+pub(crate) fn insert(parts: &Parts, key: &Key, fill: impl FnOnce(Writer) -> io::Result<Shard>) -> io::Result<()> {
+    let directory = tempfile::Builder::new()
+        .prefix(&key.source_id)
+        .tempdir_in(parts.runs.join(DOWNLOADS_DIR))?;
+    let chunks = parts
+        .engine
+        .open_cache(&key.tenant, directory.path().to_owned())
+        .map_err(io::Error::other)?;
+    let record = Record {
+        key: key.clone(),
+        shard: fill(parts.engine.write_cache(&chunks))?,
+    };
+    write_atomic(directory.path(), RECORD_FILE, &record)?;
+    touch(parts, directory.path())?;
+    lock(&COPIES).push(Arc::new(Cached {
+        directory: directory.keep(),
+        record,
+        chunks,
+    }));
+    Ok(())
+}
+
+/// Makes the caller this node's one run that works on a download, for as long as it holds the returned counter of bytes.
+pub(crate) fn begin(parts: &Parts, key: &Key) -> Option<Arc<AtomicU64>> {
+    let (mut active, progress) = (lock(&ACTIVE), Arc::default());
+    active.retain(|_, progress| progress.strong_count() > 0);
+    let own = Arc::downgrade(&progress);
+    let first = active.entry((parts.node, key.clone())).or_insert_with(|| own.clone());
+    first.ptr_eq(&own).then_some(progress)
+}
+
+pub(crate) fn status(parts: &Parts, key: &Key) -> Status {
+    // In this order, a download that ends in between is not reported as absent.
+    let progress = lock(&ACTIVE).get(&(parts.node, key.clone())).and_then(Weak::upgrade);
+    match find(parts, key) {
+        Some(copy) => Status::Cached(copy.record.shard.clone()),
+        None => progress.map_or(Status::Absent, |bytes| Status::Active(bytes.load(Relaxed))),
+    }
+}
+
+/// Returns the node that downloads from the origin. This is a compare-and-swap: of the candidates that give up on one node, the
+/// first replaces it.
+pub(crate) fn elect(key: Key, candidate: NodeId, failed: &[NodeId]) -> NodeId {
+    let mut elected = lock(&ELECTED);
+    let last = elected
+        .iter()
+        .position(|(known, _)| *known == key)
+        .and_then(|at| elected.remove(at));
+    let node = last
+        .map(|(_, node)| node)
+        .filter(|node| !failed.contains(node))
+        .unwrap_or(candidate);
+    elected.push_front((key, node));
+    elected.truncate(ELECTIONS_MAX);
+    node
+}
+
+fn load(parts: &Parts, directory: PathBuf) -> Option<Cached> {
+    let record: Record = serde_json::from_slice(&fs::read(directory.join(RECORD_FILE)).ok()?).ok()?;
+    let chunks = parts.engine.open_cache(&record.key.tenant, directory.clone()).ok()?;
+    Some(Cached {
+        directory,
+        record,
+        chunks,
+    })
+}
+
+/// Deletes expired and surplus copies, and reports the rest.
+fn tidy(parts: &Parts) {
+    let (state, mut all, mut counts) = ((parts.state)(), copies(parts), BTreeMap::new());
+    all.sort_by_cached_key(|copy| std::cmp::Reverse(copy.used_ms()));
+    // Every tenant's newest comes before any tenant's second, so that one cannot crowd out the others.
+    let rank = |copy: Arc<Cached>| {
+        let count = counts
+            .entry(copy.record.key.tenant.clone())
+            .and_modify(|count| *count += 1);
+        (*count.or_insert(0), copy)
+    };
+    let mut ranked: Vec<_> = all.into_iter().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    let mut report = BTreeMap::new();
+    for (_, copy) in ranked {
+        let Record { key, shard } = &copy.record;
+        let is_closed = state.books.account(&key.tenant).status == AccountStatus::Closed;
+        if is_closed || report.len() == CACHED_MAX || copy.used_ms() + UNUSED_MS_MAX < parts.clock.wall_ms() {
+            copy.delete();
+        } else {
+            report.insert(key.source_id.clone(), shard.bytes);
+        }
+    }
+    let reported = state.fields_of(&Entity::Node(parts.node)).downloads.iter().flatten();
+    if state.cluster.level >= version::ACCOUNTING && reported.ne(&report) && (parts.permitted)() {
+        parts.set(Setting::Downloads(parts.node, report));
+    }
+}
+
+/// Loads the copies of earlier daemons in the background, and keeps the report current until the node ends.
+pub(crate) fn start(parts: &Arc<Parts>) -> io::Result<()> {
+    let root = parts.runs.join(DOWNLOADS_DIR);
+    fs::create_dir_all(&root)?;
+    let mut earlier: Vec<_> = fs::read_dir(&root)?.flatten().map(|entry| entry.path()).collect();
+    let parts = Arc::downgrade(parts);
+    let task = move || {
+        while let Some(parts) = parts.upgrade() {
+            for directory in earlier.drain(..) {
+                match load(&parts, directory.clone()) {
+                    Some(copy) => lock(&COPIES).push(Arc::new(copy)),
+                    None => drop(fs::remove_dir_all(directory)),
+                }
+            }
+            tidy(&parts);
+            drop(parts);
+            std::thread::sleep(TICK);
+        }
+    };
+    std::thread::Builder::new()
+        .name("download-cache".to_owned())
+        .spawn(task)
+        .map(drop)
+}

@@ -1,0 +1,315 @@
+//! Puts Hugging Face models into a tenant's cache, in the layout of `huggingface_hub`.
+//!
+//! A repository's directory has `blobs/HASH`, symlinks to those in `snapshots/COMMIT/`, and the commit of each branch in `refs/`.
+
+mod hub;
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use holdfast_proto::job::relative_parts;
+use ring::digest;
+use serde::Deserialize;
+
+use self::hub::{Hub, Transfer};
+use crate::bucket::in_parallel;
+use crate::context::size;
+use crate::download::{self, Source, Watch, bytes_of};
+use crate::preparation::Preparation;
+use crate::secret::Values;
+use crate::tree::{Dir, Entry, Kind};
+
+/// With any of these, the client looks elsewhere than in the tenant's cache.
+const CACHE_VARIABLES: [&str; 4] = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
+/// Formats of weights, best first. Repositories often hold the same weights in several.
+const FORMATS: [&str; 2] = [".safetensors", ".bin"];
+/// More than any tokenizer. A larger file is downloaded only if it is among the chosen weights.
+const SMALL_BYTES_MAX: u64 = 64 << 20;
+/// Most pages of a listing, which is held in memory.
+const PAGES_MAX: usize = 16;
+/// Hexadecimal digits of Git's hashes, and of Git LFS's.
+const SHA1_DIGITS: usize = 40;
+const SHA256_DIGITS: usize = 64;
+const POLL: Duration = Duration::from_millis(50);
+
+#[derive(Deserialize)]
+struct Revision {
+    sha: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RepoFile {
+    r#type: String,
+    path: String,
+    size: u64,
+    oid: String,
+    lfs: Option<Lfs>,
+}
+
+#[derive(Deserialize)]
+struct Lfs {
+    oid: String,
+}
+
+fn is_hash(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+fn is_plain_path(path: &str) -> bool {
+    !path.is_empty() && relative_parts(path).is_some_and(|parts| parts.join("/") == path)
+}
+
+/// Keeps the small files and one set of weights: those at the top if there are any, and else those in directories.
+fn select(files: &mut Vec<RepoFile>) {
+    let matches = |file: &RepoFile, (is_nested, format): (bool, &str)| {
+        file.path.contains('/') == is_nested && file.path.ends_with(format)
+    };
+    let mut choices = [false, true]
+        .into_iter()
+        .flat_map(|is_nested| FORMATS.map(|format| (is_nested, format)));
+    let best = choices.find(|choice| {
+        files
+            .iter()
+            .any(|file| file.size > SMALL_BYTES_MAX && matches(file, *choice))
+    });
+    files.retain(|file| file.size <= SMALL_BYTES_MAX || best.is_some_and(|best| matches(file, best)));
+}
+
+/// Puts `NAME[@REVISION]` into the cache. A commit that a node has needs no request to the hub. Blocks.
+pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &Values, cache: &Dir) -> io::Result<()> {
+    if let Some(name) = CACHE_VARIABLES.iter().find(|name| variables.contains_key(**name)) {
+        return Err(io::Error::other(format!("{name} selects another cache")));
+    }
+    let (name, revision) = model.split_once('@').unwrap_or((model, "main"));
+    if !is_plain_path(name) || name.split('/').count() > 2 || name.contains("--") || !is_plain_path(revision) {
+        return Err(io::Error::other(
+            "expected NAME or NAME@REVISION, such as Qwen/Qwen3-32B",
+        ));
+    }
+    preparation.check(0)?;
+    let hub = Hub::new(preparation.parts, variables)?;
+    let commit = match is_hash(revision, SHA1_DIGITS) {
+        true => revision.to_owned(),
+        false => {
+            hub.json::<Revision>(hub.url(&format!("api/models/{name}/revision"), Some(revision)))?
+                .0
+                .sha
+        }
+    };
+    if !is_hash(&commit, SHA1_DIGITS) {
+        return Err(io::Error::other("the hub names no commit"));
+    }
+    let directory = cache.create(format!("huggingface/hub/models--{}", name.replace('/', "--")).as_ref())?;
+    let snapshot = Snapshot {
+        preparation,
+        hub: &hub,
+        name,
+        commit: &commit,
+        directory: &directory,
+    };
+    download::obtain(
+        preparation,
+        model,
+        Some(&format!("{} {commit}", hub.endpoint)),
+        &snapshot,
+    )?;
+    if revision != commit {
+        let reference = download::entry(format!("refs/{revision}"), Kind::File(commit.len() as u64));
+        directory.write(&reference, &mut commit.as_bytes())?;
+    }
+    Ok(())
+}
+
+struct Snapshot<'a> {
+    preparation: &'a Preparation<'a>,
+    hub: &'a Hub<'a>,
+    name: &'a str,
+    commit: &'a str,
+    directory: &'a Dir,
+}
+
+impl Snapshot<'_> {
+    fn list(&self) -> io::Result<Vec<RepoFile>> {
+        let (mut url, mut files) = (
+            self.hub
+                .url(&format!("api/models/{}/tree", self.name), Some(self.commit)),
+            Vec::new(),
+        );
+        url.set_query(Some("recursive=true&expand=false"));
+        for _ in 0..PAGES_MAX {
+            self.preparation.check(0)?;
+            let (page, next) = self.hub.json::<Vec<RepoFile>>(url)?;
+            files.extend(page.into_iter().filter(|file| file.r#type == "file"));
+            let Some(next) = next else { return Ok(files) };
+            url = next;
+        }
+        Err(io::Error::other("the repository has too many files"))
+    }
+
+    /// Downloads blobs, each from its path in the repository.
+    fn fetch(&self, blobs: &[&(Entry, String)], watch: &Watch<'_>) -> io::Result<()> {
+        let Self {
+            preparation,
+            hub,
+            name,
+            commit,
+            directory,
+        } = *self;
+        let total = blobs
+            .iter()
+            .map(|(blob, _)| bytes_of(blob))
+            .fold(0, u64::saturating_add);
+        preparation.check(total)?;
+        let (transfer, modified_s) = (Transfer::default(), preparation.parts.clock.wall_ms() / 1_000);
+        let fetch = &|(blob, path): &(Entry, String)| {
+            let content = hub.read(hub.url(&format!("{name}/resolve/{commit}/{path}"), None), &transfer);
+            directory.write(
+                &Entry {
+                    modified_s,
+                    ..blob.clone()
+                },
+                &mut Verified::new(blob, content),
+            )
+        };
+        std::thread::scope(|scope| {
+            let _stop = transfer.stop.clone().drop_guard();
+            let all = || in_parallel(|pool| blobs.iter().try_for_each(|blob| pool.spawn(move || fetch(blob))));
+            let worker = std::thread::Builder::new().spawn_scoped(scope, all)?;
+            while !worker.is_finished() {
+                let done = transfer.bytes.load(Relaxed);
+                preparation.progress(|| format!("Downloading {name}: {} of {}", size(done), size(total)));
+                preparation.check(0).and_then(|()| watch(done))?;
+                std::thread::sleep(POLL);
+            }
+            worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+}
+
+impl Source for Snapshot<'_> {
+    fn download(&self, watch: &Watch<'_>) -> io::Result<Option<Vec<Entry>>> {
+        let (mut files, mut blobs, mut links) = (self.list()?, BTreeMap::new(), Vec::new());
+        select(&mut files);
+        for RepoFile {
+            path, size, oid, lfs, ..
+        } in files
+        {
+            let (hash, digits) = lfs.map_or((oid, SHA1_DIGITS), |lfs| (lfs.oid, SHA256_DIGITS));
+            if !is_hash(&hash, digits) || !is_plain_path(&path) {
+                return Err(io::Error::other(format!(
+                    "the hub lists {path:.100} with an invalid path or hash; a gated model needs --secret HF_TOKEN"
+                )));
+            }
+            let (blob, up) = (format!("blobs/{hash}"), "../".repeat(path.split('/').count() + 1));
+            links.push(download::entry(
+                format!("snapshots/{}/{path}", self.commit),
+                Kind::Link(Path::new(&up).join(&blob)),
+            ));
+            blobs.insert(hash, (download::entry(blob, Kind::File(size)), path));
+        }
+        self.fetch(
+            &Vec::from_iter(blobs.values().filter(|(blob, _)| !self.has(blob))),
+            watch,
+        )?;
+        links
+            .iter()
+            .try_for_each(|link| self.directory.write(link, &mut io::empty()))?;
+        Ok(Some(blobs.into_values().map(|(blob, _)| blob).chain(links).collect()))
+    }
+
+    fn has(&self, entry: &Entry) -> bool {
+        if let Kind::Link(target) = &entry.kind {
+            return self.directory.read_link(&entry.path).as_ref() == Some(target);
+        }
+        let found = self.directory.read(&entry.path).and_then(|file| file.metadata());
+        found.is_ok_and(|found| found.len() == bytes_of(entry))
+    }
+
+    fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()> {
+        self.directory.write(&entry, content)
+    }
+
+    /// The tenant's other workloads can write to the cache, and what they damage must not spread.
+    fn open(&self, entry: &Entry) -> io::Result<impl Read> {
+        let file = self.directory.read(&entry.path)?;
+        Ok(Verified::new(entry, file.take(bytes_of(entry))))
+    }
+}
+
+/// Fails before its last byte unless a blob has the hash that is its name.
+struct Verified<R> {
+    content: R,
+    hasher: digest::Context,
+    expected: String,
+    left: u64,
+}
+
+impl<R> Verified<R> {
+    fn new(blob: &Entry, content: R) -> Self {
+        let (expected, left) = (
+            blob.path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+            bytes_of(blob),
+        );
+        let mut hasher = digest::Context::new(&digest::SHA256);
+        if expected.len() == SHA1_DIGITS {
+            hasher = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
+            hasher.update(format!("blob {left}\0").as_bytes());
+        }
+        Self {
+            content,
+            hasher,
+            expected,
+            left,
+        }
+    }
+}
+
+impl<R: Read> Read for Verified<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.content.read(buffer)?;
+        self.hasher.update(&buffer[..count]);
+        self.left = self.left.saturating_sub(count as u64);
+        let is_end = self.left == 0 || (count == 0 && !buffer.is_empty());
+        if is_end && hex::encode(self.hasher.clone().finish()) != self.expected {
+            return Err(io::Error::other("the content does not match its hash"));
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_set_of_weights_is_selected() {
+        for (listed, expected) in [
+            (
+                "config.json a.safetensors a.bin original/a.safetensors onnx/a.onnx",
+                "config.json a.safetensors",
+            ),
+            ("a.bin a.h5 pooling/config.json", "a.bin pooling/config.json"),
+            (
+                "unet/a.bin unet/a.safetensors vae/a.safetensors",
+                "unet/a.safetensors vae/a.safetensors",
+            ),
+            ("config.json q4.gguf q8.gguf", "config.json"),
+        ] {
+            let file = |path: &str| RepoFile {
+                path: path.to_owned(),
+                size: if path.ends_with(".json") { 1 } else { 1 << 30 },
+                ..RepoFile::default()
+            };
+            let mut files = listed.split(' ').map(file).collect();
+            select(&mut files);
+            assert_eq!(
+                Vec::from_iter(files.into_iter().map(|file| file.path)).join(" "),
+                expected
+            );
+        }
+    }
+}

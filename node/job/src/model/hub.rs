@@ -1,0 +1,209 @@
+//! A client of the Hugging Face Hub, within the egress policy. All calls block.
+
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use holdfast_api::delivery::outlet::guarded;
+use holdfast_api::delivery::proxy::{Proxy, permit};
+use holdfast_base::error::chain;
+use reqwest::header::{LINK, LOCATION, RANGE};
+use reqwest::{Client, Response, StatusCode, Url};
+use serde::de::DeserializeOwned;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::Parts;
+use crate::secret::Values;
+
+const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
+const REDIRECTS_MAX: usize = 5;
+/// Longest silence of the hub, and longest API request.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// More than a page of a listing, which has 1,000 files.
+const JSON_BYTES_MAX: usize = 4 << 20;
+/// Tries of a download that makes no progress. The backoff grows by a second with each.
+const TRIES: u64 = 4;
+
+pub(super) struct Hub<'a> {
+    parts: &'a Parts,
+    pub(super) endpoint: Url,
+    token: Option<&'a str>,
+    proxy: Option<Proxy>,
+    /// For HTTP and for HTTPS, which may reach different addresses.
+    clients: [Client; 2],
+}
+
+/// A signed URL is a credential, so it stays out of the log.
+fn text(error: reqwest::Error) -> io::Error {
+    io::Error::other(chain(&error.without_url()))
+}
+
+fn forbidden(why: String) -> io::Error {
+    let why = why.replace("a webhook's URL", "an allowed URL");
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        format!("the egress policy forbids it: {why}"),
+    )
+}
+
+impl<'a> Hub<'a> {
+    pub(super) fn new(parts: &'a Parts, variables: &'a Values) -> io::Result<Self> {
+        let get = |name: &str| {
+            variables
+                .get(name)
+                .map(|value| value.trim())
+                .filter(|value| !value.is_empty())
+        };
+        let proxy = Proxy::for_pulls();
+        let client = |encrypted| {
+            let builder = guarded(parts.egress.clone(), proxy.as_ref(), encrypted).map_err(io::Error::other)?;
+            builder.read_timeout(TIMEOUT).build().map_err(text)
+        };
+        Ok(Self {
+            parts,
+            endpoint: parts
+                .egress
+                .judge(get("HF_ENDPOINT").unwrap_or(DEFAULT_ENDPOINT))
+                .map_err(forbidden)?,
+            token: get("HF_TOKEN"),
+            clients: [client(false)?, client(true)?],
+            proxy,
+        })
+    }
+
+    /// The URL of a path, followed by one segment in which a slash is escaped.
+    pub(super) fn url(&self, path: &str, last: Option<&str>) -> Url {
+        let mut url = self.endpoint.clone();
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path.split('/')).extend(last);
+        }
+        url
+    }
+
+    /// Follows redirects. Each is held to the policy, and only the endpoint itself gets the token.
+    async fn get(&self, mut url: Url, offset: u64) -> io::Result<Response> {
+        for _ in 0..=REDIRECTS_MAX {
+            self.parts.egress.judge(url.as_str()).map_err(forbidden)?;
+            permit(&self.parts.egress, self.proxy.as_ref(), &url)
+                .await
+                .map_err(forbidden)?;
+            let mut request = self.clients[usize::from(url.scheme() == "https")].get(url.clone());
+            if let Some(token) = self.token.filter(|_| url.origin() == self.endpoint.origin()) {
+                request = request.bearer_auth(token);
+            }
+            if offset > 0 {
+                request = request.header(RANGE, format!("bytes={offset}-"));
+            }
+            let response = request.send().await.map_err(text)?;
+            let location = response
+                .headers()
+                .get(LOCATION)
+                .and_then(|to| url.join(to.to_str().ok()?).ok());
+            match (response.status(), location) {
+                (StatusCode::OK, _) if offset == 0 => return Ok(response),
+                (StatusCode::PARTIAL_CONTENT, _) => return Ok(response),
+                (status, Some(location)) if status.is_redirection() => url = location,
+                (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
+                    let why = format!("{status}; check the name, and pass --secret HF_TOKEN for a gated model");
+                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+                }
+                (status, _) => return Err(io::Error::other(format!("the hub responded {status}"))),
+            }
+        }
+        Err(io::Error::other("too many redirects"))
+    }
+
+    /// Returns a response of the API, and the URL of its next page.
+    pub(super) fn json<T: DeserializeOwned>(&self, url: Url) -> io::Result<(T, Option<Url>)> {
+        let request = async {
+            let (mut response, mut body) = (self.get(url, 0).await?, Vec::new());
+            while let Some(piece) = response.chunk().await.map_err(text)? {
+                body.extend_from_slice(&piece);
+                if body.len() > JSON_BYTES_MAX {
+                    return Err(io::Error::other("the hub's response is too large"));
+                }
+            }
+            let next = response.headers().get(LINK).and_then(|links| {
+                let link = links
+                    .to_str()
+                    .ok()?
+                    .split('<')
+                    .find(|link| link.contains("rel=\"next\""))?;
+                response.url().join(link.split_once('>')?.0).ok()
+            });
+            Ok((serde_json::from_slice(&body)?, next))
+        };
+        self.parts
+            .runtime
+            .block_on(async { tokio::time::timeout(TIMEOUT, request).await })?
+    }
+
+    /// Streams a file, and resumes at its offset when the connection breaks.
+    pub(super) fn read(&'a self, url: Url, transfer: &'a Transfer) -> impl Read {
+        Body {
+            hub: self,
+            url,
+            transfer,
+            response: None,
+            offset: 0,
+            piece: Bytes::new(),
+        }
+    }
+}
+
+/// What the parallel downloads of one model share.
+#[derive(Default)]
+pub(super) struct Transfer {
+    pub(super) bytes: AtomicU64,
+    pub(super) stop: CancellationToken,
+}
+
+struct Body<'a> {
+    hub: &'a Hub<'a>,
+    url: Url,
+    transfer: &'a Transfer,
+    response: Option<Response>,
+    offset: u64,
+    piece: Bytes,
+}
+
+impl Body<'_> {
+    async fn try_next(&mut self) -> io::Result<Option<Bytes>> {
+        let mut response = match self.response.take() {
+            Some(response) => response,
+            None => self.hub.get(self.url.clone(), self.offset).await?,
+        };
+        let piece = response.chunk().await.map_err(text)?;
+        self.response = Some(response);
+        Ok(piece)
+    }
+
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        for tries in 1..TRIES {
+            match self.try_next().await {
+                Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
+                    tokio::time::sleep(Duration::from_secs(tries)).await
+                }
+                result => return result,
+            }
+        }
+        self.try_next().await
+    }
+}
+
+impl Read for Body<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let (parts, transfer) = (self.hub.parts, self.transfer);
+        while self.piece.is_empty() {
+            let next = parts.runtime.block_on(transfer.stop.run_until_cancelled(self.next()));
+            let Some(piece) = next.ok_or_else(|| io::Error::other("cancelled"))?? else {
+                return Ok(0);
+            };
+            self.offset += piece.len() as u64;
+            transfer.bytes.fetch_add(piece.len() as u64, Relaxed);
+            self.piece = piece;
+        }
+        (&mut self.piece).reader().read(buffer)
+    }
+}
