@@ -14,6 +14,7 @@ from peft import LoraConfig, get_peft_model
 from transformers.trainer_utils import get_last_checkpoint
 
 CHECKPOINTS, ADAPTER = Path("checkpoints"), Path("adapter")
+REVISION = os.environ.get("MODEL_REVISION", "main")
 # The label of a token that is not learned.
 IGNORED = -100
 # More held-back examples make the loss no more telling, only slower to compute.
@@ -77,7 +78,7 @@ def load_model(dtype: Any) -> Any:
         options["quantization_config"] = transformers.BitsAndBytesConfig(
             load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype
         )
-    model = transformers.AutoModelForCausalLM.from_pretrained(os.environ["MODEL"], **options)
+    model = transformers.AutoModelForCausalLM.from_pretrained(os.environ["MODEL"], revision=REVISION, **options)
     rank = int(os.environ["LORA_RANK"])
     lora = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
     return get_peft_model(model, lora)
@@ -116,7 +117,7 @@ def main() -> None:
     transformers.logging.disable_progress_bar()
     gpu = torch.cuda.is_available()
     bf16 = gpu and torch.cuda.get_device_capability()[0] >= 8
-    tokenizer = transformers.AutoTokenizer.from_pretrained(os.environ["MODEL"])
+    tokenizer = transformers.AutoTokenizer.from_pretrained(os.environ["MODEL"], revision=REVISION)
     tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     train, held_back = load_examples(tokenizer)

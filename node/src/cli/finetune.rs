@@ -170,9 +170,10 @@ impl FinetuneArgs {
             ("HOLDOUT", self.holdout.map(|part| part.to_string())),
         ];
         let set = settings.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let hub = model::pin(&found.weights, "main", &self.lease, console).await;
         recipe::apply(
             "finetune",
-            set.chain(model::mirror(console)).collect(),
+            set.chain(hub).collect(),
             choice.stock.is_simulated,
             &mut self.lease,
         );
@@ -240,7 +241,15 @@ async fn fetch(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let fetched = copy::download(lease, 0, "adapter/.", &format!("{}/", out.display()), client, console).await;
+    let fetched = copy::download(
+        lease,
+        Some(0),
+        "adapter/.",
+        &format!("{}/", out.display()),
+        client,
+        console,
+    )
+    .await;
     fetched.inspect_err(|_| {
         console.tell(&format!(
             "the adapter is kept; fetch it with `holdfast cp {lease}:adapter .`"

@@ -10,11 +10,13 @@ use std::time::Duration;
 use holdfast_base::{error, text};
 use holdfast_model::architecture::Architecture;
 use holdfast_model::sizing::CONTEXT_MAX;
+use holdfast_proto::download::MODELS_VARIABLE;
 use reqwest::StatusCode;
 use serde_json::Value;
 
 use super::console::Console;
 use super::error::CliError;
+use super::lease::LeaseArgs;
 
 /// Configs with a list of every quantised module reach a megabyte.
 const CONFIG_BYTES_MAX: u64 = 16 << 20;
@@ -138,7 +140,10 @@ impl Model {
                     ))
                 })?;
                 (
-                    parse(name, &fetch(name, console).await?)?,
+                    parse(
+                        name,
+                        &fetch(name, &format!("{name}/resolve/main/config.json"), console).await?,
+                    )?,
                     Weights::Hub(name.to_owned()),
                 )
             }
@@ -169,8 +174,40 @@ impl Model {
     }
 }
 
+/// Returns the variables by which a workload gets a hub model: its mirror, and the commit that `revision` has now.
+pub(super) async fn pin(
+    weights: &Weights,
+    revision: &str,
+    lease: &LeaseArgs,
+    console: &mut Console<'_>,
+) -> Vec<(&'static str, String)> {
+    let mut settings = Vec::from_iter(mirror(console));
+    // An offline workload brings its own copy, which may be of an older commit.
+    let is_offline = lease
+        .env
+        .iter()
+        .any(|(name, value)| name == "HF_HUB_OFFLINE" && value != "0");
+    if let Weights::Hub(name) = weights
+        && !is_offline
+    {
+        let path = format!("api/models/{name}/revision/{}", revision.replace('/', "%2F"));
+        let found = fetch(name, &path, console)
+            .await
+            .and_then(|bytes| parse(name, &bytes))
+            .unwrap_or_default();
+        let commit = found["sha"].as_str().unwrap_or_else(|| {
+            console.tell(&format!(
+                "warning: the hub names no commit of {name}, so each start follows `{revision}`"
+            ));
+            revision
+        });
+        settings.push((MODELS_VARIABLE, format!("{name}@{commit}")));
+    }
+    settings
+}
+
 /// A workload downloads from the same mirror as this command.
-pub(super) fn mirror(console: &Console<'_>) -> Option<(&'static str, String)> {
+fn mirror(console: &Console<'_>) -> Option<(&'static str, String)> {
     Some((
         "HF_ENDPOINT",
         (console.env)("HF_ENDPOINT").filter(|url| !url.is_empty())?,
@@ -221,7 +258,7 @@ fn hub_name(text: &str) -> Option<&str> {
     (name.split('/').count() <= 2 && name.split('/').all(is_part) && !name.ends_with(".json")).then_some(name)
 }
 
-async fn fetch(name: &str, console: &Console<'_>) -> Result<Vec<u8>, CliError> {
+async fn fetch(name: &str, path: &str, console: &Console<'_>) -> Result<Vec<u8>, CliError> {
     let hub = mirror(console).map_or(HUB.to_owned(), |(_, url)| url);
     let failed = |why: String| CliError::Usage(format!("cannot get the config of {name} from {hub}: {why}"));
     let unreachable = |cause: reqwest::Error| {
@@ -236,7 +273,7 @@ async fn fetch(name: &str, console: &Console<'_>) -> Result<Vec<u8>, CliError> {
         .timeout(HUB_TIMEOUT)
         .build()
         .map_err(unreachable)?;
-    let mut request = client.get(format!("{}/{name}/resolve/main/config.json", hub.trim_end_matches('/')));
+    let mut request = client.get(format!("{}/{path}", hub.trim_end_matches('/')));
     if let Some(token) = (console.env)("HF_TOKEN").filter(|token| !token.is_empty()) {
         request = request.bearer_auth(token);
     }

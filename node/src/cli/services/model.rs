@@ -33,6 +33,15 @@ pub(super) struct Wanted<'a> {
     pub(super) has_gpus: bool,
 }
 
+/// The value of vLLM's `--revision`.
+fn revision(flags: &[String]) -> &str {
+    let mut words = flags
+        .iter()
+        .flat_map(|flag| flag.splitn(2, '='))
+        .skip_while(|word| *word != "--revision");
+    words.nth(1).unwrap_or("main")
+}
+
 /// Gives the lease its GPUs and its engine. Words of its command become further flags of vLLM.
 pub(super) async fn prepare(
     wanted: Wanted<'_>,
@@ -76,11 +85,8 @@ pub(super) async fn prepare(
         name += "-base";
     }
     flags.append(&mut lease.command);
-    let mut settings = Vec::from_iter(
-        [("MODEL", source), ("NAME", name)]
-            .into_iter()
-            .chain(model::mirror(console)),
-    );
+    let mut settings = vec![("MODEL", source), ("NAME", name)];
+    settings.extend(model::pin(&found.weights, revision(&flags), lease, console).await);
     let options = if choice.stock.is_simulated {
         console.tell(&format!(
             "the GPUs are simulated, so a CPU engine runs in place of `vllm serve {}`",
