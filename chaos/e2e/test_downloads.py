@@ -1,0 +1,242 @@
+"""Images, inputs and models come from their origin once for each tenant."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster, wait
+from origins import serve, sha256
+from tenancy import Tenant, await_sandboxes, configure, run_args
+
+MIB = 1 << 20
+OBJECT = "/lab/set/a"
+CONFIG = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_attention_heads": 4,
+    "num_hidden_layers": 2,
+    "vocab_size": 100,
+    "max_position_embeddings": 8192,
+}
+
+
+@pytest.fixture
+def origin():
+    with serve() as server:
+        yield server
+
+
+@pytest.fixture
+def cdn():
+    with serve() as server:
+        yield server
+
+
+def copies(node, tenant):
+    records = node.data.glob("executor/downloads/*/download.json")
+    return [path.parent for path in records if json.loads(path.read_text())["key"]["tenant"] == tenant.name]
+
+
+def read_input(tenant, origin, zone):
+    return tenant.run("cat in/* | sha256sum", "--input=s3://lab/set:in", f"--zone={zone}", *origin.flags).split()[0]
+
+
+def model(weights):
+    return {"config.json": json.dumps(CONFIG).encode(), "model.safetensors": weights, "sub dir/empty": b""}
+
+
+def test_eight_nodes_pull_an_image_once(origin, capsys):
+    mib = int(os.environ.get("HOLDFAST_IMAGE_MIB", "8"))
+    layer = origin.push(payload := os.urandom(mib * MIB))
+    with Cluster() as cluster:
+        flags = configure(cluster)
+        for _ in range(8):
+            cluster.add(*flags, role="worker")
+        await_sandboxes(cluster)
+        lease = cluster.lease("sha256sum /payload", f"--image={origin.address}/app:1", "--nodes=8", gpus="8xh100")
+        wait(lambda: cluster.json("show", lease)["status"] == "ended", "the job", timeout=120 + mib)
+        with capsys.disabled():
+            print(f"\ndownloads of a {mib} MiB image for eight nodes: {origin.gets[layer]}")
+        digest = sha256(payload)
+        assert all(digest in cluster.ok("logs", lease, f"--rank={rank}") for rank in range(8))
+        assert origin.gets[layer] == 1
+        # What a worker has supplied serves no other tenant.
+        marked = [node for node in cluster.nodes if any(node.data.glob("executor/images/*/owner"))]
+        zone = cluster.view()[marked[0].name]["zone"]
+        lease = Tenant(cluster, "other").start("true", f"--image={origin.address}/app:1", f"--zone={zone}")
+        wait(lambda: cluster.json("show", lease)["status"] == "ended", "the job", timeout=120 + mib)
+        assert (len(marked), origin.gets[layer]) == (7, 2)
+
+
+def test_a_moved_tag_is_pulled_again(tenant, origin):
+    for payload in (b"old", b"new"):
+        layer = origin.push(payload)
+        for zone in "ab":
+            output = tenant.run("sha256sum /payload", f"--image={origin.address}/app:1", f"--zone={zone}")
+            assert sha256(payload) in output
+        assert origin.gets[layer] == 1
+
+
+def test_an_input_is_downloaded_once_for_each_tenant_and_version(rental, tenant, origin):
+    origin.put("set/a", old := os.urandom(11 * MIB))
+    origin.put("set/b", b"b")
+    output = tenant.run("sha256sum x/a; echo >x/a", "--input=s3://lab/set:x", "--nodes=3", *origin.flags, gpus="3xh100")
+    assert output.count(sha256(old)) == 3
+    assert (read_input(tenant, origin, "a"), origin.gets[OBJECT]) == (sha256(old + b"b"), 1)
+    other = Tenant(rental, f"{tenant.name}x")
+    assert (read_input(other, origin, "a"), origin.gets[OBJECT]) == (sha256(old + b"b"), 2)
+    origin.put("set/a", new := os.urandom(len(old)))
+    assert [read_input(tenant, origin, zone) for zone in "ab"] == [sha256(new + b"b")] * 2
+    assert origin.gets[OBJECT] == 3
+    del origin.routes["/lab/set/b"]
+    assert read_input(tenant, origin, "a") == sha256(new)
+    assert len(copies(rental.nodes[0], tenant)) == 1
+    tenant.ok("storage", "delete", "--cache")
+    assert not any(copies(node, tenant) for node in rental.nodes)
+    assert copies(rental.nodes[0], other)
+
+
+def test_an_object_that_changes_after_its_listing_is_not_cached(tenant, origin):
+    origin.put("set/a", b"old")
+    origin.once[OBJECT] = lambda: origin.put("set/a", b"new")
+    assert read_input(tenant, origin, "a") == sha256(b"new")
+    origin.put("set/a", b"old")
+    assert read_input(tenant, origin, "a") == sha256(b"old")
+
+
+def test_leases_on_one_node_share_a_download_and_later_ones_go_there(rental, tenant, origin):
+    origin.put("set/a", os.urandom(100 * MIB))
+    flags = ["--input=s3://lab/set/a:a", *origin.flags]
+    leases = [tenant.start("test -s a", "--zone=c", *flags) for _ in range(3)]
+    assert [rental.reaches(lease, "ended")["exit_code"] for lease in leases] == [0] * 3
+    rental.nodes[2].stop()
+    rental.reset()
+    rental.reaches(lease := tenant.start("sleep 600", *flags), "active")
+    assert (rental.node_of(lease).name, origin.gets[OBJECT]) == ("n2", 1)
+
+
+@pytest.mark.parametrize("fault", ["dead", "slow"])
+def test_a_downloader_is_replaced(rental, tenant, origin, fault):
+    layer = origin.push(payload := os.urandom(MIB))
+    origin.once[layer] = origin.closed.wait
+
+    def start(zone):
+        return tenant.start("sha256sum /payload", f"--image={origin.address}/app:1", f"--zone={zone}")
+
+    first = start("a")
+    wait(lambda: origin.gets[layer], "the first download")
+    leases = [start(zone) for zone in "bc"]
+    wait(lambda: all("Waiting for another" in str(rental.json("show", lease)) for lease in leases), "two waiters")
+    if fault == "dead":
+        rental.nodes[0].power_off()
+    else:
+        leases.append(first)
+    for lease in leases:
+        rental.prints(lease, sha256(payload))
+    assert origin.gets[layer] == 2
+
+
+@pytest.mark.parametrize("zone", "ab")
+def test_the_origin_replaces_a_corrupt_copy(rental, tenant, origin, zone):
+    origin.put("set/a", data := os.urandom(3 * MIB))
+    read_input(tenant, origin, "a")
+    with min(copies(rental.nodes[0], tenant)[0].glob("*.pack")).open("r+b") as pack:
+        pack.write(b"corrupt")
+    assert [read_input(tenant, origin, each) for each in (zone, "c")] == [sha256(data)] * 2
+    assert origin.gets[OBJECT] == 2
+
+
+def test_copies_give_way_under_disk_pressure(origin):
+    with Cluster() as cluster:
+        node = cluster.add(*(flags := configure(cluster)))
+        node.stop()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", disk := node.data / "executor"], check=True)
+        try:
+            node.start("serve", *flags)
+            tenant = Tenant(cluster, "blue", "--trusted")
+            origin.put("set/a", data := os.urandom(20 * MIB))
+            read_input(tenant, origin, "a")
+            assert copies(node, tenant)
+            (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free - 15 * MIB))
+            wait(lambda: not any((disk / "downloads").iterdir()), "the eviction")
+            assert list(disk.glob("lease-*/*/in/a")), "an ended lease's files went first"
+            assert (read_input(tenant, origin, "a"), origin.gets[OBJECT]) == (sha256(data), 2)
+            assert not copies(node, tenant)
+        finally:
+            subprocess.run(["umount", "--lazy", disk], check=False)
+
+
+def test_the_hub_client_finds_a_model_without_a_download(rental, tenant, origin, cdn):
+    rental.ok("tenant", "set", tenant.name, "--trusted")
+    tenant.ok("secret", "set", "HF_TOKEN", stdin=b"made-up")
+    (tenant.project / "load.py").write_text(
+        "import huggingface_hub as hub\n"
+        "assert not hub.scan_cache_dir().warnings\n"
+        "assert hub.snapshot_download('lab/tiny', local_files_only=True) == hub.snapshot_download('lab/tiny')\n"
+        "print(hub.hf_hub_download('lab/tiny', 'model.safetensors'))\n"
+    )
+    flags = ["--env=HOLDFAST_MODELS=lab/tiny", "--secret=HF_TOKEN", "--nodes=3", *origin.flags]
+    for weights in (os.urandom(3 * MIB), os.urandom(3 * MIB)):
+        origin.commit(model(weights), cdn)
+        output = tenant.run(f"sha256sum <$({sys.executable} load.py)", *flags, gpus="3xh100")
+        assert (output.count(sha256(weights)), cdn.gets[f"/{sha256(weights)}"]) == (3, 1)
+    assert sum(count for path, count in origin.gets.items() if path.endswith("config.json")) == 1
+    assert "Bearer made-up" in origin.tokens
+    assert cdn.tokens == {None}
+
+
+def test_a_pinned_model_resumes_and_then_needs_no_hub(tenant, origin, cdn):
+    commit = origin.commit(model(weights := os.urandom(3 * MIB)), cdn)
+    origin.commit(model(b"newer"), cdn)
+    cdn.once[f"/{sha256(weights)}"] = lambda: MIB
+    script = f"cd $XDG_CACHE_HOME/huggingface/hub/*/snapshots/{commit} && touch own && sha256sum model.safetensors"
+    flags = [f"--env=HOLDFAST_MODELS=lab/tiny@{commit}", *origin.flags]
+    for zone in "aba":
+        assert sha256(weights) in tenant.run(script, f"--zone={zone}", *flags)
+        origin.routes.clear()
+
+
+def test_a_model_that_cannot_be_downloaded_is_a_warning(tenant, origin, cdn):
+    def warning(name, hub=origin):
+        script = "find $XDG_CACHE_HOME -name '*.safetensors'"
+        result = tenant.cli(*run_args(script, f"--env=HOLDFAST_MODELS={name}", *hub.flags))
+        assert (result.returncode, result.stdout) == (0, b"")
+        return result.stderr.decode()
+
+    assert "404" in warning("lab/absent")
+    assert "expected NAME" in warning("../tiny")
+    origin.commit(model(b"weights"), cdn)
+    cdn.routes[f"/{sha256(b'weights')}"] = 200, b"damaged", {}
+    assert "does not match its hash" in warning("lab/tiny")
+    with serve("127.0.0.2") as unlisted:
+        origin.commit(model(b"weights"), unlisted)
+        assert "egress policy" in warning("lab/tiny")
+        assert "egress policy" in warning("lab/tiny", unlisted)
+        assert not unlisted.gets
+
+
+def test_a_service_pins_its_commit(tenant, origin, cdn, tmp_path):
+    commit = origin.commit(model(b"weights"), cdn)
+    tenant.env["HF_ENDPOINT"] = origin.url
+    # Without Python the engine ends at once, and installs nothing.
+    origin.push(b"")
+    tenant.ok("service", "create", "chat", "--model=lab/tiny", f"--image={origin.address}/app:1", "--yes", "--detach")
+    try:
+        assert f"lab/tiny@{commit}" in tenant.ok("--json", "service", "show", "chat")
+        wait(lambda: cdn.gets, "the weights")
+    finally:
+        tenant.ok("service", "delete", "chat")
+    (tmp_path / "vllm").symlink_to("/bin/echo")
+    command = tomllib.loads(Path("deploy/recipes/vllm.toml").read_text())["command"]
+    env = {"PATH": f"{tmp_path}:/usr/bin", "HOLDFAST_WORLD_SIZE": "1", "HOLDFAST_MODELS": f"a/b@1,lab/tiny@{commit}"}
+    for name, expected in (("lab/tiny", [commit]), ("lab/other", [])):
+        printed = subprocess.check_output(["/bin/sh", "-c", command], env={**env, "MODEL": name}, text=True)
+        assert printed.strip().split("--revision ")[1:] == expected
