@@ -9,6 +9,7 @@ import json
 import os
 import random
 import shutil
+import signal
 import sys
 import time
 from pathlib import Path
@@ -17,6 +18,14 @@ journal, seed, style, pause = Path(sys.argv[1]), sys.argv[2], sys.argv[3], float
 start = f"{os.environ['HOLDFAST_EPOCH']}-{os.environ['HOLDFAST_ATTEMPT']}"
 draw = random.Random(seed + start)
 os.chdir(os.environ["HOLDFAST_CHECKPOINT_DIR"])
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def rest(seconds: float) -> None:
+    """SIGTERM strikes only here, also within a save, and never between a finished change and its journal entry."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    time.sleep(seconds)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 
 
 def describe(path: Path) -> str:
@@ -57,7 +66,7 @@ def save(step: int) -> None:
         Path("last.pt.tmp").rename("last.pt")
     elif style == "pair":
         write(Path("model.pt"))
-        time.sleep(pause / 8)
+        rest(pause / 8)
         write(Path("optim.pt"))
     elif style == "linked":
         write(Path(f"step_{step}.pt"))
@@ -66,7 +75,7 @@ def save(step: int) -> None:
         Path("latest.tmp").rename("latest.pt")
     else:
         write(Path(f"checkpoint-{step}/training_args.bin"))
-        time.sleep(pause / 2)
+        rest(pause / 2)
         write(Path(f"checkpoint-{step}/optimizer.pt"))
         Path(f"checkpoint-{step}/trainer_state.json").write_text("{}")
         if style == "rotated":
@@ -78,7 +87,7 @@ def save(step: int) -> None:
 note("found")
 plant(Path(f"side-{start}"))
 note("planted")
-time.sleep(4)
+rest(4)
 for number in itertools.count(1000 * len(list(journal.iterdir()))):
     save(number)
-    time.sleep(pause)
+    rest(pause)
