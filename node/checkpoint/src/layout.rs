@@ -10,6 +10,7 @@ use holdfast_proto::id::NodeId;
 use crate::error::{Error, Result};
 use crate::fetch::{Fetcher, READS_AT_ONCE};
 use crate::metadata::{self, Metadata, Row};
+use crate::names::{INCOMPLETE, is_within};
 use crate::rdma::READ_BYTES;
 use crate::store::{batches, total};
 use crate::tree::{self, File, Merged};
@@ -41,6 +42,8 @@ pub(crate) struct Layout {
     /// By path, with the shard that supplies it. Shards of earlier releases have none.
     pub(crate) rows: BTreeMap<String, (u32, Row)>,
     pub(crate) owner: Option<u32>,
+    /// Where one shard has a symlink, and another has a different one or a file.
+    pub(crate) differing_links: BTreeSet<String>,
 }
 
 async fn read_shard(fetcher: &Fetcher, shard: Shard) -> Result<(u32, Vec<File>, Metadata)> {
@@ -62,6 +65,48 @@ async fn read_metadata(fetcher: &Fetcher, shard: &Shard, files: &[File]) -> Resu
         data.extend_from_slice(&fetcher.read(&shard.holders, batch).await?);
     }
     Metadata::decode(&data)
+}
+
+fn differing_links<'a>(shards: impl Iterator<Item = &'a Metadata>) -> BTreeSet<String> {
+    let mut first = BTreeMap::new();
+    let rows = shards.flat_map(|metadata| &metadata.rows);
+    rows.filter(|row| *first.entry(&row.path).or_insert(&row.link) != &row.link)
+        .map(|row| row.path.clone())
+        .collect()
+}
+
+/// Moves these directories to [`INCOMPLETE`], where each replaces an earlier try at the same save.
+fn set_aside(directories: &[String], files: &mut Vec<File>, metadata: &mut Metadata) {
+    let moves = |path: &mut String| {
+        let is_replaced = path
+            .strip_prefix(INCOMPLETE)
+            .is_some_and(|rest| is_within(rest, directories))
+            || directories
+                .iter()
+                .any(|directory| format!("{INCOMPLETE}{directory}").starts_with(&format!("{path}/")));
+        if is_within(path, directories) {
+            path.insert_str(0, INCOMPLETE);
+        }
+        !is_replaced
+    };
+    files.retain_mut(|file| moves(&mut file.path));
+    metadata.rows.retain_mut(|row| moves(&mut row.path));
+    // The directories above a save get its owner and mode, so that the job can delete it.
+    let mut parents = Vec::new();
+    for row in &metadata.rows {
+        if directories
+            .iter()
+            .any(|directory| row.path.strip_prefix(INCOMPLETE) == Some(directory))
+        {
+            let paths = row
+                .path
+                .rmatch_indices('/')
+                .skip(1)
+                .map(|(end, _)| row.path[..=end].to_owned());
+            parents.extend(paths.map(|path| Row { path, ..row.clone() }));
+        }
+    }
+    metadata.rows.extend(parents);
 }
 
 /// Returns the room that must remain beside a shard with these sizes, of which some may be `superseded`. Older steps are freed only
@@ -100,8 +145,12 @@ impl Layout {
         run: Option<&Path>,
     ) -> Result<Self> {
         let shards = stream::iter(checkpoint.shards.clone()).map(|shard| read_shard(fetcher, shard));
-        let shards: Vec<_> = shards.buffered(READS_AT_ONCE).try_collect().await?;
+        let mut shards: Vec<_> = shards.buffered(READS_AT_ONCE).try_collect().await?;
+        for (_, files, metadata) in &mut shards {
+            set_aside(checkpoint.incomplete(), files, metadata);
+        }
         let (mut lists, mut rows, mut owner) = (Vec::new(), BTreeMap::new(), None);
+        let differing_links = differing_links(shards.iter().map(|(_, _, metadata)| metadata));
         for (rank, files, mut metadata) in shards {
             run.into_iter().for_each(|run| metadata.move_to(run));
             for row in metadata.rows {
@@ -115,7 +164,12 @@ impl Layout {
         let mut files = tree::union(lists, own);
         // One rank may have a symlink where another has a file.
         files.retain(|merged| rows.get(&merged.file.path).is_none_or(|(_, row)| row.is_file()));
-        Ok(Self { files, rows, owner })
+        Ok(Self {
+            files,
+            rows,
+            owner,
+            differing_links,
+        })
     }
 
     /// Leaves out the older steps, but for the chosen entries of each shard.
@@ -124,6 +178,18 @@ impl Layout {
         self.files
             .retain(|merged| self.rows.get(&merged.file.path).is_none_or(is_kept));
         self.rows.retain(|_, row| is_kept(row));
+    }
+
+    /// Returns each further name of a file, after its first.
+    pub(crate) fn hard_links(&self) -> impl Iterator<Item = (&str, &str)> {
+        let mut first = BTreeMap::new();
+        self.files.iter().filter_map(move |Merged { file, .. }| {
+            let (rank, row) = self.rows.get(&file.path)?;
+            let original = *first
+                .entry((rank, row.hard_link?, &file.chunks))
+                .or_insert(file.path.as_str());
+            (original != file.path).then_some((original, file.path.as_str()))
+        })
     }
 
     pub(crate) fn bytes(&self) -> u64 {

@@ -1,15 +1,17 @@
-//! A shard's directories, symlinks, modes and owners. They are one more file of the shard, in rkyv, so replication, repair and
+//! A shard's directories, links, modes, owners and attributes. They are one more file of the shard, in rkyv, so replication, repair and
 //! collection need not know them. This is a stored format.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use holdfast_proto::{frame, version};
+use rustix::fs::{XattrFlags, lsetxattr};
 
 use crate::error::{Error, Result};
-use crate::platform::{Access, Kind, Platform};
+use crate::platform::{Access, Kind, Platform, is_owners_attribute};
 use crate::scan::{Entry, Saved};
 use crate::tree;
 
@@ -17,6 +19,8 @@ use crate::tree;
 pub(crate) const VERSION: u32 = version::ACCOUNTING;
 /// No workload's file is stored under a name with this character.
 pub(crate) const PATH: &str = "\u{fffd}metadata";
+/// Bounds the memory for a shard's extended attributes.
+const ATTRIBUTE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 pub(crate) struct Metadata {
@@ -35,16 +39,37 @@ pub(crate) struct Row {
     pub(crate) link: Option<String>,
     /// It belongs to a step that a later one replaces.
     pub(crate) superseded: bool,
+    /// The same number for all names of a file that has several.
+    pub(crate) hard_link: Option<u32>,
+    /// Extended attributes, ACLs among them.
+    pub(crate) attributes: Vec<(String, Vec<u8>)>,
 }
 
 impl Metadata {
     pub(crate) fn of(platform: &dyn Platform, directory: &Path, entries: &[Entry]) -> Self {
         let access = |path: &str| platform.access(directory, path).map(|(access, _)| access);
-        let row = |entry: &Entry| Row {
-            path: entry.stat.path.clone(),
-            access: access(&entry.stat.path),
-            link: entry.refers_to.clone().filter(|_| entry.stat.kind == Kind::Link),
-            superseded: entry.saved == Saved::Superseded,
+        // A stamp covers the inode but not the name.
+        let (mut inodes, mut attribute_bytes) = (BTreeMap::new(), 0);
+        for (number, entry) in (0..).zip(entries).filter(|(_, entry)| entry.stat.kind == Kind::File) {
+            inodes
+                .entry(entry.stat.stamp)
+                .and_modify(|shared| *shared = Some(number))
+                .or_insert(None);
+        }
+        let row = |entry: &Entry| {
+            let access = access(&entry.stat.path);
+            let attributes =
+                (attribute_bytes <= ATTRIBUTE_BYTES_MAX).then(|| platform.attributes(directory, &entry.stat.path));
+            let row = Row {
+                path: entry.stat.path.clone(),
+                access,
+                link: entry.refers_to.clone().filter(|_| entry.stat.kind == Kind::Link),
+                superseded: entry.saved == Saved::Superseded,
+                hard_link: access.and_then(|_| *inodes.get(&entry.stat.stamp)?),
+                attributes: attributes.unwrap_or_default(),
+            };
+            attribute_bytes += row.attribute_bytes();
+            row
         };
         Self {
             run: directory.parent().unwrap_or(directory).to_string_lossy().into_owned(),
@@ -54,6 +79,12 @@ impl Metadata {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>> {
+        if self.rows.iter().map(Row::attribute_bytes).sum::<usize>() > ATTRIBUTE_BYTES_MAX {
+            return Err(Error::Tree(format!(
+                "more than {} MiB of extended attributes",
+                ATTRIBUTE_BYTES_MAX >> 20
+            )));
+        }
         let encoded = rkyv::to_bytes::<rkyv::rancor::Error>(self);
         Ok(encoded.map_err(|error| Error::Tree(error.to_string()))?.into_vec())
     }
@@ -77,6 +108,13 @@ impl Metadata {
 }
 
 impl Row {
+    fn attribute_bytes(&self) -> usize {
+        self.attributes
+            .iter()
+            .map(|pair| size_of_val(pair) + pair.0.len() + pair.1.len())
+            .sum()
+    }
+
     pub(crate) fn is_file(&self) -> bool {
         self.link.is_none() && !self.path.ends_with('/')
     }
@@ -91,6 +129,12 @@ impl Row {
     pub(crate) fn apply(&self, root: &Path) -> io::Result<()> {
         let path = root.join(&self.path);
         self.link.iter().try_for_each(|target| symlink(target, &path))?;
+        for (name, value) in self.attributes.iter().filter(|(name, _)| is_owners_attribute(name)) {
+            // A file system that cannot hold it must not keep the job from resuming.
+            if let Err(error) = lsetxattr(&path, name, value, XattrFlags::empty()) {
+                tracing::warn!(?path, name, %error, "cannot restore an extended attribute");
+            }
+        }
         let Some(Access { mode, uid, gid }) = self.access else {
             return Ok(());
         };
@@ -99,7 +143,7 @@ impl Row {
             lchown(&path, Some(uid), Some(gid))?;
         }
         // The daemon creates no set-user-ID programs for a tenant.
-        let allowed = if self.is_file() { 0o777 } else { 0o3777 };
+        let allowed = if self.is_file() { 0o1777 } else { 0o3777 };
         match self.link {
             Some(_) => Ok(()),
             None => fs::set_permissions(&path, Permissions::from_mode(mode & allowed)),
@@ -122,6 +166,8 @@ mod tests {
             access,
             link: Some("/old/work/a".into()),
             superseded: true,
+            hard_link: Some(3),
+            attributes: vec![("user.loss".into(), b"0.1".into())],
         };
         Metadata {
             run: "/old".into(),

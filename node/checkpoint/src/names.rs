@@ -4,6 +4,19 @@
 pub(crate) const COMMIT_MARKER: &str = ".holdfast-commit";
 pub(crate) const ORBAX_TEMPORARY: &str = ".orbax-checkpoint-tmp";
 pub(crate) const TRAINER_STATE: &str = "trainer_state.json";
+/// Where saves that may be torn are restored. It is a temporary name, so nothing in it counts as a step.
+pub(crate) const INCOMPLETE: &str = ".incomplete/";
+/// Longest name or warning in the log.
+const TEXT_CHARS: usize = 500;
+
+/// A name or a warning as the log accepts it.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ").chars().take(TEXT_CHARS).collect()
+}
+
+pub(crate) fn is_within(path: &str, directories: &[String]) -> bool {
+    directories.iter().any(|directory| path.starts_with(directory))
+}
 
 /// Splits a path into its directory, with the trailing slash, and its last component.
 pub(crate) fn split(path: &str) -> (&str, &str) {

@@ -91,6 +91,11 @@ pub trait Platform: Send + Sync + 'static {
         None
     }
 
+    /// Returns the extended attributes that an entry's owner may set.
+    fn attributes(&self, _root: &Path, _path: &str) -> Vec<(String, Vec<u8>)> {
+        Vec::new()
+    }
+
     /// Returns a symlink's target, if that is UTF-8.
     fn read_link(&self, _root: &Path, _path: &str) -> Option<String> {
         None
@@ -187,6 +192,28 @@ fn open_beneath(root: &Path, path: &str) -> io::Result<File> {
     Ok(rustix::fs::openat2(root, path, flags, Mode::empty(), resolve)?.into())
 }
 
+/// Other attributes belong to the host or, like file capabilities, grant privileges.
+pub(crate) fn is_owners_attribute(name: &str) -> bool {
+    name.starts_with("user.") || name.starts_with("system.posix_acl_")
+}
+
+fn read_attributes(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
+    let mut names = vec![0; rustix::fs::llistxattr_query(path)?];
+    if !names.is_empty() {
+        rustix::fs::llistxattr(path, &mut names[..])?;
+    }
+    let names = names
+        .split(|byte| *byte == 0)
+        .filter_map(|name| str::from_utf8(name).ok());
+    let read = |name: &str| {
+        let mut value = vec![0; rustix::fs::lgetxattr_query(path, name)?];
+        let length = rustix::fs::lgetxattr(path, name, &mut value[..])?;
+        value.truncate(length);
+        Ok((name.to_owned(), value))
+    };
+    names.filter(|name| is_owners_attribute(name)).map(read).collect()
+}
+
 /// Whether a held file still has the listed content. Its stamp changes when it is merely unlinked.
 pub(crate) fn is_intact(file: &File, listed: &Stat) -> bool {
     let now = file.metadata().map(|found| describe(String::new(), &found));
@@ -230,6 +257,10 @@ impl Platform for Linux {
         let found = at_entry(root, path, Path::symlink_metadata).ok()?;
         let (mode, uid, gid) = (found.mode() & 0o7777, found.uid(), found.gid());
         Some((Access { mode, uid, gid }, found.ino()))
+    }
+
+    fn attributes(&self, root: &Path, path: &str) -> Vec<(String, Vec<u8>)> {
+        at_entry(root, path, read_attributes).unwrap_or_default()
     }
 
     fn read_link(&self, root: &Path, path: &str) -> Option<String> {

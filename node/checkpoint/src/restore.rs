@@ -164,6 +164,12 @@ fn set_metadata(context: &Context, directory: &Path, layout: &Layout, sandbox: O
             platform.set_owner(&path, uid).map_err(Error::at(&path))?;
         }
     }
+    for (original, name) in layout.hard_links() {
+        let path = directory.join(name);
+        std::fs::remove_file(&path)
+            .and_then(|()| std::fs::hard_link(directory.join(original), &path))
+            .map_err(Error::at(&path))?;
+    }
     // Children first, because a directory may be read-only.
     for (_, row) in layout.rows.values().rev() {
         row.apply(directory).map_err(Error::at(row.path.as_ref()))?;
