@@ -9,15 +9,20 @@ mod remainder;
 mod series;
 #[cfg(test)]
 mod tests;
+mod undecided;
 mod warning;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::checkpoint::INCOMPLETE_MAX;
 
 use self::framework::{Proof, declares};
 use self::group::{Group, Item, Key};
 pub(crate) use self::remainder::Older;
 use self::remainder::{Remainder, leads_to};
 use self::series::{Gang, Series};
+use self::undecided::{Ruling, Undecided};
 pub(crate) use self::warning::Warning;
 use self::warning::{Patience, Warnings};
 use crate::names;
@@ -40,6 +45,8 @@ pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) step: Step,
     pub(crate) files: Files,
+    /// The directories that are set aside.
+    pub(crate) incomplete: Vec<String>,
 }
 
 /// By rank.
@@ -64,6 +71,8 @@ struct Judged<'a> {
     problem: Option<String>,
     /// A later step of its series is complete.
     superseded: bool,
+    /// What became of it after it had been undecided, and why it was.
+    ruling: Option<(Ruling, String)>,
 }
 
 impl Judged<'_> {
@@ -97,6 +106,9 @@ pub(crate) struct Planner {
     /// Something other than text has been committed.
     had_state: bool,
     warnings: Warnings,
+    undecided: Undecided,
+    /// The directories that the last checkpoint has set aside.
+    pub(crate) incomplete: Vec<String>,
     /// Set once every node can store whole trees. Until then, a checkpoint has only files, and of a framework the newest step.
     pub(crate) older: Option<Older>,
     /// The last checkpoint omits the older steps.
@@ -125,8 +137,10 @@ impl Planner {
             devices: self.devices,
             ended: listings.iter().all(|listing| listing.end.is_some()),
             clean: listings.iter().all(|listing| listing.end == Some(End::Clean)),
+            reviewed: self.automatic && self.older.is_some(),
             now_ms,
         };
+        let (scanned, listings) = (listings, &*self.without_incomplete(listings));
         let judged = self.judge(group::groups(listings), gang);
         let clash = clash(listings);
         let items = group::distinct(listings);
@@ -135,9 +149,10 @@ impl Planner {
         let is_awaited = |step: &Judged<'_>| {
             step.is_unfinished()
                 && !is_in_use(step, &judged)
-                && links
-                    .iter()
-                    .any(|link| link.saved == Saved::Outdated && leads_to(link, step))
+                && links.iter().any(|link| {
+                    leads_to(link, step)
+                        && (link.saved == Saved::Outdated || (link.is_new() && follows_uncommitted(step, &judged)))
+                })
         };
         let blocked = clash.is_some() || judged.iter().any(|step| self.blocks(step, &judged) || is_awaited(step));
         let selected = if blocked {
@@ -146,46 +161,65 @@ impl Planner {
             self.select(&judged, &links)
         };
         let mut problems = self.problems(&judged, &selected, gang);
-        let unsupported = group::items(listings).find(|item| item.stat.kind == Kind::Unsupported);
-        let unsupported = unsupported.map(|item| {
-            (
-                item.path(),
-                match self.older {
-                    Some(_) => "special files and non-UTF-8 names are not copied",
-                    None => "symlinks, special files and non-UTF-8 names are not copied",
-                },
-            )
-        });
-        if let Some((path, reason)) = clash
-            .map(|path| (path, "it is a file on one rank and a directory on another"))
-            .or(unsupported)
-        {
-            let text = match path {
- "" => "older steps did not fit on this node's disk; `holdfast checkpoint download --all` has them until the next checkpoints replace them".to_owned(),
- _ => format!("{path} is not protected: {reason}"),
-};
-            problems.insert(format!("~{path}"), (Patience::None, Warning { step: 0, text }));
+        if let Some(text) = self.omission(listings, clash) {
+            problems.insert("~".to_owned(), (Patience::None, Warning { step: 0, text }));
         }
+        let is_dropped = |step: &Judged<'_>| step.superseded && self.series[&step.key.series].marked;
+        if self.older.is_none() && judged.iter().any(is_dropped) {
+            let text = "older steps are not protected until every node is upgraded".to_owned();
+            problems.insert("~~".to_owned(), (Patience::Idle, Warning { step: 0, text }));
+        }
+        if !selected.is_empty() {
+            problems.extend(doubts(&judged));
+        }
+        let incomplete = incomplete(&judged);
+        let sets_aside = group::items(scanned).any(|item| {
+            item.stat.kind == Kind::File
+                && item.is_new()
+                && !item.incidental
+                && names::is_within(item.path(), &incomplete)
+        });
         (
-            self.assemble(&selected, &judged, &items, gang),
+            self.assemble(&selected, &judged, &items, gang, sets_aside),
             self.warnings.update(problems, now_ms),
         )
     }
 
+    /// A save that is stored but set aside is judged as if it had never been committed.
+    fn without_incomplete<'a>(&self, listings: &'a [Listing]) -> Cow<'a, [Listing]> {
+        let mut listings = Cow::Borrowed(listings);
+        if !self.incomplete.is_empty() {
+            let entries = listings.to_mut().iter_mut().flat_map(|listing| &mut listing.entries);
+            for entry in entries.filter(|entry| names::is_within(&entry.stat.path, &self.incomplete)) {
+                entry.saved = Saved::Never;
+            }
+        }
+        listings
+    }
+
+    /// Describes something that no checkpoint can hold.
+    fn omission(&self, listings: &[Listing], clash: Option<&str>) -> Option<String> {
+        if let Some(path) = clash {
+            return Some(format!(
+                "{path} is not protected: it is a file on one rank and a directory on another"
+            ));
+        }
+        let item = group::items(listings).find(|item| item.stat.kind == Kind::Unsupported)?;
+        let links = if self.older.is_some() { "" } else { "symlinks, " };
+        Some(match (item.path(), &item.refers_to) {
+            ("", Some(path)) => format!("{path} will be restored without its set-user-ID and set-group-ID bits"),
+            ("", None) => "older steps did not fit on this node's disk; `holdfast checkpoint download --all` has them \
+                until the next checkpoints replace them"
+                .to_owned(),
+            (path, _) => format!("{path} is not protected: {links}special files and non-UTF-8 names are not copied"),
+        })
+    }
+
     /// Returns the groups by series, newest step first.
     fn judge<'a>(&mut self, groups: BTreeMap<Key, Group<'a>>, gang: Gang) -> Vec<Judged<'a>> {
-        let summary = |group: &Group<'_>| {
-            (
-                group.files.len(),
-                group
-                    .files
-                    .iter()
-                    .fold(0, |sum, file| file.stat.stamp.wrapping_add(sum)),
-            )
-        };
         let seen = groups
             .iter()
-            .map(|(key, group)| (key.clone(), summary(group)))
+            .map(|(key, group)| (key.clone(), group.summary()))
             .collect();
         let before = std::mem::replace(&mut self.seen, seen);
         self.invalid.retain(|key, _| before.get(key) == self.seen.get(key));
@@ -219,19 +253,15 @@ impl Planner {
                 group,
                 problem: verdict.err(),
                 superseded: false,
+                ruling: None,
             });
         }
         judged.reverse();
-        for series in judged.chunk_by_mut(|a, b| a.key.series == b.key.series) {
-            let (mut any, mut written) = (None, None);
-            for step in series {
-                // A job that starts counting again is not superseded by the higher step that it was given.
-                step.superseded = step.key.order() < if step.group.is_written() { written } else { any };
-                if step.problem.is_none() && !step.group.files.is_empty() {
-                    any = any.max(step.key.order());
-                    written = written.max(step.key.order().filter(|_| step.group.is_written()));
-                }
-            }
+        supersede(&mut judged);
+        if gang.reviewed {
+            self.undecided
+                .review(&mut judged, gang, self.older != Some(Older::Omitted));
+            supersede(&mut judged);
         }
         judged
     }
@@ -289,6 +319,9 @@ impl Planner {
                 });
             }
         }
+        for item in set_aside(all).flat_map(|step| step.group.files.iter().chain(&step.group.incidental)) {
+            files.entry(item.rank).or_default().push(item.entry.clone());
+        }
         files
     }
 
@@ -298,6 +331,7 @@ impl Planner {
         all: &[Judged<'_>],
         items: &[Item<'_>],
         gang: Gang,
+        sets_aside: bool,
     ) -> Option<Plan> {
         let is_state = |file: &Item<'_>| !names::is_text(file.path());
         let has_state = all
@@ -324,7 +358,8 @@ impl Planner {
             && self.older.is_some_and(|older| older != Older::Omitted)
             && !all.iter().any(Judged::is_unfinished)
             && (self.is_partial || items.iter().any(|item| item.is_new() && !item.incidental));
-        let mut files = (newest.is_some() || may_amend).then(|| self.files_of(selected, all))?;
+        let sets_aside = sets_aside && !emptied;
+        let mut files = (newest.is_some() || may_amend || sets_aside).then(|| self.files_of(selected, all))?;
         let automatic = self.automatic;
         let differs = self.older.is_some_and(|older| {
             Remainder {
@@ -337,7 +372,7 @@ impl Planner {
             }
             .add_to(&mut files)
         });
-        let newest = newest.or(selected.first().filter(|_| differs || self.is_partial))?;
+        let newest = newest.or(selected.first().filter(|_| differs || self.is_partial || sets_aside))?;
         let step = match newest.key.step {
             _ if !newest.group.is_new() => Step::Same,
             Some(step) => Step::Named(step),
@@ -354,6 +389,7 @@ impl Planner {
             name: newest.name().to_owned(),
             step,
             files,
+            incomplete: incomplete(all),
         })
     }
 
@@ -398,6 +434,9 @@ impl Planner {
             let text = match (&step.problem, restless) {
                 _ if advancing.contains(&step.key.series) && !invalid && !gang.ended => continue,
                 (Some(problem), _) => format!("{} is not protected: {problem}", step.name()),
+                (None, Some(file)) if file.whole == Some(false) => {
+                    format!("{} is not protected: it is truncated", file.path())
+                }
                 (None, Some(file)) if advancing.is_empty() => {
                     format!("{} is not protected: it is open or keeps changing", file.path())
                 }
@@ -425,15 +464,66 @@ impl Planner {
     }
 }
 
+fn supersede(judged: &mut [Judged<'_>]) {
+    for series in judged.chunk_by_mut(|a, b| a.key.series == b.key.series) {
+        let (mut any, mut written) = (None, None);
+        for step in series {
+            // A job that starts counting again is not superseded by the higher step that it was given.
+            step.superseded = step.key.order() < if step.group.is_written() { written } else { any };
+            if step.problem.is_none() && !step.group.files.is_empty() {
+                any = any.max(step.key.order());
+                written = written.max(step.key.order().filter(|_| step.group.is_written()));
+            }
+        }
+    }
+}
+
+fn set_aside<'a, 'b>(all: &'b [Judged<'a>]) -> impl Iterator<Item = &'b Judged<'a>> {
+    all.iter()
+        .filter(|step| !step.superseded && matches!(step.ruling, Some((Ruling::SetAside, _))))
+        .take(INCOMPLETE_MAX)
+}
+
+fn incomplete(all: &[Judged<'_>]) -> Vec<String> {
+    set_aside(all).filter_map(|step| step.key.directory.clone()).collect()
+}
+
+/// The warnings for saves that are stored without proof that they are complete.
+fn doubts(all: &[Judged<'_>]) -> impl Iterator<Item = (String, (Patience, Warning))> {
+    let complete = all.iter().filter(|step| !step.superseded && step.problem.is_none());
+    complete.chain(set_aside(all)).filter_map(|step| {
+        let (subject, text) = match step.ruling.as_ref()? {
+            // Without the step's name, so that it is not repeated for each. Any other subject sorts first.
+            (Ruling::Accepted, reason) => (
+                "~~".to_owned(),
+                format!("the checkpoint is committed, but may be incomplete: {reason}"),
+            ),
+            (Ruling::SetAside, reason) => (
+                step.key.series.clone(),
+                format!(
+                    "{} is stored in {}, and will not be resumed from: {reason}",
+                    step.name(),
+                    names::INCOMPLETE
+                ),
+            ),
+        };
+        Some((subject, (Patience::None, Warning { step: 0, text })))
+    })
+}
+
 /// Whether the job works in this step's directory, and so never finishes it before the last one waits to be committed.
 fn is_in_use(step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
-    let waits =
-        |other: &Judged<'_>| other.key.series == step.key.series && other.problem.is_none() && other.group.is_new();
     step.group
         .files
         .iter()
         .any(|file| file.age <= Age::Open && !names::is_weights(file.path()))
-        && all.iter().any(waits)
+        && follows_uncommitted(step, all)
+}
+
+/// Whether another step of its series is complete, and waits to be committed.
+fn follows_uncommitted(step: &Judged<'_>, all: &[Judged<'_>]) -> bool {
+    all.iter()
+        .any(|other| other.key.series == step.key.series && other.problem.is_none() && other.group.is_new())
 }
 
 /// A path that could not be restored.

@@ -21,7 +21,7 @@ pub(crate) const SETTLED_MS: u64 = 3_000;
 const RESTLESS_MS: u64 = 10_000;
 /// Scans pause during a transfer. After a longer gap than this, a write in progress at the end may have gone unseen.
 const WATCHED_MS: u64 = 2_000;
-/// The same for a file of any size that stays open and idle, such as a database.
+/// The same for a file of any size that stays open and idle, such as a database, or stays truncated.
 const STUCK_MS: u64 = 60_000;
 /// A job may delete its only checkpoint this long before it writes the next.
 const DELETED_STATE_MS: u64 = 600_000;
@@ -88,6 +88,8 @@ struct Tracked {
     rested_ms: u64,
     largest: u64,
     inode: Option<u64>,
+    /// It has a set-user-ID or set-group-ID bit.
+    is_privileged: bool,
     /// How long it must rest, if it is saved too often for the usual time.
     rest_ms: Option<u64>,
 }
@@ -110,6 +112,7 @@ impl Tracked {
             rested_ms: now_ms,
             largest: 0,
             inode: None,
+            is_privileged: false,
             rest_ms: None,
         }
     }
@@ -193,9 +196,13 @@ impl Tracked {
             self.rested_ms = now_ms;
         }
         self.largest = self.largest.max(*bytes);
-        let is_stuck = (self.entry.age, self.entry.saved) == (Age::Open, Saved::Never)
+        let is_abandoned = match self.entry.age {
+            Age::Open => !names::is_weights(path),
+            age => age == Age::Settled && self.entry.whole == Some(false),
+        };
+        let is_stuck = is_abandoned
+            && self.entry.saved == Saved::Never
             && now_ms >= self.changed_ms + STUCK_MS
-            && !names::is_weights(path)
             && names::final_name(path).is_none();
         let is_restless = is_stuck || (now_ms >= self.rested_ms + RESTLESS_MS && self.is_minor());
         self.entry.incidental = names::is_log(path) || names::is_media(path) || is_restless;
@@ -268,7 +275,9 @@ impl Scanner {
             let mut file = known.unwrap_or_else(|| Tracked::new(&stat, now_ms));
             if changed {
                 if is_file && self.whole_tree {
-                    file.rewritten(&stat, platform.access(root, &stat.path).map(|(_, inode)| inode), now_ms);
+                    let (access, inode) = platform.access(root, &stat.path).unzip();
+                    file.is_privileged = access.is_some_and(|access| access.mode & 0o6000 != 0);
+                    file.rewritten(&stat, inode, now_ms);
                 }
                 (file.entry.stat, file.changed_ms) = (stat.clone(), now_ms);
                 file.entry.refers_to = target.or(file.entry.refers_to);
@@ -296,11 +305,23 @@ impl Scanner {
             self.tracked.insert(stat.path, file);
         }
         (self.ended, self.scanned_ms) = (end.is_some(), now_ms);
-        let omission = self.record.lacks_older.then(|| notice(Kind::Unsupported));
+        let omission = self.omission();
         let deletion = self.deletion(now_ms, end);
         let entries = self.tracked.values().map(|file| file.entry.clone());
         let entries = entries.chain(omission).chain(deletion).collect();
         Ok(Listing { entries, end })
+    }
+
+    /// One entry for what a restore leaves out: the older steps, or the mode bits of the file that it refers to.
+    fn omission(&self) -> Option<Entry> {
+        let refers_to = match self.record.lacks_older {
+            true => None,
+            false => Some(self.tracked.iter().find(|(_, file)| file.is_privileged)?.0.clone()),
+        };
+        Some(Entry {
+            refers_to,
+            ..notice(Kind::Unsupported)
+        })
     }
 
     /// One entry that stands for all that the last checkpoint has and the directory lacks.

@@ -101,6 +101,14 @@ pub(super) struct Group<'a> {
 }
 
 impl Group<'_> {
+    /// Its file count and combined stamps.
+    pub(super) fn summary(&self) -> (usize, u64) {
+        (
+            self.files.len(),
+            self.files.iter().map(|file| file.stat.stamp).fold(0, u64::wrapping_add),
+        )
+    }
+
     pub(super) fn is_written(&self) -> bool {
         self.files.iter().any(|file| file.origin == Origin::Written)
     }

@@ -20,6 +20,8 @@ pub(super) struct Gang {
     pub(super) ended: bool,
     /// Every rank has ended with exit code 0.
     pub(super) clean: bool,
+    /// [`super::undecided`] rules on the saves that are held back.
+    pub(super) reviewed: bool,
     pub(super) now_ms: u64,
 }
 
@@ -90,13 +92,12 @@ impl Series {
             .iter()
             .find(is_stale)
             .filter(|_| framework::rewritten(group));
+        // Numbered files cannot be set aside, and overwrite nothing.
+        let waits = gang.ended || (gang.reviewed && (key.directory.is_some() || stale.is_some()));
         match absent.as_deref().or(stale.map(Item::path)) {
-            Some(path) if gang.ended || gang.now_ms < *self.short_since_ms.get_or_insert(gang.now_ms) + SHORT_MS => {
-                Err(format!(
-                    "it has no new {}, unlike earlier checkpoints",
-                    names::split(path).1
-                ))
-            }
+            Some(path) if waits || gang.now_ms < *self.short_since_ms.get_or_insert(gang.now_ms) + SHORT_MS => Err(
+                format!("it has no new {}, unlike earlier checkpoints", names::split(path).1),
+            ),
             _ => Ok(()),
         }
     }

@@ -1,5 +1,6 @@
 //! Real directories through the scanner and the planner, with a hand-driven clock.
 
+mod undecided;
 mod whole_tree;
 
 use std::fs;
@@ -91,6 +92,7 @@ impl Job {
             self.warning = warning.text;
             let Some(plan) = plan else { continue };
             committed.clear();
+            self.planner.incomplete = plan.incomplete;
             for (rank, files) in plan.files {
                 committed.extend(files.iter().map(|file| format!("{rank}/{}", file.stat.path)));
                 let stamps = files.into_iter().map(|file| (file.stat.path, file.stat.stamp));
@@ -177,6 +179,12 @@ fn a_series_keeps_its_newest_and_best_steps_and_never_an_unmarked_one() {
     assert_eq!(
         job.after(5),
         "0/checkpoint-1/trainer_state.json 0/checkpoint-10/trainer_state.json 0/config.json"
+    );
+    fs::remove_dir_all(job.path("0/checkpoint-11")).unwrap();
+    job.after(10);
+    assert_eq!(
+        job.warning,
+        "older steps are not protected until every node is upgraded"
     );
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn whole(ranks: u32) -> Job {
+pub(super) fn whole(ranks: u32) -> Job {
     let mut job = Job::new(ranks);
     job.planner.older = Some(Older::Kept);
     job.scanners.iter_mut().for_each(|scanner| scanner.whole_tree = true);
@@ -89,4 +89,14 @@ fn an_open_database_holds_weights_back_for_a_minute_only() {
     database.set_len(2 << 20).unwrap();
     assert_eq!(job.after(59), "");
     assert!(job.after(2).contains("model.pt"));
+}
+
+#[test]
+fn a_first_step_is_not_committed_without_a_link_that_has_moved_on() {
+    let mut job = whole(1);
+    job.write("0/step_1.pt 0/step_2.pt<PK\x03\x04cut");
+    link(&job, "0/last.pt", "step_2.pt");
+    assert_eq!(job.after(9), "");
+    job.write("0/step_2.pt");
+    assert_eq!(job.after(5), "0/last.pt 0/step_1.pt 0/step_2.pt");
 }

@@ -1,0 +1,125 @@
+//! Saves that never meet their framework's rule.
+
+use super::whole_tree::whole;
+use super::*;
+
+/// `N` stands for the step.
+const UNMARKED: [&str; 6] = [
+    "0/checkpoint-N/training_args.bin 0/checkpoint-N/model.bin",
+    "0/global_stepN/m_model_states.pt",
+    "0/tag/m_model_states.pt",
+    "0/iter_N/common.pt 0/iter_N/__0_0.distcp 0/iter_N/.metadata",
+    "0/step_N/__0_0.distcp 1/step_N/__1_0.distcp",
+    "0/checkpoint-N/rng_state_0.pth 0/checkpoint-N/trainer_state.json<{}",
+];
+
+/// Writes a step, and returns its first file.
+fn save(job: &mut Job, files: &str, step: u32) -> String {
+    let files = files.replace('N', &step.to_string());
+    job.write(&files);
+    files.split(' ').next().unwrap().to_owned()
+}
+
+#[test]
+fn a_first_save_commits_after_a_minute_and_later_ones_at_once() {
+    for files in UNMARKED {
+        let mut job = whole(2);
+        let first = save(&mut job, files, 1);
+        assert_eq!(job.after(60), "", "{files}");
+        assert!(job.after(5).contains(&first), "{files}");
+        // The daemon restarts.
+        job.planner = whole(2).planner;
+        assert_eq!(job.after(5), "", "{files}");
+        let second = save(&mut job, files, 2);
+        let committed = job.after(4);
+        assert!(committed.contains(&first) && committed.contains(&second), "{files}");
+        assert!(job.warning.contains("may be incomplete") && job.planner.incomplete.is_empty());
+    }
+}
+
+#[test]
+fn saves_that_are_each_replaced_within_the_minute_commit_too() {
+    for files in UNMARKED {
+        let mut job = whole(2);
+        for step in 1..=4 {
+            fs::remove_dir_all(job.path("")).unwrap();
+            let file = save(&mut job, files, step);
+            assert_eq!(job.after(19).contains(&file), step == 4, "{files} {step}");
+        }
+    }
+}
+
+#[test]
+fn only_a_clean_exit_cuts_the_minute_short() {
+    for end in [End::Clean, End::Interrupted, End::Killed] {
+        let mut job = whole(1);
+        save(&mut job, UNMARKED[0], 1);
+        job.end = Some(end);
+        assert_eq!(job.after(1).is_empty(), end != End::Clean);
+    }
+    let mut frozen = whole(1);
+    save(&mut frozen, UNMARKED[0], 1);
+    frozen.after(5);
+    frozen.now_ms += 600_000;
+    assert_eq!(frozen.after(5), "");
+}
+
+#[test]
+fn after_a_complete_step_a_save_is_set_aside_until_it_is_finished_or_repeated() {
+    for next in ["0/checkpoint-2/trainer_state.json<{}", UNMARKED[0]] {
+        let mut job = whole(1);
+        save(&mut job, UNMARKED[0], 1);
+        job.write("0/checkpoint-1/trainer_state.json<{}");
+        job.after(5);
+        let torn = save(&mut job, UNMARKED[0], 2);
+        assert_eq!(job.after(60), "");
+        assert!(job.after(5).contains(&torn));
+        assert_eq!(job.after(70), "");
+        assert_eq!(job.planner.incomplete, ["checkpoint-2/"]);
+        assert!(job.warning.starts_with("checkpoint-2 is stored in .incomplete/"));
+        save(&mut job, next, 3);
+        assert!(job.after(4).contains(&torn) && job.planner.incomplete.is_empty());
+    }
+}
+
+#[test]
+fn half_an_overwrite_commits_only_when_the_job_repeats_it() {
+    for (first, half) in [
+        ("0/model.pt 0/optimizer.pt", "0/model.pt"),
+        ("0/rank0.pt 1/rank1.pt", "0/rank0.pt"),
+        ("0/d/__0_0.distcp 1/d/__1_0.distcp 0/d/.metadata", "1/d/__1_0.distcp"),
+    ] {
+        let mut job = whole(2);
+        job.write(first);
+        job.after(5);
+        job.write(half);
+        assert_eq!(job.after(200), "");
+        for _ in 0..2 {
+            job.write(half);
+            assert!(job.after(4).contains(half));
+        }
+    }
+}
+
+#[test]
+fn a_truncated_file_holds_others_back_for_a_minute_and_never_replaces_its_whole_version() {
+    let mut job = whole(1);
+    job.write("0/model.pt 0/side.npz<PK\x03\x04cut");
+    assert_eq!(job.after(59), "");
+    assert!(job.after(3).contains("model.pt"));
+    assert_eq!(job.warning, "side.npz is not protected: it is truncated");
+    for _ in 0..2 {
+        job.write("0/model.pt<PK\x03\x04cut");
+        assert_eq!(job.after(70), "");
+    }
+}
+
+#[test]
+fn a_plain_step_without_its_optimizer_is_set_aside() {
+    let mut job = whole(1);
+    job.write("0/step_1/model.pt 0/step_1/adam.pt");
+    job.after(5);
+    job.write("0/step_2/model.pt");
+    assert!(job.after(70).contains("step_2/model.pt"));
+    assert_eq!(job.planner.incomplete, ["step_2/"]);
+}

@@ -1,0 +1,209 @@
+//! Overrules the rules for completion, which can be wrong about a job, once they have held closed files back for a minute.
+//!
+//! Such a save is either finished in an unknown way, or torn by a hung process. It is accepted if it displaces no complete save, or
+//! if the job has saved that way twice. Otherwise it is stored where a restarted job does not resume from it.
+
+use std::collections::BTreeMap;
+
+use super::Judged;
+use super::framework::{self, declares};
+use super::group::{Group, Item, Key};
+use super::series::Gang;
+use crate::names::{self, ORBAX_TEMPORARY};
+use crate::scan::{Age, Saved};
+
+const UNDECIDED_MS: u64 = 60_000;
+/// A longer gap between scans counts as this long, because the job may have been frozen in it.
+const GAP_MS_MAX: u64 = 10_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ruling {
+    /// It counts as complete.
+    Accepted,
+    /// It is stored, and restored under [`names::INCOMPLETE`].
+    SetAside,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Status {
+    #[default]
+    Pending,
+    Complete,
+    Accepted,
+}
+
+/// The history of one group.
+#[derive(Default)]
+struct Save {
+    status: Status,
+    /// Its file count when it was last complete or accepted. Until then, the highest.
+    files: usize,
+    /// Its summary while it is undecided and at rest, and since when.
+    resting: Option<((usize, u64), u64)>,
+    /// The summary with which it was accepted.
+    accepted: Option<(usize, u64)>,
+    /// The files of the undecided save, by rank and path: the last stamp of each, and how often that has changed.
+    versions: BTreeMap<(u32, String), (u64, u32)>,
+}
+
+impl Save {
+    fn settle(&mut self, status: Status, group: &Group<'_>) {
+        (self.status, self.files, self.resting) = (status, group.files.len(), None);
+        self.accepted = (status == Status::Accepted).then(|| group.summary());
+        // After an accepted save, the next one of the same files is a repetition.
+        self.versions.values_mut().for_each(|(_, changes)| *changes = 0);
+        if status == Status::Complete && group.is_new() {
+            self.versions.clear();
+        }
+    }
+
+    /// Whether the job has written all of an undecided save again under the same names, or a part of it twice more.
+    fn is_repeated(&mut self, group: &Group<'_>) -> bool {
+        let (overwrites, mut changed) = (overwrites(group), Vec::new());
+        for file in state(group).filter(|file| file.saved == Saved::Outdated || (!overwrites && file.is_new())) {
+            let (id, now) = ((file.rank, file.path().to_owned()), file.stat.stamp);
+            match self.versions.get_mut(&id) {
+                Some((stamp, _)) if *stamp == now => continue,
+                Some((_, changes)) => *changes += 1,
+                None => {}
+            }
+            changed.push((id, now));
+        }
+        let most = self.versions.values().map(|(_, changes)| *changes).max().unwrap_or(0);
+        self.versions
+            .extend(changed.into_iter().map(|(id, stamp)| (id, (stamp, most))));
+        // A file that is one change behind may be about to follow. One that has skipped a save catches up with its next change.
+        most > 0 && self.versions.values().all(|(_, changes)| changes + 1 != most)
+    }
+}
+
+fn state<'a, 'b>(group: &'b Group<'a>) -> impl Iterator<Item = &'b Item<'a>> {
+    group
+        .files
+        .iter()
+        .filter(|file| !names::is_text(file.path()) && !names::is_pointer(file.name()))
+}
+
+fn overwrites(group: &Group<'_>) -> bool {
+    state(group).any(|file| file.saved == Saved::Outdated)
+}
+
+/// A temporary name or a declaration is the job's own word on a save, and is never overruled.
+fn is_at_rest(key: &Key, group: &Group<'_>) -> bool {
+    let is_closed =
+        |file: &Item<'_>| file.age == Age::Settled && !declares(file) && !file.path().contains(ORBAX_TEMPORARY);
+    group.files.iter().all(is_closed)
+        && group
+            .temporary
+            .iter()
+            .all(|item| key.is_loose() && item.age == Age::Settled)
+}
+
+/// Only a directory of which nothing is committed, and whose name the log can hold.
+fn can_set_aside(key: &Key, group: &Group<'_>) -> bool {
+    key.directory.as_ref().is_some_and(|directory| {
+        let is_inside = |file: &Item<'_>| file.saved == Saved::Never && file.path().starts_with(directory);
+        !directory.is_empty() && names::printable(directory) == *directory && group.files.iter().all(is_inside)
+    })
+}
+
+#[derive(Default)]
+pub(super) struct Undecided {
+    saves: BTreeMap<Key, Save>,
+    /// By series, since when it has had only undecided saves.
+    stalled_ms: BTreeMap<String, u64>,
+    /// The clock of all times here. It runs only while the job is watched.
+    watched_ms: u64,
+    scanned_ms: u64,
+}
+
+impl Undecided {
+    /// Takes the groups by series, newest step first. Without room for older steps, nothing is set aside.
+    pub(super) fn review(&mut self, judged: &mut [Judged<'_>], gang: Gang, has_room: bool) {
+        self.watched_ms += gang.now_ms.saturating_sub(self.scanned_ms).min(GAP_MS_MAX);
+        self.scanned_ms = gang.now_ms;
+        self.forget_deleted(judged);
+        for step in judged.iter_mut().rev().filter(|step| !step.group.files.is_empty()) {
+            let (key, group) = (&step.key, &step.group);
+            let mut save = self.saves.remove(key).unwrap_or_default();
+            if save.status == Status::Pending {
+                save.files = save.files.max(group.files.len());
+            }
+            match &step.problem {
+                _ if step.superseded => save.settle(Status::Complete, group),
+                // An earlier attempt accepted it.
+                None if !group.is_written() && framework::check(key, group).is_err() => {
+                    save.settle(Status::Accepted, group)
+                }
+                None => {
+                    save.settle(Status::Complete, group);
+                    if group.is_new() {
+                        self.stalled_ms.remove(&key.series);
+                    }
+                }
+                Some(problem) if is_at_rest(key, group) => {
+                    let ruling = self.rule(&mut save, key, group, gang);
+                    step.ruling = ruling
+                        .filter(|ruling| has_room || *ruling == Ruling::Accepted)
+                        .map(|ruling| (ruling, problem.clone()));
+                }
+                Some(_) => save.resting = None,
+            }
+            if let Some((Ruling::Accepted, _)) = step.ruling {
+                save.settle(Status::Accepted, group);
+                step.problem = None;
+            }
+            self.saves.insert(key.clone(), save);
+        }
+    }
+
+    /// Keeps the highest deleted step of each series, with which the next one is compared.
+    fn forget_deleted(&mut self, judged: &[Judged<'_>]) {
+        let is_deleted = |key: &Key| judged.binary_search_by(|step| key.cmp(&step.key)).is_err();
+        let deleted = self
+            .saves
+            .extract_if(.., |key, _| is_deleted(key))
+            .filter(|(key, _)| key.step.is_some());
+        let highest: BTreeMap<_, _> = deleted.map(|(key, save)| (key.series.clone(), (key, save))).collect();
+        self.saves.extend(highest.into_values());
+    }
+
+    /// The save that a job would resume from without this one. Names without a step may differ in a date.
+    fn previous(&self, key: &Key) -> Option<&Save> {
+        let (other, save) = self.saves.range(..key).next_back()?;
+        let is_alike = key.step.is_none() && names::without_digits(&other.series) == names::without_digits(&key.series);
+        (other.series == key.series || is_alike).then_some(save)
+    }
+
+    fn rule(&mut self, save: &mut Save, key: &Key, group: &Group<'_>, gang: Gang) -> Option<Ruling> {
+        let (now_ms, summary, files) = (self.watched_ms, group.summary(), group.files.len());
+        // A restarted daemon knows only that it is committed.
+        if save.accepted == Some(summary) || (save.status == Status::Pending && !group.is_new()) {
+            return Some(Ruling::Accepted);
+        }
+        let is_due = |since_ms: u64| gang.clean || now_ms >= since_ms + UNDECIDED_MS;
+        save.resting.take_if(|(earlier, _)| *earlier != summary);
+        let rested = is_due(save.resting.get_or_insert((summary, now_ms)).1);
+        let stalled = is_due(*self.stalled_ms.entry(key.series.clone()).or_insert(now_ms));
+        let is_accepted = if group.files.iter().any(|file| file.whole == Some(false)) {
+            false
+        } else if save.is_repeated(group) && stalled {
+            true
+        } else if overwrites(group) {
+            save.status == Status::Accepted && files >= save.files && state(group).all(Item::is_new)
+        } else if group.files.iter().any(|file| !file.is_new()) {
+            // With fewer files, it may be the remains of a step that the job deleted before its next save.
+            rested && (files >= save.files || key.is_loose())
+        } else {
+            self.previous(key).map_or(rested, |previous| match previous.status {
+                Status::Complete => false,
+                Status::Accepted => files >= previous.files,
+                Status::Pending => files >= previous.files && stalled,
+            })
+        };
+        match is_accepted {
+            true => Some(Ruling::Accepted),
+            false => (rested && can_set_aside(key, group)).then_some(Ruling::SetAside),
+        }
+    }
+}
