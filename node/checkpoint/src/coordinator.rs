@@ -1,5 +1,7 @@
 //! Drives an attempt's checkpoints from rank 0's node, in rounds: scan all ranks, plan, capture, commit.
 
+mod sizes;
+
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -13,6 +15,7 @@ use crate::context::is_ready;
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::metadata;
+use crate::names::printable;
 use crate::plan::{Older, Plan, Planner, Step, Warning};
 use crate::platform::{End, Kind};
 use crate::scan::Listing;
@@ -28,12 +31,6 @@ const SCAN_MS_MAX: u64 = 5_000;
 const FAILURES_MAX: u32 = 5;
 /// How long checkpoints go without their older steps once those have failed.
 const OMIT_MS: u64 = 20_000;
-/// Longest name or warning in the log.
-const TEXT_CHARS: usize = 500;
-
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ").chars().take(TEXT_CHARS).collect()
-}
 
 pub(crate) struct Coordinator {
     member: Arc<Member>,
@@ -52,6 +49,7 @@ pub(crate) struct Coordinator {
     older_error: Option<String>,
     /// Until when the older steps are not tried again.
     omit_until_ms: u64,
+    unshared: sizes::Unshared,
 }
 
 impl Coordinator {
@@ -68,6 +66,7 @@ impl Coordinator {
             outpaced: false,
             older_error: None,
             omit_until_ms: 0,
+            unshared: sizes::Unshared::new(),
         }
     }
 
@@ -137,6 +136,10 @@ impl Coordinator {
         let (mut planner, listings) = (self.planner.take().unwrap_or_default(), self.listings.clone());
         let older = self.older();
         planner.older = Some(older).filter(|_| context.state().cluster.level >= metadata::VERSION);
+        planner.incomplete = self
+            .newest()
+            .map(|newest| newest.incomplete().to_vec())
+            .unwrap_or_default();
         let ((plan, mut warning), planner) = context
             .runtime
             .blocking(move || (planner.plan(&listings, began_ms), planner))
@@ -147,7 +150,10 @@ impl Coordinator {
                 self.outpaced = false;
                 let captured = self.capture(round, &plan).await;
                 if older != Older::Omitted {
-                    let error = captured.as_ref().err().filter(|_| plan.superseded_bytes() > 0);
+                    let error = captured
+                        .as_ref()
+                        .err()
+                        .filter(|_| plan.superseded_bytes() > 0 || !plan.incomplete.is_empty());
                     self.older_error = error.map(|error| chain(error));
                 }
                 self.commit(round, &plan, captured?, taken).await?;
@@ -225,18 +231,28 @@ impl Coordinator {
         captured
     }
 
-    async fn commit(&self, round: Round, plan: &Plan, captured: Vec<Captured>, taken: Timestamp) -> Result<()> {
-        let (member, context) = (&self.member, &self.member.context);
-        let newest = || {
-            context
-                .state()
-                .checkpoints_of(member.lease)
-                .and_then(|set| set.list.last().cloned())
-        };
-        let checkpoint = describe(plan, captured, taken, newest());
+    fn newest(&self) -> Option<ShardedCheckpoint> {
+        self.member
+            .context
+            .state()
+            .checkpoints_of(self.member.lease)?
+            .list
+            .last()
+            .cloned()
+    }
+
+    async fn commit(&mut self, round: Round, plan: &Plan, captured: Vec<Captured>, taken: Timestamp) -> Result<()> {
+        let (member, context, last) = (&self.member, &self.member.context, self.newest());
+        let mut checkpoint = describe(plan, captured, taken, last.clone());
+        let (contents, unshared) = sizes::measure(&checkpoint, last.as_ref(), plan, &self.listings, &self.unshared);
+        checkpoint.contents = (context.state().cluster.level >= metadata::VERSION).then(|| contents.into());
         let roots = |shards: &[Shard]| shards.iter().map(|shard| shard.root).collect::<Vec<_>>();
         // Also true when an earlier try was accepted and its response lost.
-        let is_committed = || newest().is_some_and(|newest| roots(&newest.shards) == roots(&checkpoint.shards));
+        let is_committed = || {
+            self.newest().is_some_and(|newest| {
+                roots(&newest.shards) == roots(&checkpoint.shards) && newest.incomplete() == plan.incomplete
+            })
+        };
         if !is_committed() {
             let change = CheckpointChange::Commit {
                 fence: member.fence,
@@ -247,7 +263,8 @@ impl Coordinator {
             if !context.change(member.lease, change).await && !is_committed() {
                 return Err(Error::Fenced);
             }
-            tracing::info!(lease = %member.lease, step = checkpoint.step, name = checkpoint.name, "checkpoint committed");
+            tracing::info!(lease = %member.lease, name = checkpoint.name, "checkpoint committed");
+            self.unshared = unshared;
         }
         let has_deleted = |listing: &Listing| {
             listing
@@ -327,5 +344,6 @@ fn describe(
         manifest,
         bytes,
         shards,
+        contents: None,
     }
 }

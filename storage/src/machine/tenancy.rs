@@ -63,19 +63,12 @@ impl State {
         let (mut stored, mut seen) = (BTreeMap::<_, Stored>::new(), BTreeSet::new());
         for (_, set) in self.checkpoint_sets().filter(|(_, set)| of(&set.tenant)) {
             let own = stored.entry(&set.tenant).or_default();
-            let checkpoints = set.list.iter().map(|checkpoint| &checkpoint.shards);
-            let kinds = [
-                (&mut own.uploads, vec![&set.uploads]),
-                (&mut own.outputs, vec![&set.outputs]),
-                (&mut own.checkpoints, checkpoints.collect()),
-            ];
-            for (bytes, lists) in kinds {
-                let new = lists
-                    .into_iter()
-                    .flatten()
-                    .filter(|shard| seen.insert((&set.tenant, shard.root)));
+            for (bytes, shards) in [(&mut own.uploads, &set.uploads), (&mut own.outputs, &set.outputs)] {
+                let new = shards.iter().filter(|shard| seen.insert((&set.tenant, shard.root)));
                 *bytes = new.fold(*bytes, |sum, shard| sum.saturating_add(shard.bytes));
             }
+            let checkpoints = set.checkpoint_bytes(|shard| seen.insert((&set.tenant, shard.root)));
+            own.checkpoints = own.checkpoints.saturating_add(checkpoints);
         }
         stored
     }

@@ -128,6 +128,7 @@ impl Shop {
                 manifest: digest,
                 bytes,
                 shards: vec![shard],
+                contents: None,
             },
         });
         self.world.say(Command::ChangeCheckpoints { lease, change });

@@ -210,6 +210,7 @@ impl Rig {
             manifest: Digest::default(),
             bytes: 0,
             shards,
+            contents: None,
         };
         self.set(
             Entity::Checkpoints(LEASE),

@@ -53,13 +53,12 @@ impl LeaseStorage {
     #[doc(hidden)]
     pub fn of(lease: LeaseId, set: &CheckpointSet) -> Self {
         let sum = |shards: &[Shard]| shards.iter().map(|shard| shard.bytes).fold(0, u64::saturating_add);
-        let checkpoints = set.list.iter().map(|checkpoint| sum(&checkpoint.shards));
         Self {
             lease,
             label: None,
             upload_bytes: sum(&set.uploads),
             output_bytes: sum(&set.outputs),
-            checkpoint_bytes: checkpoints.fold(0, u64::saturating_add),
+            checkpoint_bytes: set.checkpoint_bytes(|_| true),
             expires_ms: set.expires.map(|at| at.0),
         }
     }

@@ -1,6 +1,6 @@
 //! Folds events into the books. It runs before the other folds, so it sees a lease as the event found it.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_proto::billing::account::{Account, Level, Scope};
@@ -8,6 +8,7 @@ use holdfast_proto::billing::ledger::{
     DEVICE_TIME, Entry, FinalBill, ImportPosition, InvoiceHead, Item, Kind, LeaseMonth, REPORTED_TIME, Record, Subject,
 };
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::id::{Cursor, LeaseId, TenantId};
@@ -225,20 +226,18 @@ fn stored_files(state: &mut State, set: &FieldsSet, at: Timestamp) {
     let (Entity::Checkpoints(lease), Some(files)) = (&set.entity, &set.fields.checkpoints) else {
         return;
     };
-    let shards = files
-        .list
-        .iter()
-        .flat_map(|checkpoint| &checkpoint.shards)
-        .chain(&files.outputs);
-    let held = shards.filter(|shard| {
+    // Nodes store a shard once, however many checkpoints share it.
+    let mut seen = BTreeSet::new();
+    let mut counts = |shard: &Shard| {
         shard
             .holders
             .iter()
             .any(|node| state.status_of(*node) != NodeStatus::Removed)
-    });
-    // Nodes store a shard once, however many checkpoints share it.
-    let sizes: BTreeMap<_, _> = held.map(|shard| (&shard.root, shard.bytes)).collect();
-    let bytes = sizes.into_values().fold(0, u64::saturating_add);
+            && seen.insert(shard.root)
+    };
+    let checkpoints = files.checkpoint_bytes(&mut counts);
+    let outputs = files.outputs.iter().filter(|shard| counts(shard));
+    let bytes = outputs.map(|shard| shard.bytes).fold(checkpoints, u64::saturating_add);
     change_store(state, *lease, at, |store| store.bytes = bytes);
     if files.is_empty() && files.expires.is_some() {
         drop_if_billed(state, *lease, at);

@@ -1,0 +1,52 @@
+//! Measures a checkpoint against the one before, so that a file which both have is billed once.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::checkpoint::{Contents, ShardedCheckpoint};
+
+use crate::plan::Plan;
+use crate::platform::Kind;
+use crate::scan::{Listing, Saved};
+
+/// The files that only the newest checkpoint has, by rank and stamp. A restart forgets them, which errs in the tenant's favour.
+pub(super) type Unshared = BTreeSet<(u32, u64)>;
+
+/// Measures `checkpoint`, which was captured from `plan` and follows `last`.
+pub(super) fn measure(
+    checkpoint: &ShardedCheckpoint,
+    last: Option<&ShardedCheckpoint>,
+    plan: &Plan,
+    listings: &[Listing],
+    of_last: &Unshared,
+) -> (Contents, Unshared) {
+    // A step that is committed again takes the last one's place in the list.
+    let replaced = last.filter(|last| (last.step, &last.name) == (checkpoint.step, &checkpoint.name));
+    let (mut contents, mut unshared) = (Contents::default(), Unshared::new());
+    for ((rank, entries), shard) in plan.files.iter().zip(&checkpoint.shards) {
+        let listed = listings[*rank as usize].entries.iter();
+        let committed = listed.filter(|entry| entry.saved == Saved::Current && last.is_some());
+        let committed: BTreeSet<_> = committed.map(|entry| &entry.stat.path).collect();
+        let (mut total, mut unchanged) = (shard.bytes, 0);
+        for entry in entries.iter().filter(|entry| entry.stat.kind == Kind::File) {
+            let (id, bytes, is_unchanged) = (
+                (*rank, entry.stat.stamp),
+                entry.stat.bytes,
+                committed.contains(&entry.stat.path),
+            );
+            total += bytes * u64::from(entry.saved == Saved::Superseded);
+            unchanged += bytes * u64::from(is_unchanged);
+            if is_unchanged && !(replaced.is_some() && of_last.contains(&id)) {
+                contents.shared_bytes += bytes;
+            } else {
+                unshared.insert(id);
+            }
+        }
+        contents.total_bytes += total;
+        contents.added_bytes.push(total.saturating_sub(unchanged));
+    }
+    if let Some(earlier) = replaced.and_then(|last| last.contents.as_ref()) {
+        contents.shared_bytes = contents.shared_bytes.min(earlier.shared_bytes);
+    }
+    contents.incomplete.clone_from(&plan.incomplete);
+    (contents, unshared)
+}
