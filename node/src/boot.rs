@@ -23,6 +23,7 @@ mod node;
 mod recover;
 mod restore;
 mod settings;
+mod shutdown;
 mod sockets;
 mod storage;
 mod workloads;

@@ -130,6 +130,7 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
     rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
     let why = wait_stop(&mut stopped).await;
     if why.is_none() {
+        super::shutdown::evacuate(&shared).await;
         let metered = tokio::time::timeout(QUIET_WITHIN, running.gateway.0.flush());
         let _ = tokio::join!(take_quiet(&shared, &running), metered);
     }

@@ -1,0 +1,80 @@
+//! Moves leases with checkpoints off a host that is shutting down, while the daemon can still replicate what they save last.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use holdfast_consensus::Outcome;
+use holdfast_control::context::Shared;
+use holdfast_proto::checkpoint::CheckpointChange;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::id::{Fence, LeaseId};
+use holdfast_proto::version;
+use tokio::time::{sleep, timeout};
+
+/// systemd kills a service after 90 s by default.
+const SAVE_WITHIN: Duration = Duration::from_secs(70);
+/// For systemd's response, and for each proposal.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(4);
+const POLL: Duration = Duration::from_millis(50);
+
+/// Returns at once if only the daemon is stopping.
+pub(super) async fn evacuate(shared: &Shared) {
+    let state = (shared.state)();
+    let attempts: Vec<_> = state
+        .live_leases()
+        .filter(|lease| lease.requested.workload.checkpoints || !lease.checkpoints.is_empty())
+        .filter(|lease| lease.nodes().any(|node| node == shared.me))
+        .filter_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)))
+        .collect();
+    if state.cluster.level >= version::ACCOUNTING && !attempts.is_empty() && is_host_stopping().await {
+        tracing::info!(
+            leases = attempts.len(),
+            "the host is shutting down; waiting for checkpoints"
+        );
+        join_all(attempts.into_iter().map(|(lease, fence)| stop(shared, lease, fence))).await;
+    }
+}
+
+async fn is_host_stopping() -> bool {
+    let mut command = tokio::process::Command::new("systemctl");
+    let output = timeout(
+        RESPONSE_WITHIN,
+        command.arg("is-system-running").kill_on_drop(true).output(),
+    )
+    .await;
+    matches!(output, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+}
+
+async fn stop(shared: &Shared, lease: LeaseId, fence: Fence) {
+    if !propose(shared, lease, CheckpointChange::Evacuate { fence }).await {
+        tracing::warn!(%lease, "cannot migrate the lease; it will resume from its last committed checkpoint");
+        return;
+    }
+    // Ranks report their exits only once the last checkpoint is replicated.
+    let runs = || {
+        let state = (shared.state)();
+        let current = state
+            .leases
+            .get(&lease)
+            .filter(|lease| lease.checkpoint_fence() == Some(fence));
+        let placement = current.and_then(|lease| lease.placement.as_ref());
+        placement.is_some_and(|placement| placement.members.iter().any(|member| !member.released))
+    };
+    let ended = async {
+        while runs() {
+            sleep(POLL).await;
+        }
+    };
+    if timeout(SAVE_WITHIN, ended).await.is_err() {
+        let text = "the node shut down before the last checkpoint was replicated".to_owned();
+        propose(shared, lease, CheckpointChange::Warn { fence, step: 0, text }).await;
+    }
+}
+
+async fn propose(shared: &Shared, lease: LeaseId, change: CheckpointChange) -> bool {
+    let change = Box::new(change);
+    let outcome = shared
+        .propose
+        .propose(by_node(shared.me, Command::ChangeCheckpoints { lease, change }));
+    matches!(timeout(RESPONSE_WITHIN, outcome).await, Ok(Outcome::Applied { .. }))
+}
