@@ -176,7 +176,7 @@ def test_a_checkpoint_that_is_corrupt_everywhere_gives_way_to_the_one_before(clu
         pack.write_bytes(pack.read_bytes().replace(b"weights-2", b"weights-X"))
     cluster.ok("migrate", lease)
     cluster.prints(lease, "found weights-1.")
-    assert "step 2 NOT saved: every replica of one shard is corrupt" in cluster.ok("why", lease)
+    assert "checkpoint #2 NOT saved: every replica of one shard is corrupt" in cluster.ok("why", lease)
     assert {node["launch_failures"] for node in cluster.view().values()} == {0}
 
 

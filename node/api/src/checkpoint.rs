@@ -1,6 +1,7 @@
 //! `/v1/leases/{lease}/checkpoints` and `/v1/transfers`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
@@ -8,14 +9,16 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, stream};
 use holdfast_base::error::chain;
 use holdfast_client::wire::checkpoint::{CheckpointList, CheckpointView, FailoverView, TransferList};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::job::CopyReport;
 use holdfast_client::wire::problem::code;
 use holdfast_proto::checkpoint::{CheckpointChange, CheckpointSet, Shard, ShardedCheckpoint};
 use holdfast_proto::command::Command;
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::id::{Digest, LeaseId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Timestamp;
@@ -68,6 +71,31 @@ pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option
     (failover != FailoverView::default() && (set.is_some() || lease.checkpoints.is_empty())).then_some(failover)
 }
 
+/// The names of a lease's checkpoints. The events that commit or restore one have only its number and digest.
+pub(crate) struct Names<'a>(BTreeMap<(u64, Digest), &'a str>);
+
+impl<'a> Names<'a> {
+    pub(crate) fn new(kept: Option<&'a CheckpointSet>, records: &'a [Arc<EventRecord>]) -> Self {
+        let earlier = records.iter().filter_map(|record| match &record.event {
+            Event::FieldsSet(set) => set.fields.checkpoints.as_deref(),
+            _ => None,
+        });
+        let all = earlier.chain(kept).flat_map(|set| &set.list);
+        Self(all.map(|one| ((one.step, one.manifest), one.name.as_str())).collect())
+    }
+
+    pub(crate) fn of(&self, event: &Event) -> Option<&'a str> {
+        let key = match event {
+            Event::CheckpointCommitted { checkpoint, .. } => (checkpoint.step, checkpoint.manifest),
+            Event::PlacementCommitted {
+                restore: Some(restore), ..
+            } => (restore.step, restore.manifest),
+            _ => return None,
+        };
+        self.0.get(&key).copied()
+    }
+}
+
 /// Lists a lease's checkpoints, which outlive it.
 #[utoipa::path(get, path = "/v1/leases/{lease}/checkpoints", tag = "leases", operation_id = "list_checkpoints",
     params(("lease" = String, Path, description = "Lease ID"),
@@ -105,6 +133,8 @@ pub(crate) struct DownloadQuery {
     rank: u32,
     #[serde(default)]
     all: bool,
+    #[serde(default)]
+    report: bool,
 }
 
 /// Downloads a checkpoint: the union of its shards. The connection is broken off if any data fails verification.
@@ -112,6 +142,7 @@ pub(crate) struct DownloadQuery {
     params(("lease" = String, Path, description = "Lease ID"),
         ("id" = Option<u64>, Query, description = "Checkpoint ID (default: the newest)"),
         ("all" = Option<bool>, Query, description = "Include the steps that a framework saved before its newest"),
+        ("report" = Option<bool>, Query, description = "After the archive's last zero byte, add a JSON object with the `differing` paths"),
         ("rank" = Option<u32>, Query, description = "Whose file to take where ranks wrote the same path (default 0)")),
     responses((status = 200, description = "A tar archive", content_type = "application/x-tar", body = Vec<u8>)))]
 pub(crate) async fn download(
@@ -137,14 +168,15 @@ pub(crate) async fn download(
         query.rank,
         query.all,
     );
-    let archive = opened.await.map_err(|error| {
+    let (archive, differing) = opened.await.map_err(|error| {
         Failure::new(
             StatusCode::SERVICE_UNAVAILABLE,
             code::NODE_UNREACHABLE,
             format!("cannot read the checkpoint: {}", chain(&error)),
         )
     })?;
-    let body = Body::from_stream(archive.inspect(move |_| {
+    let report = query.report.then(|| Ok(CopyReport::new(differing).to_trailer()));
+    let body = Body::from_stream(archive.chain(stream::iter(report)).inspect(move |_| {
         let _held = &slot;
     }));
     Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())

@@ -6,7 +6,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
 use axum::response::{IntoResponse, Response};
-use holdfast_client::history::{memory_advice, sentence};
+use holdfast_client::history::{memory_advice, sentence_naming};
 use holdfast_client::wire::checkpoint::Migration;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::{HistoryLine, LeaseHistory};
@@ -259,14 +259,16 @@ pub async fn history(
     };
     let members = shown.map(|shown| shown.members).unwrap_or_default();
     let stopped = notice::end_cause(&records);
+    let checkpoints = crate::checkpoint::Names::new(reading.state.checkpoints_of(lease), &records);
     let lines = records
         .iter()
         .filter(|record| record.event.reader_version() <= version::READER_DEFAULT)
         .map(|record| HistoryLine {
             cursor: record.cursor,
             at_ms: record.at.0,
+            checkpoint: checkpoints.of(&record.event).map(str::to_owned),
             text: notice::end_sentence(&record.event, stopped)
-                .unwrap_or_else(|| sentence(&record.event, &name, &currency))
+                .unwrap_or_else(|| sentence_naming(&record.event, &name, &currency, checkpoints.of(&record.event)))
                 + &memory_advice(&record.event, &members)
                 + &cause(record),
             event: present(

@@ -26,9 +26,22 @@ pub type NodeLabel<'a> = &'a dyn Fn(NodeId) -> Option<String>;
 
 /// The sentence of an event. `currency` is that of the lease's prices; empty where it is not known.
 pub fn sentence(event: &Event, label: NodeLabel<'_>, currency: &str) -> String {
+    sentence_naming(event, label, currency, None)
+}
+
+/// A checkpoint's name, or else its number. That may be a count or an epoch, so it is never called a step.
+#[doc(hidden)]
+pub fn checkpoint_label(name: Option<&str>, number: u64) -> String {
+    name.filter(|name| !name.is_empty())
+        .map_or_else(|| format!("checkpoint #{number}"), str::to_owned)
+}
+
+/// As [`sentence`], with the name of the checkpoint that the event commits or resumes from.
+#[doc(hidden)]
+pub fn sentence_naming(event: &Event, label: NodeLabel<'_>, currency: &str, checkpoint: Option<&str>) -> String {
     let named = |node: NodeId| label(node).unwrap_or_else(|| node.to_string());
     lease_sentence(event, &named, currency)
-        .or_else(|| placement_sentence(event, &named, currency))
+        .or_else(|| placement_sentence(event, &named, currency, checkpoint))
         .or_else(|| reservation_sentence(event, &named, currency))
         .or_else(|| billing::told(event, currency))
         .or_else(|| service::sentence(event))
@@ -93,16 +106,8 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
                 price(line.micros_per_hour, currency)
             )
         }
-        Event::CheckpointCommitted { checkpoint, .. } => {
-            let holders: Vec<String> = checkpoint.holders.iter().map(|node| named(*node)).collect();
-            format!(
-                "checkpoint at step {} committed, stored on {}",
-                checkpoint.step,
-                list(&holders)
-            )
-        }
         Event::CheckpointPassedOver { step: 0, reason, .. } => format!("warning: {reason}"),
-        Event::CheckpointPassedOver { step, reason, .. } => format!("checkpoint at step {step} NOT saved: {reason}"),
+        Event::CheckpointPassedOver { step, reason, .. } => format!("checkpoint #{step} NOT saved: {reason}"),
         _ => return None,
     })
 }
@@ -225,7 +230,7 @@ fn reservation_sentence(event: &Event, named: Named<'_>, currency: &str) -> Opti
     })
 }
 
-fn placement_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<String> {
+fn placement_sentence(event: &Event, named: Named<'_>, currency: &str, name: Option<&str>) -> Option<String> {
     Some(match event {
         Event::PlacementCommitted {
             epoch,
@@ -235,9 +240,9 @@ fn placement_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option
             micros_per_hour,
             ..
         } => {
-            let resumed = restore
-                .as_ref()
-                .map_or(String::new(), |saved| format!(", resuming from step {}", saved.step));
+            let resumed = restore.as_ref().map_or(String::new(), |saved| {
+                format!(", resuming from {}", checkpoint_label(name, saved.step))
+            });
             format!(
                 "assigned {} at {} per hour (epoch {epoch}, token {token}){resumed}",
                 list(
@@ -247,6 +252,14 @@ fn placement_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option
                         .collect::<Vec<_>>()
                 ),
                 price(*micros_per_hour, currency)
+            )
+        }
+        Event::CheckpointCommitted { checkpoint, .. } => {
+            let holders: Vec<String> = checkpoint.holders.iter().map(|node| named(*node)).collect();
+            format!(
+                "{} committed, stored on {}",
+                checkpoint_label(name, checkpoint.step),
+                list(&holders)
             )
         }
         Event::AllocationPrepared { node, .. } => format!("{} is ready to start the workload", named(*node)),

@@ -12,11 +12,13 @@ use holdfast_checkpoint::explicit::Declared;
 use holdfast_client::Client;
 use holdfast_client::wire::checkpoint::{CheckpointList, CheckpointView};
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::job::CopyReport;
 use holdfast_proto::time::Span;
 use reqwest::Method;
 use serde_json::json;
 
 use super::console::Console;
+use super::copy::{name_differing, read_report};
 use super::error::{CliError, code};
 use super::interrupt::interrupted;
 use super::render;
@@ -119,7 +121,7 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
                     checkpoint.id.to_string(),
                     checkpoint.step.to_string(),
                     checkpoint.name.clone(),
-                    render::size(checkpoint.shards.iter().map(|shard| shard.bytes).sum()),
+                    render::size(checkpoint.total_bytes()),
                     checkpoint.shards.len().to_string(),
                     replicas.to_string(),
                     zones.to_string(),
@@ -129,7 +131,7 @@ pub(super) async fn list(args: ShowArgs, client: &Client, console: &mut Console<
         );
         render::table(
             console.width,
-            &["id", "step", "name", "size", "shards", "replicas", "zones", "taken"],
+            &["id", "number", "name", "size", "shards", "replicas", "zones", "taken"],
             rows,
         )
     })?;
@@ -186,12 +188,12 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
         .tempdir_in(&directory)
         .map_err(&failed)?;
     let path = format!(
-        "/v1/leases/{lease}/checkpoints/archive?id={}&rank={}{}",
+        "/v1/leases/{lease}/checkpoints/archive?id={}&rank={}&report=true{}",
         checkpoint.id,
         args.rank,
         if args.all { "&all=true" } else { "" }
     );
-    unpack(client, &path, partial.path(), checkpoint.bytes, console).await?;
+    let report = unpack(client, &path, partial.path(), checkpoint.bytes, console).await?;
     for entry in fs::read_dir(partial.path()).map_err(&failed)? {
         entry
             .and_then(|entry| fs::rename(entry.path(), directory.join(entry.file_name())))
@@ -200,9 +202,18 @@ pub(super) async fn download(args: DownloadArgs, client: &Client, console: &mut 
     if !args.all {
         console.tell("any older steps of a framework are left out; --all includes them");
     }
-    let done = json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });
+    let mut done =
+        json!({ "lease": lease, "id": checkpoint.id, "step": checkpoint.step, "directory": name.to_string() });
+    if let Some(report) = report.filter(|report| report.differing_count > 0) {
+        name_differing(
+            &report,
+            &format!("the version that rank {} resumes with", args.rank),
+            console,
+        );
+        done["ranks"] = json!(report);
+    }
     console.show(&done, |_, _| {
-        format!("downloaded step {} of {lease} to {name}", checkpoint.step)
+        format!("downloaded {} of {lease} to {name}", checkpoint.name)
     })
 }
 
@@ -212,12 +223,12 @@ async fn unpack(
     into: &Path,
     bytes: u64,
     console: &mut Console<'_>,
-) -> Result<(), CliError> {
+) -> Result<Option<CopyReport>, CliError> {
     let (mut reader, mut writer) = io::pipe().map_err(CliError::Io)?;
     let target = into.to_owned();
     let unpacking = tokio::task::spawn_blocking(move || {
         tar::Archive::new(&mut reader).unpack(target)?;
-        io::copy(&mut reader, &mut io::sink())
+        read_report(reader)
     });
     let (total_mib, mut received, mut local_failure) = ((bytes >> 20) as usize, 0, false);
     let take = |piece: &[u8]| {
@@ -237,11 +248,10 @@ async fn unpack(
     let unpacked = unpacking
         .await
         .unwrap_or_else(|error| Err(error.into()))
-        .map(drop)
         .map_err(CliError::Io);
     // Either failure causes the other; report the first.
     if local_failure {
-        unpacked.and(fetched)
+        unpacked.and_then(|report| fetched.map(|()| report))
     } else {
         fetched.and(unpacked)
     }

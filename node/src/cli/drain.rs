@@ -129,7 +129,7 @@ fn news(told: &mut Vec<DrainLease>, now: &[DrainLease]) -> Vec<String> {
             "at-deadline" => "may run until the deadline",
             _ => "is stopping on this node",
         };
-        let step = lease.checkpoint_step.map(|step| format!(", checkpoint at step {step}"));
+        let step = lease.checkpoint_step.map(|step| format!(", with checkpoint #{step}"));
         lines.push(format!(
             "{} of {} is {}: it {how}{}",
             lease.lease,
@@ -164,7 +164,7 @@ mod tests {
             news(&mut told, &first),
             [
                 "lease-1 of blue is active: it may run until the deadline",
-                "lease-2 of blue is active: it moves once it fits elsewhere, checkpoint at step 40",
+                "lease-2 of blue is active: it moves once it fits elsewhere, with checkpoint #40",
             ]
         );
         assert_eq!(news(&mut told, &first), [""; 0]);

@@ -264,8 +264,12 @@ fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
             },
         ),
         (
-            "checkpoint step",
-            lease.checkpoint_step.map(|step| step.to_string()).unwrap_or_default(),
+            "checkpoint",
+            failover
+                .checkpoint
+                .clone()
+                .or(lease.checkpoint_step.map(|number| format!("#{number}")))
+                .unwrap_or_default(),
         ),
         ("failover", at_risk(&failover)),
         ("retries", retries(&failover)),

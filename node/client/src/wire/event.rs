@@ -285,4 +285,7 @@ pub struct HistoryLine {
     pub text: String,
     /// The event itself.
     pub event: CloudEvent,
+    /// The name of the checkpoint that it commits or resumes from, if that is still known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
 }

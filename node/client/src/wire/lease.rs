@@ -371,7 +371,7 @@ pub struct LeaseView {
     pub attempt: u32,
     /// Members of the present placement, ordered by rank.
     pub members: Vec<MemberView>,
-    /// Step of the newest saved state that is proven.
+    /// The newest checkpoint's number: the one in its name, or else a count. It need not be a training step.
     pub checkpoint_step: Option<u64>,
     /// What a failure would cost now.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -112,7 +112,7 @@ pub struct DrainLease {
     pub status: String,
     /// `stops`, `when-placed` (it moves once there is a place elsewhere) or `at-deadline`.
     pub leaves: String,
-    /// Step of the newest saved state, from which it goes on elsewhere.
+    /// The newest checkpoint's number: the one in its name, or else a count. It need not be a training step.
     pub checkpoint_step: Option<u64>,
 }
 

@@ -34,6 +34,13 @@ interface Context {
   node?: (id: string) => string;
   /** Without it, sentences leave out amounts. */
   currency?: string;
+  /** The name of the checkpoint that the event commits or resumes from. */
+  checkpoint?: string | null;
+}
+
+/** A checkpoint's name, or else its number. That may be a count or an epoch, so it is never called a step. */
+export function checkpointLabel(number: number, name?: string | null): string {
+  return name || `#${number}`;
 }
 
 /** Returns an event's type without the `holdfast.` prefix, and its data. */
@@ -82,7 +89,8 @@ export function describe(event: { type: string; data: unknown }, context: Contex
       const placed = currency
         ? t("Placed on {nodes} at {rate}", { nodes, rate: rate(data.micros_per_hour, currency) })
         : t("Placed on {nodes}", { nodes });
-      return data.restore ? t("{placed}, resuming from step {step}", { placed, step: data.restore.step }) : placed;
+      const from = data.restore && checkpointLabel(data.restore.step, context.checkpoint);
+      return from ? t("{placed}, resuming from checkpoint {name}", { placed, name: from }) : placed;
     },
     "allocation-prepared": () => t("{node} is ready to start", { node }),
     "start-accepted": () => t("All nodes are ready for attempt {attempt}", { attempt }),
@@ -107,13 +115,13 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-charged": () =>
       currency ? t("Charged {amount}", { amount: money(data.amount_micros, currency) }) : t("Charged"),
     "checkpoint-committed": () =>
-      t("Checkpoint at step {step} stored on {nodes}", {
-        step: data.checkpoint.step,
+      t("Checkpoint {name} stored on {nodes}", {
+        name: checkpointLabel(data.checkpoint.step, context.checkpoint),
         nodes: places(data.checkpoint.holders.map((holder) => name(holder))),
       }),
     "checkpoint-passed-over": () =>
       step
-        ? t("Checkpoint at step {step} was not saved: {reason}", { step, reason })
+        ? t("Checkpoint {name} was not saved: {reason}", { name: checkpointLabel(step), reason })
         : t("Warning: {reason}", { reason }),
   };
   return sentences[type]?.();

@@ -68,7 +68,7 @@ export function Files({ lease }: { lease: LeaseView }): JSX.Element {
                   ),
                 },
 
-                { title: t("Size"), cell: (one) => bytes(one.bytes), numeric: true },
+                { title: t("Size"), cell: (one) => bytes(one.contents?.total_bytes ?? one.bytes), numeric: true },
                 { title: t("Zones"), cell: ({ zones }) => zones, numeric: true, minor: true },
                 {
                   title: t("Archive"),

@@ -40,5 +40,5 @@ export function useNodeNames(lease: LeaseView): NodeName {
 }
 
 export function sentence(line: Line, node: NodeName, currency: string): string {
-  return describe(line.event, { node, currency }) ?? line.text;
+  return describe(line.event, { node, currency, checkpoint: line.checkpoint }) ?? line.text;
 }

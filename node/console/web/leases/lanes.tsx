@@ -36,12 +36,12 @@ function Track({ lane, now, x }: { lane: Lane; now: number; x: (at: number) => n
           </span>
         </span>
       ))}
-      {[...marks.values()].map(({ at, step }) => (
+      {[...marks.values()].map(({ at, name }) => (
         <span
           key={at}
           class="mark"
           style={{ left: `${x(at)}%` }}
-          title={`${t("Checkpoint at step {step}", { step })} · ${time(at)}`}
+          title={`${t("Checkpoint {name}", { name })} · ${time(at)}`}
         />
       ))}
     </>

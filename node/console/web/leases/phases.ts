@@ -1,5 +1,5 @@
 // Folds a lease's events into what the timeline draws.
-import { unpack } from "./describe";
+import { checkpointLabel, unpack } from "./describe";
 import type { Line } from "./history";
 
 export type Activity = "waiting" | "starting" | "running" | "paused" | "stopping";
@@ -15,10 +15,10 @@ export interface Phase {
 export interface Lane {
   epoch: number;
   nodes: string[];
-  /** The step of the checkpoint that it resumed from. */
-  restored?: number;
+  /** The checkpoint that it resumed from. */
+  restored?: string;
   phases: Phase[];
-  checkpoints: { at: number; step: number }[];
+  checkpoints: { at: number; name: string }[];
 }
 
 /** A time in which a lease that had run did not. */
@@ -52,7 +52,8 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
   let [phase, outage]: [Phase?, Outage?] = [];
   for (const line of lines) {
     const [[type, data], at] = [unpack(line.event), line.at_ms];
-    if (type === "checkpoint-committed") lane.checkpoints.push({ at, step: data.checkpoint.step });
+    if (type === "checkpoint-committed")
+      lane.checkpoints.push({ at, name: checkpointLabel(data.checkpoint.step, line.checkpoint) });
     if (type === "lease-frozen") unreachable.add(data.node);
     if (type === "lease-thawed") unreachable.delete(data.node);
     if (["lease-activated", "lease-migrating", "attempt-ended"].includes(type)) started = type === "lease-activated";
@@ -72,7 +73,8 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
     }
     if (type === "placement-committed") {
       const nodes = data.allocations.map(({ node }) => node);
-      lane = { epoch: data.epoch, nodes, restored: data.restore?.step, phases: [], checkpoints: [] };
+      const restored = data.restore ? checkpointLabel(data.restore.step, line.checkpoint) : undefined;
+      lane = { epoch: data.epoch, nodes, restored, phases: [], checkpoints: [] };
       lanes.push(lane);
       unreachable.clear();
     } else if (activity === phase?.activity) continue;

@@ -41,7 +41,7 @@ function Recovery({ outage, now, lease, name }: Omit<Story, "lines"> & { outage:
     if (!resumed) return t(until ? "Ended after {time} without running again." : "Not running for {time}.", length);
     return t(fault ? "Running again {time} after the failure was detected." : "Running again after {time}.", length);
   };
-  const step = moved ? resumed.restored : undefined;
+  const restored = moved ? resumed.restored : undefined;
   return (
     <li class={`callout ${resumed ? "good" : "bad"}`}>
       <p class="row spread">
@@ -53,7 +53,7 @@ function Recovery({ outage, now, lease, name }: Omit<Story, "lines"> & { outage:
         <span class="muted">{time(cause.at_ms)}</span>
       </p>
       <p>
-        {outcome()} {step !== undefined && t("Resumed from the checkpoint at step {step}.", { step })}
+        {outcome()} {restored && t("Resumed from checkpoint {name}.", { name: restored })}
       </p>
     </li>
   );

@@ -74,7 +74,7 @@ export function DrainProgress({ drain }: { drain: Drain }): JSX.Element {
             { title: t("Lease"), cell: (row) => <LeaseLinks ids={[row.lease]} /> },
             { title: t("Tenant"), minor: true, cell: (row) => row.tenant },
             { title: t("Leaves"), cell: (row) => word(LEAVES[row.leaves] ?? row.leaves) },
-            { title: t("Checkpoint step"), numeric: true, cell: (row) => row.checkpoint_step ?? "–" },
+            { title: t("Checkpoint number"), numeric: true, cell: (row) => row.checkpoint_step ?? "–" },
           ]}
         />
       )}

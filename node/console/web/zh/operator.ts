@@ -126,7 +126,7 @@ export const operator = {
   "Leases left: {count}. The drain began at {since}; its deadline is {until}.":
     "剩余 {count} 个租约。排空开始于 {since}，截止时间为 {until}。",
   Leaves: "迁出时机",
-  "Checkpoint step": "检查点步数",
+  "Checkpoint number": "检查点编号",
   "Stopping now": "正在停止",
   "Once it fits elsewhere": "其他节点有空位时",
   "At the deadline": "到截止时间时",

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_client::Client;
-use holdfast_client::history::{end_sentence, ended_how, memory_advice};
+use holdfast_client::history::{checkpoint_label, end_sentence, ended_how, memory_advice};
+use holdfast_client::wire::checkpoint::CheckpointList;
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::node::GpuList;
 use holdfast_proto::billing::account::Cause;
@@ -68,11 +69,18 @@ impl Status {
             (self.labels, self.view) = (labels, view.ok().map(|view| view.body));
             let models = self.models(allocations, client).await;
             self.placement = self.describe(allocations, &models, *micros_per_hour);
-            self.placement.extend(
-                restore
-                    .as_ref()
-                    .map(|checkpoint| format!(", resuming from step {}", checkpoint.step)),
-            );
+            if let Some(restore) = restore {
+                let path = format!("/v1/leases/{}/checkpoints?consistency=stale", self.lease);
+                let list: Option<CheckpointList> = client.get(&path).await.ok().map(|list| list.body);
+                let mut kept = list
+                    .iter()
+                    .flat_map(|list| &list.checkpoints)
+                    .map(|view| &view.checkpoint);
+                let name = kept
+                    .find(|one| (one.step, one.manifest) == (restore.step, restore.manifest))
+                    .map(|one| one.name.as_str());
+                self.placement += &format!(", resuming from {}", checkpoint_label(name, restore.step));
+            }
         }
         match self.line(event) {
             Some(line) => self.failures.drain(..).chain([line]).collect(),
