@@ -34,6 +34,8 @@ use openraft_rt_tokio::TokioRuntime;
 
 use crate::delivery::SigningSecret;
 
+use crate::merge::Selection;
+
 /// Committed state and history of this replica.
 pub trait Committed: Send + Sync + 'static {
     /// The newest applied state; cheap.
@@ -303,7 +305,7 @@ pub type Archive = BoxStream<'static, io::Result<Bytes>>;
 /// Checkpoint data and transfers, from whichever nodes have them.
 #[doc(hidden)]
 pub trait Checkpoints: Send + Sync + 'static {
-    /// Streams the files that `rank` would be given.
+    /// Streams the files that `rank` would be given, and returns the paths that differ between ranks.
     fn archive(
         &self,
         lease: LeaseId,
@@ -311,7 +313,7 @@ pub trait Checkpoints: Send + Sync + 'static {
         checkpoint: ShardedCheckpoint,
         rank: u32,
         all_steps: bool,
-    ) -> BoxFuture<'_, io::Result<Archive>>;
+    ) -> BoxFuture<'_, io::Result<(Archive, Vec<String>)>>;
 
     /// Lists running and recent transfers.
     fn transfers(&self) -> BoxFuture<'_, Vec<Transfer>>;
@@ -388,10 +390,17 @@ pub trait Jobs: Send + Sync + 'static {
     fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8>;
 
     /// Streams a path of a lease's last run on this node.
-    fn scratch(self: Arc<Self>, lease: LeaseId, path: String) -> JobFuture<Archive>;
+    fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive>;
 
     /// Streams a path of one rank's replicated outputs.
-    fn output(self: Arc<Self>, lease: LeaseId, tenant: TenantId, shard: Shard, path: String) -> JobFuture<Archive>;
+    fn output(
+        self: Arc<Self>,
+        lease: LeaseId,
+        tenant: TenantId,
+        shard: Shard,
+        path: String,
+        selection: Selection,
+    ) -> JobFuture<Archive>;
 }
 
 /// The result of a [`Jobs`] method.

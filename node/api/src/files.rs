@@ -1,36 +1,51 @@
 //! `/v1/leases/{lease}/files`: a workload's files, from its node or else from its replicated outputs.
 
-use axum::body::Body;
+mod merged;
+
+use axum::body::{Body, to_bytes};
 use axum::extract::{Path, Query, State};
+use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, TryStreamExt};
+use holdfast_client::segment;
 use holdfast_client::wire::FORWARDED;
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
+use holdfast_proto::version;
 use holdfast_storage::machine::State as Machine;
 use serde::Deserialize;
 
 use crate::Api;
 use crate::auth::Caller;
 use crate::backend::{Archive, JobError};
-use crate::forward::{node_of, relay};
+use crate::forward::{self, node_of};
+use crate::merge::Selection;
 use crate::problem::Failure;
 use crate::read::Reading;
+
+/// Enough for every entry of the largest merge.
+const SELECTION_BYTES_MAX: usize = merged::MEMORY_BYTES_MAX / 8;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct FileQuery {
     #[serde(default)]
     path: String,
+    rank: Option<u32>,
     #[serde(default)]
-    rank: u32,
+    merge: bool,
+    /// Between nodes only: `listing`, or `members` with their hashes as the body.
+    select: Option<String>,
+    consistency: Option<String>,
 }
 
 /// Downloads a file or directory as a tar archive whose one top-level entry it is. Symlinks are archived, never followed.
 #[utoipa::path(get, path = "/v1/leases/{lease}/files", tag = "leases", operation_id = "download_files",
     params(("lease" = String, Path, description = "Lease ID"),
         ("path" = Option<String>, Query, description = "Relative to the working directory (default: all of it)"),
-        ("rank" = Option<u32>, Query, description = "Node rank (default 0)")),
+        ("rank" = Option<u32>, Query, description = "Node rank (default 0)"),
+        ("merge" = Option<bool>, Query, description = "Without `rank`, merge the files of all ranks of a gang. A JSON object then \
+            follows the archive's last zero byte, with `differing` paths, `differing_count`, `missing` ranks and `incomplete`")),
     responses((status = 200, description = "A tar archive", content_type = "application/x-tar", body = Vec<u8>)))]
 pub(crate) async fn download(
     State(api): State<Api>,
@@ -38,25 +53,37 @@ pub(crate) async fn download(
     Reading { state, .. }: Reading,
     Path(id): Path<String>,
     Query(query): Query<FileQuery>,
-    uri: Uri,
     headers: HeaderMap,
+    body: Body,
 ) -> Result<Response, Failure> {
     let slot = api.admit_download(&caller.party())?;
-    let lease = id.parse()?;
-    let from_node = async {
-        match node_of(caller.lease(&state, &id)?, query.rank)? {
-            node if node == api.parts().node => Ok(api.jobs()?.clone().scratch(lease, query.path.clone()).await?),
-            node => Ok(relay(&api, node, lease, &uri, &headers)
-                .await?
-                .bytes_stream()
-                .map_err(std::io::Error::other)
-                .boxed()),
+    let (lease, rank, is_forwarded) = (id.parse()?, query.rank.unwrap_or(0), headers.contains_key(FORWARDED));
+    // Nodes of earlier releases cannot list their files.
+    let merges = query.merge && query.rank.is_none() && state.cluster.level >= version::ACCOUNTING;
+    let selection = match query.select.as_deref().filter(|_| is_forwarded) {
+        Some("listing") => Selection::Listing,
+        Some("members") => {
+            let hashes = to_bytes(body, SELECTION_BYTES_MAX).await;
+            let hashes = hashes.map_err(|error| Failure::bad_request(error.to_string()))?;
+            Selection::Members(hashes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
         }
+        _ => Selection::All,
     };
-    let archive = match from_node.await {
-        Ok(archive) => archive,
-        Err(failure) if headers.contains_key(FORWARDED) => return Err(failure),
-        Err(failure) => replicated(&api, &caller, &state, lease, query).await?.ok_or(failure)?,
+    let download = Download {
+        api,
+        lease,
+        query,
+        headers,
+    };
+    let ranks = download.ranks(&caller, &state);
+    let archive = if is_forwarded {
+        download
+            .read_node(download.node(&caller, &state, rank)?, rank, selection)
+            .await?
+    } else if merges && ranks.iter().any(|rank| *rank > 0) {
+        merged::archive(download, &caller, &state, ranks).await?
+    } else {
+        download.read_rank(&caller, &state, rank).await?
     };
     let body = Body::from_stream(archive.inspect(move |_| {
         let _held = &slot;
@@ -64,27 +91,92 @@ pub(crate) async fn download(
     Ok(([(CONTENT_TYPE, "application/x-tar")], body).into_response())
 }
 
-async fn replicated(
-    api: &Api,
-    caller: &Caller,
-    state: &Machine,
+/// A request for one path of a lease.
+struct Download {
+    api: Api,
     lease: LeaseId,
-    FileQuery { path, rank }: FileQuery,
-) -> Result<Option<Archive>, Failure> {
-    let Some(set) = state.checkpoints_of(lease).filter(|set| caller.sees(&set.tenant)) else {
-        return Ok(None);
-    };
-    let Some(shard) = set.outputs.iter().find(|shard| shard.rank == rank) else {
-        return Ok(None);
-    };
-    match api
-        .jobs()?
-        .clone()
-        .output(lease, set.tenant.clone(), shard.clone(), path)
-        .await
-    {
-        // While the lease is known, its node's error says more.
-        Err(JobError::NotFound(_)) if state.leases.contains_key(&lease) => Ok(None),
-        archive => Ok(Some(archive?)),
+    query: FileQuery,
+    headers: HeaderMap,
+}
+
+/// One rank's replicated outputs.
+type Outputs = (TenantId, Shard);
+
+impl Download {
+    /// The ranks of the last placement, or else those that have outputs.
+    fn ranks(&self, caller: &Caller, state: &Machine) -> Vec<u32> {
+        let lease = caller.lease(state, &self.lease.to_string()).ok();
+        let set = state.checkpoints_of(self.lease).filter(|set| caller.sees(&set.tenant));
+        match lease.and_then(|lease| lease.placement.as_ref()) {
+            Some(placement) => (0..placement.members.len() as u32).collect(),
+            None => set
+                .iter()
+                .flat_map(|set| &set.outputs)
+                .map(|shard| shard.rank)
+                .collect(),
+        }
+    }
+
+    fn node(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<NodeId, Failure> {
+        node_of(caller.lease(state, &self.lease.to_string())?, rank)
+    }
+
+    fn outputs(&self, caller: &Caller, state: &Machine, rank: u32) -> Option<Outputs> {
+        let set = state
+            .checkpoints_of(self.lease)
+            .filter(|set| caller.sees(&set.tenant))?;
+        let shard = set.outputs.iter().find(|shard| shard.rank == rank)?;
+        Some((set.tenant.clone(), shard.clone()))
+    }
+
+    async fn read_rank(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<Archive, Failure> {
+        let from_node = async {
+            self.read_node(self.node(caller, state, rank)?, rank, Selection::All)
+                .await
+        };
+        match (from_node.await, self.outputs(caller, state, rank)) {
+            (Err(failure), Some(outputs)) => match self.read_outputs(outputs, Selection::All).await {
+                // While the lease is known, its node's error says more.
+                Err(JobError::NotFound(_)) if state.leases.contains_key(&self.lease) => Err(failure),
+                archive => Ok(archive?),
+            },
+            (result, _) => result,
+        }
+    }
+
+    async fn read_node(&self, node: NodeId, rank: u32, selection: Selection) -> Result<Archive, Failure> {
+        let Self {
+            api,
+            lease,
+            query,
+            headers,
+        } = self;
+        if node == api.parts().node {
+            return Ok(api
+                .jobs()?
+                .clone()
+                .scratch(*lease, query.path.clone(), selection)
+                .await?);
+        }
+        let (select, body) = match selection {
+            Selection::All => ("all", None),
+            Selection::Listing => ("listing", None),
+            Selection::Members(hashes) => ("members", Some(hashes.into_iter().flat_map(u64::to_le_bytes).collect())),
+        };
+        let (path, consistency) = (
+            segment(&query.path),
+            segment(query.consistency.as_deref().unwrap_or("linearizable")),
+        );
+        let url = format!("/v1/leases/{lease}/files?rank={rank}&path={path}&select={select}&consistency={consistency}");
+        let response = forward::get(api, node, *lease, &url, headers, body).await?;
+        Ok(response.bytes_stream().map_err(std::io::Error::other).boxed())
+    }
+
+    async fn read_outputs(&self, (tenant, shard): Outputs, selection: Selection) -> Result<Archive, JobError> {
+        self.api
+            .jobs()?
+            .clone()
+            .output(self.lease, tenant, shard, self.query.path.clone(), selection)
+            .await
     }
 }

@@ -110,6 +110,19 @@ pub(crate) async fn relay(
     uri: &Uri,
     headers: &HeaderMap,
 ) -> Result<reqwest::Response, Failure> {
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    get(api, node, lease, path, headers, None).await
+}
+
+/// As [`relay`] for any path of the lease, with the rights of the request that has these headers.
+pub(crate) async fn get(
+    api: &Api,
+    node: NodeId,
+    lease: LeaseId,
+    path: &str,
+    headers: &HeaderMap,
+    body: Option<Vec<u8>>,
+) -> Result<reqwest::Response, Failure> {
     let known = api.parts().committed.state().nodes.get(&node).cloned();
     let label = known
         .as_ref()
@@ -122,7 +135,6 @@ pub(crate) async fn relay(
         )
     };
     let known = known.filter(|known| known.status == NodeStatus::Ready && !headers.contains_key(FORWARDED));
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let mut request = api
         .parts()
         .peers
@@ -134,6 +146,9 @@ pub(crate) async fn relay(
         if let Some(value) = headers.get(&name) {
             request = request.header(name, value);
         }
+    }
+    if let Some(body) = body {
+        request = request.body(body);
     }
     let sent = tokio::time::timeout(RESPONSE_WITHIN, request.header(FORWARDED, "1").send()).await;
     let response = sent.ok().and_then(Result::ok).ok_or_else(unreachable)?;

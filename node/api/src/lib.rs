@@ -40,6 +40,8 @@ pub mod lane;
 pub mod lease;
 mod list;
 pub mod log;
+#[doc(hidden)]
+pub mod merge;
 pub mod metrics;
 pub mod middleware;
 pub mod node;

@@ -1,18 +1,27 @@
-//! Streams a checkpoint as a tar archive, without staging it on disk.
+//! Checkpoint files for copies that leave the cluster: their list, and a tar archive that is not staged on disk.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_proto::checkpoint::ShardedCheckpoint;
+use holdfast_proto::id::{Digest, LeaseId, TenantId};
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
 use crate::layout::{Batch, Layout};
 use crate::metadata::Row;
-use crate::store::total;
+use crate::record::{Origin, Record};
+use crate::store::pack::encode_table;
+use crate::store::{chunk_of, total};
 use crate::tree::File;
 
 const BLOCK_BYTES: u64 = 512;
@@ -21,31 +30,153 @@ const QUEUE: usize = 8;
 
 type Sender = mpsc::Sender<Result<Bytes>>;
 
-pub(crate) async fn archive(
+/// A file, directory or symlink of a checkpoint. Mirrors store these as JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Entry {
+    /// That of a directory ends in `/`.
+    pub path: String,
+    /// Permission bits.
+    pub mode: u32,
+    /// A file's size.
+    pub bytes: u64,
+    /// A file's modification time, in nanoseconds since 1970.
+    pub modified_ns: u64,
+    /// The hash of a file's list of chunks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub digest: Option<Digest>,
+    /// A symlink's target.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link: Option<String>,
+}
+
+/// The union of a checkpoint's shards, before any file has been read.
+pub struct Contents {
     fetcher: Fetcher,
-    checkpoint: &ShardedCheckpoint,
-    rank: u32,
-    all_steps: bool,
-) -> Result<BoxStream<'static, Result<Bytes>>> {
-    let mut layout = Layout::read(&fetcher, checkpoint, rank, None).await?;
-    layout.omit_superseded(|_, _| all_steps);
-    let batches = layout.batches(&fetcher, checkpoint);
-    let (sender, mut receiver) = mpsc::channel(QUEUE);
-    fetcher.context.runtime.clone().spawn(async move {
-        if let Err(error) = fetcher.finish(send(&fetcher, layout, batches, &sender).await) {
-            // The client may be gone.
-            let _ = sender.send(Err(error)).await;
-        }
-    });
-    Ok(stream::poll_fn(move |context| receiver.poll_recv(context)).boxed())
+    checkpoint: ShardedCheckpoint,
+    layout: Layout,
+}
+
+impl Engine {
+    /// Lists what `rank` would be given. With `run`, absolute symlinks into the writer's run directory lead there instead.
+    pub fn contents(
+        &self,
+        lease: LeaseId,
+        tenant: TenantId,
+        checkpoint: ShardedCheckpoint,
+        rank: u32,
+        run: Option<PathBuf>,
+    ) -> BoxFuture<'_, Result<Contents>> {
+        Box::pin(async move {
+            let fetcher = Fetcher::new(&self.context, lease, &tenant, "download").await?;
+            let layout = Layout::read(&fetcher, &checkpoint, rank, run.as_deref()).await?;
+            Ok(Contents {
+                fetcher,
+                checkpoint,
+                layout,
+            })
+        })
+    }
+
+    /// Returns the inodes of a run's entries that are still as they were restored, each with the shard that supplied it to all
+    /// ranks, or with `None` if it is this rank's own. Blocks.
+    #[must_use]
+    pub fn restored_copies(&self, run: &Path) -> BTreeMap<u64, Option<u32>> {
+        let (platform, directory) = (&self.context.platform, run.join(CHECKPOINTS_DIR));
+        let unchanged = |(path, (stamp, origin)): (String, (u64, Origin))| {
+            let (_, inode) = platform.access(&directory, &path)?;
+            let shard = if let Origin::Shared(rank) = origin {
+                Some(rank)
+            } else {
+                None
+            };
+            (platform.stat(&directory, &path).ok()?.stamp == stamp).then_some((inode, shard))
+        };
+        Record::load(&*self.context.disk, run)
+            .restored
+            .into_iter()
+            .filter_map(unchanged)
+            .collect()
+    }
+}
+
+impl Contents {
+    /// Leaves out the steps that a framework saved before its newest.
+    pub fn omit_older_steps(&mut self) {
+        self.layout.omit_superseded(|_, _| false);
+    }
+
+    /// The paths of which ranks have different versions.
+    #[must_use]
+    pub fn differing(&self) -> Vec<String> {
+        let Layout {
+            files,
+            rows,
+            differing_links,
+            ..
+        } = &self.layout;
+        let files = files
+            .iter()
+            .filter(|merged| merged.differs)
+            .map(|merged| &merged.file.path);
+        files
+            .chain(differing_links.iter().filter(|path| rows.contains_key(*path)))
+            .cloned()
+            .collect()
+    }
+
+    /// Lists the files, and then the directories and symlinks.
+    #[must_use]
+    pub fn entries(&self) -> Vec<Entry> {
+        let Layout { files, rows, .. } = &self.layout;
+        let files = files.iter().map(|merged| &merged.file).map(|file| Entry {
+            path: file.path.clone(),
+            mode: mode_of(rows.get(&file.path).map(|(_, row)| row)),
+            bytes: total(&file.chunks),
+            modified_ns: file.modified_ns,
+            digest: Some(chunk_of(&encode_table(&file.chunks)).digest),
+            link: None,
+        });
+        let others = rows.values().filter(|(_, row)| !row.is_file()).map(|(_, row)| Entry {
+            path: row.path.clone(),
+            mode: mode_of(Some(row)),
+            link: row.link.clone(),
+            ..Entry::default()
+        });
+        files.chain(others).collect()
+    }
+
+    /// Streams the wanted paths as a tar archive.
+    pub fn into_archive(self, is_wanted: impl Fn(&str) -> bool) -> BoxStream<'static, Result<Bytes>> {
+        let Self {
+            fetcher,
+            checkpoint,
+            mut layout,
+        } = self;
+        layout.files.retain(|merged| is_wanted(&merged.file.path));
+        layout.rows.retain(|path, _| is_wanted(path));
+        let batches = layout.batches(&fetcher, &checkpoint);
+        let (sender, mut receiver) = mpsc::channel(QUEUE);
+        fetcher.context.runtime.clone().spawn(async move {
+            if let Err(error) = fetcher.finish(send(&fetcher, layout, batches, &sender).await) {
+                // The client may be gone.
+                let _ = sender.send(Err(error)).await;
+            }
+        });
+        stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+    }
+}
+
+fn mode_of(row: Option<&Row>) -> u32 {
+    row.and_then(|row| row.access)
+        .map_or(0o644, |access| access.mode & 0o777)
 }
 
 fn header(file: &File, row: Option<&Row>) -> io::Result<Bytes> {
     let (mut builder, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
     header.set_size(total(&file.chunks));
-    let mode = row
-        .and_then(|row| row.access)
-        .map_or(0o644, |access| access.mode & 0o777);
+    let mode = mode_of(row);
     header.set_mode(mode);
     header.set_mtime(file.modified_ns / 1_000_000_000);
     // The builder adds the extension for long names. The data follows separately.

@@ -9,7 +9,8 @@
 //!
 //! The public items serve sibling crates and may change.
 
-mod archive;
+#[doc(hidden)]
+pub mod archive;
 pub mod bundle;
 mod capture;
 mod context;

@@ -2,6 +2,7 @@
 
 mod abort;
 mod connector;
+mod copy;
 mod download;
 mod pool;
 mod upload;
@@ -15,10 +16,12 @@ use holdfast_api::delivery::egress::Reach;
 use holdfast_api::delivery::outlet::guarded;
 use holdfast_api::delivery::proxy::Proxy;
 use holdfast_proto::job::split_url;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, AwsCredential};
+use object_store::client::{HttpRequest, HttpRequestBody, HttpService};
 use object_store::path::Path as Key;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, StaticCredentialProvider};
 use reqwest::header::HeaderMap;
+use reqwest::{Method, Url};
 use tokio::runtime::Handle;
 
 use self::connector::{Connector, Observations};
@@ -87,6 +90,7 @@ struct Endpoint {
     encrypted: bool,
     /// The bucket's own URL.
     url: String,
+    name: String,
     region: String,
     credential: Option<Arc<AwsCredential>>,
     observations: Arc<Mutex<Observations>>,
@@ -151,8 +155,9 @@ impl Bucket {
                 .map(|value| value.trim().to_owned())
         };
         let region = get(&["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| "us-east-1".to_owned());
+        let partition = if region.starts_with("cn-") { ".cn" } else { "" };
         let mut endpoint = get(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])
-            .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+            .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com{partition}"));
         if virtual_host {
             endpoint = endpoint.replacen("://", &format!("://{bucket}."), 1);
         }
@@ -192,6 +197,7 @@ impl Bucket {
             builder,
             encrypted: endpoint.scheme() == "https",
             url: format!("{base}/{}", if virtual_host { "" } else { bucket }),
+            name: bucket.to_owned(),
             region,
             credential: (!anonymous).then_some(signer),
             observations: Arc::default(),
@@ -214,6 +220,25 @@ impl Bucket {
         response
             .map_err(|_| io::Error::other("the server is too slow"))?
             .map_err(text)
+    }
+
+    /// Sends a request without a body that the S3 client lacks, and returns the body of the response.
+    fn call(&self, method: Method, url: Url, headers: HeaderMap) -> io::Result<String> {
+        let mut request = HttpRequest::new(HttpRequestBody::empty());
+        *request.method_mut() = method;
+        *request.uri_mut() = url.as_str().parse().map_err(io::Error::other)?;
+        *request.headers_mut() = headers;
+        if let Some(credential) = &self.endpoint.credential {
+            let authorizer = AwsAuthorizer::new(credential, "s3", &self.endpoint.region);
+            authorizer.try_authorize(&mut request, None).map_err(text)?;
+        }
+        let response = self.wait(async { Ok(self.connector.call(request).await) })?;
+        let (head, body) = response.map_err(io::Error::other)?.into_parts();
+        if !head.status.is_success() {
+            return Err(io::Error::other(head.status.to_string()));
+        }
+        let body = self.runtime.block_on(body.bytes()).map_err(io::Error::other)?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
     fn head(&self, key: &Key) -> io::Result<Option<ObjectMeta>> {
@@ -251,7 +276,18 @@ impl Bucket {
 
     /// Reads an object into memory.
     pub(crate) fn get(&self, key: &Key) -> io::Result<Vec<u8>> {
-        self.wait(async { Ok(self.store.get(key).await?.bytes().await?.into()) })
+        self.get_up_to(key, usize::MAX)
+    }
+
+    /// As [`Self::get`], but stops once it has more than `bytes`.
+    pub(crate) fn get_up_to(&self, key: &Key, bytes: usize) -> io::Result<Vec<u8>> {
+        self.wait(async {
+            let (mut pieces, mut content) = (self.store.get(key).await?.into_stream(), Vec::new());
+            while let Some(piece) = pieces.try_next().await?.filter(|_| content.len() <= bytes) {
+                content.extend_from_slice(&piece);
+            }
+            Ok(content)
+        })
     }
 
     /// Deletes an object, if it exists.

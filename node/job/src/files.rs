@@ -1,13 +1,13 @@
-//! Maps a workload's paths to the node's, and streams its files.
+//! Maps a workload's paths to the node's, and walks its files.
 
-use std::io::{self, BufWriter, Write};
+pub(crate) mod download;
+pub(crate) mod provenance;
+mod run_file;
+
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use holdfast_api::backend::{Archive, JobError};
-use holdfast_base::error::chain;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
@@ -16,15 +16,13 @@ use holdfast_executor::supervisor::setup::{
     Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_MOUNT,
 };
 use holdfast_executor::supervisor::spec::Spec;
-use holdfast_proto::checkpoint::Shard;
-use holdfast_proto::id::{LeaseId, TenantId};
-use tokio::sync::mpsc;
+use holdfast_proto::id::LeaseId;
 
+pub(crate) use self::run_file::{RunFile, VisitRun};
 use crate::context::{CACHES_DIR, PUBLIC_DIR, Parts};
+use crate::oci;
 use crate::tree::{self, Dir, Entry, Visit, normal};
-use crate::{oci, upload};
 
-const PIECE_BYTES: usize = 256 << 10;
 /// Most symlinks in one path, as in Linux.
 const LINKS_MAX: usize = 40;
 
@@ -263,13 +261,13 @@ pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<Pa
 }
 
 /// As [`Dir::walk`] for one of a run's paths, with the inputs and the checkpoint directory that are mounted below it.
-pub(crate) fn walk(
-    parts: &Parts,
+pub(crate) fn walk<'a>(
+    parts: &'a Parts,
     run: RunKey,
     layers: Layers,
     path: &str,
     shown: &Path,
-    visit: &mut Visit<'_>,
+    visit: &mut VisitRun<'a, '_>,
 ) -> io::Result<()> {
     let view = view(parts, run, layers)?;
     let top = view.absolute(path);
@@ -299,9 +297,24 @@ pub(crate) fn walk(
         let (root, rest) = view.locate(run, mount)?;
         // Parents sort first, so whatever is mounted on this tree comes later.
         let is_covered = |entry: &Entry| names[index + 1..].iter().any(|name| entry.path.starts_with(name));
-        let walked = root.walk(&rest, &names[index], &mut |entry, file| match is_covered(&entry) {
-            true => Ok(()),
-            false => visit(entry, file),
+        let walked = root.walk(&rest, &names[index], &mut |entry, file| {
+            let below = entry.path.components().skip(names[index].components().count());
+            let handle = || {
+                root.handle(&rest.components().chain(below).collect::<PathBuf>())
+                    .map(File::from)
+            };
+            match file.map_or_else(handle, Ok) {
+                _ if is_covered(&entry) => Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                file => visit(
+                    entry,
+                    RunFile {
+                        parts,
+                        run,
+                        file: file?,
+                    },
+                ),
+            }
         });
         match walked {
             // The workload has deleted that input.
@@ -310,91 +323,4 @@ pub(crate) fn walk(
         }
     }
     Ok(())
-}
-
-struct Pieces(mpsc::Sender<io::Result<Bytes>>);
-
-impl Write for Pieces {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.0
-            .blocking_send(Ok(Bytes::copy_from_slice(data)))
-            .map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(data.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Streams what a blocking function writes. An error before its first byte is returned, and a later one breaks the stream.
-async fn streamed(
-    parts: Arc<Parts>,
-    write: impl FnOnce(&Parts, &mut dyn Write) -> io::Result<()> + Send + 'static,
-) -> Result<Archive, JobError> {
-    let (sender, mut receiver) = mpsc::channel(4);
-    parts.runtime.clone().spawn_blocking(move || {
-        let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
-        let written = write(&parts, &mut out).and_then(|()| out.flush());
-        if let (Err(error), (Pieces(sender), _)) = (written, out.into_parts()) {
-            // The client may be gone.
-            let _ = sender.blocking_send(Err(error));
-        }
-    });
-    let first = receiver.recv().await.transpose().map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => JobError::NotFound(error.to_string()),
-        _ => JobError::Invalid(error.to_string()),
-    })?;
-    Ok(stream::iter(first.map(Ok))
-        .chain(stream::poll_fn(move |context| receiver.poll_recv(context)))
-        .boxed())
-}
-
-pub(crate) async fn scratch(parts: Arc<Parts>, lease: LeaseId, path: String) -> Result<Archive, JobError> {
-    streamed(parts, move |parts, out| {
-        let (run, top) = (last_run(parts, lease)?, tree::top_name(path.as_ref()));
-        // A path that is an output is copied as it would be saved.
-        let state = (parts.state)();
-        let mut outputs = state.job_of(lease).into_iter().flat_map(|job| &job.outputs);
-        let is_output = outputs.any(|output| Path::new(&output.path) == Path::new(&path));
-        drop(state);
-        let view = view(parts, run, Layers::All)?;
-        let target = is_output.then(|| view.resolve(run, &view.absolute(&path))).flatten();
-        let target = target.filter(|target| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest)));
-        let source = target.as_deref().and_then(Path::to_str).unwrap_or(&path);
-        tree::pack(out, |visit| walk(parts, run, Layers::All, source, top, visit))
-    })
-    .await
-}
-
-pub(crate) async fn output(
-    parts: Arc<Parts>,
-    lease: LeaseId,
-    tenant: TenantId,
-    shard: Shard,
-    path: String,
-) -> Result<Archive, JobError> {
-    let bundle = parts.engine.read_bundle(lease, &tenant, shard).await;
-    let mut bundle =
-        bundle.map_err(|error| JobError::Unavailable(format!("cannot read the outputs: {}", chain(&error))))?;
-    let wanted = normal(&Path::new(oci::WORKSPACE).join(&path));
-    let wanted = wanted.strip_prefix(oci::WORKSPACE).unwrap_or(&wanted).to_owned();
-    bundle
-        .entries
-        .retain(|entry| Path::new(&entry.path).starts_with(&wanted));
-    if bundle.entries.is_empty() {
-        return Err(JobError::NotFound(format!(
-            "{path} is not among the outputs of {lease}"
-        )));
-    }
-    streamed(parts, move |parts, out| {
-        let mut archive = tar::Builder::new(out);
-        upload::read(parts, bundle, |mut entry, content| {
-            let rest = entry.path.strip_prefix(&wanted).map_err(io::Error::other)?;
-            entry.path = tree::top_name(&wanted).components().chain(rest.components()).collect();
-            tree::append(&mut archive, &entry, content)
-        })?;
-        archive.finish()
-    })
-    .await
 }

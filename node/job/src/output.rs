@@ -1,6 +1,9 @@
 //! Saves a run's results: to buckets periodically and at its end, and to another zone at its end.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod mirror;
+mod sync;
+
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -8,24 +11,21 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
-use holdfast_base::error::chain;
+use holdfast_checkpoint::bundle;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::record;
 use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
-use holdfast_proto::checkpoint::KEPT;
 use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::id::Fence;
-use holdfast_proto::job::{FILES_MAX, Job, Output, relative_parts};
+use holdfast_proto::job::{FILES_MAX, FileEntry, Job, Output, relative_parts};
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::State;
-use object_store::path::Path as Key;
-use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use crate::bucket::{Bucket, Dialect, PART_BYTES, Writer, in_parallel, key_name, summary};
+use crate::bucket::{Bucket, Dialect, Writer, key_name, summary};
 use crate::context::{PUBLIC_DIR, Parts};
-use crate::secret::Values;
-use crate::tree::{Kind, Visit};
+use crate::files::VisitRun;
+use crate::files::provenance::{Baseline, mode_flag};
+use crate::tree::Kind;
 use crate::{failed, files, lock, oci, prepare, stored_as, voter};
 
 const SYNC_INTERVAL_DEFAULT: Span = Span(60_000);
@@ -50,8 +50,7 @@ struct Uploaded {
     /// By URL.
     dialects: BTreeMap<String, Dialect>,
     checkpoint: u64,
-    /// The objects that a failed round of the mirror did write, with their checkpoint.
-    mirrored: Mutex<BTreeSet<(u64, Key)>>,
+    mirrored: mirror::Objects,
     /// The last warning on each subject.
     warnings: BTreeMap<String, String>,
 }
@@ -69,6 +68,7 @@ impl Uploaded {
 struct Exceptions {
     links: Vec<String>,
     renamed: Vec<String>,
+    differing: Vec<String>,
 }
 
 impl Exceptions {
@@ -91,6 +91,7 @@ pub(crate) struct Member {
     run: RunKey,
     fence: Fence,
     rank: u32,
+    is_gang: bool,
     requested: Arc<LeaseRequested>,
     job: Job,
     workspace_outputs: Vec<String>,
@@ -116,6 +117,7 @@ impl Member {
             run,
             fence,
             rank: lease.placement.as_ref()?.member(parts.node)?.allocation.rank,
+            is_gang: lease.nodes().count() > 1,
             requested: lease.requested.clone(),
             job,
             workspace_outputs: state
@@ -238,8 +240,11 @@ impl Member {
                 .is_ok()
         };
         if let Some(output) = self.job.outputs.iter().filter(|_| self.rank == 0).find(is_missing) {
-            self.parts
-                .report(self.run, &format!("Warning: output {} does not exist", output.path));
+            let place = if self.is_gang { " on rank 0" } else { "" };
+            self.parts.report(
+                self.run,
+                &format!("Warning: output {} does not exist{place}", output.path),
+            );
         }
         for output in self.job.outputs.iter().filter(|_| self.rank == 0) {
             let places = files::places_of(&self.parts, self.run, &self.path_of(output)).unwrap_or_default();
@@ -282,7 +287,7 @@ impl Member {
     }
 
     /// Visits an output with paths relative to the working directory. One that does not exist has no entries.
-    fn walk(&self, output: &Output, visit: &mut Visit<'_>) -> io::Result<()> {
+    fn walk<'a>(&'a self, output: &Output, visit: &mut VisitRun<'a, '_>) -> io::Result<()> {
         // Files that are gone with their root are an error.
         let path = self.path_of(output);
         files::locate(&self.parts, self.run, &path)?;
@@ -296,9 +301,48 @@ impl Member {
             &base(output),
             visit,
         ) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && places.is_empty() => Ok(()),
             walked => walked,
         }
+    }
+
+    /// Adds this rank's part of an output to a bundle. Returns whether the output exists.
+    fn store(&self, output: &Output, writer: &mut bundle::Writer, entries: &mut Vec<FileEntry>) -> io::Result<bool> {
+        let baseline = Baseline::read(&self.parts, self.run, &self.path_of(output))?;
+        let (mut exists, mut exceptions) = (false, Exceptions::default());
+        self.walk(output, &mut |mut entry, file| {
+            let is_named = entry.path.file_name().is_some();
+            exists |= is_named;
+            let Some(provenance) = baseline.provenance(&file.metadata()?).filter(|_| is_named) else {
+                return Ok(());
+            };
+            if entries.len() == FILES_MAX {
+                return Err(io::Error::other(format!(
+                    "cannot replicate the outputs: more than {FILES_MAX} files"
+                )));
+            }
+            let chunks = match entry.kind {
+                Kind::File(_) => writer.add(Permitted(file.open()?, self)),
+                _ => Ok(Vec::new()),
+            };
+            if entry.path.to_str().is_none() {
+                entry.path = exceptions.name(&entry.path).into();
+            }
+            entry.mode |= mode_flag(provenance);
+            entries.push(stored_as(
+                &entry,
+                chunks.map_err(|error| failed("cannot replicate the outputs", &error))?,
+            ));
+            Ok(())
+        })?;
+        if !exceptions.renamed.is_empty() {
+            self.warn_of(
+                &mut lock(&self.uploaded),
+                &format!("output {}", output.path),
+                &exceptions,
+            );
+        }
+        Ok(exists)
     }
 
     fn replicate(&self) -> io::Result<()> {
@@ -309,28 +353,15 @@ impl Member {
         let (parts, tenant, mut entries) = (&self.parts, &self.requested.tenant, Vec::new());
         let cannot = |error: holdfast_checkpoint::Error| failed("cannot replicate the outputs", &error);
         let mut writer = parts.engine.write_bundle(tenant).map_err(cannot)?;
+        let mut exists = false;
         for output in outputs {
-            self.walk(output, &mut |entry, file| {
-                if entries.len() == FILES_MAX {
-                    return Err(io::Error::other(format!(
-                        "cannot replicate the outputs: more than {FILES_MAX} files"
-                    )));
-                }
-                let chunks = file
-                    .map(|file| writer.add(Permitted(file, self)))
-                    .transpose()
-                    .map_err(cannot)?;
-                entries.extend(
-                    entry
-                        .path
-                        .file_name()
-                        .map(|_| stored_as(&entry, chunks.unwrap_or_default())),
-                );
-                Ok(())
-            })?;
+            exists |= self.store(output, &mut writer, &mut entries)?;
         }
-        // An attempt that wrote nothing leaves an earlier one's outputs in place.
-        if entries.is_empty() {
+        let has_earlier = (parts.state)()
+            .checkpoints_of(self.run.lease)
+            .is_some_and(|set| set.outputs.iter().any(|shard| shard.rank == self.rank));
+        // An attempt that wrote nothing leaves an earlier one's outputs in place. In a gang, an empty list shows that none are lost.
+        if !exists && (has_earlier || !self.is_gang) {
             return Ok(());
         }
         let mut shard = writer
@@ -392,141 +423,12 @@ impl Member {
             summary(&exceptions.renamed),
         );
         self.warn(uploaded, format!("{url} omits symlinks"), summary(&exceptions.links));
+        let subject = format!("{url} has the lowest rank's version of paths that several ranks wrote");
+        self.warn(uploaded, subject, summary(&exceptions.differing));
     }
 
     fn is_finishing(&self) -> bool {
         self.deadline_ms.get().is_some()
-    }
-
-    fn upload_output(&self, output: &Output, url: &str, variables: &Values, uploaded: &mut Uploaded) -> io::Result<()> {
-        let (bucket, base) = (Bucket::open(&self.parts, url, variables)?, base(output));
-        let (writer, mut exceptions) = (&uploaded.writer(url, &bucket)?, Exceptions::default());
-        // Without fencing, a superseded attempt's delayed write may have replaced an object.
-        let (verify, files) = (self.is_finishing() && !writer.is_fenced(), &uploaded.files);
-        let result = in_parallel(|pool| {
-            self.walk(output, &mut |entry, file| {
-                if let Kind::Link(target) = &entry.kind {
-                    exceptions.link(&entry.path, target);
-                }
-                let (Kind::File(bytes), Some(file)) = (entry.kind, file) else {
-                    return Ok(());
-                };
-                let (before, name) = (stamp(&file.metadata()?), (url.to_owned(), entry.path));
-                let key = match name.1.strip_prefix(&base).ok().filter(|rest| *rest != Path::new("")) {
-                    Some(rest) => bucket.below(&exceptions.name(rest))?,
-                    None if bucket.is_prefix => {
-                        bucket.below(&exceptions.name(Path::new(&crate::tree::top_name(&base))))?
-                    }
-                    None => bucket.key.clone(),
-                };
-                let known = lock(files).get(&name).filter(|known| known.0 == before).cloned();
-                if known.is_some() && !verify {
-                    return Ok(());
-                }
-                let task = move || {
-                    if known.map_or(Ok(false), |(_, version)| writer.holds(&key, &version))? {
-                        return Ok(());
-                    }
-                    let changed = || {
-                        file.metadata()
-                            .is_ok_and(|now| stamp(&now) != before || now.len() != bytes)
-                    };
-                    let permit = || match changed() {
-                        true => Err(io::ErrorKind::Interrupted.into()),
-                        false => self.permit(),
-                    };
-                    match writer.put(&key, &mut &file, bytes, &permit) {
-                        // A torn copy must not replace a whole one. The next round takes it.
-                        Err(_) if changed() => Ok(()),
-                        put => put.map(|version| lock(files).extend([(name, (before, version))])),
-                    }
-                };
-                if bytes > PART_BYTES {
-                    pool.run(task)
-                } else {
-                    pool.spawn(task)
-                }
-            })
-        });
-        self.warn_of(uploaded, url, &exceptions);
-        result
-    }
-
-    /// Copies the newest checkpoint to `URL/LEASE/ID/`, then names it in `URL/LEASE/latest`.
-    fn mirror(&self, url: &str, variables: &Values, uploaded: &mut Uploaded) -> io::Result<()> {
-        let (parts, lease) = (&self.parts, self.run.lease);
-        let newest = (parts.state)()
-            .checkpoints_of(lease)
-            .and_then(|set| set.list.last().cloned());
-        // Without fencing, a superseded attempt's delayed write may have replaced `latest`.
-        let rewrite = self.is_finishing() && uploaded.dialects.get(url).is_some_and(|dialect| !dialect.is_fenced());
-        let Some(checkpoint) = newest.filter(|checkpoint| checkpoint.id != uploaded.checkpoint || rewrite) else {
-            return Ok(());
-        };
-        let (bucket, id) = (Bucket::open(parts, url, variables)?, checkpoint.id);
-        let writer = uploaded.writer(url, &bucket)?;
-        if id != uploaded.checkpoint {
-            let unreadable = |error: holdfast_checkpoint::Error| io::Error::other(chain(&error));
-            let archive = parts
-                .engine
-                .archive(lease, self.requested.tenant.clone(), checkpoint, 0);
-            let archive = parts.runtime.block_on(archive).map_err(unreadable)?;
-            let archive =
-                SyncIoBridge::new_with_handle(StreamReader::new(archive.map_err(unreadable)), parts.runtime.clone());
-            let exceptions = self.mirror_files(&bucket, &writer, id, archive, uploaded)?;
-            self.warn_of(uploaded, url, &exceptions);
-        }
-        let (key, latest) = (bucket.below(&format!("{lease}/latest"))?, format!("{id}\n"));
-        writer.put(&key, &mut latest.as_bytes(), latest.len() as u64, &|| self.permit())?;
-        uploaded.checkpoint = id;
-        if let Err(error) = bucket.prune(&bucket.below(&lease.to_string())?, KEPT) {
-            self.warn(
-                uploaded,
-                format!("cannot delete old checkpoints in {url}"),
-                error.to_string(),
-            );
-        }
-        Ok(())
-    }
-
-    /// Uploads the regular files of a checkpoint's tar stream.
-    fn mirror_files(
-        &self,
-        bucket: &Bucket,
-        writer: &Writer<'_>,
-        id: u64,
-        archive: impl Read,
-        uploaded: &Uploaded,
-    ) -> io::Result<Exceptions> {
-        let (lease, mirrored, mut exceptions) = (self.run.lease, &uploaded.mirrored, Exceptions::default());
-        lock(mirrored).retain(|(checkpoint, _)| *checkpoint == id);
-        let put = |key: Key, content: &mut dyn Read, bytes: u64| {
-            let put = writer.put(&key, content, bytes, &|| self.permit());
-            put.map(|_| lock(mirrored).extend([(id, key)]))
-        };
-        in_parallel(|pool| {
-            tar::Archive::new(archive).entries()?.try_for_each(|entry| {
-                let mut entry = entry?;
-                let (path, bytes) = (entry.path()?.into_owned(), entry.size());
-                if let Some(target) = entry.link_name()? {
-                    exceptions.link(&path, &target);
-                }
-                if !entry.header().entry_type().is_file() {
-                    return Ok(());
-                }
-                let key = bucket.below(&format!("{lease}/{id}/{}", exceptions.name(&path)))?;
-                if lock(mirrored).contains(&(id, key.clone())) {
-                    return Ok(());
-                }
-                if bytes > PART_BYTES {
-                    return pool.run(|| put(key, &mut entry, bytes));
-                }
-                let mut content = vec![0; bytes as usize];
-                entry.read_exact(&mut content)?;
-                pool.spawn(move || put(key, &mut content.as_slice(), bytes))
-            })
-        })?;
-        Ok(exceptions)
     }
 }
 
@@ -535,7 +437,7 @@ fn base(output: &Output) -> PathBuf {
 }
 
 /// A file whose reading stops with the member's permit, because a sparse one can be of any size.
-struct Permitted<'a>(File, &'a Member);
+struct Permitted<'a>(&'a File, &'a Member);
 
 impl Read for Permitted<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

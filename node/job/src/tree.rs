@@ -68,16 +68,6 @@ fn names(path: &Path) -> io::Result<Vec<&OsStr>> {
     }
 }
 
-/// Writes what a walk visits as a tar archive.
-pub(crate) fn pack(out: impl Write, walk: impl FnOnce(&mut Visit<'_>) -> io::Result<()>) -> io::Result<()> {
-    let mut archive = tar::Builder::new(out);
-    walk(&mut |entry, file| match file {
-        Some(mut file) => append(&mut archive, &entry, &mut file),
-        None => append(&mut archive, &entry, &mut io::empty()),
-    })?;
-    archive.into_inner()?.flush()
-}
-
 impl Dir {
     /// Opens the root of a tree. Its own path is trusted.
     pub fn open(path: &Path, owner: Option<u32>) -> io::Result<Self> {
@@ -148,16 +138,18 @@ impl Dir {
 
     /// Opens a regular file below this directory.
     pub fn read(&self, path: &Path) -> io::Result<File> {
-        let parent = self.descend(path.parent().unwrap_or(path))?;
-        let name = path.file_name().unwrap_or_default();
         // Opening a device or a FIFO has effects of its own, so the type is checked on a descriptor that opens nothing.
-        let handle = fs::openat(
-            &parent.fd,
-            name,
+        Self::reopen(&self.handle(path)?)
+    }
+
+    /// Returns an `O_PATH` descriptor of any entry below this directory.
+    pub(crate) fn handle(&self, path: &Path) -> io::Result<OwnedFd> {
+        let parent = self.descend(path.parent().unwrap_or(path))?;
+        let (name, flags) = (
+            path.file_name().unwrap_or(".".as_ref()),
             OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?;
-        Self::reopen(&handle)
+        );
+        Ok(fs::openat(&parent.fd, name, flags, Mode::empty())?)
     }
 
     /// As [`Self::read`] in the root of an image, whose symlinks the kernel resolves as if this directory were `/`.
@@ -201,6 +193,8 @@ impl Dir {
                 .and_then(|dir| Ok(fs::fchmod(dir.fd, mode | Mode::RWXU)?)),
             Kind::File(bytes) => self.replace(&entry.path, |parent, name| {
                 let mut file = parent.create_file(name, mode)?;
+                // The umask has removed some of it.
+                fs::fchmod(&file, mode)?;
                 io::copy(&mut Exact(content.take(*bytes)), &mut file)?;
                 let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified_s));
                 file.set_modified(modified.unwrap_or(UNIX_EPOCH))
@@ -212,6 +206,16 @@ impl Dir {
             }),
         };
         written.map_err(at(&entry.path))
+    }
+
+    /// Deletes a file below this directory.
+    pub(crate) fn remove(&self, path: &Path) -> io::Result<()> {
+        let parent = self.descend(path.parent().unwrap_or(path))?;
+        Ok(fs::unlinkat(
+            &parent.fd,
+            path.file_name().unwrap_or_default(),
+            AtFlags::empty(),
+        )?)
     }
 
     /// Calls `change` with this directory and with each directory and regular file below it.
@@ -323,7 +327,12 @@ impl Dir {
 
     /// Writes `path` as a tar archive in which it is called `top`.
     pub fn pack(&self, path: &Path, top: &Path, out: impl Write) -> io::Result<()> {
-        pack(out, |visit| self.walk(path, top, visit))
+        let mut archive = tar::Builder::new(out);
+        self.walk(path, top, &mut |entry, file| match file {
+            Some(mut file) => append(&mut archive, &entry, &mut file),
+            None => append(&mut archive, &entry, &mut io::empty()),
+        })?;
+        archive.into_inner()?.flush()
     }
 
     /// Unpacks a tar archive, with its top-level entry renamed to `top` if given. `admit` may refuse each entry.

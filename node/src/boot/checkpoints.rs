@@ -99,14 +99,18 @@ impl Checkpoints for Served {
         checkpoint: ShardedCheckpoint,
         rank: u32,
         all_steps: bool,
-    ) -> BoxFuture<'_, io::Result<Archive>> {
-        let archive = self.0.archive_steps(lease, tenant, checkpoint, rank, all_steps);
-        Box::pin(async {
-            Ok(archive
-                .await
-                .map_err(io::Error::other)?
-                .map_err(io::Error::other)
-                .boxed())
+    ) -> BoxFuture<'_, io::Result<(Archive, Vec<String>)>> {
+        Box::pin(async move {
+            let contents = self.0.contents(lease, tenant, checkpoint, rank, None).await;
+            let mut contents = contents.map_err(io::Error::other)?;
+            if !all_steps {
+                contents.omit_older_steps();
+            }
+            let differing = contents.differing();
+            Ok((
+                contents.into_archive(|_| true).map_err(io::Error::other).boxed(),
+                differing,
+            ))
         })
     }
 

@@ -1,11 +1,11 @@
 //! `holdfast cp`: files from or to a lease, as tar streams.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use holdfast_client::wire::job::Control;
+use holdfast_client::wire::job::{Control, CopyReport};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::{Client, segment};
 use holdfast_job::tree::{Dir, top_name};
@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::console::Console;
-use super::error::CliError;
+use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
 use super::interrupt::{Interrupts, interrupted};
 use super::render;
@@ -31,6 +31,10 @@ Examples:
 
 /// Progress is shown at every 64 MiB.
 const PROGRESS_SHIFT: u32 = 26;
+/// Most differing paths that a message names; `--json` has more.
+const NAMED_MAX: usize = 10;
+/// More than the longest report after an archive.
+const TRAILER_BYTES_MAX: u64 = 32 << 20;
 
 /// What to copy where.
 #[derive(Debug, Args)]
@@ -39,9 +43,9 @@ pub struct CopyArgs {
     source: String,
     /// A local path or LEASE:PATH.
     destination: String,
-    /// Node rank.
-    #[arg(long, default_value_t = 0)]
-    rank: u32,
+    /// Use only this node. Without the flag, a download also takes what the other ranks wrote [default: 0].
+    #[arg(long)]
+    rank: Option<u32>,
 }
 
 /// As for scp, a colon after a slash is part of a local name.
@@ -72,34 +76,75 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
             )),
             (Some((lease, path)), None) => {
                 let lease = lease.find(client).await?;
-                download(lease, *rank, path, destination, client, console).await?;
-                name_other_ranks(lease, *rank, client, console).await;
-                Ok(())
+                let report = download(lease, *rank, path, destination, client, console).await?;
+                if report.is_none() && rank.is_none() {
+                    name_other_ranks(lease, client, console).await;
+                }
+                Ok(report)
             }
-            (None, Some((lease, path))) => {
-                upload(source, lease.find(client).await?, *rank, path, client, console).await
-            }
+            (None, Some((lease, path))) => upload(
+                source,
+                lease.find(client).await?,
+                rank.unwrap_or(0),
+                path,
+                client,
+                console,
+            )
+            .await
+            .map(|()| None),
             _ => Err(CliError::Usage(
                 "exactly one side must be LEASE:PATH, such as lease-12:out/model.pt".to_owned(),
             )),
         }
     };
-    tokio::select! {
+    let report = tokio::select! {
         copied = copying => copied?,
         code = interrupts.next() => return Err(interrupted(code, "the copy is incomplete; no file was left half written")),
+    };
+    let mut done = json!({ "source": source, "destination": destination });
+    if let Some(report) = report {
+        name_differing(&report, "the lowest rank's version", console);
+        if report.incomplete {
+            let told = format!("the copy is incomplete; {}", report.missing.join("; "));
+            return Err(CliError::Interrupted {
+                told,
+                exit_code: code::UNAVAILABLE,
+            });
+        }
+        report.missing.iter().for_each(|missing| console.tell(missing));
+        done["ranks"] = json!(report);
     }
-    console.show(&json!({ "source": source, "destination": destination }), |_, _| {
-        String::new()
-    })
+    console.show(&done, |_, _| String::new())
 }
 
-/// Each node of a gang has its own files, so a copy from one may be incomplete.
-async fn name_other_ranks(lease: LeaseId, rank: u32, client: &Client, console: &mut Console<'_>) {
+pub(super) fn name_differing(report: &CopyReport, taken: &str, console: &mut Console<'_>) {
+    let named = &report.differing[..report.differing.len().min(NAMED_MAX)];
+    let more = match report.differing_count.saturating_sub(named.len()) {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    if !named.is_empty() {
+        console.tell(&format!(
+            "several ranks wrote {}{more}; took {taken}, and --rank selects another",
+            named.join(", ")
+        ));
+    }
+}
+
+/// Reads what follows a tar archive.
+pub(super) fn read_report(rest: impl Read) -> io::Result<Option<CopyReport>> {
+    let mut trailer = Vec::new();
+    rest.take(TRAILER_BYTES_MAX).read_to_end(&mut trailer)?;
+    Ok(CopyReport::from_trailer(&trailer))
+}
+
+/// A cluster below version 19 does not merge the files of a gang.
+async fn name_other_ranks(lease: LeaseId, client: &Client, console: &mut Console<'_>) {
     let found = client.get::<LeaseView>(&format!("/v1/leases/{lease}")).await;
     let nodes = found.ok().map_or(0, |found| found.body.members.len());
     if nodes > 1 {
         console.tell(&format!(
-            "copied the files of rank {rank} only; {lease} has ranks 0 to {}, which --rank selects",
+            "copied the files of rank 0 only; {lease} has ranks 0 to {}, which --rank selects",
             nodes - 1
         ));
     }
@@ -107,12 +152,12 @@ async fn name_other_ranks(lease: LeaseId, rank: u32, client: &Client, console: &
 
 pub(super) async fn download(
     lease: LeaseId,
-    rank: u32,
+    rank: Option<u32>,
     path: &str,
     local: &str,
     client: &Client,
     console: &mut Console<'_>,
-) -> Result<(), CliError> {
+) -> Result<Option<CopyReport>, CliError> {
     let target = PathBuf::from(local);
     // The name comes from the command line, never from the archive.
     let (directory, top) = match target.is_dir() || local.ends_with('/') {
@@ -134,7 +179,7 @@ pub(super) async fn download(
     let unpacking = tokio::task::spawn_blocking(move || {
         fs::create_dir_all(&directory)?;
         Dir::open(&directory, None)?.unpack(&mut reader, Some(&top), |_| Ok(()))?;
-        io::copy(&mut reader, &mut io::sink()).map(drop)
+        read_report(reader)
     });
     let (mut received, mut local_failure) = (0_u64, false);
     let take = |piece: &[u8]| {
@@ -145,7 +190,8 @@ pub(super) async fn download(
         }
         writer.write_all(piece).inspect_err(|_| local_failure = true)
     };
-    let url = format!("/v1/leases/{lease}/files?rank={rank}&path={}", segment(path));
+    let ranks = rank.map_or("merge=true".to_owned(), |rank| format!("rank={rank}"));
+    let url = format!("/v1/leases/{lease}/files?{ranks}&path={}", segment(path));
     let fetched = client.fetch(&url, take).await.map_err(CliError::from);
     console.progress("", 1, 1);
     drop(writer);
@@ -155,7 +201,7 @@ pub(super) async fn download(
         .map_err(CliError::at(&target));
     // Either failure causes the other; report the first.
     if local_failure {
-        unpacked.and(fetched)
+        unpacked.and_then(|report| fetched.map(|()| report))
     } else {
         fetched.and(unpacked)
     }

@@ -1,5 +1,7 @@
 //! Uploads, secrets, the image catalog, and the messages of a connection to a running lease.
 
+mod copy_report;
+
 use bytes::Bytes;
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::id::Name;
@@ -7,6 +9,8 @@ use holdfast_proto::image::Variant;
 use holdfast_proto::job::FileEntry;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+pub use self::copy_report::CopyReport;
 
 /// Largest body of `PUT /v1/uploads/chunks`.
 pub const CHUNKS_BYTES_MAX: usize = 16 << 20;

@@ -6,16 +6,15 @@
 
 use std::io;
 
-use object_store::aws::AwsAuthorizer;
-use object_store::client::{HttpRequest, HttpRequestBody, HttpService};
 use object_store::multipart::MultipartStore;
 use object_store::path::Path as Key;
 use object_store::{Error, MultipartId};
-use reqwest::Url;
+use reqwest::header::HeaderMap;
+use reqwest::{Method, Url};
 
+use super::Bucket;
 use super::connector::element;
-use super::{Bucket, text};
-use crate::lock;
+use crate::{failed, lock};
 
 /// `&amp;` is last, so that nothing is unescaped twice.
 const ENTITIES: [(&str, &str); 7] = [
@@ -28,7 +27,7 @@ const ENTITIES: [(&str, &str); 7] = [
     ("&amp;", "&"),
 ];
 
-fn unescape(text: &str) -> String {
+pub(super) fn unescape(text: &str) -> String {
     ENTITIES.iter().fold(text.to_owned(), |text, (entity, character)| {
         text.replace(entity, character)
     })
@@ -38,26 +37,8 @@ impl Bucket {
     /// Calls `ListMultipartUploads`, which the S3 client lacks. The key sorts before longer ones, so one page is enough.
     fn unfinished_uploads(&self, key: &Key) -> io::Result<Vec<MultipartId>> {
         let url = Url::parse_with_params(&self.endpoint.url, [("prefix", key.as_ref()), ("uploads", "")]);
-        let mut request = HttpRequest::new(HttpRequestBody::empty());
-        *request.uri_mut() = url
-            .map_err(io::Error::other)?
-            .as_str()
-            .parse()
-            .map_err(io::Error::other)?;
-        if let Some(credential) = &self.endpoint.credential {
-            let authorizer = AwsAuthorizer::new(credential, "s3", &self.endpoint.region);
-            authorizer.try_authorize(&mut request, None).map_err(text)?;
-        }
-        let response = self.wait(async { Ok(self.connector.call(request).await) })?;
-        let (head, body) = response.map_err(io::Error::other)?.into_parts();
-        if !head.status.is_success() {
-            return Err(io::Error::other(format!(
-                "cannot list the uploads of {key}: {}",
-                head.status
-            )));
-        }
-        let body = self.runtime.block_on(body.bytes()).map_err(io::Error::other)?;
-        let body = String::from_utf8_lossy(&body);
+        let listed = self.call(Method::GET, url.map_err(io::Error::other)?, HeaderMap::new());
+        let body = listed.map_err(|error| failed(format!("cannot list the uploads of {key}"), &error))?;
         let uploads = body.split("<Upload>").skip(1);
         let ours = uploads.filter(|upload| element(upload, "Key").is_some_and(|found| unescape(found) == key.as_ref()));
         Ok(ours

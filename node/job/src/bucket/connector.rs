@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use holdfast_api::delivery::egress::Reach;
@@ -21,6 +22,8 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const RESPONSES_BYTES_MAX: usize = 1 << 30;
 /// The error codes with which Alibaba OSS and Tencent COS reject a path-style address.
 const PATH_STYLE_CODES: [&str; 2] = ["SecondLevelDomainForbidden", "PathStyleDomainForbidden"];
+/// R2 and GCS take one write of a key per second, which outlasts the S3 client's own backoff.
+const THROTTLED_FOR: Duration = Duration::from_secs(1);
 
 /// Details of responses that the S3 client does not expose.
 #[derive(Debug, Default)]
@@ -73,6 +76,9 @@ impl HttpService for Connector {
                 ));
             }
         }
+        if head.status == reqwest::StatusCode::TOO_MANY_REQUESTS {
+            tokio::time::sleep(THROTTLED_FOR).await;
+        }
         let (mut observations, body) = (lock(&self.observations), String::from_utf8_lossy(&whole));
         observations.status = Some(head.status.as_u16());
         if !head.status.is_success() {
@@ -85,7 +91,13 @@ impl HttpService for Connector {
                 (1..64).contains(&region.len())
                     && region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             };
-            observations.region = header.or(element(&body, "Region")).filter(is_label).map(str::to_owned);
+            // R2 rejects the names of AWS regions.
+            let auto = (element(&body, "Code") == Some("InvalidRegionName")).then_some("auto");
+            observations.region = header
+                .or(element(&body, "Region"))
+                .or(auto)
+                .filter(is_label)
+                .map(str::to_owned);
             observations.needs_virtual_host =
                 element(&body, "Code").is_some_and(|code| PATH_STYLE_CODES.contains(&code));
         } else if is_listing {

@@ -9,7 +9,9 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3, Checksum};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path as Key;
-use object_store::{Error, MultipartId, ObjectStore, PutMode, PutPayload, UpdateVersion};
+use object_store::{
+    Attribute, Attributes, Error, GetOptions, MultipartId, ObjectStore, PutMode, PutOptions, PutPayload, UpdateVersion,
+};
 use reqwest::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use ring::rand::{SystemRandom, generate};
 use tokio::task::JoinHandle;
@@ -19,7 +21,7 @@ use crate::{failed, lock};
 
 /// Larger files are uploaded in parts. S3 allows 10,000 of them, so the parts of very large files are larger.
 pub(crate) const PART_BYTES: u64 = 8 << 20;
-const PARTS_MAX: u64 = 10_000;
+pub(super) const PARTS_MAX: u64 = 10_000;
 /// Most bytes of one file in memory, unless a single part is larger.
 const WINDOW_BYTES: u64 = 64 << 20;
 
@@ -56,6 +58,14 @@ pub(crate) struct Writer<'a> {
     endpoint: Endpoint,
     store: AmazonS3,
     fencing: Fencing,
+}
+
+/// A write that has read the state of its object.
+pub(crate) struct PendingWrite<'a> {
+    key: &'a Key,
+    attributes: Attributes,
+    pub(crate) version: Option<String>,
+    pub(crate) last_author: Option<String>,
 }
 
 /// A path as part of a key, with control characters and invalid UTF-8 percent-encoded.
@@ -106,8 +116,9 @@ impl Bucket {
         matches!(lock(&self.endpoint.observations).status, Some(400 | 412 | 501))
     }
 
+    /// A bucket lock of R2 responds with 409.
     fn was_denied(&self) -> bool {
-        lock(&self.endpoint.observations).status == Some(403)
+        matches!(lock(&self.endpoint.observations).status, Some(403 | 409))
     }
 
     /// Finds out how to write, by creating, overwriting and deleting a small object.
@@ -203,7 +214,24 @@ impl Writer<'_> {
     }
 
     fn put_whole(&self, key: &Key, content: PutPayload, version: Option<&str>) -> io::Result<String> {
-        let put = self.store.put_opts(key, content, self.mode(version).into());
+        self.put_with(key, content, version, Attributes::new())
+    }
+
+    fn put_with(
+        &self,
+        key: &Key,
+        content: PutPayload,
+        version: Option<&str>,
+        attributes: Attributes,
+    ) -> io::Result<String> {
+        let put = self.store.put_opts(
+            key,
+            content,
+            PutOptions {
+                attributes,
+                ..self.mode(version).into()
+            },
+        );
         Ok(self.bucket.wait(put)?.e_tag.unwrap_or_default())
     }
 
@@ -218,14 +246,65 @@ impl Writer<'_> {
         bytes: u64,
         permit: &dyn Fn() -> io::Result<()>,
     ) -> io::Result<String> {
+        self.complete(self.begin(key, None, permit)?, content, bytes, permit)
+    }
+
+    /// The first half of [`Self::put`]. With an `author` for the object's metadata, it also reads the last one.
+    pub(crate) fn begin<'a>(
+        &self,
+        key: &'a Key,
+        author: Option<String>,
+        permit: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<PendingWrite<'a>> {
         permit()?;
-        let bucket = self.bucket;
-        let found = match self.fencing {
-            Fencing::Quoted | Fencing::Unquoted => bucket.head(key)?,
-            Fencing::Abort => bucket.abort_uploads(key, permit).map(|()| None)?,
-            Fencing::Unsupported => None,
+        if self.fencing == Fencing::Abort {
+            self.bucket.abort_uploads(key, permit)?;
+        }
+        let head = async {
+            match self
+                .store
+                .get_opts(
+                    key,
+                    GetOptions {
+                        head: true,
+                        ..GetOptions::default()
+                    },
+                )
+                .await
+            {
+                Err(Error::NotFound { .. }) => Ok(None),
+                found => found.map(Some),
+            }
         };
-        let version = found.map(|object| object.e_tag.unwrap_or_default());
+        let reads = author.is_some() || matches!(self.fencing, Fencing::Quoted | Fencing::Unquoted);
+        let found = if reads { self.bucket.wait(head)? } else { None };
+        let name = Attribute::Metadata("holdfast-author".into());
+        Ok(PendingWrite {
+            key,
+            last_author: found
+                .as_ref()
+                .and_then(|object| object.attributes.get(&name))
+                .map(|text| text.to_string()),
+            version: found.map(|object| object.meta.e_tag.unwrap_or_default()),
+            attributes: author.map(|author| (name, author)).into_iter().collect(),
+        })
+    }
+
+    /// The second half of [`Self::put`].
+    pub(crate) fn complete(
+        &self,
+        write: PendingWrite<'_>,
+        content: &mut dyn Read,
+        bytes: u64,
+        permit: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<String> {
+        let PendingWrite {
+            key,
+            attributes,
+            version,
+            ..
+        } = write;
+        let bucket = self.bucket;
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
         let mut next_part = |offset: u64| {
             let mut part = vec![0; part_bytes.min(bytes - offset) as usize];
@@ -235,7 +314,7 @@ impl Writer<'_> {
                 .map(|()| PutPayload::from(part))
         };
         if bytes <= part_bytes && self.fencing != Fencing::Abort {
-            return self.put_whole(key, next_part(0)?, version.as_deref());
+            return self.put_with(key, next_part(0)?, version.as_deref(), attributes);
         }
         // The library has no conditional completion, so a client of its own adds the header.
         let header = |value: &str| value.parse().map_err(|error| failed("invalid ETag", &error));
@@ -250,7 +329,7 @@ impl Writer<'_> {
                 .connect(self.endpoint.connector(HeaderMap::from_iter([condition]))?)?,
             None => self.store.clone(),
         };
-        let id = bucket.wait(self.store.create_multipart(key))?;
+        let id = bucket.wait(self.store.create_multipart_opts(key, attributes.clone().into()))?;
         let parts = (0..bytes).step_by(part_bytes as usize).map(next_part);
         let window = (WINDOW_BYTES / part_bytes).max(1) as usize;
         let completed = self.put_parts(key, &id, parts, window).and_then(|sent| {
@@ -263,7 +342,7 @@ impl Writer<'_> {
         }
         match completed {
             // Not every server takes an empty part.
-            Err(_) if bytes == 0 => permit().and_then(|()| self.put_whole(key, PutPayload::new(), None)),
+            Err(_) if bytes == 0 => permit().and_then(|()| self.put_with(key, PutPayload::new(), None, attributes)),
             completed => Ok(completed?.e_tag.unwrap_or_default()),
         }
     }

@@ -1,0 +1,204 @@
+//! One archive of all ranks' files. Each rank lists what it has, and then sends only the entries that it wins.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use holdfast_client::wire::job::CopyReport;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::job::relative_parts;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Run;
+
+use super::{Download, Outputs};
+use crate::auth::Caller;
+use crate::backend::{Archive, JobError};
+use crate::merge::{Listed, Merge, Provenance, Selection};
+use crate::problem::Failure;
+
+/// Most memory for the listings of one download: about a million entries.
+pub(super) const MEMORY_BYTES_MAX: usize = 128 << 20;
+/// Two empty blocks end a tar archive.
+const END_MARKER: &[u8] = &[0; 1024];
+
+enum Source {
+    Node(NodeId),
+    Outputs(Outputs),
+}
+
+/// What one rank can supply.
+struct Offer {
+    rank: u32,
+    /// `None` if it has nothing at the path.
+    listing: Option<(Source, Archive)>,
+    /// The listing may be of an earlier attempt's outputs, so any other version wins.
+    is_stale: bool,
+    /// Why it may have more.
+    failure: Option<Failure>,
+}
+
+async fn unless_empty(source: Source, listing: Archive) -> Option<(Source, Archive)> {
+    let mut listing = listing
+        .try_filter(|piece| std::future::ready(!piece.is_empty()))
+        .boxed();
+    let first = listing.next().await?;
+    Some((source, stream::iter([first]).chain(listing).boxed()))
+}
+
+/// Whether all of the path is replicated when the workload exits.
+fn is_output(download: &Download, state: &State) -> bool {
+    let path = &download.query.path;
+    let wanted = relative_parts(path.strip_prefix("/workspace/").unwrap_or(path));
+    let outputs = state.job_of(download.lease).into_iter().flat_map(|job| &job.outputs);
+    let mut paths = outputs
+        .filter(|output| output.url.is_none())
+        .filter_map(|output| relative_parts(&output.path));
+    wanted.is_some_and(|wanted| paths.any(|path| wanted.starts_with(&path)))
+}
+
+async fn offer(download: &Download, caller: &Caller, state: &State, rank: u32) -> Offer {
+    let from_node = async {
+        let node = download.node(caller, state, rank)?;
+        let listing = download.read_node(node, rank, Selection::Listing).await?;
+        Ok(unless_empty(Source::Node(node), listing).await)
+    };
+    let (listing, failure) = from_node
+        .await
+        .map_or_else(|failure| (None, Some(failure)), |listing| (listing, None));
+    let mut offer = Offer {
+        rank,
+        listing,
+        is_stale: false,
+        failure,
+    };
+    let Some(outputs) = download
+        .outputs(caller, state, rank)
+        .filter(|_| offer.listing.is_none())
+    else {
+        return offer;
+    };
+    let lease = state.leases.get(&download.lease);
+    // A rank reports its exit only after saving. Until then, the outputs are an earlier attempt's.
+    let members = lease
+        .iter()
+        .flat_map(|lease| &lease.placement)
+        .flat_map(|placement| &placement.members);
+    let is_earlier = members
+        .filter(|member| member.allocation.rank == rank)
+        .any(|member| !matches!(member.run, Run::Exited(_)));
+    match download.read_outputs(outputs.clone(), Selection::Listing).await {
+        Ok(listing) => {
+            offer.listing = unless_empty(Source::Outputs(outputs), listing).await;
+            offer.is_stale = is_earlier || offer.failure.is_none();
+            offer
+                .failure
+                .take_if(|_| lease.is_none() || (!is_earlier && is_output(download, state)));
+        }
+        Err(error) => offer.failure = Some(error.into()),
+    }
+    offer
+}
+
+/// Returns once every rank has begun to respond, because whole listings can take longer than a client waits for headers.
+pub(super) async fn archive(
+    download: Download,
+    caller: &Caller,
+    state: &State,
+    ranks: Vec<u32>,
+) -> Result<Archive, Failure> {
+    let mut offers = join_all(ranks.into_iter().map(|rank| offer(&download, caller, state, rank))).await;
+    // Among outputs alone, none is known to be older than another.
+    if offers.iter().all(|offer| offer.is_stale || offer.listing.is_none()) {
+        offers.iter_mut().for_each(|offer| offer.is_stale = false);
+    }
+    if offers.iter().all(|offer| offer.listing.is_none()) {
+        let absent = JobError::NotFound(format!(
+            "{}: No such file or directory on any rank",
+            download.query.path
+        ));
+        return Err(offers
+            .into_iter()
+            .find_map(|offer| offer.failure)
+            .unwrap_or_else(|| absent.into()));
+    }
+    Ok(stream::once(send(Arc::new(download), offers)).try_flatten().boxed())
+}
+
+async fn add_listing(merge: &mut Merge, rank: u32, is_stale: bool, mut listing: Archive) -> io::Result<()> {
+    let mut line = Vec::new();
+    while let Some(piece) = listing.try_next().await? {
+        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(part);
+            if part.ends_with(b"\n") {
+                let mut listed: Listed = serde_json::from_slice(&line)?;
+                if is_stale {
+                    listed.version.provenance = Provenance::Given;
+                }
+                merge.add(rank, listed);
+                line.clear();
+            }
+        }
+        if merge.bytes + line.len() > MEMORY_BYTES_MAX {
+            return Err(io::Error::other("too many files to merge; copy one rank at a time"));
+        }
+    }
+    Ok(())
+}
+
+async fn send(download: Arc<Download>, offers: Vec<Offer>) -> io::Result<Archive> {
+    let (mut merge, mut sources, mut failures) = (Merge::default(), Vec::new(), BTreeMap::new());
+    for Offer {
+        rank,
+        listing,
+        is_stale,
+        failure,
+    } in offers
+    {
+        failures.extend(failure.map(|failure| (rank, failure)));
+        let Some((source, listing)) = listing else { continue };
+        sources.push((rank, source));
+        if let Err(error) = add_listing(&mut merge, rank, is_stale, listing).await {
+            failures.insert(rank, JobError::Unavailable(error.to_string()).into());
+        }
+    }
+    let decided_by = merge.decided_by();
+    let (mut members, differing) = merge.finish();
+    let top = download.query.path.trim_end_matches('/');
+    let shown = |path: String| match top {
+        "" | "." => path,
+        _ if path.is_empty() => top.to_owned(),
+        _ => format!("{top}/{path}"),
+    };
+    let mut report = CopyReport::new(differing.into_iter().map(shown).collect());
+    for (rank, failure) in failures {
+        let problem = failure.problem();
+        report
+            .missing
+            .push(format!("files of rank {rank} may be missing: {}", problem.detail));
+        // Scratch space expires. The rest is then all that can be had, unless nothing is left of rank 0.
+        let has_expired = problem.status == 404 && sources.first().is_some_and(|(first, _)| *first == 0);
+        report.incomplete |= !has_expired && decided_by.is_none_or(|winner| rank < winner);
+    }
+    let fetch = move |(rank, source): (u32, Source)| {
+        let (download, selection) = (download.clone(), members.remove(&rank).map(Selection::Members));
+        async move {
+            let archive = match (source, selection) {
+                (_, None) => Ok(stream::empty().boxed()),
+                (Source::Node(node), Some(selection)) => download.read_node(node, rank, selection).await,
+                (Source::Outputs(outputs), Some(selection)) => {
+                    download.read_outputs(outputs, selection).await.map_err(Failure::from)
+                }
+            };
+            archive.map_err(|failure| io::Error::other(failure.problem().detail.clone()))
+        }
+    };
+    let end = [Ok(Bytes::from_static(END_MARKER)), Ok(report.to_trailer())];
+    Ok(stream::iter(sources)
+        .then(fetch)
+        .try_flatten()
+        .chain(stream::iter(end))
+        .boxed())
+}

@@ -1,0 +1,186 @@
+//! Decides which rank of a gang supplies each path of a merged directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// How a rank came by a file. A later variant wins over an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Provenance {
+    /// It was there before the start, like an upload or an input.
+    Given,
+    /// It was restored from the rank's own shard.
+    Restored,
+    /// This attempt wrote it.
+    Written,
+}
+
+/// One rank's version of a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// How the rank came by it.
+    pub provenance: Provenance,
+    /// A file's size.
+    pub bytes: u64,
+    /// A hash of the content, where that is cheap to get.
+    pub digest: Option<u64>,
+}
+
+impl Version {
+    /// Whether choosing between the two may drop something that a rank wrote.
+    #[must_use]
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let is_same = self.provenance == Provenance::Given || (self.digest.is_some() && self.digest == other.digest);
+        self.provenance == other.provenance && !(is_same && self.bytes == other.bytes)
+    }
+}
+
+/// An entry of a rank's listing.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Listed {
+    /// Below the requested path, which itself is empty.
+    pub path: String,
+    /// Whether it is a directory.
+    pub is_directory: bool,
+    /// Its version.
+    pub version: Version,
+}
+
+/// What is requested of a rank's files.
+#[derive(Debug, Clone)]
+pub enum Selection {
+    /// A tar archive of everything.
+    All,
+    /// A [`Listed`] on each line, without restored copies of other ranks' files. It is empty if the path does not exist.
+    Listing,
+    /// A tar archive without its end marker, of the entries whose listed path has one of these [`short_hash`]es.
+    Members(BTreeSet<u64>),
+}
+
+/// The first 64 bits of BLAKE3.
+#[must_use]
+pub fn short_hash(data: &[u8]) -> u64 {
+    let mut hash = [0; 8];
+    blake3::Hasher::new().update(data).finalize_xof().fill(&mut hash);
+    u64::from_le_bytes(hash)
+}
+
+#[derive(Clone, Copy)]
+struct Choice {
+    rank: u32,
+    is_directory: bool,
+    version: Version,
+    differs: bool,
+}
+
+/// The union of listings, which must be added in rank order.
+#[derive(Default)]
+pub(crate) struct Merge {
+    chosen: BTreeMap<String, Choice>,
+    /// An estimate of its memory.
+    pub(crate) bytes: usize,
+}
+
+impl Merge {
+    pub(crate) fn add(&mut self, rank: u32, listed: Listed) {
+        let Listed {
+            path,
+            is_directory,
+            version,
+        } = listed;
+        let new = Choice {
+            rank,
+            is_directory,
+            version,
+            differs: false,
+        };
+        match self.chosen.get_mut(&path) {
+            // Outputs may overlap.
+            Some(old) if old.rank == rank => {}
+            Some(old) if version.provenance > old.version.provenance => *old = new,
+            Some(old) => old.differs |= !(is_directory && old.is_directory) && version.conflicts_with(&old.version),
+            None => {
+                self.bytes += path.len() + size_of::<(String, Choice)>();
+                self.chosen.insert(path, new);
+            }
+        }
+    }
+
+    /// The rank that wrote the requested path, if that is no directory. No higher rank can change the result then.
+    pub(crate) fn decided_by(&self) -> Option<u32> {
+        let top = self.chosen.get("")?;
+        (!top.is_directory && top.version.provenance == Provenance::Written).then_some(top.rank)
+    }
+
+    /// Returns the members to take from each rank, and the paths that differ.
+    pub(crate) fn finish(self) -> (BTreeMap<u32, BTreeSet<u64>>, BTreeSet<String>) {
+        let (mut members, mut differing) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeSet::new());
+        for (path, choice) in &self.chosen {
+            let top = (!path.is_empty()).then_some("");
+            let mut parents = top
+                .into_iter()
+                .chain(path.match_indices('/').map(|(at, _)| &path[..at]));
+            // Another rank has a file or a symlink where this one has a directory.
+            if let Some(parent) = parents.find(|parent| self.chosen.get(*parent).is_some_and(|it| !it.is_directory)) {
+                differing.insert(parent.to_owned());
+                continue;
+            }
+            differing.extend(choice.differs.then(|| path.clone()));
+            members
+                .entry(choice.rank)
+                .or_default()
+                .insert(short_hash(path.as_bytes()));
+        }
+        (members, differing)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Provenance::{Given, Restored, Written};
+    use super::*;
+
+    fn listed(path: &str, (provenance, digest): (Provenance, Option<u64>)) -> Listed {
+        Listed {
+            path: path.trim_end_matches('/').to_owned(),
+            is_directory: path.ends_with('/'),
+            version: Version {
+                provenance,
+                bytes: 1,
+                digest,
+            },
+        }
+    }
+
+    #[test]
+    fn a_written_file_wins_and_then_the_lowest_rank() {
+        for (first, second, winner, is_named) in [
+            ((Given, None), (Given, None), 0, false),
+            ((Given, None), (Written, None), 1, false),
+            ((Restored, Some(1)), (Written, Some(2)), 1, false),
+            ((Written, Some(1)), (Restored, Some(2)), 0, false),
+            ((Restored, Some(1)), (Restored, Some(2)), 0, true),
+            ((Written, Some(1)), (Written, Some(1)), 0, false),
+            ((Written, Some(1)), (Written, Some(2)), 0, true),
+            ((Written, None), (Written, None), 0, true),
+        ] {
+            let mut merge = Merge::default();
+            merge.add(0, listed("a", first));
+            merge.add(1, listed("a", second));
+            let (members, differing) = merge.finish();
+            let found = (Vec::from_iter(members.into_keys()), differing.contains("a"));
+            assert_eq!(found, (vec![winner], is_named), "{first:?} and {second:?}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_taken_from_below_a_file() {
+        let mut merge = Merge::default();
+        for (rank, path) in [(0, "/"), (0, "a"), (1, "/"), (1, "a/b/c"), (1, "ab")] {
+            merge.add(rank, listed(path, (Written, None)));
+        }
+        let (members, differing) = merge.finish();
+        assert_eq!(members[&1], BTreeSet::from([short_hash(b"ab")]));
+        assert_eq!(Vec::from_iter(differing), ["a"]);
+    }
+}

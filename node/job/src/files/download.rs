@@ -1,0 +1,194 @@
+//! Streams one rank's files or their listing, from its run or from its replicated outputs.
+
+use std::io::{self, BufWriter, Read, Write};
+use std::mem::ManuallyDrop;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use holdfast_api::backend::{Archive, JobError};
+use holdfast_api::merge::{Listed, Selection, Version, short_hash};
+use holdfast_base::error::chain;
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::job::FileEntry;
+use tokio::sync::mpsc;
+
+use super::provenance::{Baseline, stored_version, version_of};
+use super::{Layers, last_run, view, walk};
+use crate::bucket::key_name;
+use crate::context::Parts;
+use crate::tree::{self, Entry, Kind, normal};
+use crate::{oci, upload};
+
+const PIECE_BYTES: usize = 256 << 10;
+
+struct Pieces(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for Pieces {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.0
+            .blocking_send(Ok(Bytes::copy_from_slice(data)))
+            .map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(data.len())
+    }
+
+    /// Begins the response, even if nothing has been written.
+    fn flush(&mut self) -> io::Result<()> {
+        self.0
+            .blocking_send(Ok(Bytes::new()))
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+/// Streams what a blocking function writes. An error before its first byte is returned, and a later one breaks the stream.
+async fn streamed(
+    parts: Arc<Parts>,
+    write: impl FnOnce(&Parts, &mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> Result<Archive, JobError> {
+    let (sender, mut receiver) = mpsc::channel(4);
+    parts.runtime.clone().spawn_blocking(move || {
+        let mut out = BufWriter::with_capacity(PIECE_BYTES, Pieces(sender));
+        let written = write(&parts, &mut out).and_then(|()| out.flush());
+        if let (Err(error), (Pieces(sender), _)) = (written, out.into_parts()) {
+            // The client may be gone.
+            let _ = sender.blocking_send(Err(error));
+        }
+    });
+    let first = receiver.recv().await.transpose().map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => JobError::NotFound(error.to_string()),
+        _ => JobError::Invalid(error.to_string()),
+    })?;
+    Ok(stream::iter(first.map(Ok))
+        .chain(stream::poll_fn(move |context| receiver.poll_recv(context)))
+        .try_filter(|piece| std::future::ready(!piece.is_empty()))
+        .boxed())
+}
+
+/// The listed path of an entry below `top`.
+fn listed_path(path: &Path, top: &Path) -> String {
+    key_name(&path.components().skip(top.components().count()).collect::<PathBuf>())
+}
+
+fn is_selected(selection: &Selection, path: &Path, top: &Path) -> bool {
+    match selection {
+        Selection::Members(hashes) => hashes.contains(&short_hash(listed_path(path, top).as_bytes())),
+        Selection::All | Selection::Listing => true,
+    }
+}
+
+fn listing_line(entry: &Entry, top: &Path, version: Version) -> io::Result<Bytes> {
+    let listed = Listed {
+        path: listed_path(&entry.path, top),
+        is_directory: entry.kind == Kind::Directory,
+        version,
+    };
+    Ok((serde_json::to_string(&listed)? + "\n").into())
+}
+
+fn append(out: &mut dyn Write, entry: &Entry, content: &mut dyn Read) -> io::Result<()> {
+    // Dropping the builder would end the archive.
+    tree::append(&mut *ManuallyDrop::new(tar::Builder::new(out)), entry, content)
+}
+
+fn finish(out: &mut dyn Write, selection: &Selection) -> io::Result<()> {
+    match selection {
+        Selection::All => tar::Builder::new(out).finish(),
+        Selection::Listing | Selection::Members(_) => Ok(()),
+    }
+}
+
+pub(crate) async fn scratch(
+    parts: Arc<Parts>,
+    lease: LeaseId,
+    path: String,
+    selection: Selection,
+) -> Result<Archive, JobError> {
+    streamed(parts, move |parts, out| {
+        let (run, top) = (last_run(parts, lease)?, tree::top_name(path.as_ref()));
+        // A path that is an output is copied as it would be saved.
+        let state = (parts.state)();
+        let mut outputs = state.job_of(lease).into_iter().flat_map(|job| &job.outputs);
+        let is_output = outputs.any(|output| Path::new(&output.path) == Path::new(&path));
+        drop(state);
+        let view = view(parts, run, Layers::All)?;
+        let target = is_output.then(|| view.resolve(run, &view.absolute(&path))).flatten();
+        let target = target.filter(|target| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest)));
+        let source = target.as_deref().and_then(Path::to_str).unwrap_or(&path);
+        if matches!(selection, Selection::Listing) {
+            let (root, rest) = view.locate(run, &view.absolute(source))?;
+            if root
+                .handle(&rest)
+                .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+            {
+                return Ok(());
+            }
+            let baseline = Baseline::read(parts, run, &path)?;
+            return walk(parts, run, Layers::All, source, top, &mut |entry, file| {
+                let Some(provenance) = baseline.provenance(&file.metadata()?) else {
+                    return Ok(());
+                };
+                out.write_all(&listing_line(&entry, top, version_of(&entry, &file, provenance)?)?)
+            });
+        }
+        let mut has_begun = false;
+        walk(
+            parts,
+            run,
+            Layers::All,
+            source,
+            top,
+            &mut |entry, file| match entry.kind {
+                _ if !is_selected(&selection, &entry.path, top) => Ok(()),
+                Kind::File(_) => {
+                    // Opening may be slow, and the peer waits only briefly for the head of the response.
+                    if !std::mem::replace(&mut has_begun, true) {
+                        out.flush()?;
+                    }
+                    append(out, &entry, &mut file.open()?)
+                }
+                _ => append(out, &entry, &mut io::empty()),
+            },
+        )?;
+        finish(out, &selection)
+    })
+    .await
+}
+
+pub(crate) async fn output(
+    parts: Arc<Parts>,
+    lease: LeaseId,
+    tenant: TenantId,
+    shard: Shard,
+    path: String,
+    selection: Selection,
+) -> Result<Archive, JobError> {
+    let bundle = parts.engine.read_bundle(lease, &tenant, shard).await;
+    let mut bundle =
+        bundle.map_err(|error| JobError::Unavailable(format!("cannot read the outputs: {}", chain(&error))))?;
+    let wanted = normal(&Path::new(oci::WORKSPACE).join(&path));
+    let wanted = wanted.strip_prefix(oci::WORKSPACE).unwrap_or(&wanted).to_owned();
+    bundle.entries.retain(|entry| {
+        Path::new(&entry.path).starts_with(&wanted) && is_selected(&selection, entry.path.as_ref(), &wanted)
+    });
+    if matches!(selection, Selection::Listing) {
+        let line = move |stored: FileEntry| listing_line(&upload::entry_of(&stored), &wanted, stored_version(&stored));
+        return Ok(stream::iter(bundle.entries).map(line).boxed());
+    }
+    if bundle.entries.is_empty() {
+        return Err(JobError::NotFound(format!(
+            "{path} is not among the outputs of {lease}"
+        )));
+    }
+    streamed(parts, move |parts, out| {
+        upload::read(parts, bundle, |mut entry, content| {
+            let rest = entry.path.strip_prefix(&wanted).map_err(io::Error::other)?;
+            entry.path = tree::top_name(&wanted).components().chain(rest.components()).collect();
+            entry.mode &= 0o777;
+            append(out, &entry, content)
+        })?;
+        finish(out, &selection)
+    })
+    .await
+}
