@@ -99,3 +99,13 @@ def test_only_symlinks_that_stay_inside_are_created(target):
         _download.unpack(iter([archive("renamed/a", *members)]), target, "out")
     assert {path.name for path in (target / "out").iterdir()} == {"a", "directory", "mine", "same", "up"}
     assert (target / "out/same").read_text() == "new"
+
+
+def test_the_report_of_a_merged_archive_warns_or_fails(tmp_path):
+    incomplete = [archive("out/a") + b'{"missing": ["rank 1"], ', b'"incomplete": true}  ']
+    with pytest.raises(TransferError, match="rank 1"):
+        _download.unpack(iter(incomplete), tmp_path, "out")
+    assert not (tmp_path / "out").exists()
+    with pytest.warns(UserWarning, match="out/a"):
+        _download.unpack(iter([archive("out/a"), b'{"differing": ["out/a"], "differing_count": 1}']), tmp_path, "out")
+    assert (tmp_path / "out/a").exists()

@@ -150,13 +150,16 @@ class Client:
                     return
             time.sleep(PAUSE)
 
-    def download(self, lease: str | Lease, path: str = ".", to: str | os.PathLike[str] = ".", *, rank: int = 0) -> Path:
+    def download(
+        self, lease: str | Lease, path: str = ".", to: str | os.PathLike[str] = ".", *, rank: int | None = None
+    ) -> Path:
         """Copies a file or directory of the workload into the directory `to`, and returns its local path.
 
-        Existing files are replaced, but only after the whole download has arrived.
+        Existing files are replaced, but only after the whole download has arrived. Without `rank`, the files of all
+        ranks are merged.
         """
         url, top = f"/v1/leases/{_id(lease)}/files", _download.top_name(path)
-        params: Params = {"path": path, "rank": rank}
+        params: Params = {"path": path, "merge": "true"} if rank is None else {"path": path, "rank": rank}
         root = Path(to).expanduser().resolve()
         for _ in range(DOWNLOAD_ATTEMPTS):
             response = self._transport.send(

@@ -4,6 +4,7 @@ Members are staged under numbers, so their names reach the file system only afte
 """
 
 import io
+import json
 import os
 import shutil
 import tarfile
@@ -16,6 +17,9 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from ._errors import TransferError
+
+# More than the longest report after an archive.
+TRAILER_BYTES_MAX = 32 << 20
 
 
 class _Reader(io.RawIOBase):
@@ -84,6 +88,30 @@ def _commit(root: Path, directories: set[Path], files: dict[Path, Path]) -> None
         staged.replace(path)
 
 
+def _keep_trailer(chunks: Iterator[bytes], trailer: bytearray) -> Iterator[bytes]:
+    """Passes `chunks` on, and leaves what follows their last zero byte in `trailer`."""
+    for chunk in chunks:
+        _, zero, rest = chunk.rpartition(b"\0")
+        if zero or len(trailer) > TRAILER_BYTES_MAX:
+            trailer.clear()
+        trailer += rest
+        yield chunk
+
+
+def _check_ranks(trailer: bytearray) -> list[str]:
+    """Returns the warnings in a merged archive's report, unless that calls the archive incomplete."""
+    try:
+        report = json.loads(trailer or b"{}")
+    except ValueError as error:
+        raise TransferError(f"the archive is damaged: {error}") from error
+    notes: list[str] = report.get("missing", [])
+    if report.get("incomplete"):
+        raise TransferError("; ".join([*notes, "pass rank= to download the other ranks"]))
+    if count := report.get("differing_count"):
+        notes.append(f"took the lowest rank's version of {count} path(s), such as {report['differing'][:10]}")
+    return notes
+
+
 def top_name(path: str) -> str:
     """Returns the local name of a remote path; empty for the working directory, whose contents are copied."""
     names = _parts(path)[-1:]
@@ -96,7 +124,8 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
     """Unpacks below the resolved directory `root`, with the archive's top-level entry renamed to `top`."""
     directories: set[Path] = set()
     files: dict[Path, Path] = {}
-    skipped = []
+    skipped, trailer = [], bytearray()
+    chunks = _keep_trailer(chunks, trailer)
     with tempfile.TemporaryDirectory(prefix=".holdfast-partial-", dir=root) as staging:
         try:
             with tarfile.open(fileobj=_Reader(chunks), mode="r|", bufsize=1 << 16) as archive:
@@ -116,7 +145,10 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
         # tarfile takes a cut between two members for the end; the connection reports it.
         for _ in chunks:
             pass
+        notes = _check_ranks(trailer)
         _commit(root, directories, files)
+    for note in notes:
+        warnings.warn(note, stacklevel=3)
     if skipped:
         reason = "that lead outside the target or cannot be created"
         warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=3)
