@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Inputs, outputs, mirrors and backups against imitations of S3 providers on loopback. Needs root.
+# Inputs, outputs, mirrors and backups against imitations of S3 providers on loopback, and copies from gangs. Needs root.
 
 need_venv failover pytest
 tools_ready
-pytest -rs --durations=3 chaos/e2e/test_bucket_providers.py
+pytest -rs --durations=3 chaos/e2e/test_{bucket_providers,copies}.py

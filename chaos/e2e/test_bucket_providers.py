@@ -4,6 +4,7 @@ import hashlib
 import os
 import re
 import threading
+import time
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -16,7 +17,9 @@ from cluster import HOST, TIMEOUT, Cluster, Machine, wait
 PROVIDERS = {
     "aws": {"region", "object-lock"},
     "ceph": {"unquoted"},
-    "gcs": {"ignores-conditions"},
+    # developers.cloudflare.com/r2/api: "S3 API compatibility", "Conditional operations" and "Error codes".
+    "r2": {"auto-region", "one-write-per-second", "equal-parts"},
+    "gcs": {"ignores-conditions", "no-part-copy"},
     "oss": {"rejects-conditions", "SecondLevelDomainForbidden"},
     "cos": {"ignores-conditions", "PathStyleDomainForbidden"},
 }
@@ -48,9 +51,12 @@ class Handler(BaseHTTPRequestHandler):
         self.key = unquote(url.path[1:] if self.virtual else url.path[1:].partition("/")[2])
         self.query = dict(parse_qsl(url.query, keep_blank_values=True))
         self.commits = self.command == ("POST" if "uploadId" in self.query else "PUT")
+        self.source = unquote(self.headers.get("x-amz-copy-source", "")).removeprefix("lab/")
+        self.metadata = {name: value for name, value in self.headers.items() if name.startswith("x-amz-meta-")}
         response = self.server.hook(self)
         with self.server.lock:
-            status, body, headers = response or self.reject() or (self.object() if self.key else self.listing())
+            response = response or self.reject_as_r2() or self.reject() or self.read_source()
+            status, body, headers = response or (self.object() if self.key else self.listing())
             self.status = status
         self.send_response(status)
         for name, value in {**headers, "Content-Length": len(body)}.items():
@@ -61,6 +67,36 @@ class Handler(BaseHTTPRequestHandler):
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve
 
+    def reject_as_r2(self):
+        quirks, written = self.server.quirks, self.server.written.get(self.key)
+        if "auto-region" in quirks and not re.search("/(auto|us-east-1)/", self.headers["authorization"]):
+            return error(400, "InvalidRegionName")
+        if "bucket-lock" in quirks and written and (self.commits or self.command == "DELETE"):
+            return error(409, "ObjectLockedByBucketPolicy")
+        if "one-write-per-second" in quirks and self.commits and written and time.monotonic() < written + 1:
+            return error(429, "TooManyRequests")
+        return None
+
+    def read_source(self):
+        """Makes the source of a server-side copy the request's body."""
+        if not self.source:
+            return None
+        if self.source not in self.server.objects:
+            return error(404, "NoSuchKey")
+        self.body = self.server.objects[self.source]
+        if wanted := self.headers["x-amz-copy-source-range"]:
+            _, first, last = re.split("[=-]", wanted)
+            self.body = self.body[int(first) : int(last) + 1]
+        return wanted and "no-part-copy" in self.server.quirks and error(400, "NotImplemented")
+
+    def store(self, data, metadata):
+        self.server.objects[self.key], self.server.metadata[self.key] = data, metadata
+        self.server.written[self.key] = time.monotonic()
+
+    def stored(self):
+        tag = etag(self.body)
+        return (200, xml("Result", ETag=tag), {}) if self.source else (200, b"", {"ETag": tag})
+
     def reject(self):
         quirks, old = self.server.quirks, self.server.objects.get(self.key)
         match, absent = self.headers["if-match"], self.headers["if-none-match"]
@@ -68,7 +104,8 @@ class Handler(BaseHTTPRequestHandler):
             return error(301, "PermanentRedirect", {"x-amz-bucket-region": "eu-west-1"})
         if not self.virtual and (codes := [quirk for quirk in quirks if quirk.endswith("Forbidden")]):
             return error(403, codes[0])
-        if self.command == "PUT" and ("object-lock" in quirks) != ("x-amz-checksum-sha256" in self.headers):
+        is_upload = self.command == "PUT" and not self.source
+        if is_upload and ("object-lock" in quirks) != ("x-amz-checksum-sha256" in self.headers):
             return error(400, "InvalidRequest")
         if "delete" in self.query or ("rejects-conditions" in quirks and (match or absent)):
             return error(400, "NotImplemented")
@@ -91,18 +128,22 @@ class Handler(BaseHTTPRequestHandler):
     def multipart(self):
         uploads, upload = self.server.uploads, (self.key, self.query.get("uploadId", uuid.uuid4().hex))
         if "uploads" in self.query:
-            uploads[upload] = {}
+            uploads[upload] = {"metadata": self.metadata}
             return 200, xml("Result", UploadId=upload[1]), {}
         if upload not in uploads:
             return error(404, "NoSuchUpload")
         if self.command == "PUT":
             uploads[upload][etag(self.body).strip('"')] = self.body
-            return 200, b"", {"ETag": etag(self.body)}
+            return self.stored()
         parts = uploads.pop(upload)
         if self.command == "DELETE":
             return 204, b"", {}
-        data = b"".join(parts[tag] for tag in re.findall("[0-9a-f]{32}", self.body.decode()))
-        self.server.objects[self.key] = data
+        *leading, last = [parts[tag] for tag in re.findall("[0-9a-f]{32}", self.body.decode())] or [b""]
+        if any(len(part) < 5 << 20 for part in leading):
+            return error(400, "EntityTooSmall")
+        if "equal-parts" in self.server.quirks and len({len(part) for part in leading}) > 1:
+            return error(400, "InvalidPart")
+        self.store(data := b"".join([*leading, last]), parts["metadata"])
         return 200, xml("Result", ETag=etag(data)), {}
 
     def object(self):
@@ -110,14 +151,15 @@ class Handler(BaseHTTPRequestHandler):
         if self.query:
             return self.multipart()
         if self.command == "PUT":
-            objects[self.key] = self.body
-            return 200, b"", {"ETag": etag(self.body)}
+            self.store(self.body, self.metadata)
+            return self.stored()
         if (data := objects.get(self.key)) is None:
             return error(404, "NoSuchKey")
         if self.command == "DELETE":
             del objects[self.key]
             return 204, b"", {}
         headers = {"ETag": etag(data), "Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
+        headers |= self.server.metadata.get(self.key, {})
         if wanted := self.headers["range"]:
             start = int(re.split("[=-]", wanted)[1])
             return 206, data[start:], {**headers, "Content-Range": f"bytes {start}-{len(data) - 1}/{len(data)}"}
@@ -130,6 +172,7 @@ class Server(ThreadingHTTPServer):
     def __init__(self):
         super().__init__((HOST, 0), Handler)
         self.objects, self.uploads, self.quirks, self.lock = {}, {}, set(), threading.Lock()
+        self.metadata, self.written = {}, {}
         # Sees each request first, and may return its response.
         self.hook = lambda _: None
         endpoint = f"http://localhost:{self.server_port}"
@@ -241,8 +284,40 @@ def test_links_and_odd_names_are_named_and_directories_are_no_objects(cluster, s
     latest = next(key for key in s3.objects if key.endswith("/latest"))
     mirror = latest.replace("latest", f"{int(s3.objects[latest])}/o")
     assert s3.below("run") == s3.below(mirror) == {"/w": b"1\n", "/a%09b": b"2\n"}
-    for name in ("run", "mirror"):
-        assert f"s3://lab/{name} omits symlinks: o/last -> w" in cluster.ok("events")
+    assert "s3://lab/run omits symlinks: o/last -> w" in cluster.ok("events")
+    script = "cd in/o; ls -d empty; readlink last; cat a?b"
+    assert run(cluster, s3, script, f"--input=s3://lab/{mirror[:-1]}:in").stdout == "empty\nw\n2\n"
+
+
+def test_r2_with_an_aws_region_and_a_bucket_lock_takes_new_files(cluster, s3):
+    s3.quirks = {*PROVIDERS["r2"], "bucket-lock"}
+    run(cluster, s3, "truncate -s 17M o", "--output=o:s3://lab/o", "--env=AWS_REGION=eu-west-1")
+    assert s3.objects["o"] == bytes(17 << 20)
+
+
+@pytest.mark.parametrize("provider", [*PROVIDERS, "no-copies"])
+def test_a_mirror_is_the_whole_directory_and_gets_each_file_once(cluster, s3, provider):
+    sent = []
+
+    def count(request):
+        sent.append(len(request.body))
+        return provider == "no-copies" and request.source and error(501, "NotImplemented")
+
+    s3.quirks, s3.hook = PROVIDERS.get(provider, set()), count
+    describe = "find . -type f -printf '%p %m %T@\\n' -exec cksum {} + -o -name '??*' -printf '%p %m %l\\n' | sort"
+    script = f"""cd ckpt; n=$HOLDFAST_EPOCH; mkdir -p checkpoint-$n empty; chmod 750 empty; cd checkpoint-$n
+        [ $n = 2 ] || truncate -s 65M 'a +b'; echo $n >>'a +b'; chmod 775 'a +b'
+        echo '{{"global_step": '$n'}}' >trainer_state.json; cd ..; ln -sfn checkpoint-$n last
+        [ $n = 2 ] || exec sleep 1h; {describe}"""
+    flags = ["--checkpoint-dir=ckpt", "--checkpoint-mirror=s3://lab/m", "--sync-interval=1s"]
+    lease = cluster.lease(script, *s3.flags, *flags)
+    wait(lambda: s3.objects.get(f"m/{lease}/latest"), "the first mirror")
+    cluster.ok("migrate", lease)
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    assert (sum(sent) < 66 << 20) == (provider != "no-copies") and not s3.uploads
+    mirror = f"s3://lab/m/{lease}/{int(s3.objects[f'm/{lease}/latest'])}/"
+    resumed = run(cluster, s3, f"cd ckpt; {describe}", f"--input={mirror}:ckpt", "--checkpoint-dir=ckpt").stdout
+    assert resumed == cluster.ok("logs", lease) and "checkpoint-1/a +b 775" in resumed
 
 
 def test_a_rejected_file_does_not_stop_the_others(cluster, s3):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -266,12 +267,49 @@ def instances(cluster):
     return {(instance["lease"], instance["node"], instance["status"]) for instance in shown["instances"]}
 
 
+def tree(root):
+    def content(path):
+        return path.readlink() if path.is_symlink() else path.is_file() and path.read_bytes()
+
+    return {path.relative_to(root): (path.lstat().st_mode, content(path)) for path in root.rglob("*")}
+
+
+def assert_stored_data_opens(cluster, finished, waiting, project):
+    """This build serves the release's outputs, resumes from its checkpoint, and unpacks its upload."""
+    for source in ("scratch", "replicas"):
+        for number, (binary, flags) in enumerate([(LATEST, []), (NEW, []), (NEW, ["--rank=1"])]):
+            cluster.ok("cp", f"{finished}:out", f"{source}{number}", *flags, binary=binary)
+            assert tree(cluster.root / f"{source}{number}") == tree(project / "result")
+        runs = list(cluster.root.glob(f"n?/executor/lease-0-{finished.removeprefix('lease-')}-*/work"))
+        assert len(runs) == (2 if source == "scratch" else 0)
+        for work in runs:
+            shutil.rmtree(work)
+
+    script = "cat $HOLDFAST_CHECKPOINT_DIR/step_7/*/nested/*"
+    resumed = cluster.run(script, "--tenant=blue", "--resume-from", finished, binary=NEW)
+    assert resumed.stdout == "small file of shard0\nsmall file of shard1\n", resumed.stderr
+
+    cluster.ok("migrate", waiting, binary=NEW)
+    assert cluster.reaches(waiting, "ended")["epoch"] == 2
+    cluster.ok("cp", f"{waiting}:result", "unpacked", binary=NEW)
+    assert tree(cluster.root / "unpacked") == tree(project / "result")
+
+
+def start_with_upload(cluster, project):
+    """Starts a job that exits once it has been restarted."""
+    script = "[ $HOLDFAST_EPOCH = 2 ] || exec sleep 1h"
+    flags = ["--tenant=blue", "--for=1h", "--yes", "--detach"]
+    lease = cluster.ok("run", "1xh100", *flags, "--", "sh", "-c", script, cwd=project).strip()
+    return cluster.reaches(lease, "active")["id"]
+
+
 def test_rolling_upgrade_from_07fe530(latest, webhook):
     cluster, token, old_version = latest, latest.token("operator"), version(latest)
     # Some of these leases ended before the webhook was added.
     earlier_endings = set(event_ids(cluster, "--type", "lease-ended"))
     project = scenario.write_project(cluster)
     finished = scenario.run_project(cluster, "blue", project)
+    waiting = start_with_upload(cluster, project)
     key = scenario.create_service(cluster, "blue", project, instances=3)
     serving = instances(cluster)
     assert {(node, status) for _, node, status in serving} == {(node.name, "ready") for node in cluster.nodes}
@@ -323,6 +361,7 @@ def test_rolling_upgrade_from_07fe530(latest, webhook):
         assert (cluster.root / "download/step_7" / shard / "large").read_text() == (
             project / shard / "large"
         ).read_text()
+    assert_stored_data_opens(cluster, finished, waiting, project)
     cluster.ok("migrate", gang, binary=NEW)
     cluster.prints(gang, *(f"rank {rank} found 0@{step} 1@{step} 2@{step} with {scenario.SECRET}" for rank in range(3)))
     cluster.ok("service", "update", "chat", "--tenant", "blue", "--env", "VERSION=2", "--wait", binary=NEW)
