@@ -114,6 +114,12 @@ pub trait DiskFile: std::fmt::Debug + Send + Sync + 'static {
 
     /// Makes the file's bytes and length durable.
     fn sync_data(&self) -> io::Result<()>;
+
+    /// Returns the operating system's file, unless the disk is simulated.
+    #[doc(hidden)]
+    fn native(&self) -> Option<&std::fs::File> {
+        None
+    }
 }
 
 /// Holds a lock taken by [`Disk::lock`] until it is dropped.

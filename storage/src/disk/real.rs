@@ -166,6 +166,10 @@ impl Disk for PrivateDisk {
 }
 
 impl DiskFile for RealFile {
+    fn native(&self) -> Option<&File> {
+        Some(&self.0)
+    }
+
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
     }
