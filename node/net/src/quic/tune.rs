@@ -155,8 +155,9 @@ fn base(lane: Lane) -> TransportConfig {
             // Cubic takes every loss for congestion, and fills 6 % of a 20 ms link that loses 0.1 %.
             config.congestion_controller_factory(Arc::new(BbrConfig::default()));
             config.stream_receive_window(VarInt::from_u32(16 * 1024 * 1024));
-            config.receive_window(VarInt::from_u32(32 * 1024 * 1024));
-            config.send_window(32 * 1024 * 1024);
+            // The most that a transfer requests at once.
+            config.receive_window(VarInt::from_u32(128 * 1024 * 1024));
+            config.send_window(128 * 1024 * 1024);
         }
     }
     config
