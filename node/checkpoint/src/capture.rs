@@ -21,9 +21,11 @@ use crate::platform::{Kind, Stat, is_intact};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
 use crate::scan::{Age, Entry, Saved};
+use crate::stage;
 use crate::store::pack::PackWriter;
+use crate::store::source::Source;
 use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, Store, batches, chunk_of};
-use crate::tree::{self, CHUNK_BYTES_MAX, File};
+use crate::tree::{self, CHUNK_BYTES_MAX, Extent, File, LARGE_FILE_BYTES};
 use crate::{layout, lock, names};
 
 /// Small chunks follow changes closely. Files above [`LARGE_BYTES`] use the largest, to keep the index small.
@@ -36,10 +38,15 @@ const SHARD_TIB_MAX: u128 = 4;
 const HELD_MAX: usize = 128;
 
 type ReadAt<'a> = dyn Fn(&mut [u8], u64) -> io::Result<usize> + 'a;
-type Held = BTreeMap<String, std::fs::File>;
+type Held = BTreeMap<String, Arc<std::fs::File>>;
+/// Each piece's entry and chunk.
+type Copied = Vec<(usize, Chunk)>;
 
 /// Captured files with their stamps, by path.
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
+
+/// What a capture takes at once, before the job can replace it.
+pub(crate) struct Opened(Arc<Held>, Option<Metadata>);
 
 /// A future chunk.
 struct Piece {
@@ -56,6 +63,8 @@ pub(crate) struct Capture {
     pub(crate) entries: Vec<Entry>,
     /// The last capture, whose unchanged files are not read again.
     pub(crate) previous: Arc<Files>,
+    /// Takes each pack as soon as it is stored.
+    pub(crate) stage: Option<stage::Sender>,
 }
 
 pub(crate) struct Stored {
@@ -69,6 +78,19 @@ pub(crate) struct Stored {
 
 impl Capture {
     pub(crate) async fn run(self) -> Result<Stored> {
+        let (held, this) = self.open_files().await;
+        this.run_with(held).await
+    }
+
+    pub(crate) async fn open_files(self) -> (Opened, Self) {
+        self.context
+            .runtime
+            .clone()
+            .blocking(move || (Opened(self.hold().into(), self.metadata()), self))
+            .await
+    }
+
+    pub(crate) async fn run_with(self, Opened(held, metadata): Opened) -> Result<Stored> {
         if self
             .entries
             .iter()
@@ -80,16 +102,28 @@ impl Capture {
         }
         let capture = Arc::new(self);
         let (runtime, this) = (&capture.context.runtime, capture.clone());
-        let (held, metadata, (reused, pieces)) = runtime
-            .blocking(move || (Arc::new(this.hold()), this.metadata(), this.cut()))
-            .await;
+        let (reused, pieces) = runtime.blocking(move || this.cut()).await;
         let (this, fresh_bytes) = (capture.clone(), pieces.iter().map(|piece| u64::from(piece.bytes)).sum());
         runtime.blocking(move || this.check_headroom(fresh_bytes)).await?;
-        let copy = |pieces: Vec<Piece>| {
+        let copy = |(is_large, pieces): (bool, Vec<Piece>)| {
             let (this, held) = (capture.clone(), held.clone());
-            runtime.blocking(move || this.copy(&pieces, &held))
+            runtime.blocking(move || this.store_pack(&pieces, &held, is_large, fresh_bytes))
         };
-        let packs = stream::iter(batches(pieces, PACK_BYTES, |piece| piece.bytes));
+        // A large file has packs of its own, which share its blocks and are freed with it.
+        let mut by_file: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for piece in pieces {
+            let large = Some(piece.entry).filter(|entry| capture.entries[*entry].stat.bytes >= LARGE_FILE_BYTES);
+            by_file.entry(large).or_default().push(piece);
+        }
+        let mut packs = Vec::new();
+        for (large, pieces) in by_file {
+            packs.extend(
+                batches(pieces, PACK_BYTES, |piece| piece.bytes)
+                    .into_iter()
+                    .map(|pack| (large.is_some(), pack)),
+            );
+        }
+        let packs = stream::iter(packs);
         let copied: Vec<_> = packs.map(copy).buffered(PACKS_AT_ONCE).try_concat().await?;
         let this = capture.clone();
         runtime
@@ -121,7 +155,12 @@ impl Capture {
         };
         let mut fresh: Vec<_> = self.entries.iter().map(|entry| &entry.stat).filter(is_fresh).collect();
         fresh.sort_by_key(|stat| std::cmp::Reverse(stat.bytes));
-        let hold = |stat: &Stat| Some((stat.path.clone(), self.context.platform.hold(&self.directory, stat)?));
+        let hold = |stat: &Stat| {
+            Some((
+                stat.path.clone(),
+                self.context.platform.hold(&self.directory, stat)?.into(),
+            ))
+        };
         fresh.into_iter().take(HELD_MAX).filter_map(hold).collect()
     }
 
@@ -194,14 +233,59 @@ impl Capture {
     }
 
     /// Writes one pack, and returns each piece's entry and chunk. Unreadable pieces of incidental files are left out.
-    fn copy(&self, pieces: &[Piece], held: &Held) -> Result<Vec<(usize, Chunk)>> {
+    fn store_pack(&self, pieces: &[Piece], held: &Held, is_large: bool, fresh_bytes: u64) -> Result<Copied> {
         self.context.check_capture(
             &self.store,
             &self.directory,
             pieces.iter().map(|piece| u64::from(piece.bytes)).sum(),
         )?;
+        let entry = &self.entries[pieces[0].entry];
+        let closed = held.get(&entry.stat.path).filter(|_| is_large && entry.age > Age::Open);
+        let (chunks, extents, source) = match closed.and_then(|file| self.reflink(pieces, file)) {
+            Some((chunks, extents, source)) => (chunks, extents, Some(Arc::new(source))),
+            None => self
+                .copy(pieces, held)
+                .map(|(chunks, extents)| (chunks, extents, None))?,
+        };
+        if let Some(stage) = self
+            .stage
+            .as_ref()
+            .filter(|_| fresh_bytes >= LARGE_FILE_BYTES && !extents.is_empty())
+        {
+            // If staging has failed, replication fetches the rest.
+            let _ = stage.send(stage::Pack {
+                extents,
+                source,
+                fresh_bytes,
+            });
+        }
+        Ok(chunks)
+    }
+
+    /// As [`Self::copy`] for the pieces of one file, but inside the kernel. `None` if they must be copied after all.
+    fn reflink(&self, pieces: &[Piece], file: &Arc<std::fs::File>) -> Option<(Copied, Vec<Extent>, Source)> {
+        let (mut source, mut buffer) = (Source::new(file.clone())?, vec![0; CHUNK_BYTES_MAX as usize]);
+        // The capture's own pin would keep `copy` from writing these chunks.
+        let (pin, mut chunks, mut fresh) = (self.store.pin(), Vec::new(), Vec::new());
+        for &Piece { entry, offset, bytes } in pieces {
+            file.read_exact_at(&mut buffer[..bytes as usize], offset).ok()?;
+            let chunk = chunk_of(&buffer[..bytes as usize]);
+            fresh.extend(self.store.needs(&pin, chunk).then_some(Extent { offset, chunk }));
+            chunks.push((entry, chunk));
+        }
+        let mut writer = PackWriter::new(&self.store);
+        writer.append_from(&fresh, file).ok()?;
+        // Otherwise the store could hold other data under these digests, and later captures would trust it.
+        source.is_unchanged().then(|| writer.seal())?.ok()?;
+        lock(&self.pin).extend(chunks.iter().map(|(_, chunk)| chunk.digest));
+        source.offsets = fresh.iter().map(|extent| (extent.chunk, extent.offset)).collect();
+        Some((chunks, fresh, source))
+    }
+
+    /// Also returns the chunks that the store lacked.
+    fn copy(&self, pieces: &[Piece], held: &Held) -> Result<(Copied, Vec<Extent>)> {
         let mut buffer = vec![0; pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0) as usize];
-        let (mut writer, mut chunks) = (PackWriter::new(&self.store), Vec::new());
+        let (mut writer, mut chunks, mut fresh) = (PackWriter::new(&self.store), Vec::new(), Vec::new());
         for pieces in pieces.chunk_by(|a, b| a.entry == b.entry) {
             let entry = &self.entries[pieces[0].entry];
             let read_at = match self.open(&entry.stat.path, held) {
@@ -217,22 +301,22 @@ impl Capture {
                 }
                 let chunk = chunk_of(data);
                 if self.store.needs(&self.pin, chunk) {
-                    writer.append(&[chunk], data)?;
+                    writer.append_extents(
+                        &[*fresh.push_mut(Extent {
+                            offset: piece.offset,
+                            chunk,
+                        })],
+                        data,
+                    )?;
                 }
                 chunks.push((piece.entry, chunk));
             }
         }
         writer.seal()?;
-        Ok(chunks)
+        Ok((chunks, fresh))
     }
 
-    fn finish(
-        &self,
-        mut files: Files,
-        copied: Vec<(usize, Chunk)>,
-        held: &Held,
-        metadata: Option<Metadata>,
-    ) -> Result<Stored> {
+    fn finish(&self, mut files: Files, copied: Copied, held: &Held, metadata: Option<Metadata>) -> Result<Stored> {
         let mut chunks = vec![Vec::new(); self.entries.len()];
         for (entry, chunk) in copied {
             chunks[entry].push(chunk);

@@ -28,7 +28,9 @@ use crate::pacing::Pacer;
 use crate::platform::Platform;
 use crate::rdma::Verbs;
 use crate::runtime::Runtime;
+use crate::stage::Arrivals;
 use crate::store::Store;
+use crate::window::READS_MAX;
 use crate::wire::{Reply, Request};
 
 /// How often a waiting task looks at the replicated state.
@@ -37,8 +39,6 @@ pub(crate) const CHECK_MS: u64 = 200;
 pub(crate) const CALL_MS: u64 = 4_000;
 /// Tries of one request on a connection that breaks.
 const TRIES: u32 = 3;
-/// Reads in flight in each direction. Each holds up to 2 MiB, so this bounds memory.
-const READS_MAX: usize = 32;
 
 /// The most of a disk that replicas leave free for workloads.
 const HEADROOM_PERCENT: u64 = 20;
@@ -81,6 +81,10 @@ pub(crate) struct Context {
     pub(crate) caches: Mutex<Vec<(TenantId, Weak<Store>)>>,
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) holds: Holds,
+    pub(crate) arrivals: Arrivals,
+    /// The quickest response of each node so far, in milliseconds.
+    pub(crate) round_trips: Mutex<BTreeMap<NodeId, u64>>,
+    /// Reads in flight in each direction. Each holds up to 2 MiB, so these bound memory.
     pub(crate) receiving: Semaphore,
     pub(crate) sending: Arc<Semaphore>,
     /// Running and recent transfers, oldest first.
@@ -117,6 +121,8 @@ impl Context {
             caches: Mutex::default(),
             holds: Holds::default(),
             free_space: OnceLock::new(),
+            arrivals: Arrivals::default(),
+            round_trips: Mutex::default(),
             receiving: Semaphore::new(READS_MAX),
             sending: Arc::new(Semaphore::new(READS_MAX)),
             transfers: Mutex::default(),
@@ -253,11 +259,19 @@ impl Context {
     pub(crate) async fn send(&self, to: NodeId, message: &Bytes, timeout_ms: u64) -> Result<Bytes> {
         let mut reason = String::new();
         for _ in 0..TRIES {
+            let sent_ms = self.clock.boot_ms();
             let call = self
                 .runtime
                 .timeout(timeout_ms, self.transport.call(to, Class::Transfer, message.clone()));
             reason = match self.during(|state| is_ready(state, to), call).await {
-                Some(Some(Ok(response))) => return Ok(response),
+                Some(Some(Ok(response))) => {
+                    let ms = self.clock.boot_ms() - sent_ms;
+                    lock(&self.round_trips)
+                        .entry(to)
+                        .and_modify(|least| *least = ms.min(*least))
+                        .or_insert(ms);
+                    return Ok(response);
+                }
                 Some(Some(Err(NetError::Refused { why, .. }))) => return Err(self.peer_error(to, why)),
                 Some(Some(Err(error))) => error.to_string(),
                 Some(None) => "timed out".to_owned(),

@@ -77,6 +77,7 @@ impl Engine {
             let runtime = engine.context.runtime.clone();
             let tidy = move || {
                 engine.jobs.prune();
+                engine.context.arrivals.prune(&engine.context);
                 engine.context.holds.prune(engine.context.clock.boot_ms());
                 engine.links.prune(engine.context.clock.boot_ms());
                 engine.maintenance.collect(&engine.context);

@@ -14,12 +14,13 @@ use crate::context::{CALL_MS, Context};
 use crate::error::{Error, Result};
 use crate::lock;
 use crate::rdma::{QueuePair, READ_BYTES};
-use crate::store::{self, Store, batches, total};
+use crate::store::{self, PACKS_AT_ONCE, Store, batches, total};
 use crate::tree::{self, File};
+use crate::window::{READS_MIN, Window};
 use crate::wire::{Reply, Request};
 
-/// Reads in flight for one transfer: 16 MiB, which fills 6 Gbit/s at 20 ms.
-pub(crate) const READS_AT_ONCE: usize = 8;
+/// Reads in flight where the link is not measured.
+pub(crate) const READS_AT_ONCE: usize = READS_MIN;
 /// A read times out below this many bytes per millisecond: its share of the pacer's lowest rate.
 const SLOWEST_BYTES_PER_MS: u64 = 32;
 /// Finished transfers that a node remembers.
@@ -38,6 +39,7 @@ pub(crate) struct Fetcher {
     pub(crate) tenant: TenantId,
     started_ms: u64,
     progress: Arc<Mutex<Transfer>>,
+    window: Mutex<Window>,
     /// Holders that have failed, and are now asked last.
     failed: Mutex<BTreeSet<NodeId>>,
     /// Idle RDMA links; `None` once RDMA has failed.
@@ -73,15 +75,30 @@ impl Fetcher {
             tenant: tenant.clone(),
             started_ms: context.clock.boot_ms(),
             progress,
+            window: Mutex::new(Window::new(context.clock.boot_ms())),
             failed: Mutex::default(),
             links: Mutex::new(Some(Vec::new())),
         })
+    }
+
+    /// The share of the window for one of the packs that are fetched at once.
+    pub(crate) fn reads_per_pack(&self) -> usize {
+        lock(&self.window).reads.div_ceil(PACKS_AT_ONCE)
+    }
+
+    /// Measures the round trip to a holder while the link is idle.
+    pub(crate) async fn probe(&self, holder: NodeId) -> Result<()> {
+        // The first may wait for a handshake.
+        self.request(holder, &[], None).await?;
+        self.request(holder, &[], None).await.map(drop)
     }
 
     pub(crate) fn report(&self, update: impl FnOnce(&mut Transfer)) {
         let mut progress = lock(&self.progress);
         progress.elapsed_ms = self.context.clock.boot_ms() - self.started_ms;
         update(&mut progress);
+        // The size of a shard that arrives during its capture is not final.
+        progress.total_bytes = progress.total_bytes.max(progress.done_bytes);
     }
 
     pub(crate) fn finish(&self, result: Result<()>) -> Result<()> {
@@ -166,6 +183,8 @@ impl Fetcher {
         }
         let data = self.request(holder, chunks, None).await?;
         self.report(|transfer| transfer.quic_bytes += data.len() as u64);
+        let round_trip_ms = lock(&context.round_trips).get(&holder).copied().unwrap_or(0);
+        lock(&self.window).received(data.len() as u64, round_trip_ms, context.clock.boot_ms());
         let verified = self.verified(holder, chunks, data).await;
         if verified.is_err() {
             let (tenant, chunks) = (self.tenant.clone(), chunks.to_vec());

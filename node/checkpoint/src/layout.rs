@@ -16,6 +16,7 @@ use crate::store::{batches, total};
 use crate::tree::{self, File, Merged};
 
 /// A chunk and where it belongs.
+#[derive(Clone)]
 pub(crate) struct Part {
     pub(crate) file: usize,
     pub(crate) offset: u64,

@@ -19,6 +19,7 @@ mod engine;
 mod error;
 mod exit;
 pub mod explicit;
+mod extract;
 mod fetch;
 mod holds;
 mod jobs;
@@ -32,14 +33,17 @@ mod plan;
 pub mod platform;
 pub mod rdma;
 mod record;
+mod reflink;
 mod replicate;
 mod restore;
 pub mod runtime;
 mod scan;
+mod stage;
 mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod window;
 pub mod wire;
 
 pub use context::Setup;

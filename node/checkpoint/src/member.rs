@@ -1,5 +1,7 @@
 //! This node's part in one attempt of a lease: it lists and captures its files at the coordinator's request.
 
+mod ahead;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +18,8 @@ use holdfast_storage::machine::state::{self, Lease, Run};
 use holdfast_transfer::manifest::digest_of;
 use tokio::sync::Notify;
 
-use crate::capture::{Capture, Files};
+use self::ahead::Ahead;
+use crate::capture::Files;
 use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::platform::End;
@@ -43,6 +46,7 @@ pub(crate) struct Member {
     pub(crate) is_dropped: AtomicBool,
     scanner: Mutex<Option<Scanner>>,
     captured: Mutex<Arc<Files>>,
+    ahead: Arc<tokio::sync::Mutex<Ahead>>,
     /// What the last capture holds, by path.
     stamps: Mutex<Option<(Round, BTreeMap<String, u64>)>>,
     /// On rank 0: wakes the coordinator, and the ended ranks whose last checkpoint it has handled.
@@ -67,6 +71,7 @@ impl Member {
             is_dropped: AtomicBool::new(false),
             scanner: Mutex::default(),
             captured: Mutex::default(),
+            ahead: Arc::default(),
             stamps: Mutex::default(),
             wake: Notify::new(),
             flushed: Mutex::default(),
@@ -179,7 +184,7 @@ impl Member {
         )
     }
 
-    fn scan(&self, known: Option<Digest>) -> Result<Reply> {
+    fn scan(self: &Arc<Self>, known: Option<Digest>) -> Result<Reply> {
         let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
         self.take_end_from(&context.state());
         self.with_scanner(|scanner| scanner.whole_tree = context.state().cluster.level >= metadata::VERSION);
@@ -197,6 +202,7 @@ impl Member {
             ),
         });
         let listing = listing.map_err(Error::at(&directory))?;
+        self.work_ahead(&listing);
         // Rank 0's own listing does not cross the network.
         if self.rank == 0 {
             return Ok(Reply::Listing(listing, Digest([0; 32])));
@@ -210,8 +216,6 @@ impl Member {
     async fn capture(&self, round: Round, entries: Vec<Entry>) -> Result<Captured> {
         let (context, lease, rank) = (&self.context, self.lease, self.rank);
         let store = context.store(&self.tenant).await?;
-        let (pin, previous) = (store.pin(), lock(&self.captured).clone());
-        let directory = self.run.join(CHECKPOINTS_DIR);
         let older = entries.iter().filter(|entry| entry.saved == Saved::Superseded);
         // The log does not know their size, so each node holds them to the quota.
         let older_bytes = older.clone().map(|entry| entry.stat.bytes).fold(0, u64::saturating_add);
@@ -220,15 +224,9 @@ impl Member {
             return Err(Error::Quota);
         }
         let older: BTreeSet<_> = older.map(|entry| entry.stat.path.clone()).collect();
-        let capture = Capture {
-            context: context.clone(),
-            store: store.clone(),
-            pin: pin.clone(),
-            directory,
-            entries,
-            previous,
-        };
-        let stored = capture.run().await?;
+        let capture = self.plan_capture(&store, entries);
+        let pin = capture.pin.clone();
+        let stored = self.complete(capture).await?;
         let root = stored.root;
         context
             .runtime

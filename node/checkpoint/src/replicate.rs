@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use holdfast_proto::checkpoint::{Chunk, Shard};
+use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_storage::machine::State;
@@ -13,13 +13,14 @@ use holdfast_transfer::manifest::digest_of;
 
 use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
-use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::fetch::Fetcher;
 use crate::layout;
 use crate::maintenance::Pressure;
 use crate::rdma::READ_BYTES;
 use crate::store::claim::Claim;
 use crate::store::pack::PackWriter;
 use crate::store::{PACK_BYTES, PACKS_AT_ONCE, Pin, batches, total};
+use crate::tree::{self, Extent, chunks_of};
 use crate::wire::{Request, Round};
 
 /// Nodes tried for one replica before the failure is reported.
@@ -108,13 +109,15 @@ pub(crate) async fn receive(
             return Err(Error::Full(bytes, 0));
         }
     }
-    let fetcher = Fetcher::new(
-        context,
-        lease,
-        tenant,
-        if round.is_some() { "replicate" } else { "repair" },
-    )
-    .await?;
+    // It pins what has been staged until this transfer has pinned it too.
+    let arrival = round
+        .and(shard.holders.first())
+        .and_then(|from| context.arrivals.take(lease, *from));
+    let purpose = if round.is_some() { "replicate" } else { "repair" };
+    let fetcher = match &arrival {
+        Some(arrival) => arrival.fetcher.clone(),
+        None => Arc::new(Fetcher::new(context, lease, tenant, purpose).await?),
+    };
     let result = context.during(wanted, pull(&fetcher, shard, claim)).await;
     if round.is_none() && matches!(result, Some(Ok(_))) {
         context.hold_until_named(lease, tenant, shard.root);
@@ -144,11 +147,12 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
     };
     let is_repair = shard.holders.contains(&fetcher.context.node);
     let missing = fetcher.context.blocking(move |context| {
-        let chunks = files.into_iter().flat_map(|file| file.chunks);
-        let missing: Vec<_> = chunks.filter(|chunk| store.needs(&pinned, *chunk)).collect();
+        let extents = files.into_iter().flat_map(|file| tree::extents(file.chunks));
+        let missing: Vec<_> = extents.filter(|extent| store.needs(&pinned, extent.chunk)).collect();
+        let bytes = total(&chunks_of(&missing));
         match is_repair {
-            true => context.check_room(&store, &store.directory, total(&missing))?,
-            false => context.check_budget(&store, total(&missing) + headroom)?,
+            true => context.check_room(&store, &store.directory, bytes)?,
+            false => context.check_budget(&store, bytes + headroom)?,
         }
         claim.map_or(Ok(()), |claim| store.claim(claim))?;
         // The file list goes first, so that a collection keeps what arrives of an interrupted transfer.
@@ -157,45 +161,50 @@ async fn pull(fetcher: &Fetcher, shard: &Shard, claim: Option<Claim>) -> Result<
             writer.append(&list, &data)?;
             writer.seal()?;
         }
-        Ok::<_, Error>(missing)
+        Ok::<_, Error>((missing, bytes))
     });
-    let missing = missing.await?;
+    let (missing, bytes) = missing.await?;
     fetcher.report(|transfer| {
-        (transfer.total_bytes, transfer.done_bytes) = (
-            shard.bytes.max(total(&missing)),
-            shard.bytes.saturating_sub(total(&missing)),
-        )
+        (transfer.total_bytes, transfer.done_bytes) = (shard.bytes.max(bytes), shard.bytes.saturating_sub(bytes))
     });
-    let packs = stream::iter(batches(missing, PACK_BYTES, |chunk| chunk.bytes));
-    packs
-        .map(|chunks| pull_pack(fetcher, &shard.holders, chunks))
-        .buffer_unordered(PACKS_AT_ONCE)
-        .try_collect::<()>()
-        .await?;
+    pull_packs(fetcher, &shard.holders, missing).await?;
     Ok(pin)
 }
 
-fn pull_pack<'a>(fetcher: &'a Fetcher, holders: &'a [NodeId], chunks: Vec<Chunk>) -> BoxFuture<'a, Result<()>> {
+/// Stores chunks that the caller has pinned.
+pub(crate) async fn pull_packs(fetcher: &Fetcher, holders: &[NodeId], extents: Vec<Extent>) -> Result<()> {
+    stream::iter(batches(extents, PACK_BYTES, |extent| extent.chunk.bytes))
+        .map(|extents| pull_pack(fetcher, holders, extents))
+        .buffer_unordered(PACKS_AT_ONCE)
+        .try_collect()
+        .await
+}
+
+pub(crate) fn pull_pack<'a>(
+    fetcher: &'a Fetcher,
+    holders: &'a [NodeId],
+    extents: Vec<Extent>,
+) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let runtime = &fetcher.context.runtime;
         // Concurrent transfers were all admitted against the same free space.
-        let (store, bytes) = (fetcher.store.clone(), total(&chunks));
+        let (store, bytes) = (fetcher.store.clone(), total(&chunks_of(&extents)));
         if !holders.contains(&fetcher.context.node) {
             fetcher
                 .context
                 .blocking(move |context| context.check_budget(&store, bytes))
                 .await?;
         }
-        let read = |batch: Vec<Chunk>| fetcher.data(holders, batch.clone()).map(|data| (batch, data));
-        let mut reads = stream::iter(batches(chunks, READ_BYTES, |chunk| chunk.bytes))
+        let read = |batch: Vec<Extent>| fetcher.data(holders, chunks_of(&batch)).map(|data| (batch, data));
+        let mut reads = stream::iter(batches(extents, READ_BYTES, |extent| extent.chunk.bytes))
             .map(read)
-            .buffered(READS_AT_ONCE / PACKS_AT_ONCE);
+            .buffered(fetcher.reads_per_pack());
         let mut writer = PackWriter::new(&fetcher.store);
         let result = loop {
             match reads.next().await {
                 Some((batch, Ok(data))) => {
                     writer = runtime
-                        .blocking(move || writer.append(&batch, &data).map(|()| writer))
+                        .blocking(move || writer.append_extents(&batch, &data).map(|()| writer))
                         .await?
                 }
                 Some((_, Err(error))) => break Err(error),

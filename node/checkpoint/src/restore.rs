@@ -6,17 +6,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_proto::checkpoint::ShardedCheckpoint;
 use holdfast_proto::id::{Fence, LeaseId};
-use holdfast_storage::disk::{Disk, Open};
+use holdfast_storage::disk::Open;
 use holdfast_storage::machine::State;
 
 use crate::context::Context;
 use crate::error::{Error, Result};
-use crate::fetch::{Fetcher, READS_AT_ONCE};
-use crate::layout::{Batch, Layout, Part};
+use crate::extract::extract;
+use crate::fetch::Fetcher;
+use crate::layout::Layout;
 use crate::record::{Origin, Record};
 use crate::store::Store;
 use crate::tree::Merged;
@@ -93,20 +93,8 @@ pub(crate) async fn write(
     context
         .blocking(move |context| create(context, &store, &shared.0, &shared.1))
         .await?;
-    let fill = |batch: Batch| {
-        let shared = target.clone();
-        async move {
-            let (parts, data) = batch.fetch(fetcher).await?;
-            context
-                .blocking(move |context| fill(&*context.disk, &shared.0, &shared.1.files, &parts, &data))
-                .await
-        }
-    };
-    stream::iter(batches)
-        .map(fill)
-        .buffer_unordered(READS_AT_ONCE)
-        .try_collect::<()>()
-        .await?;
+    let paths = target.1.files.iter().map(|merged| target.0.join(&merged.file.path));
+    extract(fetcher, paths.collect(), batches).await?;
     let (run, owner) = (run.to_owned(), context.state().sandbox_uid(&fetcher.tenant));
     context
         .blocking(move |context| {
@@ -132,18 +120,6 @@ fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout) -
         let path = directory.join(&merged.file.path);
         disk.create_dir(path.parent().unwrap_or(directory))
             .and_then(|()| disk.open(&path, Open::Create))
-            .map_err(Error::at(&path))?;
-    }
-    Ok(())
-}
-
-fn fill(disk: &dyn Disk, directory: &Path, files: &[Merged], parts: &[Part], mut data: &[u8]) -> Result<()> {
-    for parts in parts.chunk_by(|a, b| a.file == b.file) {
-        let path = directory.join(&files[parts[0].file].file.path);
-        let bytes;
-        (bytes, data) = data.split_at(parts.iter().map(|part| part.chunk.bytes as usize).sum());
-        disk.open(&path, Open::Write)
-            .and_then(|file| file.write_at(bytes, parts[0].offset))
             .map_err(Error::at(&path))?;
     }
     Ok(())

@@ -4,11 +4,12 @@
 
 pub(crate) mod claim;
 pub(crate) mod pack;
+pub(crate) mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::Digest;
@@ -17,7 +18,7 @@ use holdfast_transfer::manifest::digest_of;
 
 use self::pack::PackWriter;
 use crate::error::{Error, Result};
-use crate::lock;
+use crate::{lock, reflink};
 
 /// Data in one pack. An interrupted transfer resumes after its last full packs.
 pub(crate) const PACK_BYTES: u64 = 32 << 20;
@@ -98,6 +99,7 @@ pub(crate) struct Store {
     disk: Arc<dyn Disk>,
     pub(crate) directory: PathBuf,
     index: Mutex<Index>,
+    sources: Mutex<Vec<Weak<source::Source>>>,
 }
 
 fn pack_id(name: &str) -> Option<u32> {
@@ -119,6 +121,7 @@ impl Store {
             disk,
             directory,
             index: Mutex::default(),
+            sources: Mutex::default(),
         };
         // In order, so that a repaired chunk replaces its corrupt copy in an older pack.
         for name in store.names()? {
@@ -217,6 +220,19 @@ impl Store {
             }
         }
         result.map(|()| data)
+    }
+
+    /// Copies chunks into a file, unverified. `None` if they have to be written in the ordinary way.
+    pub(crate) fn reflink(&self, chunks: &[Chunk], to: &std::fs::File, mut at: u64) -> Option<()> {
+        let locate = |chunk: &Chunk| Some((*lock(&self.index).chunks.get(chunk)?, chunk.bytes));
+        let places: Vec<_> = chunks.iter().map(locate).collect::<Option<_>>()?;
+        for run in places.chunk_by(|((pack, offset), bytes), (next, _)| (*pack, offset + bytes) == *next) {
+            let ((pack, offset), bytes) = (run[0].0, run.iter().map(|(_, bytes)| u64::from(*bytes)).sum());
+            let pack = self.disk.open(&self.pack_path(pack), Open::Read).ok()?;
+            reflink::copy(pack.native()?, offset.into(), to, at, bytes).ok()?;
+            at += bytes;
+        }
+        Some(())
     }
 
     /// Starts a mark and sweep, and returns whether the store has changed since the last one.

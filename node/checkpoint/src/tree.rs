@@ -17,6 +17,8 @@ use crate::store::{Store, chunk_of, total};
 
 const MAGIC: &[u8] = b"HFT1";
 pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
+/// From this size, a file is worth handling by itself: it is sent ahead, and kept or deferred in a restore.
+pub(crate) const LARGE_FILE_BYTES: u64 = 4 << 20;
 /// Enough for the largest shard in the smallest chunks.
 pub(crate) const LIST_BYTES_MAX: u64 = 1 << 30;
 
@@ -26,6 +28,31 @@ pub(crate) struct File {
     /// Restored, because scripts often resume from the newest file.
     pub(crate) modified_ns: u64,
     pub(crate) chunks: Vec<Chunk>,
+}
+
+/// A chunk, and where it lies in its file.
+#[derive(Debug, Clone, Copy, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Extent {
+    pub(crate) offset: u64,
+    pub(crate) chunk: Chunk,
+}
+
+impl Extent {
+    pub(crate) fn precedes(&self, next: &Self) -> bool {
+        self.offset.checked_add(self.chunk.bytes.into()) == Some(next.offset)
+    }
+}
+
+/// Locates the chunks of one file.
+pub(crate) fn extents(chunks: impl IntoIterator<Item = Chunk>) -> impl Iterator<Item = Extent> {
+    chunks.into_iter().scan(0, |end, chunk| {
+        let offset = std::mem::replace(end, *end + u64::from(chunk.bytes));
+        Some(Extent { offset, chunk })
+    })
+}
+
+pub(crate) fn chunks_of(extents: &[Extent]) -> Vec<Chunk> {
+    extents.iter().map(|extent| extent.chunk).collect()
 }
 
 /// Passes each chunk of a file list to `put`, and returns the root.

@@ -11,6 +11,7 @@ use holdfast_proto::id::{Digest, Fence, LeaseId, TenantId};
 use crate::platform::End;
 use crate::rdma::Address;
 use crate::scan::{Entry, Listing};
+use crate::tree::Extent;
 
 const REQUEST: u16 = frame::kind::NODE + 0x62;
 const REPLY: u16 = frame::kind::NODE + 0x63;
@@ -55,6 +56,19 @@ pub enum Request {
         tenant: TenantId,
         shard: Shard,
     },
+    /// Fetch these chunks from the caller, for a shard that it is still capturing. From cluster version 19.
+    Stage(Staging, Vec<Extent>),
+}
+
+/// A shard that is sent while it is captured.
+#[derive(Debug, Clone, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Staging {
+    pub(crate) lease: LeaseId,
+    pub(crate) tenant: TenantId,
+    /// When the sender began. Another value discards what has arrived before.
+    pub(crate) began_ms: u64,
+    /// The most data that is known to follow.
+    pub(crate) bytes: u64,
 }
 
 /// A request to a member of a gang.

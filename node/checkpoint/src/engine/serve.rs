@@ -15,9 +15,9 @@ use super::Engine;
 use crate::error::{Error, Result};
 use crate::jobs::Response;
 use crate::rdma::{Address, READ_BYTES};
-use crate::replicate;
 use crate::store::total;
 use crate::wire::{MemberRequest, PREFIX, Reply, Request};
+use crate::{replicate, stage};
 
 fn refuse(error: impl std::error::Error) -> Refusal {
     Refusal(chain(&error))
@@ -86,6 +86,11 @@ impl Engine {
                     .await
                     .map(|()| Reply::Done)
             }),
+            Request::Stage(staging, extents) => Box::pin(async move {
+                stage::receive(&engine.context, from, staging, extents)
+                    .await
+                    .map(|()| Reply::Done)
+            }),
             Request::Member(lease, fence, request) => Box::pin(engine.for_member(from, lease, fence, request)),
         };
         let job = Box::pin(async { job.await.map(|reply| reply.encode()).map_err(refuse) });
@@ -123,7 +128,7 @@ impl Engine {
         let read = context.blocking(move |context| {
             let data = context
                 .store_with(&tenant, &chunks)
-                .and_then(|store| store.read(&chunks))
+                .and_then(|store| store.read_to_send(&chunks))
                 .map_err(refuse)?;
             match link {
                 Some(link) => self

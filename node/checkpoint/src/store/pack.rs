@@ -13,9 +13,13 @@ use holdfast_storage::disk::{DiskFile, Open};
 use super::Store;
 use crate::error::{Error, Result};
 use crate::lock;
+use crate::reflink::{self, BLOCK_BYTES};
+use crate::tree::{Extent, chunks_of};
 
 const MAGIC: &[u8; 4] = b"HFP1";
 const ROW_BYTES: usize = 36;
+/// Less data than this is not worth the padding.
+const ALIGNED_BYTES_MIN: u64 = 256 << 10;
 
 /// Each row is a digest and a little-endian u32 length.
 pub(crate) fn encode_table(chunks: &[Chunk]) -> Vec<u8> {
@@ -78,15 +82,59 @@ impl PackWriter {
         self.store.pack_path(self.id).with_extension("tmp")
     }
 
+    fn file(&mut self) -> Result<Arc<dyn DiskFile>> {
+        let path = self.path();
+        Ok(match &mut self.file {
+            Some(file) => file,
+            none => none.insert(self.store.disk.open(&path, Open::Create).map_err(Error::at(&path))?),
+        }
+        .clone())
+    }
+
+    /// Adds a chunk of zeros, so that data from this offset of a file can share its blocks with that file.
+    fn align(&mut self, offset: u64, bytes: u64) -> Result<()> {
+        let gap = offset.wrapping_sub(self.bytes) % BLOCK_BYTES;
+        if gap == 0 || bytes < ALIGNED_BYTES_MIN {
+            return Ok(());
+        }
+        let zeros = vec![0; gap as usize];
+        self.append(&[super::chunk_of(&zeros)], &zeros)
+    }
+
+    /// As [`Self::append`], for file data that a restore may reflink.
+    pub(crate) fn append_extents(&mut self, extents: &[Extent], mut data: &[u8]) -> Result<()> {
+        for run in extents.chunk_by(Extent::precedes) {
+            let chunks = chunks_of(run);
+            let part;
+            (part, data) = data.split_at(super::total(&chunks) as usize);
+            self.align(run[0].offset, part.len() as u64)?;
+            self.append(&chunks, part)?;
+        }
+        Ok(())
+    }
+
+    /// Appends chunks straight from their file. The caller checks that it has not changed since they were hashed.
+    pub(crate) fn append_from(&mut self, extents: &[Extent], source: &std::fs::File) -> Result<()> {
+        for run in extents.chunk_by(Extent::precedes) {
+            let (chunks, file) = (chunks_of(run), self.file()?);
+            let bytes = super::total(&chunks);
+            self.align(run[0].offset, bytes)?;
+            file.native()
+                .ok_or(io::ErrorKind::Unsupported.into())
+                .and_then(|pack| reflink::copy(source, run[0].offset, pack, self.bytes, bytes))
+                .map_err(Error::at(&self.path()))?;
+            self.bytes += bytes;
+            self.chunks.extend(chunks);
+        }
+        Ok(())
+    }
+
     /// Appends verified chunks, whose data is concatenated.
     pub(crate) fn append(&mut self, chunks: &[Chunk], data: &[u8]) -> Result<()> {
         assert_eq!(super::total(chunks), data.len() as u64);
-        let path = self.path();
-        let file = match &mut self.file {
-            Some(file) => file,
-            none => none.insert(self.store.disk.open(&path, Open::Create).map_err(Error::at(&path))?),
-        };
-        file.write_at(data, self.bytes).map_err(Error::at(&path))?;
+        self.file()?
+            .write_at(data, self.bytes)
+            .map_err(Error::at(&self.path()))?;
         self.bytes += data.len() as u64;
         self.chunks.extend_from_slice(chunks);
         Ok(())

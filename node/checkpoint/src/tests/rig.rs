@@ -241,6 +241,7 @@ impl Rig {
             directory,
             entries,
             previous: Arc::default(),
+            stage: None,
         }
     }
 
