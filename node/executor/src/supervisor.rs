@@ -33,6 +33,8 @@ mod guard;
 pub mod lifecycle;
 mod oom;
 pub mod output;
+#[doc(hidden)]
+pub mod placeholders;
 pub(crate) mod process;
 mod process_tree;
 pub(crate) mod progress;
@@ -50,20 +52,19 @@ use self::control::{Answer, ControlServer, Status};
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
 use self::lifecycle::{Act, Course, EndCause, Phase};
 use self::oom::OomWatch;
+use self::placeholders::Gate;
 use self::process::Side;
 use self::process_tree::Reach;
 use self::progress::{Progress, Recorder};
 use self::record::{ExitRecord, Identity, Namespace};
 use self::setup::{NOTICE_FILE, SECRETS_FILE, Setup};
-use self::spec::{DeadlinePolicy, Spec};
+use self::spec::Spec;
 use self::streams::Streams;
 use self::termination::Termination;
 use crate::cgroup::Group;
 use crate::cgroup::delegation::STOP_SIGNAL;
 use crate::procfs;
 
-/// How long the guard waits beyond the supervisor's own times. Together with a freeze it stays within STOP_BOUND.
-const GUARD_SLACK_MS: u64 = 100;
 /// Pause between two rounds of SIGKILL.
 const SWEEP_AGAIN_MS: u64 = 5;
 /// Rounds in which an emptied cgroup may still be kept by the kernel before the exit is recorded without it.
@@ -171,6 +172,7 @@ struct Supervisor {
     termination: Option<Termination>,
     oom: OomWatch,
     progress: Recorder,
+    gate: Gate,
 }
 
 impl Supervisor {
@@ -181,6 +183,7 @@ impl Supervisor {
         nix::sys::prctl::set_child_subreaper(true).map_err(os("become a subreaper"))?;
         let signals = process::signals(&SIGNALS).map_err(os("take signals"))?;
         make_work_dir(folder).map_err(system("make the working folder"))?;
+        let gate = Gate::open(folder).map_err(system("watch the placeholders"))?;
 
         let mut group = Group::create(spec.group, &spec.group_root, &spec.run, &spec.limits);
         if setup.container.is_some() {
@@ -219,9 +222,7 @@ impl Supervisor {
         record::write_atomic(folder, record::IDENTITY_FILE, &identity).map_err(system("write the identity"))?;
 
         let mut missing = group.missing.clone();
-        if namespace == Namespace::None {
-            missing.push("PID namespace".into());
-        }
+        missing.extend((namespace == Namespace::None).then(|| "PID namespace".into()));
         Ok(Self {
             folder: folder.to_owned(),
             course: Course::new(&spec),
@@ -250,6 +251,7 @@ impl Supervisor {
             termination: None,
             oom: OomWatch::default(),
             progress: Recorder::create(folder),
+            gate,
         })
     }
 
@@ -267,6 +269,7 @@ impl Supervisor {
             self.take_reports();
             self.reap();
             self.serve();
+            self.gate.serve(|line| self.streams.report(line));
             self.streams.copy(clock::boot_ms());
             let act = self.course.tick(clock::boot_ms());
             self.carry_out(act);
@@ -296,7 +299,12 @@ impl Supervisor {
             Some(clock::boot_ms() + SWEEP_AGAIN_MS)
         } else {
             let scan = self.termination.as_ref().map(|termination| termination.next_ms);
-            let wakes = [self.course.next_wake(), scan, self.progress.next_ms];
+            let wakes = [
+                self.course.next_wake(),
+                scan,
+                self.progress.next_ms,
+                self.gate.next_ms(),
+            ];
             wakes.into_iter().flatten().min()
         };
         self.timer.set(wake.unwrap_or(NEVER));
@@ -306,6 +314,7 @@ impl Supervisor {
         }
         fds.extend(self.streams.fds());
         fds.extend(self.control.fds());
+        fds.extend(self.gate.fd());
         process::wait_readable(&fds, PollTimeout::NONE);
     }
 
@@ -480,7 +489,7 @@ impl Supervisor {
     }
 
     fn tell_watch(&mut self) {
-        let watch = watch(&self.course, &self.spec);
+        let watch = guard::watch(&self.course, &self.spec);
         if self.watch != Some(watch) {
             self.watch = Some(watch);
             self.tell_guard(watch);
@@ -542,28 +551,6 @@ impl Supervisor {
         if let Some(mut ready) = self.tell_ready.take() {
             let _ = ready.write_all(b"1");
         }
-    }
-}
-
-/// The two times at which the guard acts alone.
-fn watch(course: &Course, spec: &Spec) -> ToGuard {
-    let bound = spec.policy != DeadlinePolicy::Keep;
-    let deadline = if bound { course.deadline_ms() } else { NEVER };
-    let run_until = course.run_until_ms().unwrap_or(NEVER);
-    let over = run_until.saturating_add(spec.grace_ms);
-    let (freeze_at, kill_at) = match course.phase() {
-        Phase::Launching | Phase::Running => match spec.policy {
-            DeadlinePolicy::Freeze => (deadline, over.min(deadline.saturating_add(spec.freeze_max_ms))),
-            DeadlinePolicy::Stop | DeadlinePolicy::Keep => (NEVER, over.min(deadline)),
-        },
-        Phase::Frozen { since_boot_ms } => (NEVER, run_until.min(since_boot_ms.saturating_add(spec.freeze_max_ms))),
-        Phase::Stopping { kill_at_boot_ms, .. } => (NEVER, kill_at_boot_ms.min(deadline)),
-        Phase::Killing { .. } | Phase::Ended { .. } => (NEVER, 0),
-    };
-    let late = |at: u64| at.saturating_add(GUARD_SLACK_MS);
-    ToGuard::Watch {
-        freeze_at: late(freeze_at),
-        kill_at: late(kill_at),
     }
 }
 

@@ -21,16 +21,19 @@ use nix::sys::signalfd::SignalFd;
 use nix::unistd::Pid;
 use rustix::process::{WaitOptions, wait, waitpid};
 
+use super::lifecycle::{Course, Phase};
 use super::process::Side;
 use super::process_tree::Reach;
 use super::setup::Container;
-use super::spec::Spec;
+use super::spec::{DeadlinePolicy, Spec};
 use super::{checkpoint_path, clock, container, process};
 use crate::cgroup::Group;
 
 /// Never, as a time.
 pub(super) const NEVER: u64 = u64::MAX;
 
+/// How long the guard waits beyond the supervisor's own times. Together with a freeze it stays within STOP_BOUND.
+const GUARD_SLACK_MS: u64 = 100;
 /// A container that takes longer counts as started, because the daemon's executor waits for that report.
 const START_WAIT_MS: u64 = 1_000;
 /// How often the cgroup is checked after a container's main process has exited.
@@ -149,6 +152,28 @@ fn drain<T>(pipe: &mut File, decode: impl Fn(&[u8; MESSAGE_BYTES]) -> Option<T>)
 /// The supervisor's reading side.
 pub(super) fn drain_reports(pipe: &mut File) -> (Vec<FromGuard>, bool) {
     drain(pipe, FromGuard::decode)
+}
+
+/// The two times at which the guard acts alone.
+pub(super) fn watch(course: &Course, spec: &Spec) -> ToGuard {
+    let bound = spec.policy != DeadlinePolicy::Keep;
+    let deadline = if bound { course.deadline_ms() } else { NEVER };
+    let run_until = course.run_until_ms().unwrap_or(NEVER);
+    let over = run_until.saturating_add(spec.grace_ms);
+    let (freeze_at, kill_at) = match course.phase() {
+        Phase::Launching | Phase::Running => match spec.policy {
+            DeadlinePolicy::Freeze => (deadline, over.min(deadline.saturating_add(spec.freeze_max_ms))),
+            DeadlinePolicy::Stop | DeadlinePolicy::Keep => (NEVER, over.min(deadline)),
+        },
+        Phase::Frozen { since_boot_ms } => (NEVER, run_until.min(since_boot_ms.saturating_add(spec.freeze_max_ms))),
+        Phase::Stopping { kill_at_boot_ms, .. } => (NEVER, kill_at_boot_ms.min(deadline)),
+        Phase::Killing { .. } | Phase::Ended { .. } => (NEVER, 0),
+    };
+    let late = |at: u64| at.saturating_add(GUARD_SLACK_MS);
+    ToGuard::Watch {
+        freeze_at: late(freeze_at),
+        kill_at: late(kill_at),
+    }
 }
 
 /// Everything that the guard needs, made by the supervisor before the fork.

@@ -1,0 +1,186 @@
+//! Holds a process that opens a placeholder, a restored file whose data is still on another node, until the daemon has filled it.
+//!
+//! fanotify reports each open. The supervisor listens, because it outlives the daemon: without a listener the kernel would allow the
+//! open, and the workload would read zeros. The two talk through the files of [`Paths`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use nix::fcntl::AT_FDCWD;
+use nix::sys::fanotify::{
+    EventFFlags, Fanotify, FanotifyEvent, FanotifyResponse, InitFlags, MarkFlags, MaskFlags, Response,
+};
+
+use super::record;
+use crate::procfs;
+
+/// In a run's directory, out of a sandbox's reach.
+pub const DIR: &str = "placeholders";
+/// In that directory: an empty file for each inode on which a process waits. The daemon removes it when it is done or has failed.
+pub const REQUESTS_DIR: &str = "requests";
+/// In that directory: the process whose opens pass.
+const DAEMON_FILE: &str = "daemon";
+const POLL_MS: u64 = 10;
+
+/// The files of one placeholder, which are named after its inode.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Paths {
+    /// A hard link, which reaches it wherever the workload moves it.
+    pub link: PathBuf,
+    /// Exists until it is filled.
+    pub description: PathBuf,
+    /// See [`REQUESTS_DIR`].
+    pub request: PathBuf,
+    /// Why the last request failed.
+    pub error: PathBuf,
+}
+
+impl Paths {
+    /// Names them.
+    pub fn new(run: &Path, inode: u64) -> Self {
+        let link = run.join(DIR).join(inode.to_string());
+        Self {
+            description: link.with_extension("json"),
+            request: run.join(DIR).join(REQUESTS_DIR).join(inode.to_string()),
+            error: link.with_extension("error"),
+            link,
+        }
+    }
+}
+
+/// Lists the links or the requests in a directory.
+///
+/// # Errors
+/// When it exists and cannot be read.
+pub fn inodes(directory: &Path) -> io::Result<BTreeSet<u64>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        entries => entries?,
+    };
+    entries
+        .filter_map(|entry| entry.map(|entry| entry.file_name().to_str()?.parse().ok()).transpose())
+        .collect()
+}
+
+fn identify(pid: i32) -> Option<(i32, u64)> {
+    Some((pid, procfs::stat(pid)?.start_ticks))
+}
+
+/// Lets this process open a run's placeholders as they are.
+///
+/// # Errors
+/// When that cannot be recorded.
+pub fn exempt_self(run: &Path) -> io::Result<()> {
+    record::write_atomic(&run.join(DIR), DAEMON_FILE, &identify(std::process::id().cast_signed()))
+}
+
+fn listen(files: impl IntoIterator<Item = PathBuf>) -> nix::Result<Fanotify> {
+    // The kernel allows an open whose event does not fit in the queue.
+    let unlimited = InitFlags::FAN_UNLIMITED_QUEUE | InitFlags::FAN_UNLIMITED_MARKS;
+    let group = Fanotify::init(
+        InitFlags::FAN_CLASS_CONTENT | InitFlags::FAN_CLOEXEC | InitFlags::FAN_NONBLOCK | unlimited,
+        EventFFlags::O_RDONLY | EventFFlags::O_CLOEXEC | EventFFlags::O_NONBLOCK,
+    )?;
+    for file in files {
+        match group.mark(MarkFlags::FAN_MARK_ADD, MaskFlags::FAN_OPEN_PERM, AT_FDCWD, Some(&file)) {
+            // It has just been filled.
+            Ok(()) | Err(nix::Error::ENOENT) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(group)
+}
+
+/// Whether opens can be held here, which needs root and a kernel with permission events.
+pub fn is_supported(run: &Path) -> bool {
+    listen([run.to_owned()]).is_ok()
+}
+
+pub(super) struct Gate {
+    run: PathBuf,
+    /// The guard inherits it, so that the supervisor's death releases no open.
+    group: Option<Fanotify>,
+    waiting: BTreeMap<u64, Vec<FanotifyEvent>>,
+}
+
+impl Gate {
+    pub(super) fn open(run: &Path) -> io::Result<Self> {
+        let inodes = inodes(&run.join(DIR))?;
+        let links = inodes.iter().map(|inode| Paths::new(run, *inode).link);
+        let group = (!inodes.is_empty()).then(|| listen(links)).transpose()?;
+        Ok(Self {
+            run: run.to_owned(),
+            group,
+            waiting: BTreeMap::new(),
+        })
+    }
+
+    pub(super) fn fd(&self) -> Option<BorrowedFd<'_>> {
+        self.group.as_ref().map(AsFd::as_fd)
+    }
+
+    pub(super) fn next_ms(&self) -> Option<u64> {
+        (!self.waiting.is_empty()).then(|| super::clock::boot_ms() + POLL_MS)
+    }
+
+    /// Takes new opens and answers those that are decided. `report` gets the reason for each denial.
+    pub(super) fn serve(&mut self, mut report: impl FnMut(&str)) {
+        let Some(group) = &self.group else { return };
+        let is_filled = |paths: &Paths| matches!(paths.description.try_exists(), Ok(false));
+        // One batch for each turn, so that a flood of opens delays no deadline.
+        for event in group.read_events().unwrap_or_default() {
+            let daemon = record::read(&self.run.join(DIR), DAEMON_FILE).ok().flatten();
+            match event.fd().and_then(|fd| rustix::fs::fstat(fd).ok()) {
+                Some(_) if daemon.is_some() && daemon == identify(event.pid()) => answer(group, &event, true),
+                Some(found) => {
+                    let paths = Paths::new(&self.run, found.st_ino);
+                    if !is_filled(&paths)
+                        && let Err(error) = fs::write(&paths.request, "")
+                    {
+                        report(&format!("holdfast: cannot request a checkpoint file: {error}\n"));
+                    }
+                    self.waiting.entry(found.st_ino).or_default().push(event);
+                }
+                None => answer(group, &event, false),
+            }
+        }
+        self.waiting.retain(|inode, events| {
+            let paths = Paths::new(&self.run, *inode);
+            // In this order: the daemon removes the request last.
+            let (is_requested, is_filled) = (paths.request.exists(), is_filled(&paths));
+            match events[0].fd() {
+                // Later opens cost nothing.
+                Some(fd) if is_filled => {
+                    drop(group.mark(MarkFlags::FAN_MARK_REMOVE, MaskFlags::FAN_OPEN_PERM, fd, None::<&Path>))
+                }
+                _ if is_requested => return true,
+                _ => report(&fs::read_to_string(&paths.error).unwrap_or_default()),
+            }
+            events.iter().for_each(|event| answer(group, event, is_filled));
+            false
+        });
+    }
+}
+
+impl Drop for Gate {
+    /// Closing the group would allow the opens of processes outside the workload.
+    fn drop(&mut self) {
+        if let Some(group) = &self.group {
+            self.waiting
+                .values()
+                .flatten()
+                .for_each(|event| answer(group, event, false));
+        }
+    }
+}
+
+fn answer(group: &Fanotify, event: &FanotifyEvent, allow: bool) {
+    let response = if allow { Response::FAN_ALLOW } else { Response::FAN_DENY };
+    // It fails if the process has been killed meanwhile.
+    let _ = event
+        .fd()
+        .map(|fd| group.write_response(FanotifyResponse::new(fd, response)));
+}
