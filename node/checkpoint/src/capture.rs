@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_base::error::chain;
+use holdfast_executor::supervisor::placeholders;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::Digest;
 use holdfast_transfer::manifest::{self, MANIFEST_NAME, ManifestError};
@@ -17,7 +18,9 @@ use holdfast_transfer::manifest::{self, MANIFEST_NAME, ManifestError};
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::metadata::{self, Metadata};
-use crate::platform::{Kind, Stat, is_intact};
+use crate::placeholder::Placeholder;
+use crate::placeholder::fill::DAEMON_PATIENCE_MS;
+use crate::platform::{Kind, Stat, as_placeholder, is_intact};
 use crate::record::Origin;
 use crate::scan::format::safetensors_start;
 use crate::scan::{Age, Entry, Saved};
@@ -46,7 +49,7 @@ type Copied = Vec<(usize, Chunk)>;
 pub(crate) type Files = BTreeMap<String, (u64, File)>;
 
 /// What a capture takes at once, before the job can replace it.
-pub(crate) struct Opened(Arc<Held>, Option<Metadata>);
+pub(crate) struct Opened(Arc<Held>, Option<Metadata>, Vec<(Stat, Placeholder)>);
 
 /// A future chunk.
 struct Piece {
@@ -86,11 +89,11 @@ impl Capture {
         self.context
             .runtime
             .clone()
-            .blocking(move || (Opened(self.hold().into(), self.metadata()), self))
+            .blocking(move || (Opened(self.hold().into(), self.metadata(), self.placeholders()), self))
             .await
     }
 
-    pub(crate) async fn run_with(self, Opened(held, metadata): Opened) -> Result<Stored> {
+    pub(crate) async fn run_with(mut self, Opened(held, metadata, placeholders): Opened) -> Result<Stored> {
         if self
             .entries
             .iter()
@@ -99,6 +102,16 @@ impl Capture {
             > SHARD_TIB_MAX << 40
         {
             return Err(Error::Tree(format!("more than {SHARD_TIB_MAX} TiB on one node")));
+        }
+        let verified: Vec<_> = self
+            .new_manifests()
+            .map(|(directory, _)| directory.to_owned())
+            .collect();
+        for (stat, placeholder) in placeholders {
+            match verified.iter().any(|directory| stat.path.starts_with(directory)) {
+                true => placeholder.fill(&self.context, DAEMON_PATIENCE_MS).await?,
+                false => Box::pin(self.adopt(stat, placeholder)).await?,
+            }
         }
         let capture = Arc::new(self);
         let (runtime, this) = (&capture.context.runtime, capture.clone());
@@ -129,6 +142,38 @@ impl Capture {
         runtime
             .blocking(move || this.finish(reused, copied, &held, metadata))
             .await
+    }
+
+    fn placeholders(&self) -> Vec<(Stat, Placeholder)> {
+        if !self.context.platform.is_native() || !self.directory.with_file_name(placeholders::DIR).exists() {
+            return Vec::new();
+        }
+        let find = |Entry { stat, .. }: &Entry| {
+            let file = self.context.disk.open_beneath(&self.directory, &stat.path).ok()?;
+            Some((stat.clone(), as_placeholder(&self.directory, file.native())?))
+        };
+        self.entries
+            .iter()
+            .filter(|entry| entry.stat.kind == Kind::File)
+            .filter_map(find)
+            .collect()
+    }
+
+    /// Takes a placeholder's chunks for its content, without filling it.
+    async fn adopt(&mut self, stat: Stat, placeholder: Placeholder) -> Result<()> {
+        let chunks = placeholder.store(&self.context, &self.pin).await?;
+        match chunks.filter(|chunks| crate::store::total(chunks) == stat.bytes) {
+            Some(chunks) => {
+                let file = File {
+                    path: stat.path.clone(),
+                    modified_ns: stat.modified_ns,
+                    chunks,
+                };
+                Arc::make_mut(&mut self.previous).insert(stat.path, (stat.stamp, file));
+                Ok(())
+            }
+            None => placeholder.fill(&self.context, DAEMON_PATIENCE_MS).await,
+        }
     }
 
     /// Twice the usual, because the workload writes each step to this disk too.
@@ -229,6 +274,9 @@ impl Capture {
             return Ok(Box::new(|data, offset| file.read_at(data, offset)));
         }
         let file = self.context.disk.open_beneath(&self.directory, path)?;
+        if as_placeholder(&self.directory, file.native()).is_some() {
+            return Err(io::Error::other("its data has not been fetched"));
+        }
         Ok(Box::new(move |data, offset| file.read_at(data, offset)))
     }
 
@@ -405,22 +453,23 @@ impl Capture {
         writer.seal().map(|()| root)
     }
 
-    /// Checks each directory of the manifest protocol in which this rank has written something new.
-    fn verify_manifests(&self) -> Result<Option<(Digest, u64)>> {
-        let mut verified = None;
-        for entry in &self.entries {
+    /// Each directory of the manifest protocol in which this rank has written something new, with its step.
+    fn new_manifests(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.entries.iter().filter_map(|entry| {
             let (directory, name) = names::split(&entry.stat.path);
-            let Some(step) = names::manifest_step(directory).filter(|_| name == MANIFEST_NAME) else {
-                continue;
-            };
+            let step = names::manifest_step(directory).filter(|_| name == MANIFEST_NAME)?;
             let is_new = |other: &Entry| {
                 other.stat.path.starts_with(directory)
                     && other.origin == Origin::Written
                     && matches!(other.saved, Saved::Never | Saved::Outdated)
             };
-            if !self.entries.iter().any(is_new) {
-                continue;
-            }
+            self.entries.iter().any(is_new).then_some((directory, step))
+        })
+    }
+
+    fn verify_manifests(&self) -> Result<Option<(Digest, u64)>> {
+        let mut verified = None;
+        for (directory, step) in self.new_manifests() {
             let invalid = |error: ManifestError| Error::Invalid(directory.to_owned(), chain(&error));
             let read = manifest::verify(
                 &*self.context.disk,

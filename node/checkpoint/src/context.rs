@@ -25,6 +25,7 @@ use crate::error::{Error, Result};
 use crate::holds::Holds;
 use crate::lock;
 use crate::pacing::Pacer;
+use crate::placeholder::fill::Fills;
 use crate::platform::Platform;
 use crate::rdma::Verbs;
 use crate::runtime::Runtime;
@@ -81,6 +82,7 @@ pub(crate) struct Context {
     pub(crate) caches: Mutex<Vec<(TenantId, Weak<Store>)>>,
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) holds: Holds,
+    pub(crate) fills: Fills,
     pub(crate) arrivals: Arrivals,
     /// The quickest response of each node so far, in milliseconds.
     pub(crate) round_trips: Mutex<BTreeMap<NodeId, u64>>,
@@ -121,6 +123,7 @@ impl Context {
             caches: Mutex::default(),
             holds: Holds::default(),
             free_space: OnceLock::new(),
+            fills: Fills::default(),
             arrivals: Arrivals::default(),
             round_trips: Mutex::default(),
             receiving: Semaphore::new(READS_MAX),

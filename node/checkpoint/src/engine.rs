@@ -28,6 +28,7 @@ use crate::error::Result;
 use crate::jobs::Jobs;
 use crate::maintenance::{self, Maintenance};
 use crate::member::Member;
+use crate::placeholder::{Placeholder, fill, upkeep};
 use crate::rdma::Links;
 use crate::record::Record;
 use crate::wire::{Reply, Request};
@@ -88,6 +89,9 @@ impl Engine {
         engine.repeat(|engine| async move { maintenance::rebuild(&engine.context).await }.boxed());
         engine.repeat(|engine| async move { engine.shed(maintenance::Pressure::Move).await }.boxed());
         engine.repeat(|engine| engine.release_replicas().boxed());
+        if engine.context.platform.is_native() {
+            engine.repeat(|engine| async move { upkeep::tend_all(&engine.context).await }.boxed());
+        }
         engine
     }
 
@@ -225,6 +229,17 @@ impl Engine {
             )
         };
         self.context.blocking(record).await
+    }
+
+    /// Fetches the data of a run's file if it was restored without. The daemon must call this before it reads one.
+    ///
+    /// # Errors
+    /// When the data cannot be fetched.
+    pub async fn fill_placeholder(&self, run: RunKey, file: &std::fs::Metadata) -> Result<()> {
+        match Placeholder::of(&self.directory(run), file) {
+            Some(placeholder) => placeholder.fill(&self.context, fill::DAEMON_PATIENCE_MS).await,
+            None => Ok(()),
+        }
     }
 
     /// Streams a checkpoint as a tar archive, with the files that `rank` would be given, but without a framework's older steps.

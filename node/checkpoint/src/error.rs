@@ -20,6 +20,9 @@ pub enum Error {
     /// The local store lacks a chunk.
     #[error("chunk {0} is missing")]
     Missing(Digest),
+    /// A file was restored without its data, and that is gone.
+    #[error("no kept checkpoint has it any more")]
+    Expired,
     /// Data does not match its address.
     #[error("chunk {0} has the wrong size or digest")]
     Corrupt(Digest),

@@ -31,6 +31,24 @@ pub(crate) async fn hold(member: Arc<Member>, exit: Exit, is_evicted: bool) {
         return;
     };
     let context = &member.context;
+    if context.platform.is_native()
+        && let Err(error) = Box::pin(crate::placeholder::upkeep::fill_moved(context, &member.run)).await
+    {
+        let text = format!(
+            "a restored file that the job moved has no data: {}",
+            holdfast_base::error::chain(&error)
+        );
+        context
+            .change(
+                member.lease,
+                CheckpointChange::Warn {
+                    fence: member.fence,
+                    step: 0,
+                    text,
+                },
+            )
+            .await;
+    }
     // Without one of the other nodes no step can be whole, and the log blames the node for any failure.
     let is_whole = |state: &State| member.is_whole(state);
     context.during(is_whole, flush(&member)).await;

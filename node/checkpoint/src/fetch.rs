@@ -81,6 +81,16 @@ impl Fetcher {
         })
     }
 
+    pub(crate) fn lease(&self) -> LeaseId {
+        lock(&self.progress).lease
+    }
+
+    /// Hides a transfer that only reads file lists.
+    pub(crate) fn unlisted(self) -> Self {
+        lock(&self.context.transfers).retain(|transfer| !Arc::ptr_eq(transfer, &self.progress));
+        self
+    }
+
     /// The share of the window for one of the packs that are fetched at once.
     pub(crate) fn reads_per_pack(&self) -> usize {
         lock(&self.window).reads.div_ceil(PACKS_AT_ONCE)

@@ -29,6 +29,7 @@ mod member;
 mod metadata;
 mod names;
 pub mod pacing;
+mod placeholder;
 mod plan;
 pub mod platform;
 pub mod rdma;

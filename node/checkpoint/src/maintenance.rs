@@ -15,6 +15,7 @@ use holdfast_storage::machine::State;
 pub(crate) use self::shed::Pressure;
 use crate::context::{Context, is_ready};
 use crate::error::{Error, Result};
+use crate::placeholder::upkeep;
 use crate::store::Store;
 use crate::wire::Request;
 use crate::{lock, replicate, tree};
@@ -167,6 +168,12 @@ impl Maintenance {
             };
             marked.insert(root, chunks.as_ref().is_some_and(|chunks| store.has(chunks)));
             live.extend(chunks.into_iter().flatten());
+        }
+        let mut retained = upkeep::retained(context, tenant).map_err(Error::at(&context.runs))?;
+        if !retained.is_subset(&live) {
+            // No root changes when a placeholder goes, but a released pin brings the next collection.
+            drop(store.pin());
+            live.append(&mut retained);
         }
         lock(&self.marked).insert(tenant.clone(), marked);
         store.sweep(&live)

@@ -38,7 +38,7 @@ pub(crate) struct Member {
     /// The gang, by rank.
     pub(crate) nodes: Vec<NodeId>,
     tenant: TenantId,
-    run: PathBuf,
+    pub(crate) run: PathBuf,
     started_ms: u64,
     /// How the workload ended, and when this daemon learnt of it.
     end: OnceLock<(End, u64)>,

@@ -12,6 +12,9 @@ use holdfast_proto::placement::Exit;
 use nix::libc;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
+use crate::placeholder::{self, Placeholder};
+use crate::tree::LARGE_FILE_BYTES;
+
 /// Most entries in one node's checkpoint directory, and most bytes of their paths: a listing must fit in one message.
 const ENTRIES_MAX: usize = 200_000;
 const PATH_BYTES_MAX: usize = 32 << 20;
@@ -106,6 +109,11 @@ pub trait Platform: Send + Sync + 'static {
         None
     }
 
+    /// Whether paths are the operating system's, so that files can be kept across runs or be placeholders.
+    fn is_native(&self) -> bool {
+        false
+    }
+
     /// The size of this directory's disk, or 0 if it is unknown.
     fn capacity(&self, _directory: &Path) -> u64 {
         0
@@ -120,7 +128,7 @@ pub trait Platform: Send + Sync + 'static {
 /// The real machine.
 pub struct Linux;
 
-fn describe(path: String, metadata: &Metadata) -> Stat {
+pub(crate) fn describe(path: String, metadata: &Metadata) -> Stat {
     let times = [
         metadata.mtime(),
         metadata.mtime_nsec(),
@@ -162,8 +170,25 @@ fn describe(path: String, metadata: &Metadata) -> Stat {
     }
 }
 
+/// As [`describe`], for an entry of a run's checkpoint directory.
+fn describe_in(root: &Path, path: String, metadata: &Metadata) -> Stat {
+    let stat = describe(path, metadata);
+    let Some(run) = root.parent().filter(|_| stat.bytes >= LARGE_FILE_BYTES) else {
+        return stat;
+    };
+    let path = stat.path.clone();
+    placeholder::hide_fill(run, metadata.ino(), stat, || {
+        at_entry(root, &path, Path::symlink_metadata)
+    })
+}
+
+/// The placeholder that an open file of a run's checkpoint directory is, if any.
+pub(crate) fn as_placeholder(root: &Path, file: Option<&File>) -> Option<Placeholder> {
+    Placeholder::of(root.parent()?, &file?.metadata().ok()?)
+}
+
 /// The workload may delete anything while it is being listed.
-fn unless_deleted<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn unless_deleted<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -180,12 +205,12 @@ fn within<T>(root: &Path, directory: &str, work: impl FnOnce(&Path) -> io::Resul
 }
 
 /// As [`within`] for an entry, which `work` must not follow.
-fn at_entry<T>(root: &Path, path: &str, work: fn(&Path) -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn at_entry<T>(root: &Path, path: &str, work: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let (directory, name) = crate::names::split(path.trim_end_matches('/'));
     within(root, directory, |parent| work(&parent.join(name)))
 }
 
-fn open_beneath(root: &Path, path: &str) -> io::Result<File> {
+pub(crate) fn open_beneath(root: &Path, path: &str) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     let root = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
@@ -233,7 +258,11 @@ impl Platform for Linux {
                 let Some(metadata) = unless_deleted(entry.metadata())? else {
                     continue;
                 };
-                let stat = describe(directory.clone() + &entry.file_name().to_string_lossy(), &metadata);
+                let stat = describe_in(
+                    root,
+                    directory.clone() + &entry.file_name().to_string_lossy(),
+                    &metadata,
+                );
                 path_bytes += stat.path.len();
                 if found.len() == ENTRIES_MAX || path_bytes > PATH_BYTES_MAX {
                     let limit = format!("more than {ENTRIES_MAX} files or {} MiB of paths", PATH_BYTES_MAX >> 20);
@@ -247,7 +276,8 @@ impl Platform for Linux {
     }
 
     fn stat(&self, root: &Path, path: &str) -> io::Result<Stat> {
-        Ok(describe(
+        Ok(describe_in(
+            root,
             path.trim_end_matches('/').to_owned(),
             &at_entry(root, path, Path::symlink_metadata)?,
         ))
@@ -273,7 +303,12 @@ impl Platform for Linux {
 
     fn hold(&self, root: &Path, stat: &Stat) -> Option<File> {
         let file = open_beneath(root, &stat.path).ok()?;
-        (describe(stat.path.clone(), &file.metadata().ok()?) == *stat).then_some(file)
+        let has_data = as_placeholder(root, Some(&file)).is_none();
+        (has_data && describe_in(root, stat.path.clone(), &file.metadata().ok()?) == *stat).then_some(file)
+    }
+
+    fn is_native(&self) -> bool {
+        true
     }
 
     /// The kernel denies a read lease while a writer exists, mappings included. Without lease support, files count as closed.

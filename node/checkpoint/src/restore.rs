@@ -2,6 +2,10 @@
 //!
 //! Nothing is fsynced or renamed: a run starts only if the daemon that restored it reports success.
 
+mod defer;
+mod keep;
+mod shortcuts;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,11 +16,13 @@ use holdfast_proto::id::{Fence, LeaseId};
 use holdfast_storage::disk::Open;
 use holdfast_storage::machine::State;
 
+use self::shortcuts::Shortcuts;
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::extract::extract;
 use crate::fetch::Fetcher;
 use crate::layout::Layout;
+use crate::placeholder::fill;
 use crate::record::{Origin, Record};
 use crate::store::Store;
 use crate::tree::Merged;
@@ -74,11 +80,13 @@ pub(crate) async fn write(
 ) -> Result<()> {
     let context = &fetcher.context;
     let mut layout = Layout::read(fetcher, checkpoint, rank, Some(run)).await?;
+    let mut shortcuts = Box::pin(Shortcuts::find(fetcher, checkpoint, &layout, (rank, ranks), run)).await;
     // Half of the room is left for the steps to come. Each older shard stays with one rank at least, which saves it again.
-    if layout.bytes() > context.platform.room(run) / 2 {
+    if shortcuts.bytes_to_write(&layout) > context.platform.room(run) / 2 {
         layout.omit_superseded(|shard, row| shard % ranks == rank || !row.is_file());
     }
-    let (store, directory, bytes) = (fetcher.store.clone(), run.to_owned(), layout.bytes());
+    let (store, directory, bytes) = (fetcher.store.clone(), run.to_owned(), shortcuts.bytes_to_write(&layout));
+    let files = layout.files.len();
     if context
         .blocking(move |context| context.check_room(&store, &directory, bytes))
         .await
@@ -86,13 +94,32 @@ pub(crate) async fn write(
     {
         layout.omit_superseded(|_, _| false);
     }
-    let lacks_older = layout.bytes() < bytes;
-    let batches = layout.batches(fetcher, checkpoint);
+    let lacks_older = layout.files.len() < files;
+    let mut batches = layout.batches(fetcher, checkpoint);
     let target = Arc::new((run.join(CHECKPOINTS_DIR), layout));
-    let (shared, store) = (target.clone(), fetcher.store.clone());
-    context
-        .blocking(move |context| create(context, &store, &shared.0, &shared.1))
-        .await?;
+    let (shared, store, directory, owned) = (target.clone(), fetcher.store.clone(), run.to_owned(), context.clone());
+    let created = context.blocking(move |context| {
+        create(
+            context,
+            &store,
+            &shared.0,
+            &shared.1,
+            shortcuts.bytes_to_write(&shared.1),
+        )?;
+        if context.platform.is_native() {
+            shortcuts
+                .take(&shared.1, &directory)
+                .and_then(|()| fill::watch(&owned, &directory))
+                .map_err(Error::at(&directory))?;
+        }
+        Ok::<_, Error>(shortcuts)
+    });
+    let shortcuts = created.await?;
+    batches.retain_mut(|batch| {
+        batch.parts.retain(|part| !shortcuts.covers(&target.1.files[part.file]));
+        !batch.parts.is_empty()
+    });
+    fetcher.report(|transfer| transfer.total_bytes = shortcuts.bytes_to_write(&target.1));
     let paths = target.1.files.iter().map(|merged| target.0.join(&merged.file.path));
     extract(fetcher, paths.collect(), batches).await?;
     let (run, owner) = (run.to_owned(), context.state().sandbox_uid(&fetcher.tenant));
@@ -105,13 +132,13 @@ pub(crate) async fn write(
 }
 
 /// Starts from an empty directory, so that no path leads through a symlink.
-fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout) -> Result<()> {
+fn create(context: &Context, store: &Store, directory: &Path, layout: &Layout, bytes: u64) -> Result<()> {
     let disk = &context.disk;
     let emptied = disk.create_dir(directory).and_then(|()| disk.remove_all(directory));
     emptied
         .and_then(|()| disk.create_dir(directory))
         .map_err(Error::at(directory))?;
-    context.check_room(store, directory, layout.bytes())?;
+    context.check_room(store, directory, bytes)?;
     for (_, row) in layout.rows.values().filter(|(_, row)| !row.is_file()) {
         disk.create_dir(&row.directory(directory))
             .map_err(Error::at(row.path.as_ref()))?;

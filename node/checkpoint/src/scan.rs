@@ -10,7 +10,7 @@ use std::path::Path;
 use holdfast_storage::disk::Disk;
 
 use crate::names;
-use crate::platform::{End, Kind, Platform, Stat};
+use crate::platform::{End, Kind, Platform, Stat, as_placeholder};
 use crate::record::{Origin, Record};
 
 /// Far longer than a tick of file timestamps, so that any later write changes the stamp.
@@ -134,6 +134,7 @@ impl Tracked {
         let entry = &mut self.entry;
         if format::is_known(&entry.stat.path)
             && let Ok(opened) = disk.open_beneath(root, &entry.stat.path)
+            && as_placeholder(root, opened.native()).is_none()
         {
             (entry.whole, entry.refers_to) = format::inspect(&*opened, &entry.stat);
             entry.ranks = format::declared_ranks(&*opened, &entry.stat);

@@ -19,7 +19,8 @@ use self::rig::{LEASE, Rig, Tamper, tenant};
 use super::*;
 use crate::capture::Capture;
 use crate::fetch::Fetcher;
-use crate::platform::{Kind, Linux};
+use crate::placeholder::{Description, Placeholder};
+use crate::platform::{Kind, Linux, Platform};
 use crate::runtime::Runtime;
 use crate::scan::Scanner;
 use crate::wire::Round;
@@ -43,6 +44,78 @@ async fn only_changed_chunks_travel_even_when_a_header_grows() {
     let second = rig.shard("m.safetensors", &file("{   }", &tensors)).await;
     assert_eq!(rig.replicate(&second).await.quic_bytes >> 18, 1);
     assert!(rig.holds(&first) && rig.holds(&second));
+}
+
+#[tokio::test]
+async fn staged_chunks_survive_a_collection_and_travel_once() {
+    for is_overwritten in [false, true] {
+        let (rig, (sender, mut packs)) = (Rig::new(), tokio::sync::mpsc::unbounded_channel());
+        rig.write("w", &noise(0, 5 * MIB));
+        let capture = Capture {
+            stage: Some(sender),
+            ..rig.plan()
+        };
+        let (store, receiver) = (capture.store.clone(), rig.receiver());
+        let shard = Shard {
+            rank: 0,
+            root: capture.run().await.unwrap().root,
+            bytes: 5 << 20,
+            holders: vec![NodeId(1)],
+        };
+        let pack = packs.recv().await.unwrap();
+        store.offer(pack.source.as_ref().unwrap());
+        if is_overwritten {
+            rig.write("w", &noise(1, 5 * MIB));
+        }
+        let staging = wire::Staging {
+            lease: LEASE,
+            tenant: tenant(),
+            began_ms: 0,
+            bytes: shard.bytes,
+        };
+        stage::receive(&receiver.context, NodeId(1), staging, pack.extents)
+            .await
+            .unwrap();
+        receiver.maintenance.collect(&receiver.context);
+        let round = Some((Fence::default(), Round { since: 9, number: 0 }));
+        replicate::receive(&receiver.context, LEASE, &tenant(), &shard, round)
+            .await
+            .unwrap();
+        let sent: Vec<_> = receiver
+            .local_transfers()
+            .iter()
+            .map(|transfer| transfer.quic_bytes >> 18)
+            .collect();
+        assert_eq!(sent, [20]);
+        assert!(rig.holds(&shard));
+    }
+}
+
+#[tokio::test]
+async fn a_placeholder_is_never_captured_as_zeros_and_keeps_its_stamp_when_filled() {
+    let (rig, data) = (Rig::new(), noise(0, 5 * MIB));
+    let (shard, context) = (rig.shard("w", &data).await, rig.sender().context.clone());
+    rig.commit(&[&shard]);
+    let chunks: Vec<_> = data.chunks(MIB / 4).map(store::chunk_of).collect();
+    let description = Description {
+        lease: LEASE,
+        tenant: tenant(),
+        path: "w".into(),
+        root: shard.root,
+        rank: 0,
+        own: true,
+    };
+    let file = fs::File::create(rig.path("work/w")).unwrap();
+    Placeholder::create(rig.root.path(), &file, &description, &chunks).unwrap();
+    assert_eq!(rig.plan().run().await.unwrap().files["w"].1.chunks, chunks);
+
+    let stat = || Linux.stat(&rig.path("work"), "w").unwrap();
+    let (before, placeholder) = (stat(), Placeholder::of(rig.root.path(), &file.metadata().unwrap()));
+    placeholder.unwrap().fill(&context, 0).await.unwrap();
+    assert!(fs::read(rig.path("work/w")).unwrap() == data);
+    assert_eq!(stat(), before);
+    rig.write("w", &noise(1, 5 * MIB));
+    assert_ne!(stat().stamp, before.stamp);
 }
 
 #[tokio::test]

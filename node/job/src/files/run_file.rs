@@ -26,7 +26,9 @@ impl RunFile<'_> {
 
     /// Returns a regular file for reading. Call it only if the content is needed. Blocks.
     pub(crate) fn open(&self) -> io::Result<&File> {
-        tracing::trace!(run = ?self.parts.directory(self.run), file = ?self.file, "reading a run's file");
+        let (parts, found) = (self.parts, self.metadata()?);
+        let filled = parts.runtime.block_on(parts.engine.fill_placeholder(self.run, &found));
+        filled.map_err(|error| crate::failed("cannot fetch a restored file".to_owned(), &error))?;
         Ok(&self.file)
     }
 }

@@ -1,0 +1,189 @@
+//! Sparse files that stand for restored files which a rank may never read. Each has its final name, size, mode and time.
+//!
+//! The supervisor holds the first open until [`fill`] has written the data; from then on it is an ordinary file. The daemon's own
+//! opens pass, so whatever reads a run's files must call [`crate::Engine::fill_placeholder`]. [`upkeep`] keeps the data available.
+
+pub(crate) mod fill;
+pub(crate) mod upkeep;
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::placeholders::{DIR, Paths, REQUESTS_DIR, inodes};
+use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::id::{LeaseId, TenantId};
+use rustix::fs::{AtFlags, CWD};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::platform::{Linux, Platform, Stat, describe, unless_deleted};
+use crate::store::pack::{decode_table, encode_table};
+use crate::store::total;
+
+/// What a placeholder stands for. This is a stored format, since runs outlive upgrades.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Description {
+    pub(crate) lease: LeaseId,
+    pub(crate) tenant: TenantId,
+    /// Where it was restored.
+    pub(crate) path: String,
+    /// A shard that has it, and that shard's rank.
+    pub(crate) root: Chunk,
+    pub(crate) rank: u32,
+    /// It is this rank's file, and not a copy of another's.
+    pub(crate) own: bool,
+}
+
+/// Hides the daemon's writes from the scans, for which a restored file that changes is one that this rank saves.
+#[derive(Serialize, Deserialize)]
+struct Stamps {
+    before: u64,
+    modified_ns: u64,
+    filled: Option<u64>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Placeholder {
+    run: PathBuf,
+    inode: u64,
+    paths: Paths,
+}
+
+fn replace(path: &Path, data: &[u8]) -> io::Result<()> {
+    let temporary = path.with_added_extension("tmp");
+    fs::write(&temporary, data).and_then(|()| fs::rename(temporary, path))
+}
+
+fn load<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
+}
+
+impl Placeholder {
+    fn new(run: &Path, inode: u64) -> Self {
+        Self {
+            run: run.to_owned(),
+            inode,
+            paths: Paths::new(run, inode),
+        }
+    }
+
+    /// Turns an empty file into a placeholder.
+    pub(crate) fn create(run: &Path, file: &File, description: &Description, chunks: &[Chunk]) -> io::Result<()> {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(run.join(DIR).join(REQUESTS_DIR))?;
+        let this = Self::new(run, file.metadata()?.ino());
+        unless_deleted(fs::remove_file(this.beside("stamps")))?;
+        this.describe(description, chunks)?;
+        let opened = format!("/proc/self/fd/{}", file.as_raw_fd());
+        rustix::fs::linkat(CWD, opened, CWD, &this.paths.link, AtFlags::SYMLINK_FOLLOW)?;
+        file.set_len(total(chunks))
+    }
+
+    /// `None` for an ordinary file.
+    pub(crate) fn of(run: &Path, file: &Metadata) -> Option<Self> {
+        let this = Self::new(run, file.ino());
+        this.paths
+            .link
+            .metadata()
+            .is_ok_and(|link| link.dev() == file.dev())
+            .then_some(this)
+    }
+
+    fn all(run: &Path) -> io::Result<Vec<Self>> {
+        Ok(inodes(&run.join(DIR))?
+            .into_iter()
+            .map(|inode| Self::new(run, inode))
+            .collect())
+    }
+
+    fn beside(&self, extension: &str) -> PathBuf {
+        self.paths.link.with_extension(extension)
+    }
+
+    fn describe(&self, description: &Description, chunks: &[Chunk]) -> io::Result<()> {
+        replace(&self.beside("chunks"), &encode_table(chunks))?;
+        replace(&self.paths.description, &serde_json::to_vec(description)?)
+    }
+
+    fn description(&self) -> io::Result<Description> {
+        load(&self.paths.description)
+    }
+
+    fn chunks(&self) -> io::Result<Vec<Chunk>> {
+        Ok(decode_table(&fs::read(self.beside("chunks"))?))
+    }
+
+    /// Whether the workload has left it where it was restored.
+    fn is_at(&self, path: &str) -> bool {
+        Linux
+            .access(&self.run.join(CHECKPOINTS_DIR), path)
+            .is_some_and(|(_, inode)| inode == self.inode)
+    }
+
+    /// Records how it looks before the daemon's first write.
+    fn begin_writing(&self) -> io::Result<Stamps> {
+        if let Some(stamps) = unless_deleted(load(&self.beside("stamps")))? {
+            return Ok(stamps);
+        }
+        let Stat { stamp, modified_ns, .. } = describe(String::new(), &self.paths.link.metadata()?);
+        let stamps = Stamps {
+            before: stamp,
+            modified_ns,
+            filled: None,
+        };
+        replace(&self.beside("stamps"), &serde_json::to_vec(&stamps)?).map(|()| stamps)
+    }
+
+    /// Sets its size, and its modification time back.
+    fn end_writing(&self, bytes: u64) -> io::Result<Stamps> {
+        let stamps = self.begin_writing()?;
+        File::options().write(true).open(&self.paths.link)?.set_len(bytes)?;
+        Linux
+            .set_modified(&self.paths.link, stamps.modified_ns)
+            .map(|()| stamps)
+    }
+
+    /// Makes it an ordinary file, once it is filled.
+    fn finish(&self, bytes: u64) -> io::Result<()> {
+        let (mut stamps, file) = (self.end_writing(bytes)?, File::open(&self.paths.link)?);
+        // First, because it changes the stamp too.
+        fs::remove_file(&self.paths.link)?;
+        stamps.filled = Some(describe(String::new(), &file.metadata()?).stamp);
+        replace(&self.beside("stamps"), &serde_json::to_vec(&stamps)?)?;
+        self.forget()
+    }
+
+    fn forget(&self) -> io::Result<()> {
+        [&self.paths.description, &self.paths.link, &self.beside("chunks")]
+            .into_iter()
+            .try_for_each(|path| unless_deleted(fs::remove_file(path)).map(drop))
+    }
+}
+
+/// Gives a file that is being filled, or is unchanged since, the stamp that it had before. `again` takes its metadata anew.
+pub(crate) fn hide_fill(run: &Path, inode: u64, stat: Stat, again: impl FnOnce() -> io::Result<Metadata>) -> Stat {
+    let this = Placeholder::new(run, inode);
+    // In this order, since a fill may end at any point in between.
+    let is_unfilled = this.paths.description.exists();
+    let is_as_filled =
+        |stamps: &Stamps| again().is_ok_and(|now| Some(describe(String::new(), &now).stamp) == stamps.filled);
+    match load(&this.beside("stamps"))
+        .ok()
+        .filter(|stamps| is_unfilled || is_as_filled(stamps))
+    {
+        Some(Stamps {
+            before, modified_ns, ..
+        }) => Stat {
+            stamp: before,
+            modified_ns,
+            ..stat
+        },
+        None => stat,
+    }
+}

@@ -1,0 +1,221 @@
+//! Fetches the data of placeholders: into the file when it is opened, or into the store when it is captured.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+
+use holdfast_base::error::chain;
+use holdfast_executor::supervisor::placeholders::{DIR, REQUESTS_DIR, exempt_self, inodes};
+use holdfast_executor::supervisor::record::EXIT_FILE;
+use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::id::NodeId;
+use tokio::sync::Semaphore;
+
+use super::{Description, Placeholder, upkeep};
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::extract::extract;
+use crate::fetch::Fetcher;
+use crate::layout::{Batch, Part};
+use crate::rdma::READ_BYTES;
+use crate::store::{Pin, batches, total};
+use crate::tree::{self, Extent, chunks_of};
+use crate::{lock, replicate};
+
+const POLL_MS: u64 = 20;
+/// How long a workload's open waits for a holder, which may be rebooting; and how long the daemon's own reads do.
+const WORKLOAD_PATIENCE_MS: u64 = 10 * 60_000;
+pub(crate) const DAEMON_PATIENCE_MS: u64 = 15_000;
+/// Fills of one run at once. Each has a window of memory.
+const FILLS_AT_ONCE: usize = 2;
+
+#[derive(Default)]
+pub(crate) struct Fills {
+    /// The runs whose requests are served.
+    watched: Mutex<BTreeSet<PathBuf>>,
+    locks: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl Fills {
+    /// Held while a placeholder is changed.
+    pub(super) fn lock_of(&self, placeholder: &Placeholder) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = lock(&self.locks);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let known = locks.entry(placeholder.paths.link.clone()).or_default();
+        let found = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&found);
+        found
+    }
+}
+
+/// Serves a run's requests until it has ended, if it has placeholders. Blocks.
+pub(crate) fn watch(context: &Arc<Context>, run: &Path) -> io::Result<()> {
+    let mut watched = lock(&context.fills.watched);
+    if run.join(DIR).exists() && !run.join(EXIT_FILE).exists() && !watched.contains(run) {
+        exempt_self(run)?;
+        watched.insert(run.to_owned());
+        context.runtime.spawn(serve(context.clone(), run.to_owned()));
+    }
+    Ok(())
+}
+
+async fn serve(context: Arc<Context>, run: PathBuf) {
+    let slots = Arc::new(Semaphore::new(FILLS_AT_ONCE));
+    let serving: Arc<Mutex<BTreeSet<u64>>> = Arc::default();
+    loop {
+        context.runtime.sleep(POLL_MS).await;
+        let directory = run.clone();
+        let requests = context.runtime.blocking(move || {
+            let is_live = directory.exists() && !directory.join(EXIT_FILE).exists();
+            is_live.then(|| inodes(&directory.join(DIR).join(REQUESTS_DIR)).unwrap_or_default())
+        });
+        let Some(requests) = requests.await else { break };
+        for inode in requests.into_iter().filter(|inode| lock(&serving).insert(*inode)) {
+            let (context, slots, serving) = (context.clone(), slots.clone(), serving.clone());
+            let placeholder = Placeholder::new(&run, inode);
+            context.runtime.clone().spawn(async move {
+                let _slot = slots.acquire().await;
+                let filled = placeholder.fill(&context, WORKLOAD_PATIENCE_MS).await;
+                // A request that is left is served again.
+                let _ = placeholder.io(&context, |this| this.answer(filled)).await;
+                lock(&serving).remove(&inode);
+            });
+        }
+    }
+    lock(&context.fills.watched).remove(&run);
+}
+
+impl Description {
+    /// `None` once no kept checkpoint has its shard.
+    pub(super) fn holders(&self, context: &Context) -> Option<Vec<NodeId>> {
+        let state = context.state();
+        let shard = state
+            .checkpoints_of(self.lease)?
+            .shards()
+            .find(|shard| shard.root == self.root)?;
+        Some(shard.holders.clone())
+    }
+}
+
+impl Placeholder {
+    pub(super) async fn io<T: Send + 'static>(
+        &self,
+        context: &Context,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let this = self.clone();
+        context
+            .runtime
+            .blocking(move || work(&this))
+            .await
+            .map_err(Error::at(&self.paths.link))
+    }
+
+    fn answer(&self, filled: Result<()>) -> io::Result<()> {
+        if let Err(error) = filled {
+            let path = self.description().map(|found| found.path).unwrap_or_default();
+            let text = format!("holdfast: cannot fetch {path:?} of the checkpoint: {}\n", chain(&error));
+            // On a full disk, the open fails without a reason.
+            let _ = fs::write(&self.paths.error, text);
+        }
+        fs::remove_file(&self.paths.request)
+    }
+
+    pub(crate) async fn fill(&self, context: &Arc<Context>, patience_ms: u64) -> Result<()> {
+        let mut until_ms = None;
+        loop {
+            let result = Box::pin(self.try_fill(context)).await;
+            let now_ms = context.clock.boot_ms();
+            match result {
+                Err(Error::Missing(_) | Error::Corrupt(_) | Error::Peer(..) | Error::Alone)
+                    if now_ms < *until_ms.get_or_insert(now_ms + patience_ms) =>
+                {
+                    context.runtime.sleep(1_000).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns its chunks and their holders, or `None` if it has been filled. The caller holds its lock.
+    async fn locate(&self, context: &Arc<Context>) -> Result<Option<(Description, Vec<Chunk>, Vec<NodeId>)>> {
+        let read = |this: &Self| match this.paths.link.try_exists()? {
+            true => this.description().map(Some),
+            // A daemon may have died just before this step.
+            false => this.forget().map(|()| None),
+        };
+        let Some(mut description) = self.io(context, read).await? else {
+            return Ok(None);
+        };
+        let (store, mut chunks) = (
+            context.store(&description.tenant).await?,
+            self.io(context, Self::chunks).await?,
+        );
+        if description.holders(context).is_none() && !store.has(&chunks) {
+            let newest = upkeep::Newest::read(context, &description).await?;
+            (description, chunks) = self.follow(context, &newest).await?.ok_or(Error::Expired)?;
+        }
+        let holders = description.holders(context).unwrap_or_default();
+        Ok(Some((description, chunks, holders)))
+    }
+
+    async fn try_fill(&self, context: &Arc<Context>) -> Result<()> {
+        let _lock = context.fills.lock_of(self).lock_owned().await;
+        let shared = context.clone();
+        self.io(context, move |this| watch(&shared, &this.run)).await?;
+        let Some((description, chunks, holders)) = self.locate(context).await? else {
+            return Ok(());
+        };
+        // truncate(2) needs no open.
+        let bytes = self.io(context, |this| Ok(this.paths.link.metadata()?.len())).await?;
+        let parts = tree::extents(chunks).take_while(|extent| extent.offset < bytes);
+        let parts = parts.map(|Extent { offset, chunk }| Part { file: 0, offset, chunk });
+        let batches = batches(parts, READ_BYTES, |part| part.chunk.bytes);
+        let batches = batches
+            .into_iter()
+            .map(|parts| Batch {
+                holders: holders.clone(),
+                parts,
+            })
+            .collect();
+        let fetcher = Fetcher::new(context, description.lease, &description.tenant, "restore").await?;
+        fetcher.report(|transfer| transfer.total_bytes = bytes);
+        let write = async {
+            let (store, run) = (fetcher.store.clone(), self.run.clone());
+            context
+                .blocking(move |context| context.check_room(&store, &run, bytes))
+                .await?;
+            self.io(context, Self::begin_writing).await?;
+            let written = extract(&fetcher, vec![self.paths.link.clone()], batches).await;
+            match written {
+                Ok(()) => self.io(context, move |this| this.finish(bytes)).await,
+                Err(_) => written.and(self.io(context, move |this| this.end_writing(bytes).map(drop)).await),
+            }
+        };
+        fetcher.finish(write.await)
+    }
+
+    /// Brings its chunks into the local store, pins them and returns them. `None` if it has been filled.
+    pub(crate) async fn store(&self, context: &Arc<Context>, pin: &Pin) -> Result<Option<Vec<Chunk>>> {
+        let _lock = context.fills.lock_of(self).lock_owned().await;
+        let Some((description, chunks, holders)) = self.locate(context).await? else {
+            return Ok(None);
+        };
+        let store = context.store(&description.tenant).await?;
+        let missing: Vec<_> = tree::extents(chunks.clone())
+            .filter(|extent| store.needs(pin, extent.chunk))
+            .collect();
+        if !missing.is_empty() {
+            let bytes = total(&chunks_of(&missing));
+            context
+                .blocking(move |context| context.check_budget(&store, bytes))
+                .await?;
+            let fetcher = Fetcher::new(context, description.lease, &description.tenant, "repair").await?;
+            fetcher.report(|transfer| transfer.total_bytes = bytes);
+            fetcher.finish(replicate::pull_packs(&fetcher, &holders, missing).await)?;
+        }
+        Ok(Some(chunks))
+    }
+}

@@ -1,0 +1,205 @@
+//! Keeps placeholders readable while checkpoints come and go.
+//!
+//! A rank's own older steps are kept in its store, which holds its shard anyway. A copy of another rank's file follows that file, as
+//! on a shared file system, once no kept checkpoint has the restored version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use holdfast_base::error::chain;
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::record::{CLAIM_FILE, EXIT_FILE};
+use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::id::TenantId;
+
+use super::fill::{self, DAEMON_PATIENCE_MS};
+use super::{Description, Placeholder};
+use crate::context::Context;
+use crate::error::{Error, Result};
+use crate::fetch::Fetcher;
+use crate::platform::{at_entry, unless_deleted};
+use crate::store::total;
+
+/// A file in one shard.
+struct Version {
+    rank: u32,
+    root: Chunk,
+    chunks: Vec<Chunk>,
+}
+
+/// The files of a lease's newest checkpoint, by path.
+pub(super) struct Newest(BTreeMap<String, Vec<Version>>);
+
+impl Newest {
+    pub(super) async fn read(context: &Arc<Context>, Description { lease, tenant, .. }: &Description) -> Result<Self> {
+        let state = context.caught_up().ok_or(Error::Alone)?;
+        let newest = state
+            .checkpoints_of(*lease)
+            .and_then(|set| set.list.last())
+            .ok_or(Error::Expired)?;
+        let (fetcher, mut files) = (
+            Fetcher::new(context, *lease, tenant, "restore").await?.unlisted(),
+            BTreeMap::<_, Vec<_>>::new(),
+        );
+        for shard in &newest.shards {
+            for file in fetcher.tree(shard).await?.0 {
+                files.entry(file.path).or_default().push(Version {
+                    rank: shard.rank,
+                    root: shard.root,
+                    chunks: file.chunks,
+                });
+            }
+        }
+        Ok(Self(files))
+    }
+}
+
+impl Placeholder {
+    /// Points it at the newest checkpoint. `None` if that lacks the file. The caller holds its lock.
+    pub(super) async fn follow(&self, context: &Context, newest: &Newest) -> Result<Option<(Description, Vec<Chunk>)>> {
+        let (old, chunks) = self
+            .io(context, |this| Ok((this.description()?, this.chunks()?)))
+            .await?;
+        let versions = newest.0.get(&old.path).into_iter().flatten();
+        let best = versions.min_by_key(|version| (version.chunks != chunks, version.rank != old.rank));
+        let Some(Version {
+            rank,
+            root,
+            chunks: new,
+        }) = best
+        else {
+            return Ok(None);
+        };
+        let (description, new) = (
+            Description {
+                rank: *rank,
+                root: *root,
+                ..old
+            },
+            new.clone(),
+        );
+        self.io(context, move |this| {
+            if new != chunks {
+                if description.own || !this.is_at(&description.path) {
+                    return Ok(None);
+                }
+                this.end_writing(total(&new))?;
+            }
+            this.describe(&description, &new).map(|()| Some((description, new)))
+        })
+        .await
+    }
+
+    /// Returns its description, and whether the workload has moved or linked it. `None` if the workload has deleted it.
+    fn inspect(&self) -> io::Result<Option<(Description, bool)>> {
+        let Some(links) = unless_deleted(self.paths.link.metadata())?.map(|found| found.nlink()) else {
+            return Ok(None);
+        };
+        // Its description stays, because a process that opened it just before may still be waiting.
+        if links == 1 {
+            return Ok(None);
+        }
+        let description = self.description()?;
+        let is_moved = links > 2 || !self.is_at(&description.path);
+        Ok(Some((description, is_moved)))
+    }
+
+    async fn tend(&self, context: &Arc<Context>, is_live: bool, newest: &mut Option<Newest>) -> Result<()> {
+        let Ok(lock) = context.fills.lock_of(self).try_lock_owned() else {
+            return Ok(());
+        };
+        let Some((description, is_moved)) = self.io(context, Self::inspect).await? else {
+            return Ok(());
+        };
+        if is_moved {
+            drop(lock);
+            // It may have left the run's directory, and nothing holds an open once the run has ended.
+            self.fill(context, 0).await?;
+        } else if is_live && description.own {
+            drop(lock);
+            let store = context.store(&description.tenant).await?;
+            if !store.has(&self.io(context, Self::chunks).await?) {
+                self.store(context, &store.pin()).await?;
+            }
+        } else if is_live && description.holders(context).is_none() {
+            let newest = match newest {
+                Some(newest) => newest,
+                none => none.insert(Newest::read(context, &description).await?),
+            };
+            if self.follow(context, newest).await?.is_none() {
+                self.io(context, move |this| match this.is_at(&description.path) {
+                    true => at_entry(&this.run.join(CHECKPOINTS_DIR), &description.path, |path| {
+                        fs::remove_file(path)
+                    }),
+                    false => Ok(()),
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The runs on this node. Blocks.
+fn runs(context: &Context) -> impl Iterator<Item = PathBuf> {
+    let names = if context.platform.is_native() {
+        context.disk.list(&context.runs).unwrap_or_default()
+    } else {
+        Vec::new()
+    };
+    names.into_iter().map(|name| context.runs.join(name))
+}
+
+/// One round over all runs.
+pub(crate) async fn tend_all(context: &Arc<Context>) {
+    let shared = context.clone();
+    let found = context.blocking(move |context| {
+        // One that has not been launched may still be being restored.
+        let launched = runs(context).filter(|run| run.join(CLAIM_FILE).exists() && fill::watch(&shared, run).is_ok());
+        launched
+            .map(|run| {
+                (
+                    !run.join(EXIT_FILE).exists(),
+                    Placeholder::all(&run).unwrap_or_default(),
+                )
+            })
+            .collect::<Vec<_>>()
+    });
+    for (is_live, placeholders) in found.await {
+        let mut newest = None;
+        for placeholder in placeholders {
+            if let Err(error) = placeholder.tend(context, is_live, &mut newest).await {
+                tracing::debug!(error = chain(&error), "cannot maintain a placeholder");
+            }
+        }
+    }
+}
+
+/// Fills what an ended workload has moved, before its exit is reported.
+pub(crate) async fn fill_moved(context: &Arc<Context>, run: &Path) -> Result<()> {
+    let directory = run.to_owned();
+    let all = context.runtime.blocking(move || Placeholder::all(&directory)).await;
+    for placeholder in all.map_err(Error::at(run))? {
+        if let Ok(Some((_, true))) = placeholder.io(context, Placeholder::inspect).await {
+            placeholder.fill(context, DAEMON_PATIENCE_MS).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The chunks that a tenant's runs rely on, whether or not a checkpoint still has them. Blocks.
+pub(crate) fn retained(context: &Context, tenant: &TenantId) -> io::Result<BTreeSet<Chunk>> {
+    let mut chunks = BTreeSet::new();
+    for run in runs(context).filter(|run| run.is_dir()) {
+        for placeholder in Placeholder::all(&run)? {
+            // A power loss may have emptied the description.
+            if matches!(placeholder.inspect(), Ok(Some((found, _))) if found.own && found.tenant == *tenant) {
+                chunks.extend(unless_deleted(placeholder.chunks())?.into_iter().flatten());
+            }
+        }
+    }
+    Ok(chunks)
+}

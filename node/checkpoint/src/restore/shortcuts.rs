@@ -1,0 +1,107 @@
+//! The files of a restore that need not be written: those that are deferred, and those that the last run here still has.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
+use holdfast_executor::supervisor::placeholders;
+use holdfast_proto::checkpoint::ShardedCheckpoint;
+
+use super::{defer, keep};
+use crate::fetch::Fetcher;
+use crate::layout::Layout;
+use crate::placeholder::{Description, Placeholder};
+use crate::store::total;
+use crate::tree::Merged;
+
+enum Shortcut {
+    Defer,
+    /// With the run that has it, and its stamp there.
+    Keep(PathBuf, u64),
+}
+
+/// By path.
+#[derive(Default)]
+pub(super) struct Shortcuts(BTreeMap<String, (Shortcut, Description)>);
+
+impl Shortcuts {
+    pub(super) async fn find(
+        fetcher: &Fetcher,
+        checkpoint: &ShardedCheckpoint,
+        layout: &Layout,
+        place: (u32, u32),
+        run: &Path,
+    ) -> Self {
+        let (context, lease, run, mut found) = (&fetcher.context, fetcher.lease(), run.to_owned(), Self::default());
+        if !context.platform.is_native() || !layout.files.iter().any(defer::is_large) {
+            return found;
+        }
+        let (can_defer, last) = context
+            .blocking(move |context| (placeholders::is_supported(&run), keep::last_run(context, lease)))
+            .await;
+        let deferred = defer::choose(layout, place);
+        for merged in &layout.files {
+            let shard = checkpoint.shards.iter().find(|shard| shard.rank == merged.rank);
+            let Some(shard) = shard.filter(|_| defer::is_large(merged)) else {
+                continue;
+            };
+            let (shortcut, own) = if can_defer && deferred.contains(&merged.file.path) {
+                (Shortcut::Defer, defer::is_own(layout, merged, place))
+            } else if let Some(last) = &last
+                && let Some(stamp) = keep::verify(context, last, &merged.file).await
+            {
+                (Shortcut::Keep(last.clone(), stamp), false)
+            } else {
+                continue;
+            };
+            let (tenant, path) = (fetcher.tenant.clone(), merged.file.path.clone());
+            let description = Description {
+                lease,
+                tenant,
+                path: path.clone(),
+                root: shard.root,
+                rank: shard.rank,
+                own,
+            };
+            found.0.insert(path, (shortcut, description));
+        }
+        found
+    }
+
+    pub(super) fn covers(&self, merged: &Merged) -> bool {
+        self.0.contains_key(&merged.file.path)
+    }
+
+    /// The size of the other files.
+    pub(super) fn bytes_to_write(&self, layout: &Layout) -> u64 {
+        layout
+            .files
+            .iter()
+            .filter(|merged| !self.covers(merged))
+            .map(|merged| total(&merged.file.chunks))
+            .sum()
+    }
+
+    /// Applies them to a run's empty files. One that cannot be kept is left to be written. Blocks.
+    pub(super) fn take(&mut self, layout: &Layout, run: &Path) -> io::Result<()> {
+        for Merged { file, .. } in &layout.files {
+            let target = run.join(CHECKPOINTS_DIR).join(&file.path);
+            match self.0.get(&file.path) {
+                Some((Shortcut::Defer, description)) => {
+                    Placeholder::create(run, &File::create(target)?, description, &file.chunks)?
+                }
+                Some((Shortcut::Keep(last, stamp), description)) => {
+                    if let Err(error) = keep::take(last, *stamp, &target, description, file) {
+                        tracing::debug!(%error, "cannot keep a file of the last run");
+                        fs::remove_file(&target).and_then(|()| File::create_new(&target))?;
+                        self.0.remove(&file.path);
+                    }
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
