@@ -1,6 +1,7 @@
 //! Checkpoint replication between real daemons, from a complete directory to its commit in the log.
 
 mod data;
+mod gang;
 
 use std::error::Error;
 use std::fs;
@@ -38,8 +39,12 @@ enum Case {
     Wan,
     /// Peak daemon memory with ten times the large file.
     Memory,
-    /// Node kill to restart with the large file.
+    /// Both of the following.
     Failover,
+    /// Node kill to restart with the large file.
+    Single,
+    /// Four nodes with the large file each lose one.
+    Gang,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -64,7 +69,11 @@ type Figures = Vec<(&'static str, f64)>;
 
 pub(super) async fn measure(program: &Path, flags: &TransferFlags, json: bool) -> Result<Value, BenchError> {
     let mut summary = json!({ "mib": flags.mib, "runs": flags.runs });
-    for &case in &flags.cases {
+    let cases = flags.cases.iter().flat_map(|case| match case {
+        Case::Failover => vec![Case::Single, Case::Gang],
+        case => vec![*case],
+    });
+    for case in cases.collect::<Vec<_>>() {
         if case == Case::Wan && !rustix::process::geteuid().is_root() {
             eprintln!("holdfast bench: skipping the wan case, which needs root");
             continue;
@@ -72,9 +81,11 @@ pub(super) async fn measure(program: &Path, flags: &TransferFlags, json: bool) -
         let mut runs = Vec::new();
         for _ in 0..if case == Case::Memory { 1 } else { flags.runs } {
             runs.push(
-                one(program, case, flags.mib)
-                    .await
-                    .map_err(|error| BenchError::Void(chain(&*error)))?,
+                match case {
+                    Case::Gang => gang::failover(program, flags.mib).await,
+                    _ => one(program, case, flags.mib).await,
+                }
+                .map_err(|error| BenchError::Void(chain(&*error)))?,
             );
         }
         for (at, (name, _)) in runs[0].iter().enumerate() {
@@ -248,7 +259,7 @@ async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
                 ),
             ]
         }
-        Case::Failover => {
+        Case::Failover | Case::Single | Case::Gang => {
             let killed_us = OsClock.boot_us();
             job.cluster.kill_all(0).await;
             if job.directory(2).await?.join("step-1/weights").metadata()?.len() != mib * MIB {
