@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tomllib
@@ -142,6 +143,21 @@ def test_a_downloader_is_replaced(rental, tenant, origin, fault):
     for lease in leases:
         rental.prints(lease, sha256(payload))
     assert origin.gets[layer] == 2
+
+
+def test_a_copy_outlasts_a_holders_missed_heartbeats(origin):
+    origin.put("set/a", data := os.urandom(150 * MIB))
+    with Cluster() as cluster:
+        cluster.add(*(flags := configure(cluster)))
+        holder = cluster.add(*flags, role="worker").daemon.process
+        read_input(tenant := Tenant(cluster, "blue", "--trusted"), origin, "b")
+        lease = tenant.start("sha256sum in/a", "--input=s3://lab/set:in", "--zone=a", *origin.flags)
+        wait(lambda: any(cluster.nodes[0].data.glob("executor/lease-*/*/in/*")), "the copy to begin")
+        holder.send_signal(signal.SIGSTOP)
+        wait(lambda: cluster.view()["n1"]["status"] != "ready", "missed heartbeats")
+        holder.send_signal(signal.SIGCONT)
+        cluster.prints(lease, sha256(data))
+        assert origin.gets[OBJECT] == 1
 
 
 @pytest.mark.parametrize("zone", "ab")

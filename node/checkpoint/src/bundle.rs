@@ -14,11 +14,12 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
-use holdfast_proto::id::{Fence, LeaseId, TenantId};
+use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId};
 use holdfast_proto::job::{CHUNK_BYTES, FileEntry, UPLOAD_BYTES_MAX};
+use holdfast_proto::node::NodeStatus;
 
 pub use self::cache::Cache;
-use crate::context::Context;
+use crate::context::{CHECK_MS, Context};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
@@ -33,6 +34,8 @@ use crate::wire::Request;
 const NO_LEASE: LeaseId = LeaseId { cell: 0, index: 0 };
 /// Reads that one reader makes at once.
 const READ_AHEAD: usize = 4;
+/// Longest wait for a holder that is unreachable but not lost.
+const RETURN_MS: u64 = 10_000;
 
 /// Adds file contents to a tenant's store. All calls block.
 pub struct Writer {
@@ -214,7 +217,7 @@ impl Reader {
             // No read stays in flight between two items, where a slow consumer would hold the node's slots.
             let mut reads = Vec::new();
             for batch in batches.by_ref().take(READ_AHEAD) {
-                reads.push(fetcher.data(&holders, batch));
+                reads.push(read_patiently(&fetcher, &holders, batch));
             }
             let data = try_join_all(reads).await?;
             if batches.len() == 0 {
@@ -225,6 +228,19 @@ impl Reader {
         let data = data.map_ok(|group| stream::iter(group).map(Ok)).try_flatten();
         (self.entries, data.boxed())
     }
+}
+
+/// A busy holder can miss a few heartbeats, which must not restart a long transfer.
+async fn read_patiently(fetcher: &Fetcher, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
+    if let Ok(data) = fetcher.data(holders, chunks.clone()).await {
+        return Ok(data);
+    }
+    let (context, deadline_ms) = (&fetcher.context, fetcher.context.clock.boot_ms() + RETURN_MS);
+    let is_away = |node: &NodeId| context.state().status_of(*node) == NodeStatus::Unreachable;
+    while holders.iter().any(is_away) && context.clock.boot_ms() < deadline_ms {
+        context.runtime.sleep(CHECK_MS).await;
+    }
+    fetcher.data(holders, chunks).await
 }
 
 impl Engine {

@@ -167,10 +167,18 @@ impl<S: Source> Download<'_, S> {
         self.preparation.check(0)
     }
 
-    /// `None` as soon as the log says that the node is unreachable.
+    /// A busy node can miss a few heartbeats, which is no reason for another download.
+    fn is_alive(&self, node: NodeId) -> bool {
+        matches!(
+            (self.parts.state)().status_of(node),
+            NodeStatus::Ready | NodeStatus::Unreachable
+        )
+    }
+
+    /// `None` as soon as the log says that the node is lost.
     async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Option<T> {
         let mut call = std::pin::pin!(voter::call(self.parts, node, 0, &request));
-        while (self.parts.state)().status_of(node) == NodeStatus::Ready {
+        while self.is_alive(node) {
             if let Ok(response) = tokio::time::timeout(POLL, &mut call).await {
                 return serde_json::from_value(response.ok()?).ok();
             }
@@ -204,7 +212,7 @@ impl<S: Source> Download<'_, S> {
             .download_holders(&self.key.source_id)
             .map(|(node, _)| node)
             .collect();
-        nodes.retain(|node| *node != own && state.status_of(*node) == NodeStatus::Ready);
+        nodes.retain(|node| *node != own && self.is_alive(*node));
         nodes.sort_by_key(|node| (zone(*node) != zone(own), node.0 ^ own.0));
         nodes.chunks(HOLDERS_MAX).find_map(|nodes| {
             let responses = self
@@ -289,7 +297,11 @@ impl<S: Source> Download<'_, S> {
                     .engine
                     .read_bundle(self.preparation.run.lease, &self.key.tenant, shard.clone());
                 match self.copy(parts.runtime.block_on(bundle))? {
-                    None => self.bad_holders.borrow_mut().extend(shard.holders),
+                    None => {
+                        // One that was lost may come back with an intact copy.
+                        let present = shard.holders.into_iter().filter(|node| self.is_alive(*node));
+                        self.bad_holders.borrow_mut().extend(present);
+                    }
                     entries => return Ok(entries),
                 }
                 continue;
