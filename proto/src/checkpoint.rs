@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Digest, Fence, Incarnation, LeaseId, NodeId, TenantId};
+use crate::id::{Attempt, Digest, Epoch, Fence, Incarnation, LeaseId, NodeId, TenantId};
 use crate::json_archive::{self, archive_as_json};
 use crate::time::{Span, Timestamp};
 use crate::workload::Checkpoint;
@@ -95,6 +95,9 @@ pub struct Contents {
     /// Directories that may hold a torn save. They are restored and downloaded under `.incomplete/`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub incomplete: Vec<String>,
+    /// Its older steps did not fit, and are left out.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 impl ShardedCheckpoint {
@@ -193,10 +196,85 @@ impl CheckpointSet {
         sum
     }
 
+    /// Removes checkpoints and returns them. A successor then shares only what the removed checkpoint shared too.
+    pub fn remove_checkpoints(&mut self, is_removed: impl Fn(&ShardedCheckpoint) -> bool) -> Vec<ShardedCheckpoint> {
+        let mut shared_max = u64::MAX;
+        let visit = |checkpoint: &mut ShardedCheckpoint| {
+            let shared = checkpoint.contents.as_mut().map_or(0, |contents| {
+                contents.shared_bytes = contents.shared_bytes.min(shared_max);
+                contents.shared_bytes
+            });
+            let is_removed = is_removed(checkpoint);
+            shared_max = if is_removed { shared } else { u64::MAX };
+            is_removed
+        };
+        self.list.extract_if(.., visit).collect()
+    }
+
     /// Whether it holds nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.list.is_empty() && self.uploads.is_empty() && self.outputs.is_empty()
+    }
+}
+
+/// The attempt that wrote a rank's replicated outputs.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OutputWriter {
+    /// The node rank.
+    pub rank: u32,
+    /// The placement.
+    pub epoch: Epoch,
+    /// The start within it.
+    pub attempt: Attempt,
+}
+
+/// Tells final outputs from stale and missing ones, also after the lease is forgotten.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct OutputHistory {
+    /// The placement of the last attempt.
+    pub epoch: Epoch,
+    /// The last attempt.
+    pub attempt: Attempt,
+    /// Its number of ranks.
+    pub ranks: u32,
+    /// Those that have saved their outputs, or had none to save.
+    pub saved: Vec<u32>,
+    /// One for each rank with outputs.
+    pub writers: Vec<OutputWriter>,
+}
+
+impl OutputHistory {
+    /// Makes an attempt the last one, if it is later.
+    pub fn advance(&mut self, epoch: Epoch, attempt: Attempt, ranks: u32) {
+        if (epoch, attempt) > (self.epoch, self.attempt) {
+            (self.epoch, self.attempt, self.ranks) = (epoch, attempt, ranks);
+            self.saved.clear();
+        }
+    }
+
+    /// Records that a rank of the last attempt has finished saving.
+    pub fn record(&mut self, rank: u32, has_written: bool) {
+        if let Err(at) = self.saved.binary_search(&rank) {
+            self.saved.insert(at, rank);
+        }
+        if has_written {
+            let (epoch, attempt) = (self.epoch, self.attempt);
+            self.writers.retain(|writer| writer.rank != rank);
+            self.writers.push(OutputWriter { rank, epoch, attempt });
+            self.writers.sort_by_key(|writer| writer.rank);
+        }
+    }
+
+    /// The attempt that wrote a rank's outputs.
+    #[must_use]
+    pub fn written_by(&self, rank: u32) -> Option<(Epoch, Attempt)> {
+        let writer = self.writers.iter().find(|writer| writer.rank == rank)?;
+        Some((writer.epoch, writer.attempt))
     }
 }
 
@@ -264,10 +342,22 @@ pub enum CheckpointChange {
         /// The attempt.
         fence: Fence,
     },
+    /// As `Evict`, because the workload waits for a restored file that its node cannot fetch.
+    FetchFailed {
+        /// The attempt.
+        fence: Fence,
+    },
     /// A member's host is shutting down, so the lease stops, saves and moves; from [`crate::version::ACCOUNTING`].
     Evacuate {
         /// The attempt.
         fence: Fence,
+    },
+    /// A member's attempt wrote no outputs, so its rank's earlier ones stay; from [`crate::version::ACCOUNTING`].
+    KeepOutput {
+        /// The attempt.
+        fence: Fence,
+        /// The node rank.
+        rank: u32,
     },
 }
 
@@ -303,4 +393,50 @@ pub struct Transfer {
     pub rdma_bytes: u64,
     /// Why it failed, or why it fell back to QUIC.
     pub error: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_a_removed_checkpoint_count_towards_its_successor() {
+        let digest = Digest([0; 32]);
+        let checkpoint = |(id, shared_bytes)| ShardedCheckpoint {
+            id,
+            step: id,
+            name: String::new(),
+            taken: Timestamp(0),
+            manifest: digest,
+            bytes: 1,
+            shards: vec![Shard {
+                rank: 0,
+                root: Chunk { digest, bytes: 1 },
+                bytes: 1,
+                holders: Vec::new(),
+            }],
+            contents: Some(Box::new(Contents {
+                total_bytes: 10,
+                shared_bytes,
+                ..Contents::default()
+            })),
+        };
+        for (removed, expected) in [(0, 19), (1, 11), (2, 18), (3, 18)] {
+            let mut set = CheckpointSet::new("blue".parse().unwrap());
+            set.list = [(1, 0), (2, 2), (3, 9)].map(checkpoint).into();
+            set.remove_checkpoints(|checkpoint| checkpoint.id == removed);
+            assert_eq!(set.checkpoint_bytes(|_| true), expected, "without {removed}");
+        }
+    }
+
+    #[test]
+    fn a_later_attempt_has_saved_nothing_at_first() {
+        let mut history = OutputHistory::default();
+        history.advance(Epoch(1), Attempt(2), 4);
+        (0..4).for_each(|rank| history.record(rank, true));
+        history.advance(Epoch(2), Attempt(1), 2);
+        history.record(1, false);
+        assert_eq!(history.written_by(1), Some((Epoch(1), Attempt(2))));
+        assert_eq!((history.ranks, history.saved), (2, vec![1]));
+    }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
-use crate::checkpoint::CheckpointSet;
+use crate::checkpoint::{CheckpointSet, OutputHistory};
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::host::HostReport;
 use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
@@ -159,6 +159,8 @@ fields! {
     disk_evictions: u32 = version::ACCOUNTING;
     /// Node: the sizes of its cached downloads, by a hash of their tenant and source.
     downloads: BTreeMap<String, u64> = version::ACCOUNTING;
+    /// Checkpoints: which attempts saved the outputs.
+    output_history: Box<OutputHistory> = version::ACCOUNTING;
 }
 
 impl Fields {

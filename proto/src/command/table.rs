@@ -146,7 +146,9 @@ impl Command {
                 CheckpointChange::Commit { ref checkpoint, .. } if checkpoint.contents.is_some() => {
                     Some(crate::version::ACCOUNTING)
                 }
-                CheckpointChange::Evacuate { .. } => Some(crate::version::ACCOUNTING),
+                CheckpointChange::Evacuate { .. }
+                | CheckpointChange::KeepOutput { .. }
+                | CheckpointChange::FetchFailed { .. } => Some(crate::version::ACCOUNTING),
                 CheckpointChange::Purge => Some(TENANCY),
                 CheckpointChange::Release { .. } | CheckpointChange::Evict { .. } => Some(crate::version::ACCOUNTING),
                 _ => None,

@@ -1,6 +1,6 @@
 //! Queries over sharded checkpoints.
 
-use holdfast_proto::checkpoint::{CheckpointSet, RETENTION_DEFAULT, ShardedCheckpoint};
+use holdfast_proto::checkpoint::{CheckpointSet, OutputHistory, RETENTION_DEFAULT, ShardedCheckpoint};
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::id::{Fence, LeaseId, NodeId};
 use holdfast_proto::node::NodeStatus;
@@ -14,6 +14,17 @@ impl State {
     #[must_use]
     pub fn checkpoints_of(&self, lease: LeaseId) -> Option<&CheckpointSet> {
         self.fields_of(&Entity::Checkpoints(lease)).checkpoints.as_deref()
+    }
+
+    /// Returns which attempts saved a lease's outputs, as of the last attempt that began. Recorded from cluster version 19.
+    #[must_use]
+    pub fn output_history(&self, lease: LeaseId) -> Option<OutputHistory> {
+        let mut history = *self.fields_of(&Entity::Checkpoints(lease)).output_history.clone()?;
+        let placement = self.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
+        if let Some(last) = placement.filter(|placement| placement.attempt.0 > 0) {
+            history.advance(last.epoch, last.attempt, last.members.len() as u32);
+        }
+        Some(history)
     }
 
     /// Returns the checkpoints of every lease.
@@ -57,7 +68,9 @@ impl State {
     pub(super) fn retention(&self, lease: LeaseId, ended: Timestamp) -> Option<FieldsSet> {
         let mut set = self.checkpoints_of(lease)?.clone();
         set.expires = Some(ended.plus(self.lease_fields(lease).keep_checkpoints.unwrap_or(RETENTION_DEFAULT)));
-        Some(update(lease, set))
+        let mut changed = update(lease, set);
+        changed.fields.output_history = self.output_history(lease).map(Box::new);
+        Some(changed)
     }
 }
 

@@ -22,6 +22,8 @@ use super::{fees, shape};
 const HOLDERS_MAX: usize = 8;
 /// Most moves of one lease off full disks. A workload that fills every disk must fail in the end.
 const DISK_EVICTIONS_MAX: u32 = 3;
+const DISK_FULL: &str = "stored data has filled the disk of";
+const NO_FETCH: &str = "a checkpoint file could not be fetched on";
 
 pub(super) fn decide(
     draft: &mut Draft,
@@ -52,7 +54,11 @@ pub(super) fn decide(
         }
         (CheckpointChange::Output { fence, shard }, Principal::Node(node)) => {
             check_writer(draft, *node, lease, *fence)?;
-            replace_output(draft, lease, shard)
+            save_output(draft, lease, *fence, shard.rank, Some(shard))
+        }
+        (CheckpointChange::KeepOutput { fence, rank }, Principal::Node(node)) => {
+            check_writer(draft, *node, lease, *fence)?;
+            save_output(draft, lease, *fence, *rank, None)
         }
         (CheckpointChange::Evacuate { fence }, Principal::Node(node)) => evacuate(draft, *node, lease, *fence),
         (CheckpointChange::AddHolder { root, node }, Principal::Node(holder)) => {
@@ -65,7 +71,10 @@ pub(super) fn decide(
         (CheckpointChange::Release { root, verified }, Principal::Node(holder)) => {
             release(draft, lease, *root, *holder, *verified)
         }
-        (CheckpointChange::Evict { fence }, Principal::Node(node)) => evict(draft, lease, *fence, *node),
+        (CheckpointChange::Evict { fence }, Principal::Node(node)) => evict(draft, lease, *fence, *node, DISK_FULL),
+        (CheckpointChange::FetchFailed { fence }, Principal::Node(node)) => {
+            evict(draft, lease, *fence, *node, NO_FETCH)
+        }
         (CheckpointChange::Delete { id }, _) if owns(who, &set_of(draft, lease)?.tenant) => delete(draft, lease, *id),
         // Its nodes may still have its scratch.
         (CheckpointChange::Purge, _) if draft.state().checkpoints_of(lease).is_none() => {
@@ -81,15 +90,19 @@ pub(super) fn decide(
             remove_all(draft, lease);
             Ok(())
         }
-        (CheckpointChange::Expire, _) => match set_of(draft, lease)?.expires {
-            Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
-            None => Err(Rejection::CheckpointsInUse { lease }),
-            Some(_) => {
-                remove_all(draft, lease);
-                Ok(())
-            }
-        },
+        (CheckpointChange::Expire, _) => expire(draft, lease),
         _ => Err(Rejection::CheckpointUnknown { lease }),
+    }
+}
+
+fn expire(draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
+    match set_of(draft, lease)?.expires {
+        Some(due) if draft.at() < due => Err(Rejection::NotDue { lease, due }),
+        None => Err(Rejection::CheckpointsInUse { lease }),
+        Some(_) => {
+            remove_all(draft, lease);
+            Ok(())
+        }
     }
 }
 
@@ -150,15 +163,38 @@ pub(super) fn drop_revision(draft: &mut Draft, index: u64) {
     }
 }
 
-fn replace_output(draft: &mut Draft, lease: LeaseId, shard: &Shard) -> Result<(), Rejection> {
-    shape::level(draft.state().cluster.level, version::JOBS, "outputs")?;
-    shape::within("rank", shard.rank as usize + 1, 1..=draft.lease(lease)?.nodes().count())?;
-    check_holders(draft, shard)?;
+/// Replaces a rank's outputs, or without `shard` keeps its earlier ones.
+fn save_output(
+    draft: &mut Draft,
+    lease: LeaseId,
+    fence: Fence,
+    rank: u32,
+    shard: Option<&Shard>,
+) -> Result<(), Rejection> {
+    shape::level(
+        draft.level(),
+        shard.map_or(version::ACCOUNTING, |_| version::JOBS),
+        "outputs",
+    )?;
+    let ranks = draft.lease(lease)?.nodes().count();
+    shape::within("rank", rank as usize + 1, 1..=ranks)?;
     let mut set = set_or_empty(draft, lease)?;
-    set.outputs.retain(|other| other.rank != shard.rank);
-    set.outputs.push(shard.clone());
-    set.outputs.sort_by_key(|output| output.rank);
-    store(draft, lease, set);
+    if let Some(shard) = shard {
+        check_holders(draft, shard)?;
+        set.outputs.retain(|other| other.rank != rank);
+        set.outputs.push(shard.clone());
+        set.outputs.sort_by_key(|output| output.rank);
+    }
+    let mut changed = update(lease, set);
+    if draft.level() >= version::ACCOUNTING {
+        let mut history = draft.state().output_history(lease).unwrap_or_default();
+        history.advance(fence.epoch, fence.attempt, ranks as u32);
+        history.record(rank, shard.is_some());
+        changed.fields.output_history = Some(Box::new(history));
+    }
+    if *draft.state().fields_of(&changed.entity) != changed.fields {
+        draft.emit(Event::FieldsSet(Box::new(changed)));
+    }
     Ok(())
 }
 
@@ -291,10 +327,7 @@ fn change_holders(
         files.retain(|shard| !shard.holders.is_empty());
     }
     let newest = set.list.last().map(|checkpoint| checkpoint.id);
-    let lost: Vec<_> = set
-        .list
-        .extract_if(.., |checkpoint| !checkpoint.is_held(|_| true))
-        .collect();
+    let lost = set.remove_checkpoints(|checkpoint| !checkpoint.is_held(|_| true));
     store(draft, lease, set);
     for checkpoint in lost {
         report_loss(draft, lease, checkpoint.step, Some(checkpoint.id) == newest);
@@ -325,19 +358,19 @@ fn release(
     }
     // A fallback that goes with its last replica is not reported as corrupt.
     let remains = |holder: &NodeId| *holder != node && state.status_of(*holder) != NodeStatus::Removed;
-    set.list.retain(|checkpoint| {
+    set.remove_checkpoints(|checkpoint| {
         checkpoint
             .shards
             .iter()
             .filter(is_own)
-            .all(|shard| shard.holders.iter().any(remains))
+            .any(|shard| !shard.holders.iter().any(remains))
     });
     store(draft, lease, set);
     change_holders(draft, lease, root, node, None)
 }
 
 /// Moves a lease as after a node fault, so that the end of its workload is no failure and uses no retry.
-fn evict(draft: &mut Draft, lease: LeaseId, fence: Fence, node: NodeId) -> Result<(), Rejection> {
+fn evict(draft: &mut Draft, lease: LeaseId, fence: Fence, node: NodeId, cause: &str) -> Result<(), Rejection> {
     shape::level(draft.level(), version::ACCOUNTING, "disk evictions")?;
     check_writer(draft, node, lease, fence)?;
     if !draft.lease(lease)?.stays() {
@@ -345,10 +378,7 @@ fn evict(draft: &mut Draft, lease: LeaseId, fence: Fence, node: NodeId) -> Resul
     }
     let evictions = draft.state().lease_fields(lease).disk_evictions.unwrap_or(0) + 1;
     shape::within("disk evictions", evictions, 1..=DISK_EVICTIONS_MAX)?;
-    let reason = format!(
-        "stored data has filled the disk of node {}",
-        draft.node(node)?.spec.label
-    );
+    let reason = format!("{cause} node {}", draft.node(node)?.spec.label);
     let mut fields = Fields::default();
     fields.disk_evictions = Some(evictions);
     super::fields::set(draft, Entity::Lease(lease), fields);
@@ -382,10 +412,8 @@ fn delete(draft: &mut Draft, lease: LeaseId, id: Option<u64>) -> Result<(), Reje
         return Err(Rejection::CheckpointsInUse { lease });
     }
     if set
-        .list
-        .extract_if(.., |checkpoint| id.is_none_or(|id| id == checkpoint.id))
-        .count()
-        == 0
+        .remove_checkpoints(|checkpoint| id.is_none_or(|id| id == checkpoint.id))
+        .is_empty()
     {
         return Err(Rejection::CheckpointUnknown { lease });
     }
