@@ -55,6 +55,13 @@ def copy(cluster, source, target, *flags, code=0):
     return result.stderr
 
 
+def expire_scratch(node, lease):
+    runs = list(node.data.glob(f"executor/lease-0-{lease.removeprefix('lease-')}-*"))
+    assert runs
+    for run in runs:
+        shutil.rmtree(run)
+
+
 def test_every_copy_of_a_restarted_gang_has_what_each_rank_wrote_last(cluster, s3, tmp_path):
     (given := tmp_path / "project/out/given").mkdir(parents=True)
     (uploaded := given.with_name("uploaded")).write_text("old\n")
@@ -76,11 +83,7 @@ def test_every_copy_of_a_restarted_gang_has_what_each_rank_wrote_last(cluster, s
     # From both nodes, from one of them, and from the replicas alone.
     for evicted, node in zip((None, 1, 0), cluster.nodes, strict=True):
         if evicted is not None:
-            data = cluster.node_of(lease, evicted).data
-            runs = list(data.glob(f"executor/lease-0-{lease.removeprefix('lease-')}-*"))
-            assert runs
-            for run in runs:
-                shutil.rmtree(run)
+            expire_scratch(cluster.node_of(lease, evicted), lease)
         target, via = tmp_path / node.name, f"--address={node.address}"
         said = copy(cluster, f"{lease}:out", target, via)
         assert tree(target) == FILES | OTHERS
@@ -89,6 +92,11 @@ def test_every_copy_of_a_restarted_gang_has_what_each_rank_wrote_last(cluster, s
         assert not copy(cluster, f"{lease}:out/ckpt/changed1", target / "one", via)
         assert (target / "one").read_text() == "new\n"
         assert "No such file" in copy(cluster, f"{lease}:out/ckpt/deleted1", target, via, code=65)
+
+    # Clients that cannot merge read rank 0.
+    copy(cluster, f"{lease}:out", tmp_path / "saved0", "--rank=0")
+    saved = tree(tmp_path / "saved0")
+    assert (saved["ckpt/kept1"], saved["ckpt/own"], "empty1" in saved) == (b"old\n", b"0\n", False)
 
 
 def test_an_unreachable_rank_is_named_unless_its_outputs_are_enough(cluster, tmp_path):
@@ -122,3 +130,29 @@ def test_an_earlier_attempts_output_does_not_win(cluster, tmp_path):
     for flags, epoch in [([], "2\n"), (["--rank=0"], "1\n")]:
         copy(cluster, f"{lease}:out", tmp_path, *flags)
         assert (tmp_path / "out").read_text() == epoch
+    for rank in (0, 1):
+        expire_scratch(cluster.node_of(lease, rank), lease)
+    assert not copy(cluster, f"{lease}:out", tmp_path)
+    assert (tmp_path / "out").read_text() == "2\n"
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_outputs_of_an_earlier_attempt_are_named(cluster, tmp_path, ranks):
+    script = "[ $HOLDFAST_EPOCH = 1 ] || exit 0; echo 1 >out; echo ready$NODE_RANK; exec sleep 1h"
+    lease = cluster.lease(script, f"--nodes={ranks}", "--output=out", gpus=f"{ranks}xh100")
+    cluster.prints(lease, "ready0")
+    cluster.ok("migrate", lease)
+    cluster.reaches(lease, "ended")
+    assert "rank 0 are from an earlier attempt (epoch 1," in copy(cluster, f"{lease}:out", tmp_path)
+
+
+def test_outputs_of_a_rank_that_a_gang_has_lost_are_left_out(cluster, tmp_path):
+    script = """mkdir out; echo $HOLDFAST_EPOCH >out/$NODE_RANK; echo ready$NODE_RANK
+        [ $HOLDFAST_EPOCH != 1 ] || exec sleep 1h"""
+    lease = cluster.lease(script, "--output=out", gpus="2-3xh100")
+    cluster.prints(lease, "ready0", "ready1", "ready2")
+    cluster.ok("node", "drain", "n2", "--deadline=1s")
+    cluster.reaches(lease, "ended")
+    cluster.ok("uncordon", "n2")
+    assert "outputs of rank 2 are left out" in copy(cluster, f"{lease}:out", tmp_path / "out")
+    assert tree(tmp_path / "out") == {"0": b"2\n", "1": b"2\n"}

@@ -1,6 +1,7 @@
 //! `/v1/leases/{lease}/files`: a workload's files, from its node or else from its replicated outputs.
 
 mod merged;
+mod saved;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Path, Query, State};
@@ -27,7 +28,7 @@ use crate::read::Reading;
 /// Enough for every entry of the largest merge.
 const SELECTION_BYTES_MAX: usize = merged::MEMORY_BYTES_MAX / 8;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 pub(crate) struct FileQuery {
     #[serde(default)]
     path: String,
@@ -92,6 +93,7 @@ pub(crate) async fn download(
 }
 
 /// A request for one path of a lease.
+#[derive(Clone)]
 struct Download {
     api: Api,
     lease: LeaseId,
@@ -103,18 +105,16 @@ struct Download {
 type Outputs = (TenantId, Shard);
 
 impl Download {
-    /// The ranks of the last placement, or else those that have outputs.
+    /// The ranks of the last attempt. If that is unknown, those up to the highest that has outputs.
     fn ranks(&self, caller: &Caller, state: &Machine) -> Vec<u32> {
         let lease = caller.lease(state, &self.lease.to_string()).ok();
         let set = state.checkpoints_of(self.lease).filter(|set| caller.sees(&set.tenant));
-        match lease.and_then(|lease| lease.placement.as_ref()) {
-            Some(placement) => (0..placement.members.len() as u32).collect(),
-            None => set
-                .iter()
-                .flat_map(|set| &set.outputs)
-                .map(|shard| shard.rank)
-                .collect(),
-        }
+        let recorded = set
+            .and_then(|_| state.output_history(self.lease))
+            .map(|history| history.ranks);
+        let placed = || Some(lease?.placement.as_ref()?.members.len() as u32);
+        let highest = || Some(set?.outputs.last()?.rank + 1);
+        (0..recorded.or_else(placed).or_else(highest).unwrap_or(0)).collect()
     }
 
     fn node(&self, caller: &Caller, state: &Machine, rank: u32) -> Result<NodeId, Failure> {
@@ -135,7 +135,7 @@ impl Download {
                 .await
         };
         match (from_node.await, self.outputs(caller, state, rank)) {
-            (Err(failure), Some(outputs)) => match self.read_outputs(outputs, Selection::All).await {
+            (Err(failure), Some(outputs)) => match saved::archive(self, state, outputs).await {
                 // While the lease is known, its node's error says more.
                 Err(JobError::NotFound(_)) if state.leases.contains_key(&self.lease) => Err(failure),
                 archive => Ok(archive?),

@@ -73,7 +73,7 @@ struct Choice {
     differs: bool,
 }
 
-/// The union of listings, which must be added in rank order.
+/// The union of listings. Among versions of equal provenance, the one added first wins.
 #[derive(Default)]
 pub(crate) struct Merge {
     chosen: BTreeMap<String, Choice>,

@@ -331,6 +331,13 @@ impl Engine {
             .await
     }
 
+    /// Records that a rank's attempt wrote no outputs. False if the attempt has been superseded.
+    pub async fn keep_output(&self, lease: LeaseId, fence: Fence, rank: u32) -> bool {
+        self.context
+            .change(lease, CheckpointChange::KeepOutput { fence, rank })
+            .await
+    }
+
     /// Reads the list of a bundle from its holders.
     pub async fn read_bundle(&self, lease: LeaseId, tenant: &TenantId, shard: Shard) -> Result<Reader> {
         let fetcher = Fetcher::new(&self.context, lease, tenant, "download").await?;

@@ -19,6 +19,7 @@ use holdfast_proto::event::LeaseRequested;
 use holdfast_proto::id::Fence;
 use holdfast_proto::job::{FILES_MAX, FileEntry, Job, Output, relative_parts};
 use holdfast_proto::time::Span;
+use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
 use crate::bucket::{Bucket, Dialect, Writer, key_name, summary};
@@ -362,6 +363,12 @@ impl Member {
             .is_some_and(|set| set.outputs.iter().any(|shard| shard.rank == self.rank));
         // An attempt that wrote nothing leaves an earlier one's outputs in place. In a gang, an empty list shows that none are lost.
         if !exists && (has_earlier || !self.is_gang) {
+            if has_earlier && (parts.state)().cluster.level >= version::ACCOUNTING {
+                // If this fails, copies only report that the rank may have had more.
+                parts
+                    .runtime
+                    .block_on(parts.engine.keep_output(self.run.lease, self.fence, self.rank));
+            }
             return Ok(());
         }
         let mut shard = writer

@@ -11,8 +11,8 @@ use holdfast_client::wire::job::CopyReport;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::job::relative_parts;
 use holdfast_storage::machine::State;
-use holdfast_storage::machine::state::Run;
 
+use super::saved::{self, Age};
 use super::{Download, Outputs};
 use crate::auth::Caller;
 use crate::backend::{Archive, JobError};
@@ -22,7 +22,7 @@ use crate::problem::Failure;
 /// Most memory for the listings of one download: about a million entries.
 pub(super) const MEMORY_BYTES_MAX: usize = 128 << 20;
 /// Two empty blocks end a tar archive.
-const END_MARKER: &[u8] = &[0; 1024];
+pub(super) const END_MARKER: &[u8] = &[0; 1024];
 
 enum Source {
     Node(NodeId),
@@ -34,8 +34,8 @@ struct Offer {
     rank: u32,
     /// `None` if it has nothing at the path.
     listing: Option<(Source, Archive)>,
-    /// The listing may be of an earlier attempt's outputs, so any other version wins.
-    is_stale: bool,
+    /// Any newer version wins over those of the listing.
+    age: Age,
     /// Why it may have more.
     failure: Option<Failure>,
 }
@@ -71,31 +71,30 @@ async fn offer(download: &Download, caller: &Caller, state: &State, rank: u32) -
     let mut offer = Offer {
         rank,
         listing,
-        is_stale: false,
+        age: Age::Current,
         failure,
     };
+    let is_forgotten = !state.leases.contains_key(&download.lease);
+    if is_forgotten {
+        offer.failure = Some(JobError::NotFound("no outputs of its last attempt are stored".to_owned()).into());
+    }
     let Some(outputs) = download
         .outputs(caller, state, rank)
         .filter(|_| offer.listing.is_none())
     else {
         return offer;
     };
-    let lease = state.leases.get(&download.lease);
-    // A rank reports its exit only after saving. Until then, the outputs are an earlier attempt's.
-    let members = lease
-        .iter()
-        .flat_map(|lease| &lease.placement)
-        .flat_map(|placement| &placement.members);
-    let is_earlier = members
-        .filter(|member| member.allocation.rank == rank)
-        .any(|member| !matches!(member.run, Run::Exited(_)));
+    let is_final = saved::is_final(state, download.lease, rank);
     match download.read_outputs(outputs.clone(), Selection::Listing).await {
         Ok(listing) => {
             offer.listing = unless_empty(Source::Outputs(outputs), listing).await;
-            offer.is_stale = is_earlier || offer.failure.is_none();
+            offer.age = match Age::of(state, download.lease, rank) {
+                Age::Unknown if is_final && offer.failure.is_some() => Age::Current,
+                age => age,
+            };
             offer
                 .failure
-                .take_if(|_| lease.is_none() || (!is_earlier && is_output(download, state)));
+                .take_if(|_| is_final && (is_forgotten || is_output(download, state)));
         }
         Err(error) => offer.failure = Some(error.into()),
     }
@@ -110,10 +109,6 @@ pub(super) async fn archive(
     ranks: Vec<u32>,
 ) -> Result<Archive, Failure> {
     let mut offers = join_all(ranks.into_iter().map(|rank| offer(&download, caller, state, rank))).await;
-    // Among outputs alone, none is known to be older than another.
-    if offers.iter().all(|offer| offer.is_stale || offer.listing.is_none()) {
-        offers.iter_mut().for_each(|offer| offer.is_stale = false);
-    }
     if offers.iter().all(|offer| offer.listing.is_none()) {
         let absent = JobError::NotFound(format!(
             "{}: No such file or directory on any rank",
@@ -124,20 +119,30 @@ pub(super) async fn archive(
             .find_map(|offer| offer.failure)
             .unwrap_or_else(|| absent.into()));
     }
-    Ok(stream::once(send(Arc::new(download), offers)).try_flatten().boxed())
+    offers.sort_by_key(|offer| offer.age);
+    let warnings = saved::surplus_warnings(state, download.lease, offers.len());
+    Ok(stream::once(send(Arc::new(download), offers, warnings))
+        .try_flatten()
+        .boxed())
 }
 
-async fn add_listing(merge: &mut Merge, rank: u32, is_stale: bool, mut listing: Archive) -> io::Result<()> {
+/// `weigh` returns the provenance with which an entry competes, or `None` to leave it out.
+pub(super) async fn add_listing(
+    merge: &mut Merge,
+    rank: u32,
+    weigh: impl Fn(Provenance) -> Option<Provenance>,
+    mut listing: Archive,
+) -> io::Result<()> {
     let mut line = Vec::new();
     while let Some(piece) = listing.try_next().await? {
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(part);
             if part.ends_with(b"\n") {
                 let mut listed: Listed = serde_json::from_slice(&line)?;
-                if is_stale {
-                    listed.version.provenance = Provenance::Given;
+                if let Some(provenance) = weigh(listed.version.provenance) {
+                    listed.version.provenance = provenance;
+                    merge.add(rank, listed);
                 }
-                merge.add(rank, listed);
                 line.clear();
             }
         }
@@ -148,23 +153,28 @@ async fn add_listing(merge: &mut Merge, rank: u32, is_stale: bool, mut listing: 
     Ok(())
 }
 
-async fn send(download: Arc<Download>, offers: Vec<Offer>) -> io::Result<Archive> {
+async fn send(download: Arc<Download>, offers: Vec<Offer>, warnings: Vec<String>) -> io::Result<Archive> {
+    let newest = offers
+        .iter()
+        .find(|offer| offer.listing.is_some())
+        .map(|offer| offer.age);
     let (mut merge, mut sources, mut failures) = (Merge::default(), Vec::new(), BTreeMap::new());
     for Offer {
         rank,
         listing,
-        is_stale,
+        age,
         failure,
     } in offers
     {
         failures.extend(failure.map(|failure| (rank, failure)));
         let Some((source, listing)) = listing else { continue };
-        sources.push((rank, source));
-        if let Err(error) = add_listing(&mut merge, rank, is_stale, listing).await {
+        sources.push((rank, age, source));
+        let weigh = |own| Some(if Some(age) == newest { own } else { Provenance::Given });
+        if let Err(error) = add_listing(&mut merge, rank, weigh, listing).await {
             failures.insert(rank, JobError::Unavailable(error.to_string()).into());
         }
     }
-    let decided_by = merge.decided_by();
+    let decided_by = merge.decided_by().filter(|_| newest == Some(Age::Current));
     let (mut members, differing) = merge.finish();
     let top = download.query.path.trim_end_matches('/');
     let shown = |path: String| match top {
@@ -173,16 +183,21 @@ async fn send(download: Arc<Download>, offers: Vec<Offer>) -> io::Result<Archive
         _ => format!("{top}/{path}"),
     };
     let mut report = CopyReport::new(differing.into_iter().map(shown).collect());
+    let used = sources.iter().filter(|(rank, ..)| members.contains_key(rank));
+    report.missing = used
+        .filter_map(|(rank, age, _)| age.warning(*rank))
+        .chain(warnings)
+        .collect();
     for (rank, failure) in failures {
         let problem = failure.problem();
         report
             .missing
             .push(format!("files of rank {rank} may be missing: {}", problem.detail));
         // Scratch space expires. The rest is then all that can be had, unless nothing is left of rank 0.
-        let has_expired = problem.status == 404 && sources.first().is_some_and(|(first, _)| *first == 0);
+        let has_expired = problem.status == 404 && sources.iter().any(|(rank, ..)| *rank == 0);
         report.incomplete |= !has_expired && decided_by.is_none_or(|winner| rank < winner);
     }
-    let fetch = move |(rank, source): (u32, Source)| {
+    let fetch = move |(rank, _, source): (u32, Age, Source)| {
         let (download, selection) = (download.clone(), members.remove(&rank).map(Selection::Members));
         async move {
             let archive = match (source, selection) {
