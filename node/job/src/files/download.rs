@@ -23,6 +23,8 @@ use crate::tree::{self, Entry, Kind, normal};
 use crate::{oci, upload};
 
 const PIECE_BYTES: usize = 256 << 10;
+/// Longest time that a walk keeps its output buffered. The peer waits only briefly for the head of the response.
+const FLUSH_EVERY_MS: u64 = 500;
 
 struct Pieces(mpsc::Sender<io::Result<Bytes>>);
 
@@ -116,41 +118,39 @@ pub(crate) async fn scratch(
         let target = is_output.then(|| view.resolve(run, &view.absolute(&path))).flatten();
         let target = target.filter(|target| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest)));
         let source = target.as_deref().and_then(Path::to_str).unwrap_or(&path);
+        let mut due_ms = 0;
+        let mut flush_if_due = |out: &mut dyn Write| {
+            let now_ms = parts.clock.boot_ms();
+            if now_ms < due_ms {
+                return Ok(());
+            }
+            due_ms = now_ms + FLUSH_EVERY_MS;
+            out.flush()
+        };
         if matches!(selection, Selection::Listing) {
             let (root, rest) = view.locate(run, &view.absolute(source))?;
-            if root
-                .handle(&rest)
-                .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-            {
-                return Ok(());
+            match root.handle(&rest) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                // The walk reports it.
+                Err(_) => {}
+                Ok(_) => out.flush()?,
             }
             let baseline = Baseline::read(parts, run, &path)?;
             return walk(parts, run, Layers::All, source, top, &mut |entry, file| {
-                let Some(provenance) = baseline.provenance(&file.metadata()?) else {
-                    return Ok(());
-                };
-                out.write_all(&listing_line(&entry, top, version_of(&entry, &file, provenance)?)?)
+                if let Some(provenance) = baseline.provenance(&file.metadata()?) {
+                    out.write_all(&listing_line(&entry, top, version_of(&entry, &file, provenance)?)?)?;
+                }
+                flush_if_due(out)
             });
         }
-        let mut has_begun = false;
-        walk(
-            parts,
-            run,
-            Layers::All,
-            source,
-            top,
-            &mut |entry, file| match entry.kind {
+        walk(parts, run, Layers::All, source, top, &mut |entry, file| {
+            flush_if_due(out)?;
+            match entry.kind {
                 _ if !is_selected(&selection, &entry.path, top) => Ok(()),
-                Kind::File(_) => {
-                    // Opening may be slow, and the peer waits only briefly for the head of the response.
-                    if !std::mem::replace(&mut has_begun, true) {
-                        out.flush()?;
-                    }
-                    append(out, &entry, &mut file.open()?)
-                }
+                Kind::File(_) => append(out, &entry, &mut file.open()?),
                 _ => append(out, &entry, &mut io::empty()),
-            },
-        )?;
+            }
+        })?;
         finish(out, &selection)
     })
     .await
