@@ -88,6 +88,21 @@ def test_a_replica_moves_before_the_disk_is_full(cluster):
     check()
 
 
+def test_a_cache_gives_way_to_a_replica_that_is_handed_over(cluster):
+    add(cluster)
+    third = add(cluster)
+    cluster.ok("node", "drain", "n0")
+    check = store(cluster, "checkpoint", "b")
+    assert stored_mib(third) >= 70
+    cluster.ok("uncordon", "n0")
+    script = f"head -c {free_mib(cluster) - 95}M /dev/zero >$HOLDFAST_CACHE_DIR/data"
+    assert cluster.run(script, "--zone=a", "--output=none").returncode == 0
+    for name in ("n1", "n2"):
+        cluster.ok("node", "drain", name)
+    assert stored_mib(cluster.nodes[0]) >= 70
+    check()
+
+
 def test_the_last_replica_stays_and_the_job_fails_over(cluster):
     writer = add(cluster)
     check = store(cluster, "checkpoint", "b")

@@ -239,6 +239,16 @@ def test_a_model_that_cannot_be_downloaded_is_a_warning(tenant, origin, cdn):
         assert not unlisted.gets
 
 
+def test_a_model_is_neither_downloaded_nor_copied_beyond_the_quota(rental, tenant, origin, cdn):
+    origin.commit(model(weights := os.urandom(12 * MIB)), cdn)
+    script = "find $XDG_CACHE_HOME -name '*.safetensors'"
+    for zone, mib, gets in (("a", 8, 0), ("a", 20, 1), ("a", 20, 1), ("b", 8, 1)):
+        rental.ok("tenant", "set", tenant.name, f"--storage={mib}MiB")
+        result = tenant.cli(*run_args(script, "--env=HOLDFAST_MODELS=lab/tiny", f"--zone={zone}", *origin.flags))
+        assert (result.returncode, bool(result.stdout), b"storage quota" in result.stderr) == (0, mib > 12, mib < 12)
+        assert cdn.gets[f"/{sha256(weights)}"] == gets
+
+
 def test_a_service_pins_its_commit(tenant, origin, cdn, tmp_path):
     commit = origin.commit(model(b"weights"), cdn)
     tenant.env["HF_ENDPOINT"] = origin.url

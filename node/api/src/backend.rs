@@ -368,8 +368,8 @@ pub trait Jobs: Send + Sync + 'static {
     /// Pins an image reference with the tenant's credentials.
     fn resolve(self: Arc<Self>, tenant: TenantId, reference: String, from_catalog: bool) -> JobFuture<Pinned>;
 
-    /// Asks each node whether it has a pinned image.
-    fn has_image(self: Arc<Self>, pinned: String) -> FromNodes<bool>;
+    /// Asks each node whether it has a pinned image that the tenant may use.
+    fn has_image(self: Arc<Self>, tenant: TenantId, pinned: String) -> FromNodes<bool>;
 
     /// Asks each node for the files that it keeps for a tenant.
     fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage>;

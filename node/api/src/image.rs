@@ -112,7 +112,7 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
         .check(&order.job)
         .map_err(|detail| mismatch("image-mismatch", format!("{built_for}, but {detail}")))?;
     match state.cluster.level >= version::TENANCY {
-        true => steer(api, request, order, pinned).await,
+        true => steer(api, tenant, request, order, pinned).await,
         false => Ok(Fields::default()),
     }
 }
@@ -130,7 +130,13 @@ async fn resolve(api: &Api, tenant: &TenantId, image: &Image) -> Result<Pinned, 
 }
 
 /// Keeps a lease to the nodes whose driver suits its image, and during an outage of the registry to those that have the image.
-async fn steer(api: &Api, request: Request<'_>, order: &LeaseOrder, pinned: Pinned) -> Result<Fields, Failure> {
+async fn steer(
+    api: &Api,
+    tenant: &TenantId,
+    request: Request<'_>,
+    order: &LeaseOrder,
+    pinned: Pinned,
+) -> Result<Fields, Failure> {
     let (state, mut fields) = (request.state, Fields::default());
     let check = |fields: &Fields| Request { fields, ..request }.check(&order.job);
     let is_disabled = order.environment.get(cuda::DISABLE_VARIABLE);
@@ -153,7 +159,11 @@ async fn steer(api: &Api, request: Request<'_>, order: &LeaseOrder, pinned: Pinn
     let advice = |detail| format!("{detail}; set {}=1 to run it anyway", cuda::DISABLE_VARIABLE);
     fits.map_err(|detail| mismatch("image-mismatch", advice(detail)))?;
     if pinned.is_stale {
-        let responses = api.jobs()?.clone().has_image(pinned.reference.clone()).await;
+        let responses = api
+            .jobs()?
+            .clone()
+            .has_image(tenant.clone(), pinned.reference.clone())
+            .await;
         let having = responses.into_iter().filter(|(_, has)| *has == Some(true));
         let having: Vec<_> = having.map(|(node, _)| node).collect();
         let is_enough = having.len() >= order.nodes.unwrap_or(1).max(1) as usize;

@@ -92,10 +92,13 @@ pub(crate) struct Context {
     /// Running and recent transfers, oldest first.
     pub(crate) transfers: Mutex<Vec<Arc<Mutex<Transfer>>>>,
     pub(crate) free_space: OnceLock<Box<FreeSpace>>,
+    pub(crate) evict_caches: OnceLock<Box<EvictCaches>>,
 }
 
 /// Tries to make room on the disk for this many bytes of a tenant. Blocks.
 pub(crate) type FreeSpace = dyn Fn(&TenantId, u64) + Send + Sync;
+/// Evicts caches, given a test of whether freeing so many more bytes would be enough. Blocks.
+pub(crate) type EvictCaches = dyn Fn(&dyn Fn(u64) -> bool) + Send + Sync;
 
 impl Deref for Context {
     type Target = Setup;
@@ -123,6 +126,7 @@ impl Context {
             caches: Mutex::default(),
             holds: Holds::default(),
             free_space: OnceLock::new(),
+            evict_caches: OnceLock::new(),
             fills: Fills::default(),
             arrivals: Arrivals::default(),
             round_trips: Mutex::default(),

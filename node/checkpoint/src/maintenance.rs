@@ -119,7 +119,7 @@ impl Maintenance {
 
     fn sweep(&self, context: &Context) {
         let _collecting = lock(&self.collecting);
-        let is_pressed = Pressure::after(context, 0) > Pressure::None;
+        let is_pressed = Pressure::measure(context, 0, 0) > Pressure::None;
         // An older state would lack commits whose claims are already gone.
         let Some(state) = context.caught_up() else { return };
         let on_disk = context.disk.list(&context.stores).unwrap_or_default();

@@ -58,6 +58,11 @@ pub(crate) trait Source {
         false
     }
 
+    /// Fails unless this much more may be put in place.
+    fn admit(&self, _bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Puts an entry in place.
     fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()>;
 
@@ -330,6 +335,7 @@ impl<S: Source> Download<'_, S> {
         let entries = bundle.entries.iter().map(entry_of).collect();
         bundle.entries.retain(|stored| !self.source.has(&entry_of(stored)));
         let (total, done) = (bundle.entries.iter().map(FileEntry::bytes).sum(), Cell::new(0));
+        self.source.admit(total)?;
         // An image has a limit of its own.
         self.preparation.check(if S::IS_IMAGE { 0 } else { total })?;
         let step = |bytes| {

@@ -19,6 +19,7 @@ use crate::bucket::in_parallel;
 use crate::context::size;
 use crate::download::{self, Source, Watch, bytes_of};
 use crate::preparation::Preparation;
+use crate::scratch::storage;
 use crate::secret::Values;
 use crate::tree::{Dir, Entry, Kind};
 
@@ -163,6 +164,7 @@ impl Snapshot<'_> {
             .iter()
             .map(|(blob, _)| bytes_of(blob))
             .fold(0, u64::saturating_add);
+        self.admit(total)?;
         preparation.check(total)?;
         let (transfer, modified_s) = (Transfer::default(), preparation.parts.clock.wall_ms() / 1_000);
         let fetch = &|(blob, path): &(Entry, String)| {
@@ -227,6 +229,13 @@ impl Source for Snapshot<'_> {
         }
         let found = self.directory.read(&entry.path).and_then(|file| file.metadata());
         found.is_ok_and(|found| found.len() == bytes_of(entry))
+    }
+
+    fn admit(&self, bytes: u64) -> io::Result<()> {
+        if bytes == 0 {
+            return Ok(());
+        }
+        storage::check_quota(self.preparation.parts, self.preparation.tenant, "model", bytes).map_err(io::Error::other)
     }
 
     fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()> {

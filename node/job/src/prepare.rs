@@ -160,7 +160,13 @@ impl Wanted {
         self.fill_workspace(preparation, &secrets, owner)?;
         self.seed_checkpoints(parts, plan.as_ref())?;
         let cache = storage::claim_cache(parts, directory, self.tenant(), owner)?;
-        self.prefetch_models(preparation, image.as_ref(), &secrets, &Dir::open(&cache, owner)?);
+        self.prefetch_models(
+            preparation,
+            image.as_ref(),
+            &secrets,
+            &cache,
+            &Dir::open(&cache, owner)?,
+        );
         let seen_cache = if self.contained {
             oci::CACHE.to_owned()
         } else {
@@ -187,6 +193,7 @@ impl Wanted {
         preparation: &Preparation<'_>,
         image: Option<&image::Unpacked>,
         secrets: &Values,
+        cache_path: &Path,
         cache: &Dir,
     ) {
         let workload = &self.order.work.requested.workload;
@@ -199,6 +206,7 @@ impl Wanted {
                 let warning = format!("Warning: cannot download {name:.200} before the start: {error}");
                 preparation.parts.report(self.order.run, &warning);
             }
+            storage::changed(cache_path);
         }
     }
 

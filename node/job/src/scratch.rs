@@ -307,18 +307,38 @@ pub(crate) fn could_cache(parts: &Parts, bytes: u64) -> bool {
     Disk::of(parts).can_cache(bytes.saturating_sub(crate::download_cache::bytes(parts)))
 }
 
+/// Oldest first.
+fn images_and_caches(parts: &Parts) -> Vec<PathBuf> {
+    let all = [IMAGES_DIR, CACHES_DIR]
+        .iter()
+        .flat_map(|name| children(&parts.runs.join(name)));
+    oldest_first(all.filter(|path| !is_staging(path)).collect())
+}
+
+/// Makes room for replicas: deletes downloads, then unused images and caches, unless even all of them would not be enough.
+pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
+    let Some(claims) = claims(parts) else { return };
+    let mut unused = images_and_caches(parts);
+    unused.retain(|path| claims.iter().all(|(_, claimed)| claimed != path));
+    let unused_bytes: u64 = unused.iter().map(|path| storage::size_of(parts, path)).sum();
+    if !is_enough(unused_bytes + crate::download_cache::bytes(parts)) {
+        return;
+    }
+    let downloads = oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)));
+    for path in downloads.iter().chain(&unused).take_while(|_| !is_enough(0)) {
+        if discard_unused(parts, path) {
+            tracing::info!(path = %path.display(), "evicted to make room for replicas");
+            empty_trash(parts);
+        }
+    }
+}
+
 /// Deletes until the pressure is gone and `bytes` fit: downloads, ended runs' files, then unused images and caches, then ended runs' logs; oldest first.
 fn evict(parts: &Parts, bytes: u64) {
     empty_trash(parts);
     let Some((_, ended)) = runs(parts) else { return };
     let ended = oldest_first(ended.into_iter().map(|run| parts.directory(run)).collect());
     let files = ended.iter().flat_map(|run| WRITTEN_DIRS.map(|name| run.join(name)));
-    let shared = oldest_first(
-        [IMAGES_DIR, CACHES_DIR]
-            .iter()
-            .flat_map(|name| children(&parts.runs.join(name)))
-            .collect(),
-    );
     let is_log = |path: &PathBuf| {
         path.file_name()
             .and_then(OsStr::to_str)
@@ -335,7 +355,7 @@ fn evict(parts: &Parts, bytes: u64) {
     for path in oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
         .into_iter()
         .chain(files)
-        .chain(shared.into_iter().filter(|path| !is_staging(path)))
+        .chain(images_and_caches(parts))
         .chain(logs)
         .filter(|path| path.exists())
     {

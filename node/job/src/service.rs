@@ -68,6 +68,12 @@ impl Jobs {
                 .upgrade()
                 .map(|parts| scratch::admit_stored(&parts, tenant, bytes));
         });
+        let owner = Arc::downgrade(&parts);
+        parts.engine.on_pressure(move |is_enough| {
+            if let Some(parts) = owner.upgrade() {
+                scratch::evict_caches(&parts, is_enough);
+            }
+        });
         parts.runtime.spawn(probe::run(parts.clone(), host));
         Ok(Arc::new(Self {
             parts,
@@ -150,8 +156,8 @@ impl backend::Jobs for Jobs {
         Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
     }
 
-    fn has_image(self: Arc<Self>, pinned: String) -> FromNodes<bool> {
-        Box::pin(voter::ask_all(self.parts.clone(), Request::HasImage(pinned)))
+    fn has_image(self: Arc<Self>, tenant: TenantId, pinned: String) -> FromNodes<bool> {
+        Box::pin(voter::ask_all(self.parts.clone(), Request::HasImage(tenant, pinned)))
     }
 
     fn node_storage(self: Arc<Self>, tenant: TenantId) -> FromNodes<NodeStorage> {
@@ -175,7 +181,7 @@ impl backend::Jobs for Jobs {
 
     fn receive(self: Arc<Self>, tenant: TenantId, chunks: Bytes) -> JobFuture<()> {
         let store = move |parts: &Parts| {
-            storage::check_quota(parts, &tenant, chunks.len() as u64)?;
+            storage::check_quota(parts, &tenant, "upload", chunks.len() as u64)?;
             let stored = parts
                 .engine
                 .write_bundle(&tenant)

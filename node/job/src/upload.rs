@@ -43,7 +43,7 @@ pub(crate) struct Uploads {
 
 /// Fails unless the tenant's quota and the disk have room for this much more. Blocks.
 fn admit(parts: &Parts, tenant: &TenantId, bytes: u64) -> Result<(), JobError> {
-    storage::check_quota(parts, tenant, bytes)?;
+    storage::check_quota(parts, tenant, "upload", bytes)?;
     let room = scratch::admit_upload(parts, tenant, bytes);
     room.map_err(|error| JobError::Unavailable(format!("cannot store the upload: {error}")))
 }

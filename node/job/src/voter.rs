@@ -52,8 +52,8 @@ pub(crate) enum Request {
         #[serde(default)]
         in_full: bool,
     },
-    /// Returns whether the node has this pinned image.
-    HasImage(String),
+    /// Returns whether the node has this pinned image for the tenant.
+    HasImage(TenantId, String),
     /// Returns the node's `Status` of a download.
     Download(Key),
     /// Returns the node that downloads from the origin, which is none of these.
@@ -145,7 +145,7 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 json!((pinned.reference, pinned.architectures))
             })
         }
-        Request::HasImage(pinned) => Ok(json!(parts.image_directory(&pinned).exists())),
+        Request::HasImage(tenant, pinned) => Ok(json!(crate::image::is_cached(parts, &tenant, &pinned))),
         Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
         Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),

@@ -50,18 +50,33 @@ impl Pressure {
         }
     }
 
-    /// The pressure on this node's disk once its stores have grown by `added` bytes. Blocks.
-    pub(crate) fn after(context: &Context, added: u64) -> Self {
+    /// The pressure on this node's disk if its stores grew by `added` bytes and other files shrank by `freed`. Blocks.
+    pub(super) fn measure(context: &Context, added: u64, freed: u64) -> Self {
         let (platform, stores) = (&context.platform, &context.stores);
         Self::of(
             platform.capacity(stores),
-            platform.room(stores).saturating_sub(added),
+            platform.room(stores).saturating_add(freed).saturating_sub(added),
             || context.stored_bytes() + added,
         )
+    }
+
+    /// The pressure once the stores have grown by `added` bytes. Evicts caches if that averts it. Blocks.
+    pub(crate) fn after(context: &Context, added: u64) -> Self {
+        let is_enough = |freed| Self::measure(context, added, freed) == Self::None;
+        if let Some(evict_caches) = context.evict_caches.get().filter(|_| !is_enough(0)) {
+            evict_caches(&is_enough);
+        }
+        Self::measure(context, added, 0)
     }
 }
 
 impl Engine {
+    /// Has `evict_caches` called before a replica is shed or rejected. Its argument tells whether freeing so many more bytes
+    /// would be enough. It may block.
+    pub fn on_pressure(&self, evict_caches: impl Fn(&dyn Fn(u64) -> bool) + Send + Sync + 'static) {
+        self.context.evict_caches.get_or_init(|| Box::new(evict_caches));
+    }
+
     /// Starts to release replicas if the disk is nearly full, sooner than maintenance would.
     pub fn relieve_disk(self: &Arc<Self>) {
         self.context.runtime.spawn(self.clone().release_replicas());
@@ -81,11 +96,11 @@ impl Engine {
         }
     }
 
-    /// Whether the pressure is at `level` even without garbage.
+    /// Whether the pressure is at `level` even without garbage and caches.
     async fn is_pressed(self: &Arc<Self>, level: Pressure) -> bool {
         let engine = self.clone();
         let check = move |context: &Context| {
-            if Pressure::after(context, 0) >= level {
+            if Pressure::measure(context, 0, 0) >= level {
                 engine.maintenance.sweep(context);
             }
             Pressure::after(context, 0) >= level

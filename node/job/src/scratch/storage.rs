@@ -121,7 +121,7 @@ pub(crate) fn of_tenant(parts: &Parts, tenant: &TenantId, exact: bool) -> NodeSt
 }
 
 /// Fails if this much more would exceed a tenant's quota. Blocks.
-pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, bytes: u64) -> Result<(), JobError> {
+pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, what: &str, bytes: u64) -> Result<(), JobError> {
     let state = (parts.state)();
     let Some(quota) = state.storage_quota(tenant) else {
         return Ok(());
@@ -132,7 +132,7 @@ pub(crate) fn check_quota(parts: &Parts, tenant: &TenantId, bytes: u64) -> Resul
         .saturating_add(of_tenant(parts, tenant, false).total());
     match used.saturating_add(bytes) > quota {
         true => Err(JobError::OverQuota(format!(
-            "tenant {tenant} uses {} of its storage quota of {}, and the upload needs {} more; see `holdfast storage show`",
+            "tenant {tenant} uses {} of its storage quota of {}, and the {what} needs {} more; see `holdfast storage show`",
             size(used),
             size(quota),
             size(bytes.max(1 << 20))
