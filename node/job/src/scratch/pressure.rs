@@ -378,13 +378,12 @@ impl Meter {
     }
 }
 
-/// The cache of a killed run, if deleting it would relieve the disk.
+/// The cache of a killed run, if deleting it would relieve the disk and its tenant is to blame.
 fn large_cache(parts: &Parts, disk: Disk, tenants: &Tenants, run: RunKey) -> Option<PathBuf> {
-    let ([_, link], is_large) = (USED_LINKS, |usage: &Usage| {
-        usage.runs.contains_key(&run) && usage.cache >= disk.floor()
-    });
+    let ([_, link], stored) = (USED_LINKS, other_space(parts, disk) - disk.free);
+    let usage = tenants.values().find(|usage| usage.runs.contains_key(&run))?;
     let cache = parts.directory(run).join(link).read_link().ok();
-    cache.filter(|_| tenants.values().any(is_large))
+    cache.filter(|_| usage.cache >= disk.floor() && !is_crowded_out(tenants, usage, stored, disk))
 }
 
 /// Empties a cache in place. Its tenant's other workloads may have it mounted, and would otherwise keep the disk full.
