@@ -87,3 +87,19 @@ def test_a_host_that_shuts_down_replicates_the_last_save(cluster):
     node.stop()
     node.kill_workloads()
     cluster.prints(lease, "saved")
+
+
+def test_a_host_that_shuts_down_starts_no_lease(cluster):
+    node, systemctl = cluster.nodes[1], cluster.root / "bin/systemctl"
+    saving = submit(cluster, f"trap 'echo saving; sleep 8; exit 0' TERM; echo ready; {IDLE}")
+    cluster.prints(saving, "ready")
+    systemctl.write_text("#!/bin/sh\necho stopping; exit 1")
+    systemctl.chmod(0o755)
+    node.daemon.process.terminate()
+    cluster.prints(saving, "saving")
+    late = cluster.lease(f"touch {cluster.root}/started", "--zone=b")
+    node.daemon.process.wait(60)
+    assert not (cluster.root / "started").exists()
+    systemctl.unlink()
+    node.start()
+    assert cluster.reaches(late, "ended")["exit_code"] == 0

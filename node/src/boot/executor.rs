@@ -95,13 +95,16 @@ impl Surroundings for ExecutorSurroundings {
         let (gpus, inventory) = (self.gpus.clone(), self.devices.clone());
         let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparing());
         self.runtime.spawn(async move {
+            super::shutdown::hold_launch().await;
             if let Some(gpus) = gpus
                 && let Err(obstacle) = gpus.preflight(&order.work.allocation.devices).await
             {
                 return done.done(Err(obstacle));
             }
             let here: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
-            done.done(prepare(&engine, &jobs, &preparing, &order, &here).await);
+            let prepared = prepare(&engine, &jobs, &preparing, &order, &here).await;
+            super::shutdown::hold_launch().await;
+            done.done(prepared);
         });
     }
 }

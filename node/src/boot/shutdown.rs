@@ -1,5 +1,6 @@
 //! Moves leases with checkpoints off a host that is shutting down, while the daemon can still replicate what they save last.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -17,6 +18,17 @@ const SAVE_WITHIN: Duration = Duration::from_secs(70);
 const RESPONSE_WITHIN: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(50);
 
+static IS_EVACUATING: AtomicBool = AtomicBool::new(false);
+
+/// Never returns once the evacuation has begun, so that no run starts and is billed only to die with the host.
+///
+/// Failing the launch instead would count towards a cordon that outlasts the reboot.
+pub(super) async fn hold_launch() {
+    if IS_EVACUATING.load(Ordering::Relaxed) {
+        std::future::pending::<()>().await;
+    }
+}
+
 /// Returns at once if only the daemon is stopping.
 pub(super) async fn evacuate(shared: &Shared) {
     let state = (shared.state)();
@@ -27,6 +39,7 @@ pub(super) async fn evacuate(shared: &Shared) {
         .filter_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)))
         .collect();
     if state.cluster.level >= version::ACCOUNTING && !attempts.is_empty() && is_host_stopping().await {
+        IS_EVACUATING.store(true, Ordering::Relaxed);
         tracing::info!(
             leases = attempts.len(),
             "the host is shutting down; waiting for checkpoints"
