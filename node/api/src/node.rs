@@ -88,8 +88,13 @@ pub async fn remove(
     let node = find(&state, &name)?;
     let is_idle = state.leases_on(node).is_empty() || state.status_of(node) == NodeStatus::Lost;
     let is_removable = is_idle && !state.cluster.voters.contains(&node) && state.status_of(node) != NodeStatus::Removed;
+    // Waiting cannot help a lost node, and the clients of older cluster versions cannot accept the loss.
+    let is_exempt = state.cluster.level < version::ACCOUNTING && state.status_of(node) == NodeStatus::Lost;
     // The state machine decides, but not in older cluster versions. This also keeps a waiting client's retries out of the log.
-    if is_removable && let Err(rejection) = state.check_replicas(node) {
+    if is_removable
+        && !is_exempt
+        && let Err(rejection) = state.check_replicas(node)
+    {
         return Err(guided(&state, Failure::refused(rejection, None)));
     }
     let removed = issue(&api, &caller, request, Command::RemoveNode { node }).await;

@@ -309,6 +309,8 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     | ("get", "/v1/storage") | ("delete", "/v1/storage/{files}")
                     // Its only voter cannot be spared; the fleet suite covers these.
                     | ("post" | "delete", "/v1/maintenance")
+                    // Nor can it be removed; `test_replicas.py` covers this.
+                    | ("post", "/v1/nodes/{node}/abandon")
                     // It has no identity provider.
                     | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
                     | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")
