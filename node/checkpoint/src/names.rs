@@ -4,7 +4,7 @@
 pub(crate) const COMMIT_MARKER: &str = ".holdfast-commit";
 pub(crate) const ORBAX_TEMPORARY: &str = ".orbax-checkpoint-tmp";
 pub(crate) const TRAINER_STATE: &str = "trainer_state.json";
-/// Where saves that may be torn are restored. It is a temporary name, so nothing in it counts as a step.
+/// Where saves that may be torn are restored. Nothing in it counts as a step.
 pub(crate) const INCOMPLETE: &str = ".incomplete/";
 /// Longest name or warning in the log.
 const TEXT_CHARS: usize = 500;

@@ -281,6 +281,7 @@ impl Planner {
             }
             Some(_) if step.superseded && self.older.is_some() => {
                 has(|file| file.saved == Saved::Outdated && (file.age < Age::Stable || !names::is_text(file.path())))
+                    && !undecided::is_overtaken(&step.group, undecided::last_save_ns(all), 0)
             }
             Some(_) if step.superseded => has(|file| file.saved == Saved::Outdated),
             Some(_) => {

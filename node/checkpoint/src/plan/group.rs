@@ -194,6 +194,7 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
     let (pointers, others): (Vec<_>, Vec<_>) = distinct(listings)
         .into_iter()
         .filter(|item| matches!(item.stat.kind, Kind::File | Kind::Directory))
+        .filter(|item| !item.path().starts_with(names::INCOMPLETE))
         .partition(|item| names::is_pointer(item.name()));
     let marked = others
         .iter()

@@ -57,6 +57,7 @@ impl Remainder<'_, '_> {
         let added = [
             self.add_older(files),
             self.add_temporary(files),
+            self.add_set_aside(files),
             self.add_links(files),
             self.add_directories(files),
         ];
@@ -112,6 +113,15 @@ impl Remainder<'_, '_> {
             item.stat.kind == Kind::File && item.age == Age::Settled && !item.incidental && is_left
         });
         kept.fold(false, |is_new, item| push(files, item, item.saved) | is_new)
+    }
+
+    /// What a restore has put under [`names::INCOMPLETE`] stays until the job deletes it.
+    fn add_set_aside(&self, files: &mut Files) -> bool {
+        let kept = self.items.iter().filter(|item| {
+            let is_closed = item.stat.kind == Kind::File && item.age == Age::Settled;
+            is_closed && self.older != Older::Omitted && item.path().starts_with(names::INCOMPLETE)
+        });
+        kept.fold(false, |is_new, item| push(files, item, Saved::Superseded) | is_new)
     }
 
     fn add_links(&self, files: &mut Files) -> bool {

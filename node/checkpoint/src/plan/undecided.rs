@@ -99,6 +99,25 @@ fn is_at_rest(key: &Key, group: &Group<'_>) -> bool {
             .all(|item| key.is_loose() && item.age == Age::Settled)
 }
 
+/// When the job began its last complete step.
+pub(super) fn last_save_ns(judged: &[Judged<'_>]) -> Option<u64> {
+    let steps = judged
+        .iter()
+        .filter(|step| step.problem.is_none() && step.key.step.is_some());
+    steps
+        .filter_map(|step| state(&step.group).map(|file| file.stat.modified_ns).min())
+        .max()
+}
+
+/// Whether the job left a group alone for this long and then saved a step, so that no save into the group is in progress.
+pub(super) fn is_overtaken(group: &Group<'_>, last_save_ns: Option<u64>, by_ms: u64) -> bool {
+    let is_earlier = |file: &Item<'_>| Some(file.stat.modified_ns.saturating_add(by_ms * 1_000_000)) < last_save_ns;
+    group
+        .files
+        .iter()
+        .all(|file| file.age == Age::Settled && is_earlier(file))
+}
+
 /// Only a directory of which nothing is committed, and whose name the log can hold.
 fn can_set_aside(key: &Key, group: &Group<'_>) -> bool {
     key.directory.as_ref().is_some_and(|directory| {
@@ -123,6 +142,7 @@ impl Undecided {
         self.watched_ms += gang.now_ms.saturating_sub(self.scanned_ms).min(GAP_MS_MAX);
         self.scanned_ms = gang.now_ms;
         self.forget_deleted(judged);
+        let last_save_ns = last_save_ns(judged);
         for step in judged.iter_mut().rev().filter(|step| !step.group.files.is_empty()) {
             let (key, group) = (&step.key, &step.group);
             let mut save = self.saves.remove(key).unwrap_or_default();
@@ -140,6 +160,14 @@ impl Undecided {
                     if group.is_new() {
                         self.stalled_ms.remove(&key.series);
                     }
+                }
+                // Otherwise one change to a directory such as `best/` would hold back every later step.
+                Some(problem)
+                    if key.step.is_none()
+                        && group.files.iter().any(|file| file.saved != Saved::Never)
+                        && is_overtaken(group, last_save_ns, UNDECIDED_MS) =>
+                {
+                    step.ruling = Some((Ruling::Accepted, problem.clone()));
                 }
                 Some(problem) if is_at_rest(key, group) => {
                     let ruling = self.rule(&mut save, key, group, gang);

@@ -123,3 +123,36 @@ fn a_plain_step_without_its_optimizer_is_set_aside() {
     assert!(job.after(70).contains("step_2/model.pt"));
     assert_eq!(job.planner.incomplete, ["step_2/"]);
 }
+
+#[test]
+fn everything_that_was_set_aside_is_stored_again() {
+    let (mut job, aside) = (
+        whole(1),
+        ["0/.incomplete/step-2/model-step2.pt", "0/.incomplete/step-2/train.log"],
+    );
+    job.write(&format!("0/step-3/model.pt {}", aside.join(" ")));
+    let committed = job.after(5);
+    assert!(aside.iter().all(|path| committed.contains(path)), "{committed}");
+}
+
+#[test]
+fn a_change_to_an_earlier_save_holds_back_no_later_step() {
+    for (changed, pause_s) in [("step-1", 0), ("best", 60)] {
+        let mut job = whole(1);
+        let save = |job: &mut Job, name: &str| job.write(&format!("0/{name}/model.pt 0/{name}/.holdfast-commit"));
+        save(&mut job, changed);
+        save(&mut job, "step-2");
+        job.after(5);
+        job.write(&format!("0/{changed}/model.pt"));
+        assert_eq!(job.after(5), "");
+        job.writes += pause_s;
+        for step in ["step-3", "step-4"] {
+            save(&mut job, step);
+            let committed = job.after(5);
+            assert!(
+                committed.contains(step) && committed.contains(&format!("{changed}/model.pt")),
+                "{committed}"
+            );
+        }
+    }
+}
