@@ -75,7 +75,11 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
                     .filter(|lease| lease.requested.workload.checkpoints && lease.nodes().any(|member| member == node))
                     .find_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)));
                 if let Some((lease, fence)) = attempt {
-                    let change = Box::new(CheckpointChange::Evacuate { fence });
+                    let change = Box::new(match state.applied.index / 64 % 3 {
+                        0 => CheckpointChange::Evacuate { fence },
+                        1 => CheckpointChange::Evict { fence },
+                        _ => CheckpointChange::FetchFailed { fence },
+                    });
                     propose
                         .propose(by_node(node, Command::ChangeCheckpoints { lease, change }))
                         .await;

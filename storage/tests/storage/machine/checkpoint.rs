@@ -79,6 +79,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             verified: words.opt("verified").map(|label| world.node(label)),
         },
         "evict" => CheckpointChange::Evict { fence },
+        "fetch-failed" => CheckpointChange::FetchFailed { fence },
         "evacuate" => CheckpointChange::Evacuate { fence },
         "purge" => CheckpointChange::Purge,
         "expire" => CheckpointChange::Expire,
