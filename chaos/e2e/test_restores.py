@@ -43,7 +43,7 @@ class Job:
         self.cluster, self.ranks, self.tenant = cluster, ranks, Tenant(cluster, "blue", *tenant_flags)
         flags = ["--checkpoint-dir", "out", "--nodes", ranks, *["--spread"] * (ranks > 1)]
         self.lease = self.tenant.start("sleep 3600", *flags, gpus=f"{ranks}xh100")
-        cluster.reaches(self.lease, "running")
+        cluster.reaches(self.lease, "active")
 
     def sh(self, script, rank=0):
         return self.tenant.ok("exec", self.lease, "--rank", rank, "--", "sh", "-ec", f"cd out; {script}")
@@ -65,11 +65,14 @@ class Job:
         return max(self.node(rank).data.glob("executor/lease-*")) / "checkpoints" / path
 
     def fail_over(self, rank=0):
+        (lost := self.node(rank)).power_off()
+        self.await_restart(lost)
+
+    def await_restart(self, lost):
         def is_back():
             shown = self.cluster.json("show", self.lease)
-            return shown["status"] == "running" and lost.name not in [member["label"] for member in shown["members"]]
+            return shown["status"] == "active" and lost.name not in [member["label"] for member in shown["members"]]
 
-        (lost := self.node(rank)).power_off()
         wait(is_back, "the restart")
 
 
@@ -132,14 +135,22 @@ def test_older_steps_can_be_changed_like_any_file(cluster):
     cluster.reaches(job.lease, "ended")
     assert (cluster.root / "moved").read_bytes() == content("e0")
     job.tenant.ok("checkpoint", "download", "--all", job.lease, "all")
-    assert [name for name, data in expected.items() if (job.tenant.project / "all" / name / "0.bin").read_bytes() != data] == []
+    assert [
+        name for name, data in expected.items() if (job.tenant.project / "all" / name / "0.bin").read_bytes() != data
+    ] == []
 
 
-def test_an_open_waits_for_a_restarting_daemon(cluster):
+@pytest.fixture
+def job(cluster):
+    """One rank whose older step is a placeholder."""
     job = Job(cluster, 1)
     job.save("step-1", "a")
     job.save("step-2", "b")
     job.fail_over()
+    return job
+
+
+def test_an_open_waits_for_a_restarting_daemon(job):
     node, path = job.node(), job.on_node("step-1/0.bin")
     node.stop()
     reader = subprocess.Popen(["sha256sum", path], stdout=subprocess.PIPE, text=True)
@@ -155,6 +166,14 @@ def test_a_survivor_keeps_no_file_that_differs_from_the_checkpoint(cluster):
     with job.on_node("step-1/0.bin").open("r+b", buffering=0) as file:
         file.write(b"torn")
         job.fail_over(1)
+    assert job.digest("step-1/0.bin") == digest("a0")
+
+
+def test_a_failed_fetch_moves_the_lease_and_uses_no_retry(job):
+    node, path = job.node(), job.on_node("step-1/0.bin")
+    (path.parents[2] / f"placeholders/{path.stat().st_ino}.chunks").unlink()
+    assert job.tenant.cli("exec", job.lease, "--", "cat", "out/step-1/0.bin").stdout == b""
+    job.await_restart(node)
     assert job.digest("step-1/0.bin") == digest("a0")
 
 
@@ -176,14 +195,14 @@ def test_xfs_stores_a_checkpoint_once_on_each_node(xfs):
         job = Job(cluster, 1)
         before = used_mib()
         # The header puts the tensors at an offset that is no multiple of a block.
-        header = b'{"w":{"dtype":"U8","shape":[%d],"data_offsets":[0,%d]}}' % (150 * MIB, 150 * MIB)
+        header = b'{"w":{"dtype":"U8","shape":[%d],"data_offsets":[0,%d]}}' % (120 * MIB, 120 * MIB)
         start = "".join(f"\\{byte:o}" for byte in len(header).to_bytes(8, "little") + header)
-        job.sh(f"mkdir s; (printf '{start}'; head -c 150M /dev/urandom) >s/m.safetensors; holdfast checkpoint commit s")
+        job.sh(f"mkdir s; (printf '{start}'; head -c 120M /dev/urandom) >s/m.safetensors; holdfast checkpoint commit s")
         saved = job.digest("s/m.safetensors")
-        assert 300 <= used_mib() - before < 400
+        assert 240 <= used_mib() - before < 330
         for node in cluster.nodes[1:]:
             if not list(node.data.glob("checkpoints/chunks/blue/*.pack")):
                 cluster.ok("node", "drain", node.name)
         job.fail_over()
         assert job.digest("s/m.safetensors") == saved
-        assert used_mib() - before < 400
+        assert used_mib() - before < 330

@@ -244,7 +244,11 @@ impl Coordinator {
     async fn commit(&mut self, round: Round, plan: &Plan, captured: Vec<Captured>, taken: Timestamp) -> Result<()> {
         let (member, context, last) = (&self.member, &self.member.context, self.newest());
         let mut checkpoint = describe(plan, captured, taken, last.clone());
-        let (contents, unshared) = sizes::measure(&checkpoint, last.as_ref(), plan, &self.listings, &self.unshared);
+        let (mut contents, unshared) = sizes::measure(&checkpoint, last.as_ref(), plan, &self.listings, &self.unshared);
+        contents.partial = self
+            .planner
+            .as_ref()
+            .is_some_and(|planner| planner.older == Some(Older::Omitted));
         checkpoint.contents = (context.state().cluster.level >= metadata::VERSION).then(|| contents.into());
         let roots = |shards: &[Shard]| shards.iter().map(|shard| shard.root).collect::<Vec<_>>();
         // Also true when an earlier try was accepted and its response lost.

@@ -77,6 +77,7 @@ impl Engine {
         engine.repeat(|engine| {
             let runtime = engine.context.runtime.clone();
             let tidy = move || {
+                upkeep::tend_all(&engine.context);
                 engine.jobs.prune();
                 engine.context.arrivals.prune(&engine.context);
                 engine.context.holds.prune(engine.context.clock.boot_ms());
@@ -89,9 +90,6 @@ impl Engine {
         engine.repeat(|engine| async move { maintenance::rebuild(&engine.context).await }.boxed());
         engine.repeat(|engine| async move { engine.shed(maintenance::Pressure::Move).await }.boxed());
         engine.repeat(|engine| engine.release_replicas().boxed());
-        if engine.context.platform.is_native() {
-            engine.repeat(|engine| async move { upkeep::tend_all(&engine.context).await }.boxed());
-        }
         engine
     }
 

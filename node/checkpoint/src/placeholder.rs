@@ -20,9 +20,16 @@ use rustix::fs::{AtFlags, CWD};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::platform::{Linux, Platform, Stat, describe, unless_deleted};
+use crate::platform::{Linux, Platform, Stat, at_entry, describe, unless_deleted};
 use crate::store::pack::{decode_table, encode_table};
 use crate::store::total;
+
+/// Exists if one of the rank's older steps could not be stored here before the last checkpoint with it went.
+const LOST_FILE: &str = "lost";
+
+pub(crate) fn has_lost_steps(run: &Path) -> bool {
+    run.join(DIR).join(LOST_FILE).exists()
+}
 
 /// What a placeholder stands for. This is a stored format, since runs outlive upgrades.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,7 +38,8 @@ pub(crate) struct Description {
     pub(crate) tenant: TenantId,
     /// Where it was restored.
     pub(crate) path: String,
-    /// A shard that has it, and that shard's rank.
+    /// A checkpoint that has it, the shard, and that shard's rank.
+    pub(crate) checkpoint: u64,
     pub(crate) root: Chunk,
     pub(crate) rank: u32,
     /// It is this rank's file, and not a copy of another's.
@@ -126,6 +134,18 @@ impl Placeholder {
             .is_some_and(|(_, inode)| inode == self.inode)
     }
 
+    /// Removes it, once its data is gone.
+    fn remove(&self) -> io::Result<()> {
+        let Description { path, own, .. } = self.description()?;
+        if own {
+            fs::write(self.run.join(DIR).join(LOST_FILE), "")?;
+        }
+        match self.is_at(&path) {
+            true => at_entry(&self.run.join(CHECKPOINTS_DIR), &path, |path| fs::remove_file(path)),
+            false => Ok(()),
+        }
+    }
+
     /// Records how it looks before the daemon's first write.
     fn begin_writing(&self) -> io::Result<Stamps> {
         if let Some(stamps) = unless_deleted(load(&self.beside("stamps")))? {
@@ -151,10 +171,28 @@ impl Placeholder {
 
     /// Makes it an ordinary file, once it is filled.
     fn finish(&self, bytes: u64) -> io::Result<()> {
-        let (mut stamps, file) = (self.end_writing(bytes)?, File::open(&self.paths.link)?);
+        self.end_writing(bytes)?;
+        let file = File::open(&self.paths.link)?;
         // First, because it changes the stamp too.
         fs::remove_file(&self.paths.link)?;
-        stamps.filled = Some(describe(String::new(), &file.metadata()?).stamp);
+        self.publish(&file.metadata()?)
+    }
+
+    /// Completes a [`Self::finish`] that was interrupted after its first step.
+    fn recover(&self) -> io::Result<()> {
+        match self.description().ok().filter(|found| self.is_at(&found.path)) {
+            Some(found) => self.publish(&at_entry(
+                &self.run.join(CHECKPOINTS_DIR),
+                &found.path,
+                Path::symlink_metadata,
+            )?),
+            None => self.forget(),
+        }
+    }
+
+    fn publish(&self, filled: &Metadata) -> io::Result<()> {
+        let mut stamps: Stamps = load(&self.beside("stamps"))?;
+        stamps.filled = Some(describe(String::new(), filled).stamp);
         replace(&self.beside("stamps"), &serde_json::to_vec(&stamps)?)?;
         self.forget()
     }

@@ -7,13 +7,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use holdfast_executor::supervisor::placeholders;
 use holdfast_executor::supervisor::record::{self, EXIT_FILE, ExitRecord};
 use holdfast_proto::placement::Exit;
 use nix::libc;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 use crate::placeholder::{self, Placeholder};
-use crate::tree::LARGE_FILE_BYTES;
 
 /// Most entries in one node's checkpoint directory, and most bytes of their paths: a listing must fit in one message.
 const ENTRIES_MAX: usize = 200_000;
@@ -173,7 +173,7 @@ pub(crate) fn describe(path: String, metadata: &Metadata) -> Stat {
 /// As [`describe`], for an entry of a run's checkpoint directory.
 fn describe_in(root: &Path, path: String, metadata: &Metadata) -> Stat {
     let stat = describe(path, metadata);
-    let Some(run) = root.parent().filter(|_| stat.bytes >= LARGE_FILE_BYTES) else {
+    let Some(run) = root.parent().filter(|_| stat.kind == Kind::File) else {
         return stat;
     };
     let path = stat.path.clone();
@@ -251,6 +251,7 @@ impl Platform for Linux {
             return Err(io::Error::other("the checkpoint directory was replaced by a symlink"));
         }
         let (mut found, mut directories, mut path_bytes) = (Vec::new(), vec![String::new()], 0);
+        let has_placeholders = root.with_file_name(placeholders::DIR).exists();
         while let Some(directory) = directories.pop() {
             let entries = within(root, &directory, |path| fs::read_dir(path));
             for entry in unless_deleted(entries)?.into_iter().flatten() {
@@ -258,11 +259,12 @@ impl Platform for Linux {
                 let Some(metadata) = unless_deleted(entry.metadata())? else {
                     continue;
                 };
-                let stat = describe_in(
-                    root,
-                    directory.clone() + &entry.file_name().to_string_lossy(),
-                    &metadata,
-                );
+                let path = directory.clone() + &entry.file_name().to_string_lossy();
+                let stat = if has_placeholders {
+                    describe_in(root, path, &metadata)
+                } else {
+                    describe(path, &metadata)
+                };
                 path_bytes += stat.path.len();
                 if found.len() == ENTRIES_MAX || path_bytes > PATH_BYTES_MAX {
                     let limit = format!("more than {ENTRIES_MAX} files or {} MiB of paths", PATH_BYTES_MAX >> 20);

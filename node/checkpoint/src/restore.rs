@@ -81,17 +81,17 @@ pub(crate) async fn write(
     let context = &fetcher.context;
     let mut layout = Layout::read(fetcher, checkpoint, rank, Some(run)).await?;
     let mut shortcuts = Box::pin(Shortcuts::find(fetcher, checkpoint, &layout, (rank, ranks), run)).await;
+    let has_room = |bytes| {
+        let (store, directory) = (fetcher.store.clone(), run.to_owned());
+        context.blocking(move |context| context.check_room(&store, &directory, bytes).is_ok())
+    };
+    let has_older = layout.rows.values().any(|(_, row)| row.superseded);
     // Half of the room is left for the steps to come. Each older shard stays with one rank at least, which saves it again.
-    if shortcuts.bytes_to_write(&layout) > context.platform.room(run) / 2 {
+    if has_older && !has_room(2 * shortcuts.room_needed(&layout, &fetcher.store)).await {
         layout.omit_superseded(|shard, row| shard % ranks == rank || !row.is_file());
     }
-    let (store, directory, bytes) = (fetcher.store.clone(), run.to_owned(), shortcuts.bytes_to_write(&layout));
     let files = layout.files.len();
-    if context
-        .blocking(move |context| context.check_room(&store, &directory, bytes))
-        .await
-        .is_err()
-    {
+    if !has_room(shortcuts.room_needed(&layout, &fetcher.store)).await {
         layout.omit_superseded(|_, _| false);
     }
     let lacks_older = layout.files.len() < files;
@@ -104,7 +104,7 @@ pub(crate) async fn write(
             &store,
             &shared.0,
             &shared.1,
-            shortcuts.bytes_to_write(&shared.1),
+            shortcuts.room_needed(&shared.1, &store),
         )?;
         if context.platform.is_native() {
             shortcuts

@@ -101,6 +101,7 @@ async fn a_placeholder_is_never_captured_as_zeros_and_keeps_its_stamp_when_fille
         lease: LEASE,
         tenant: tenant(),
         path: "w".into(),
+        checkpoint: 1,
         root: shard.root,
         rank: 0,
         own: true,

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use holdfast_base::error::chain;
+use holdfast_executor::assignment::RunKey;
 use holdfast_executor::supervisor::placeholders::{DIR, REQUESTS_DIR, exempt_self, inodes};
 use holdfast_executor::supervisor::record::EXIT_FILE;
-use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk};
 use holdfast_proto::id::NodeId;
 use tokio::sync::Semaphore;
 
@@ -25,8 +26,8 @@ use crate::tree::{self, Extent, chunks_of};
 use crate::{lock, replicate};
 
 const POLL_MS: u64 = 20;
-/// How long a workload's open waits for a holder, which may be rebooting; and how long the daemon's own reads do.
-const WORKLOAD_PATIENCE_MS: u64 = 10 * 60_000;
+/// How long a workload's open waits for a holder before the lease is moved; and how long the daemon's own reads do.
+const WORKLOAD_PATIENCE_MS: u64 = 30_000;
 pub(crate) const DAEMON_PATIENCE_MS: u64 = 15_000;
 /// Fills of one run at once. Each has a window of memory.
 const FILLS_AT_ONCE: usize = 2;
@@ -35,6 +36,8 @@ const FILLS_AT_ONCE: usize = 2;
 pub(crate) struct Fills {
     /// The runs whose requests are served.
     watched: Mutex<BTreeSet<PathBuf>>,
+    /// The runs whose upkeep is in progress.
+    pub(super) tended: Mutex<BTreeSet<PathBuf>>,
     locks: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -78,6 +81,12 @@ async fn serve(context: Arc<Context>, run: PathBuf) {
             context.runtime.clone().spawn(async move {
                 let _slot = slots.acquire().await;
                 let filled = placeholder.fill(&context, WORKLOAD_PATIENCE_MS).await;
+                // The open stays blocked until the workload is stopped, or it might start from scratch and save that.
+                if !matches!(filled, Ok(()) | Err(Error::Expired))
+                    && fail_over(&context, &placeholder.run).await == Some(true)
+                {
+                    return;
+                }
                 // A request that is left is served again.
                 let _ = placeholder.io(&context, |this| this.answer(filled)).await;
                 lock(&serving).remove(&inode);
@@ -85,6 +94,14 @@ async fn serve(context: Arc<Context>, run: PathBuf) {
         }
     }
     lock(&context.fills.watched).remove(&run);
+}
+
+/// Restarts a run's lease as after a node fault. Returns whether the log agrees.
+async fn fail_over(context: &Context, run: &Path) -> Option<bool> {
+    let RunKey { lease, epoch, attempt } = run.file_name()?.to_str()?.strip_prefix("lease-")?.parse().ok()?;
+    let fence = context.state().leases.get(&lease)?.checkpoint_fence();
+    let fence = fence.filter(|fence| (fence.epoch, fence.attempt) == (epoch, attempt))?;
+    Some(context.change(lease, CheckpointChange::FetchFailed { fence }).await)
 }
 
 impl Description {
@@ -143,8 +160,7 @@ impl Placeholder {
     async fn locate(&self, context: &Arc<Context>) -> Result<Option<(Description, Vec<Chunk>, Vec<NodeId>)>> {
         let read = |this: &Self| match this.paths.link.try_exists()? {
             true => this.description().map(Some),
-            // A daemon may have died just before this step.
-            false => this.forget().map(|()| None),
+            false => this.recover().map(|()| None),
         };
         let Some(mut description) = self.io(context, read).await? else {
             return Ok(None);
@@ -155,7 +171,7 @@ impl Placeholder {
         );
         if description.holders(context).is_none() && !store.has(&chunks) {
             let newest = upkeep::Newest::read(context, &description).await?;
-            (description, chunks) = self.follow(context, &newest).await?.ok_or(Error::Expired)?;
+            (description, chunks) = self.follow(context, &newest).await?;
         }
         let holders = description.holders(context).unwrap_or_default();
         Ok(Some((description, chunks, holders)))
@@ -210,10 +226,12 @@ impl Placeholder {
         if !missing.is_empty() {
             let bytes = total(&chunks_of(&missing));
             context
-                .blocking(move |context| context.check_budget(&store, bytes))
+                .blocking(move |context| context.check_room(&store, &store.directory, bytes))
                 .await?;
             let fetcher = Fetcher::new(context, description.lease, &description.tenant, "repair").await?;
             fetcher.report(|transfer| transfer.total_bytes = bytes);
+            // As a holder, it is not bound by the budget for other nodes' replicas.
+            let holders = [&holders[..], &[context.node]].concat();
             fetcher.finish(replicate::pull_packs(&fetcher, &holders, missing).await)?;
         }
         Ok(Some(chunks))

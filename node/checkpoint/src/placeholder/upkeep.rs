@@ -4,13 +4,12 @@
 //! on a shared file system, once no kept checkpoint has the restored version.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
 use holdfast_base::error::chain;
-use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{CLAIM_FILE, EXIT_FILE};
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::TenantId;
@@ -20,7 +19,7 @@ use super::{Description, Placeholder};
 use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
-use crate::platform::{at_entry, unless_deleted};
+use crate::platform::unless_deleted;
 use crate::store::total;
 
 /// A file in one shard.
@@ -30,8 +29,13 @@ struct Version {
     chunks: Vec<Chunk>,
 }
 
-/// The files of a lease's newest checkpoint, by path.
-pub(super) struct Newest(BTreeMap<String, Vec<Version>>);
+/// A lease's newest checkpoint.
+pub(super) struct Newest {
+    id: u64,
+    is_partial: bool,
+    /// By path.
+    files: BTreeMap<String, Vec<Version>>,
+}
 
 impl Newest {
     pub(super) async fn read(context: &Arc<Context>, Description { lease, tenant, .. }: &Description) -> Result<Self> {
@@ -53,42 +57,44 @@ impl Newest {
                 });
             }
         }
-        Ok(Self(files))
+        Ok(Self {
+            id: newest.id,
+            is_partial: newest.contents.as_ref().is_some_and(|contents| contents.partial),
+            files,
+        })
     }
 }
 
 impl Placeholder {
-    /// Points it at the newest checkpoint. `None` if that lacks the file. The caller holds its lock.
-    pub(super) async fn follow(&self, context: &Context, newest: &Newest) -> Result<Option<(Description, Vec<Chunk>)>> {
+    /// Points it at the newest checkpoint, or removes it if its file has been deleted. The caller holds its lock.
+    pub(super) async fn follow(&self, context: &Context, newest: &Newest) -> Result<(Description, Vec<Chunk>)> {
         let (old, chunks) = self
             .io(context, |this| Ok((this.description()?, this.chunks()?)))
             .await?;
-        let versions = newest.0.get(&old.path).into_iter().flatten();
-        let best = versions.min_by_key(|version| (version.chunks != chunks, version.rank != old.rank));
-        let Some(Version {
-            rank,
-            root,
-            chunks: new,
-        }) = best
-        else {
-            return Ok(None);
+        let path = old.path.clone();
+        let is_copy = !old.own && self.io(context, move |this| Ok(this.is_at(&path))).await?;
+        let versions = newest.files.get(&old.path).into_iter().flatten();
+        let version = match versions.min_by_key(|version| (version.chunks != chunks, version.rank != old.rank)) {
+            Some(same) if same.chunks == chunks => same,
+            // The restored checkpoint is lost, and files of an earlier one must not be mixed with it.
+            _ if newest.id <= old.checkpoint => return Err(Error::Missing(old.root.digest)),
+            Some(later) if is_copy => later,
+            // Its owner may still have it, and would take a removal for the job's.
+            None if is_copy && newest.is_partial => return Err(Error::Expired),
+            _ => return self.io(context, Self::remove).await.and(Err(Error::Expired)),
         };
-        let (description, new) = (
-            Description {
-                rank: *rank,
-                root: *root,
-                ..old
-            },
-            new.clone(),
-        );
+        let description = Description {
+            checkpoint: newest.id,
+            rank: version.rank,
+            root: version.root,
+            ..old
+        };
+        let new = version.chunks.clone();
         self.io(context, move |this| {
             if new != chunks {
-                if description.own || !this.is_at(&description.path) {
-                    return Ok(None);
-                }
                 this.end_writing(total(&new))?;
             }
-            this.describe(&description, &new).map(|()| Some((description, new)))
+            this.describe(&description, &new).map(|()| (description, new))
         })
         .await
     }
@@ -129,15 +135,7 @@ impl Placeholder {
                 Some(newest) => newest,
                 none => none.insert(Newest::read(context, &description).await?),
             };
-            if self.follow(context, newest).await?.is_none() {
-                self.io(context, move |this| match this.is_at(&description.path) {
-                    true => at_entry(&this.run.join(CHECKPOINTS_DIR), &description.path, |path| {
-                        fs::remove_file(path)
-                    }),
-                    false => Ok(()),
-                })
-                .await?;
-            }
+            self.follow(context, newest).await?;
         }
         Ok(())
     }
@@ -153,28 +151,27 @@ fn runs(context: &Context) -> impl Iterator<Item = PathBuf> {
     names.into_iter().map(|name| context.runs.join(name))
 }
 
-/// One round over all runs.
-pub(crate) async fn tend_all(context: &Arc<Context>) {
-    let shared = context.clone();
-    let found = context.blocking(move |context| {
-        // One that has not been launched may still be being restored.
-        let launched = runs(context).filter(|run| run.join(CLAIM_FILE).exists() && fill::watch(&shared, run).is_ok());
-        launched
-            .map(|run| {
-                (
-                    !run.join(EXIT_FILE).exists(),
-                    Placeholder::all(&run).unwrap_or_default(),
-                )
-            })
-            .collect::<Vec<_>>()
-    });
-    for (is_live, placeholders) in found.await {
-        let mut newest = None;
-        for placeholder in placeholders {
-            if let Err(error) = placeholder.tend(context, is_live, &mut newest).await {
-                tracing::debug!(error = chain(&error), "cannot maintain a placeholder");
-            }
+/// Starts a round for each run that has none in progress, so that one run's transfers delay no other. Blocks.
+pub(crate) fn tend_all(context: &Arc<Context>) {
+    // One that has not been launched may still be being restored.
+    for run in runs(context).filter(|run| run.join(CLAIM_FILE).exists() && fill::watch(context, run).is_ok()) {
+        let (is_live, placeholders) = (
+            !run.join(EXIT_FILE).exists(),
+            Placeholder::all(&run).unwrap_or_default(),
+        );
+        if placeholders.is_empty() || !crate::lock(&context.fills.tended).insert(run.clone()) {
+            continue;
         }
+        let context = context.clone();
+        context.runtime.clone().spawn(async move {
+            let mut newest = None;
+            for placeholder in placeholders {
+                if let Err(error) = placeholder.tend(&context, is_live, &mut newest).await {
+                    tracing::debug!(error = chain(&error), "cannot maintain a placeholder");
+                }
+            }
+            crate::lock(&context.fills.tended).remove(&run);
+        });
     }
 }
 

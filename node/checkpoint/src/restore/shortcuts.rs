@@ -13,7 +13,7 @@ use super::{defer, keep};
 use crate::fetch::Fetcher;
 use crate::layout::Layout;
 use crate::placeholder::{Description, Placeholder};
-use crate::store::total;
+use crate::store::{Store, total};
 use crate::tree::Merged;
 
 enum Shortcut {
@@ -61,6 +61,7 @@ impl Shortcuts {
                 lease,
                 tenant,
                 path: path.clone(),
+                checkpoint: checkpoint.id,
                 root: shard.root,
                 rank: shard.rank,
                 own,
@@ -82,6 +83,18 @@ impl Shortcuts {
             .filter(|merged| !self.covers(merged))
             .map(|merged| total(&merged.file.chunks))
             .sum()
+    }
+
+    /// The same, with the rank's deferred files that its store must still fetch to keep them.
+    pub(super) fn room_needed(&self, layout: &Layout, store: &Store) -> u64 {
+        let own = layout
+            .files
+            .iter()
+            .filter(|merged| self.0.get(&merged.file.path).is_some_and(|(_, found)| found.own));
+        let absent = own
+            .map(|merged| &merged.file.chunks)
+            .filter(|chunks| !store.has(chunks));
+        self.bytes_to_write(layout) + absent.map(|chunks| total(chunks)).sum::<u64>()
     }
 
     /// Applies them to a run's empty files. One that cannot be kept is left to be written. Blocks.

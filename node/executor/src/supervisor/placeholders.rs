@@ -154,7 +154,7 @@ impl Gate {
             match events[0].fd() {
                 // Later opens cost nothing.
                 Some(fd) if is_filled => {
-                    drop(group.mark(MarkFlags::FAN_MARK_REMOVE, MaskFlags::FAN_OPEN_PERM, fd, None::<&Path>))
+                    _ = group.mark(MarkFlags::FAN_MARK_REMOVE, MaskFlags::FAN_OPEN_PERM, fd, None::<&Path>)
                 }
                 _ if is_requested => return true,
                 _ => report(&fs::read_to_string(&paths.error).unwrap_or_default()),
