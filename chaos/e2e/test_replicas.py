@@ -192,3 +192,11 @@ def test_deleting_an_older_step_costs_no_transfer_fee():
             for kind in ("checkpoint-committed", "transfer-metered")
         )
         assert (len(commits), [event["bytes"] for event in metered]) == (3, [1000, 1000])
+
+
+def test_a_last_save_is_kept_while_the_only_other_node_is_down(cluster):
+    add(cluster).power_off()
+    wait(lambda: cluster.view()["n1"]["status"] != "ready", "the loss")
+    assert download(cluster, save(cluster)) == WEIGHTS
+    cluster.nodes[1].start()
+    wait(lambda: packs(cluster.nodes[1]), "the second replica")

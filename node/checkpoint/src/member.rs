@@ -28,7 +28,7 @@ use crate::scan::{Entry, Listing, Saved, Scanner};
 use crate::store::claim::Claim;
 use crate::store::total;
 use crate::wire::{Captured, MemberRequest, Reply, Request, Round};
-use crate::{lock, metadata, replicate};
+use crate::{lock, metadata, placeholder, replicate};
 
 pub(crate) struct Member {
     pub(crate) context: Arc<Context>,
@@ -188,6 +188,9 @@ impl Member {
         let (context, directory) = (&self.context, self.run.join(CHECKPOINTS_DIR));
         self.take_end_from(&context.state());
         self.with_scanner(|scanner| scanner.whole_tree = context.state().cluster.level >= metadata::VERSION);
+        if context.platform.is_native() && placeholder::has_lost_steps(&self.run) {
+            self.with_scanner(|scanner| scanner.record.lacks_older = true);
+        }
         let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
             end @ Some(End::Vanished) => Ok(Listing {
                 entries: Vec::new(),
@@ -252,7 +255,8 @@ impl Member {
             holders: vec![context.node],
         };
         let targets = replicate::targets(&context.state(), lease, rank, &shard.holders);
-        if !targets.is_empty() {
+        // One replica of a last save is better than none. It gets its second when a node returns.
+        if !targets.is_empty() && (self.end().is_none() || !replicate::are_down(&context.state(), &targets)) {
             let request = Request::Replicate {
                 lease,
                 tenant: self.tenant.clone(),

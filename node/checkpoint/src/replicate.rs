@@ -65,6 +65,13 @@ pub(crate) fn targets(state: &State, lease: LeaseId, rank: u32, holders: &[NodeI
     others.into_iter().map(|spec| spec.node).collect()
 }
 
+/// Whether all targets are unreachable, and may stay so while the cluster goes on without them.
+pub(crate) fn are_down(state: &State, targets: &[NodeId]) -> bool {
+    let voters = &state.cluster.voters;
+    let among = targets.iter().filter(|node| voters.contains(node)).count();
+    among * 2 < voters.len() && !targets.iter().any(|node| is_ready(state, *node))
+}
+
 /// Sends a `Replicate` request to one target after another, and returns the one that succeeded or the first error.
 pub(crate) async fn to_any(context: &Context, mut targets: Vec<NodeId>, request: Request) -> Result<NodeId> {
     let mut first = None;
