@@ -156,3 +156,18 @@ def test_outputs_of_a_rank_that_a_gang_has_lost_are_left_out(cluster, tmp_path):
     cluster.ok("uncordon", "n2")
     assert "outputs of rank 2 are left out" in copy(cluster, f"{lease}:out", tmp_path / "out")
     assert tree(tmp_path / "out") == {"0": b"2\n", "1": b"2\n"}
+
+
+def test_outputs_from_before_a_migration_are_kept(cluster, tmp_path):
+    script = """cd out; e=$HOLDFAST_EPOCH; rm -f ck/*; mkdir d$e; echo $e | tee d$e/f last ck/step_$e.pt; echo ready
+        [ $e = 2 ] || exec sleep 1h"""
+    lease = cluster.lease(script, "--output=out", "--checkpoint-dir=out/ck")
+    wait(lambda: cluster.checkpoints(lease), "a checkpoint")
+    cluster.ok("migrate", lease)
+    cluster.reaches(lease, "ended")
+    copy(cluster, f"{lease}:out", tmp_path / "scratch")
+    expire_scratch(cluster.node_of(lease), lease)
+    copy(cluster, f"{lease}:out", tmp_path / "replica")
+    for root in (tmp_path / "scratch", tmp_path / "replica"):
+        found = {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
+        assert found == {"d1/f": "1\n", "d2/f": "2\n", "last": "2\n", "ck/step_2.pt": "2\n"}

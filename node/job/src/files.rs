@@ -214,6 +214,19 @@ pub(crate) fn locate(parts: &Parts, run: RunKey, path: &str) -> io::Result<(Dir,
     view.locate(run, &view.absolute(path))
 }
 
+/// Returns a function that locates a path of an ended run if nothing is there, and it lies in scratch space that a restart empties.
+pub(crate) fn vacancies(parts: &Parts, run: RunKey) -> io::Result<impl Fn(&Path) -> Option<(Dir, PathBuf)> + use<>> {
+    let (mut view, directory) = (view(parts, run, Layers::Written)?, parts.directory(run));
+    for (_, place) in &mut view.roots {
+        place.take_if(|(root, _)| !root.starts_with(&directory) || *root == directory.join(CHECKPOINTS_DIR));
+    }
+    Ok(move |path: &Path| {
+        let (root, rest) = view.locate(run, &normal(&view.cwd.join(path))).ok()?;
+        let nearest = rest.ancestors().find(|above| root.has(above))?;
+        (nearest != rest && root.descend(nearest).is_ok()).then_some((root, rest))
+    })
+}
+
 /// Returns where an output was written: in the working directory, then in `/workspace` if an image has another `WORKDIR`. An input
 /// is one file in both. Symlinks on the way are followed as the workload would.
 pub(crate) fn places_of(parts: &Parts, run: RunKey, output: &str) -> io::Result<Vec<String>> {

@@ -1,5 +1,6 @@
 //! Saves a run's results: to buckets periodically and at its end, and to another zone at its end.
 
+mod inherit;
 mod mirror;
 mod sync;
 
@@ -354,6 +355,10 @@ impl Member {
         let (parts, tenant, mut entries) = (&self.parts, &self.requested.tenant, Vec::new());
         let cannot = |error: holdfast_checkpoint::Error| failed("cannot replicate the outputs", &error);
         let mut writer = parts.engine.write_bundle(tenant).map_err(cannot)?;
+        if let Err(error) = self.inherit(&outputs) {
+            let subject = "the outputs lack files of an earlier attempt".to_owned();
+            self.warn(&mut lock(&self.uploaded), subject, error.to_string());
+        }
         let mut exists = false;
         for output in outputs {
             exists |= self.store(output, &mut writer, &mut entries)?;

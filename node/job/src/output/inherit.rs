@@ -1,0 +1,62 @@
+//! Completes an ended run's outputs with the files that the rank saved before a restart.
+//!
+//! Not at the start, because scripts expect to create their output directory.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_proto::job::Output;
+
+use super::{Member, base};
+use crate::{failed, files, upload};
+
+impl Member {
+    pub(super) fn inherit(&self, outputs: &[&Output]) -> io::Result<()> {
+        let (parts, lease, state) = (&self.parts, self.run.lease, (self.parts.state)());
+        let earlier = state
+            .checkpoints_of(lease)
+            .and_then(|set| set.outputs.iter().find(|shard| shard.rank == self.rank));
+        let Some(earlier) = earlier.cloned() else { return Ok(()) };
+        let (mut places, mut exists) = (Vec::new(), false);
+        for output in outputs {
+            let found = files::places_of(parts, self.run, &self.path_of(output))?
+                .into_iter()
+                .next();
+            exists |= found.is_some();
+            places.push((base(output), found.unwrap_or_else(|| self.path_of(output))));
+        }
+        // Then the earlier outputs stay as they are.
+        if !exists {
+            return Ok(());
+        }
+        let place_of = |path: &Path| -> Option<PathBuf> {
+            places
+                .iter()
+                .find_map(|(base, place)| Some(Path::new(place).join(path.strip_prefix(base).ok()?)))
+        };
+        let vacancy = files::vacancies(parts, self.run)?;
+        let bundle = parts
+            .runtime
+            .block_on(parts.engine.read_bundle(lease, &self.requested.tenant, earlier));
+        upload::read(
+            parts,
+            bundle.map_err(|error| failed("cannot read them", &error))?,
+            |mut entry, content| {
+                self.permit()?;
+                // Higher bits mark what was uploaded or restored. This attempt had that too, and has deleted it.
+                let is_written = entry.mode >> 16 == 0;
+                let Some((root, path)) = place_of(&entry.path)
+                    .filter(|_| is_written)
+                    .and_then(|path| vacancy(&path))
+                else {
+                    return Ok(());
+                };
+                if let crate::tree::Kind::File(bytes) = entry.kind {
+                    parts.check_room(bytes)?;
+                }
+                entry.path = path;
+                root.write(&entry, content)
+            },
+        )
+    }
+}
