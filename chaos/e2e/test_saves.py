@@ -103,3 +103,21 @@ def test_a_host_that_shuts_down_starts_no_lease(cluster):
     systemctl.unlink()
     node.start()
     assert cluster.reaches(late, "ended")["exit_code"] == 0
+
+
+def test_a_write_that_a_stop_cuts_short_replaces_nothing(cluster):
+    first = "echo all-of-it >w.bin; sleep 6; (echo half; sleep 999) >w.bin"
+    lease = submit(cluster, first, "echo found $(cat w.bin).")
+    warns(cluster, lease, "still open")
+    cluster.ok("migrate", lease)
+    cluster.prints(lease, "found all-of-it.")
+
+
+def test_a_restored_file_that_stays_open_stays_protected(cluster):
+    later = "exec 3<>replay.dat; for i in $(seq 99); do printf $i >&3; echo $i >epoch_$i.bin; sleep 4; done"
+    lease = submit(cluster, f"echo 000000 >replay.dat; {IDLE}", later)
+    wait(lambda: cluster.checkpoints(lease), "a checkpoint")
+    cluster.ok("migrate", lease)
+    wait(lambda: any(one["step"] >= 4 for one in cluster.checkpoints(lease)), "later epochs")
+    cluster.ok("checkpoint", "download", lease)
+    assert (cluster.root / lease / "replay.dat").read_text().startswith("123")

@@ -288,7 +288,10 @@ impl Capture {
             pieces.iter().map(|piece| u64::from(piece.bytes)).sum(),
         )?;
         let entry = &self.entries[pieces[0].entry];
-        let closed = held.get(&entry.stat.path).filter(|_| is_large && entry.age > Age::Open);
+        let closed = held.get(&entry.stat.path).filter(|_| {
+            // A write through a mapping need not change the ctime.
+            is_large && !self.context.platform.is_open(&self.directory, &entry.stat.path)
+        });
         let (chunks, extents, source) = match closed.and_then(|file| self.reflink(pieces, file)) {
             Some((chunks, extents, source)) => (chunks, extents, Some(Arc::new(source))),
             None => self

@@ -1,6 +1,7 @@
 //! This node's part in one attempt of a lease: it lists and captures its files at the coordinator's request.
 
 mod ahead;
+mod recall;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -191,6 +192,7 @@ impl Member {
         if context.platform.is_native() && placeholder::has_lost_steps(&self.run) {
             self.with_scanner(|scanner| scanner.record.lacks_older = true);
         }
+        self.with_scanner(|scanner| scanner.stopping = self.is_stopping(&context.state()));
         let listing = self.with_scanner(|scanner| match self.end().map(|(end, _)| end) {
             end @ Some(End::Vanished) => Ok(Listing {
                 entries: Vec::new(),
@@ -227,6 +229,7 @@ impl Member {
             return Err(Error::Quota);
         }
         let older: BTreeSet<_> = older.map(|entry| entry.stat.path.clone()).collect();
+        let _recalled = Box::pin(self.recall(&entries)).await?;
         let capture = self.plan_capture(&store, entries);
         let pin = capture.pin.clone();
         let stored = self.complete(capture).await?;

@@ -426,6 +426,11 @@ impl Planner {
             .filter(|step| step.group.is_new())
             .map(|step| &step.key.series)
             .collect();
+        // A write that outlasts two other saves is no save in progress.
+        let is_piling_up = selected.is_empty()
+            && judged
+                .iter()
+                .any(|step| step.superseded && step.problem.is_none() && step.group.is_new());
         let mut problems = BTreeMap::new();
         for step in judged.iter().filter(|step| !step.superseded) {
             let (group, invalid) = (&step.group, self.invalid.contains_key(&step.key));
@@ -450,8 +455,8 @@ impl Planner {
                 .any(|item| item.age == Age::Writing)
             {
                 _ if invalid || gang.ended || step.problem.is_none() => Patience::None,
-                true => Patience::Writing,
-                false => Patience::Idle,
+                true if !is_piling_up => Patience::Writing,
+                _ => Patience::Idle,
             };
             let warning = Warning {
                 step: step.key.step.unwrap_or(0),

@@ -2,6 +2,7 @@
 
 mod cadence;
 pub(crate) mod format;
+mod writer;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,6 +10,7 @@ use std::path::Path;
 
 use holdfast_storage::disk::Disk;
 
+use self::writer::Writer;
 use crate::names;
 use crate::platform::{End, Kind, Platform, Stat, as_placeholder};
 use crate::record::{Origin, Record};
@@ -92,6 +94,7 @@ struct Tracked {
     is_privileged: bool,
     /// How long it must rest, if it is saved too often for the usual time.
     rest_ms: Option<u64>,
+    writer: Option<Writer>,
 }
 
 impl Tracked {
@@ -114,6 +117,7 @@ impl Tracked {
             inode: None,
             is_privileged: false,
             rest_ms: None,
+            writer: None,
         }
     }
 
@@ -146,13 +150,37 @@ impl Tracked {
         names::is_text(path) || (self.largest < SMALL_BYTES && !names::is_weights(path))
     }
 
+    /// Such a file is never finished, so it is copied as it is, as a disk would keep it through a crash.
+    fn is_in_use(&self, now_ms: u64) -> bool {
+        let Entry { stat, age, saved, .. } = &self.entry;
+        let for_ms = if self.is_minor() { RESTLESS_MS } else { STUCK_MS };
+        self.writer
+            .is_some_and(|writer| *age < Age::Settled && writer.is_in_use(*saved != Saved::Never, for_ms, now_ms))
+            && cadence::step_of(&stat.path).is_none()
+            && names::final_name(&stat.path).is_none()
+    }
+
+    fn listed(&self, now_ms: u64) -> Entry {
+        match self.is_in_use(now_ms) {
+            true => Entry {
+                age: Age::Fresh,
+                incidental: true,
+                ..self.entry.clone()
+            },
+            false => self.entry.clone(),
+        }
+    }
+
     fn age(&mut self, open: bool, rest_ms: Option<u64>, now_ms: u64) -> Age {
         if !open && self.entry.age <= Age::Open {
             self.changed_ms = now_ms;
         }
+        let is_doubtful = self.writer.is_some_and(Writer::is_stopped) && self.entry.whole != Some(true);
         match (open, now_ms.saturating_sub(self.changed_ms)) {
             (true, ..SETTLED_MS) => Age::Writing,
             (true, _) => Age::Open,
+            (false, STABLE_MS..) if is_doubtful => Age::Stable,
+            (false, _) if is_doubtful => Age::Fresh,
             (false, rested_ms) if rest_ms.is_some_and(|rest_ms| rested_ms >= rest_ms) => Age::Settled,
             (false, ..STABLE_MS) => Age::Fresh,
             (false, STABLE_MS..SETTLED_MS) => Age::Stable,
@@ -161,11 +189,15 @@ impl Tracked {
     }
 
     /// Death closes a file too. One that may have been cut short never settles, unless its format shows that it is whole.
-    fn final_age(&mut self, end: End, changed: bool, watched: bool) -> Age {
+    fn final_age(&mut self, end: End, changed: bool, watched: bool, now_ms: u64) -> Age {
+        let has_died = self
+            .writer
+            .is_some_and(|writer| writer.has_died(end != End::Interrupted, now_ms));
         let entry = &mut self.entry;
         let empty_weights = entry.stat.bytes == 0 && names::is_weights(&entry.stat.path);
         let doubtful = match end {
             End::Clean => false,
+            _ if has_died => true,
             End::Interrupted => entry.age <= Age::Open || (changed && (!watched || entry.stat.bytes == 0)),
             End::Killed | End::Vanished => entry.age <= Age::Open || changed,
         };
@@ -232,6 +264,8 @@ pub(crate) struct Scanner {
     pub(crate) record: Record,
     /// Every node can store symlinks and deletions.
     pub(crate) whole_tree: bool,
+    /// The workload has been told to stop.
+    pub(crate) stopping: bool,
     steps: cadence::Steps,
     /// How many recorded paths are gone, and since when.
     deleted: (usize, u64),
@@ -274,6 +308,7 @@ impl Scanner {
                 self.steps.add(&stat.path, now_ms);
             }
             let mut file = known.unwrap_or_else(|| Tracked::new(&stat, now_ms));
+            let change = changed.then(|| stat.bytes.cmp(&file.entry.stat.bytes));
             if changed {
                 if is_file && self.whole_tree {
                     let (access, inode) = platform.access(root, &stat.path).unzip();
@@ -289,7 +324,8 @@ impl Scanner {
             }
             if changed || (file.entry.age < Age::Settled && !self.ended) {
                 let open = is_file && end.is_none() && platform.is_open(root, &stat.path);
-                if is_file && !open && (changed || file.entry.age < Age::Stable) {
+                file.writer = Writer::observe(file.writer, open, change, self.stopping, now_ms);
+                if is_file && (!open || file.is_in_use(now_ms)) && (changed || file.entry.age < Age::Stable) {
                     file.inspect(disk, root);
                 }
                 let is_saved = !has_state || !file.is_minor() || names::is_pointer(names::split(&stat.path).1);
@@ -298,7 +334,7 @@ impl Scanner {
                     .filter(|_| is_saved)
                     .or_else(|| self.steps.rest_ms(&stat.path));
                 file.entry.age = match end {
-                    Some(end) => file.final_age(end, changed, now_ms < self.scanned_ms + WATCHED_MS),
+                    Some(end) => file.final_age(end, changed, now_ms < self.scanned_ms + WATCHED_MS, now_ms),
                     None => file.age(open, rest_ms.filter(|_| is_file).map(|ms| ms.max(least_ms)), now_ms),
                 };
             }
@@ -308,7 +344,7 @@ impl Scanner {
         (self.ended, self.scanned_ms) = (end.is_some(), now_ms);
         let omission = self.omission();
         let deletion = self.deletion(now_ms, end);
-        let entries = self.tracked.values().map(|file| file.entry.clone());
+        let entries = self.tracked.values().map(|file| file.listed(now_ms));
         let entries = entries.chain(omission).chain(deletion).collect();
         Ok(Listing { entries, end })
     }

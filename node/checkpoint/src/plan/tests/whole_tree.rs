@@ -100,3 +100,44 @@ fn a_first_step_is_not_committed_without_a_link_that_has_moved_on() {
     job.write("0/step_2.pt");
     assert_eq!(job.after(5), "0/last.pt 0/step_1.pt 0/step_2.pt");
 }
+
+#[test]
+fn a_file_that_a_stop_has_closed_waits_for_a_clean_exit() {
+    for (end, committed) in [(End::Killed, ""), (End::Interrupted, ""), (End::Clean, "0/w.bin")] {
+        let mut job = whole(1);
+        job.write("0/w.bin<all-of-it");
+        job.after(5);
+        job.write("0/w.bin<half");
+        let writer = fs::File::options().append(true).open(job.path("0/w.bin")).unwrap();
+        assert_eq!(job.after(70), "");
+        job.scanners[0].stopping = true;
+        drop(writer);
+        assert_eq!(job.after(9), "");
+        job.end = Some(end);
+        assert_eq!(job.after(1), committed);
+    }
+}
+
+#[test]
+fn a_committed_file_that_stays_in_use_travels_with_later_steps() {
+    let mut job = whole(1);
+    job.write("0/db.bin<aa");
+    job.after(5);
+    let _database = fs::File::options().append(true).open(job.path("0/db.bin")).unwrap();
+    for epoch in 1..=14 {
+        job.write(&format!("0/db.bin<bb 0/epoch_{epoch}.bin"));
+        let committed = job.after(5);
+        match epoch {
+            6 => assert!(
+                job.warning.ends_with("db.bin is still open for writing"),
+                "{}",
+                job.warning
+            ),
+            14 => assert!(
+                committed.contains("db.bin") && committed.contains("epoch_14"),
+                "{committed}"
+            ),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! A file that changes during its copy keeps its last version. After a restart, only the newest checkpoint knows that version.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::Member;
+use crate::error::Result;
+use crate::fetch::Fetcher;
+use crate::layout::Layout;
+use crate::scan::{Entry, Saved};
+use crate::store::Pin;
+use crate::{lock, names, replicate, tree};
+
+impl Member {
+    /// Before the first capture, stores the committed versions of the files that may not be readable now.
+    pub(super) async fn recall(&self, entries: &[Entry]) -> Result<Option<Pin>> {
+        let changing = entries
+            .iter()
+            .filter(|entry| entry.incidental && entry.saved != Saved::Never && !names::is_log(&entry.stat.path));
+        let paths: BTreeSet<_> = changing.map(|entry| &entry.stat.path).collect();
+        let state = self.context.state();
+        // An unreachable checkpoint must not keep the job from making a new one.
+        let newest = state.checkpoints_of(self.lease).and_then(|set| set.list.last());
+        let newest = newest.filter(|newest| newest.is_held(|node| crate::context::is_ready(&state, node)));
+        let Some(newest) = newest.filter(|_| !paths.is_empty() && lock(&self.captured).is_empty()) else {
+            return Ok(None);
+        };
+        let fetcher = Fetcher::new(&self.context, self.lease, &self.tenant, "repair")
+            .await?
+            .unlisted();
+        let (pin, mut layout) = (
+            fetcher.store.pin(),
+            Layout::read(&fetcher, newest, self.rank, None).await?,
+        );
+        layout.files.retain(|merged| paths.contains(&merged.file.path));
+        for shard in &newest.shards {
+            let mut missing = Vec::new();
+            for merged in layout.files.iter().filter(|merged| merged.rank == shard.rank) {
+                missing.extend(
+                    tree::extents(merged.file.chunks.clone()).filter(|extent| fetcher.store.needs(&pin, extent.chunk)),
+                );
+            }
+            replicate::pull_packs(&fetcher, &[&shard.holders[..], &[self.context.node]].concat(), missing).await?;
+        }
+        // No file has this stamp, so each is read again.
+        let files = layout
+            .files
+            .into_iter()
+            .map(|merged| (merged.file.path.clone(), (u64::MAX, merged.file)));
+        *lock(&self.captured) = Arc::new(files.collect());
+        Ok(Some(pin))
+    }
+}

@@ -1,0 +1,62 @@
+//! What the time for which a file has been open says about it: whether death closed it, and whether it is a save at all.
+
+/// The daemon learns of a workload's end at most this long after its files were closed.
+const DEATH_MS: u64 = 500;
+
+/// The last time that a file was seen open for writing.
+#[derive(Clone, Copy)]
+pub(super) struct Writer {
+    opened_ms: u64,
+    /// It was opened for the save that a stop asks for.
+    is_last_save: bool,
+    has_shrunk: bool,
+    /// It has changed and kept its size.
+    is_updated: bool,
+    /// When it was closed, and whether the workload had been told to stop.
+    closed: Option<(u64, bool)>,
+}
+
+impl Writer {
+    /// Takes one scan. `change` compares the size with the last scan's, if the file has changed.
+    pub(super) fn observe(
+        last: Option<Self>,
+        open: bool,
+        change: Option<std::cmp::Ordering>,
+        stopping: bool,
+        now_ms: u64,
+    ) -> Option<Self> {
+        let mut writer = match last.filter(|last| last.closed.is_none()) {
+            Some(writer) => Self {
+                is_updated: writer.is_updated || change.is_some_and(|size| size.is_eq()),
+                ..writer
+            },
+            None if open => Self {
+                opened_ms: now_ms,
+                is_last_save: stopping,
+                has_shrunk: false,
+                is_updated: false,
+                closed: None,
+            },
+            None => return last.filter(|_| change.is_none()),
+        };
+        writer.has_shrunk |= change.is_some_and(|size| size.is_lt());
+        writer.closed = (!open).then_some((now_ms, stopping));
+        Some(writer)
+    }
+
+    /// Whether the signal of a stop may have ended its process. Only the exit code can tell.
+    pub(super) fn is_stopped(self) -> bool {
+        !self.is_last_save && self.closed.is_some_and(|(_, stopping)| stopping)
+    }
+
+    /// Whether it may have been closed by the death of a workload whose end is noticed now.
+    pub(super) fn has_died(self, is_killed: bool, now_ms: u64) -> bool {
+        self.is_stopped() || (is_killed && self.closed.is_some_and(|(closed_ms, _)| now_ms < closed_ms + DEATH_MS))
+    }
+
+    /// Whether the job has worked in it for this long, as in a database or a mapped array. A save truncates its file and only appends.
+    pub(super) fn is_in_use(self, existed: bool, for_ms: u64, now_ms: u64) -> bool {
+        let until_ms = self.closed.map_or(now_ms, |(closed_ms, _)| closed_ms);
+        until_ms >= self.opened_ms + for_ms && !self.has_shrunk && (existed || self.is_updated)
+    }
+}
