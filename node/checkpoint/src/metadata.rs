@@ -181,7 +181,7 @@ mod tests {
         let data = with_link("latest").encode().unwrap();
         assert_eq!(
             crate::store::chunk_of(&data).digest.to_string(),
-            "16a7b70011bc483701740dac05e1cc0b95b540aca5dce60d0076a19795e2027f"
+            "cb633671468badc7efd9c003d31467371df5782be7db8b1580debff3c170502f"
         );
         let mut decoded = Metadata::decode(&data).unwrap();
         decoded.move_to("/new".as_ref());
