@@ -1,5 +1,7 @@
 //! What the parts of the engine share on one node, and how they reach other nodes and the log.
 
+mod fills;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::ops::Deref;
@@ -11,7 +13,7 @@ use bytes::Bytes;
 use holdfast_base::env::Clock;
 use holdfast_consensus::{Outcome, Propose};
 use holdfast_net::{Class, NetError, Transport};
-use holdfast_proto::checkpoint::{CheckpointChange, Transfer};
+use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Transfer};
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::host::RdmaPort;
 use holdfast_proto::id::{Fence, Incarnation, LeaseId, NodeId, TenantId};
@@ -21,15 +23,14 @@ use holdfast_storage::machine::State;
 use holdfast_storage::source::ReadState;
 use tokio::sync::Semaphore;
 
+use self::fills::Fills;
 use crate::error::{Error, Result};
 use crate::holds::Holds;
 use crate::lock;
 use crate::pacing::Pacer;
-use crate::placeholder::fill::Fills;
 use crate::platform::Platform;
 use crate::rdma::Verbs;
 use crate::runtime::Runtime;
-use crate::stage::Arrivals;
 use crate::store::Store;
 use crate::window::READS_MAX;
 use crate::wire::{Reply, Request};
@@ -83,7 +84,6 @@ pub(crate) struct Context {
     pub(crate) pacer: Arc<Pacer>,
     pub(crate) holds: Holds,
     pub(crate) fills: Fills,
-    pub(crate) arrivals: Arrivals,
     /// The quickest response of each node so far, in milliseconds.
     pub(crate) round_trips: Mutex<BTreeMap<NodeId, u64>>,
     /// Reads in flight in each direction. Each holds up to 2 MiB, so these bound memory.
@@ -128,7 +128,6 @@ impl Context {
             free_space: OnceLock::new(),
             evict_caches: OnceLock::new(),
             fills: Fills::default(),
-            arrivals: Arrivals::default(),
             round_trips: Mutex::default(),
             receiving: Semaphore::new(READS_MAX),
             sending: Arc::new(Semaphore::new(READS_MAX)),
@@ -236,6 +235,15 @@ impl Context {
             Err(Error::Full(_, room)) => Err(Error::Full(needed, room.saturating_sub(headroom))),
             result => result,
         }
+    }
+
+    /// Keeps a shard until the log names this node as its holder: for `lease`, or for any later one if that has index 0.
+    pub(crate) fn hold_until_named(&self, lease: LeaseId, tenant: &TenantId, root: Chunk) {
+        let leases = match lease.index {
+            0 => self.state().applied.index + 1..=u64::MAX,
+            index => index..=index,
+        };
+        self.holds.add_pending(tenant, root, leases, self.clock.boot_ms());
     }
 
     /// Runs a task for as long as the state passes a test.

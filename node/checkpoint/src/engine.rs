@@ -1,6 +1,7 @@
 //! One node's checkpoint engine, as the executor and the API use it.
 
 mod serve;
+mod shed;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,8 +30,10 @@ use crate::jobs::Jobs;
 use crate::maintenance::{self, Maintenance};
 use crate::member::Member;
 use crate::placeholder::{Placeholder, fill, upkeep};
+use crate::pressure::Pressure;
 use crate::rdma::Links;
 use crate::record::Record;
+use crate::stage::Arrivals;
 use crate::wire::{Reply, Request};
 use crate::{exit, lock, restore};
 
@@ -56,6 +59,7 @@ pub struct Engine {
     running: Mutex<BTreeMap<RunKey, Running>>,
     jobs: Jobs,
     links: Links,
+    arrivals: Arrivals,
     pub(crate) maintenance: Maintenance,
 }
 
@@ -65,6 +69,7 @@ impl Engine {
             context: Context::new(setup),
             running: Mutex::default(),
             jobs: Jobs::default(),
+            arrivals: Arrivals::default(),
             links: Links::default(),
             maintenance: Maintenance::default(),
         })
@@ -79,7 +84,7 @@ impl Engine {
             let tidy = move || {
                 upkeep::tend_all(&engine.context);
                 engine.jobs.prune();
-                engine.context.arrivals.prune(&engine.context);
+                engine.arrivals.prune(&engine.context);
                 engine.context.holds.prune(engine.context.clock.boot_ms());
                 engine.links.prune(engine.context.clock.boot_ms());
                 engine.maintenance.collect(&engine.context);
@@ -88,7 +93,7 @@ impl Engine {
         });
         engine.repeat(|engine| async move { engine.maintenance.heal(&engine.context).await }.boxed());
         engine.repeat(|engine| async move { maintenance::rebuild(&engine.context).await }.boxed());
-        engine.repeat(|engine| async move { engine.shed(maintenance::Pressure::Move).await }.boxed());
+        engine.repeat(|engine| async move { engine.shed(Pressure::Move).await }.boxed());
         engine.repeat(|engine| engine.release_replicas().boxed());
         engine
     }

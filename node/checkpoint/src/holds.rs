@@ -5,10 +5,9 @@ use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
 use holdfast_proto::checkpoint::Chunk;
-use holdfast_proto::id::{Digest, LeaseId, NodeId, TenantId};
+use holdfast_proto::id::{Digest, NodeId, TenantId};
 use holdfast_storage::machine::State;
 
-use crate::context::Context;
 use crate::store::{Pin, Store};
 use crate::{lock, tree};
 
@@ -31,24 +30,17 @@ struct Pending {
     period: u64,
 }
 
-impl Context {
-    /// Keeps a shard until the log names this node as its holder: for `lease`, or for any later one if that has index 0.
-    pub(crate) fn hold_until_named(&self, lease: LeaseId, tenant: &TenantId, root: Chunk) {
-        let leases = match lease.index {
-            0 => self.state().applied.index + 1..=u64::MAX,
-            index => index..=index,
-        };
-        let (tenant, period) = (tenant.clone(), self.clock.boot_ms() / PERIOD_MS);
-        lock(&self.holds.pending).push(Pending {
+impl Holds {
+    pub(crate) fn add_pending(&self, tenant: &TenantId, root: Chunk, leases: RangeInclusive<u64>, now_ms: u64) {
+        let (tenant, period) = (tenant.clone(), now_ms / PERIOD_MS);
+        lock(&self.pending).push(Pending {
             tenant,
             root,
             leases,
             period,
         });
     }
-}
 
-impl Holds {
     /// Ends the holds of the shards that the log now keeps, so that they go when it drops them. Returns the other roots. Blocks.
     pub(crate) fn settle(&self, state: &State, node: NodeId, store: &Store, tenant: &TenantId) -> Vec<Chunk> {
         let is_named = |pending: &Pending| {

@@ -1,7 +1,5 @@
 //! Keeps this node's stores in line with the log: collects garbage, scrubs and repairs its own copies, and rebuilds lost replicas.
 
-mod shed;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
@@ -12,10 +10,10 @@ use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_storage::machine::State;
 
-pub(crate) use self::shed::Pressure;
 use crate::context::{Context, is_ready};
 use crate::error::{Error, Result};
 use crate::placeholder::upkeep;
+use crate::pressure::Pressure;
 use crate::store::Store;
 use crate::wire::Request;
 use crate::{lock, replicate, tree};
@@ -31,7 +29,7 @@ const REST_ROUNDS: u64 = 100;
 const REST_ROUNDS_MAX: u64 = 7 * 86_400_000 / EVERY_MS;
 
 /// The committed shards that this node holds, newest first within a lease.
-fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
+pub(crate) fn held(state: &State, node: NodeId) -> impl Iterator<Item = (LeaseId, &TenantId, &Shard)> {
     let all = state
         .checkpoint_sets()
         .flat_map(|(lease, set)| set.shards().map(move |shard| (lease, &set.tenant, shard)));
@@ -48,7 +46,7 @@ pub(crate) struct Maintenance {
     scrubber: Mutex<Scrubber>,
     /// A second collection would release the pins that the first relies on.
     collecting: Mutex<()>,
-    releasing: tokio::sync::Mutex<()>,
+    pub(crate) releasing: tokio::sync::Mutex<()>,
     /// Runs that were killed because of stored data, while their leases are on this node.
     pub(crate) evicted: Mutex<BTreeSet<RunKey>>,
 }
@@ -117,7 +115,7 @@ impl Maintenance {
         }
     }
 
-    fn sweep(&self, context: &Context) {
+    pub(crate) fn sweep(&self, context: &Context) {
         let _collecting = lock(&self.collecting);
         let is_pressed = Pressure::measure(context, 0, 0) > Pressure::None;
         // An older state would lack commits whose claims are already gone.

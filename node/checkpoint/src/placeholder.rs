@@ -10,16 +10,17 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
-use holdfast_executor::supervisor::placeholders::{DIR, Paths, REQUESTS_DIR, inodes};
+use holdfast_executor::supervisor::placeholders::{DIR, REQUESTS_DIR, inodes};
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::id::{LeaseId, TenantId};
 use rustix::fs::{AtFlags, CWD};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use crate::platform::placeholder::Placeholder;
+use crate::platform::placeholder::{Stamps, load};
 use crate::platform::{Linux, Platform, Stat, at_entry, describe, unless_deleted};
 use crate::store::pack::{decode_table, encode_table};
 use crate::store::total;
@@ -46,39 +47,12 @@ pub(crate) struct Description {
     pub(crate) own: bool,
 }
 
-/// Hides the daemon's writes from the scans, for which a restored file that changes is one that this rank saves.
-#[derive(Serialize, Deserialize)]
-struct Stamps {
-    before: u64,
-    modified_ns: u64,
-    filled: Option<u64>,
-}
-
-#[derive(Clone)]
-pub(crate) struct Placeholder {
-    run: PathBuf,
-    inode: u64,
-    paths: Paths,
-}
-
 fn replace(path: &Path, data: &[u8]) -> io::Result<()> {
     let temporary = path.with_added_extension("tmp");
     fs::write(&temporary, data).and_then(|()| fs::rename(temporary, path))
 }
 
-fn load<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
-    Ok(serde_json::from_slice(&fs::read(path)?)?)
-}
-
 impl Placeholder {
-    fn new(run: &Path, inode: u64) -> Self {
-        Self {
-            run: run.to_owned(),
-            inode,
-            paths: Paths::new(run, inode),
-        }
-    }
-
     /// Turns an empty file into a placeholder.
     pub(crate) fn create(run: &Path, file: &File, description: &Description, chunks: &[Chunk]) -> io::Result<()> {
         fs::DirBuilder::new()
@@ -93,25 +67,11 @@ impl Placeholder {
         file.set_len(total(chunks))
     }
 
-    /// `None` for an ordinary file.
-    pub(crate) fn of(run: &Path, file: &Metadata) -> Option<Self> {
-        let this = Self::new(run, file.ino());
-        this.paths
-            .link
-            .metadata()
-            .is_ok_and(|link| link.dev() == file.dev())
-            .then_some(this)
-    }
-
     fn all(run: &Path) -> io::Result<Vec<Self>> {
         Ok(inodes(&run.join(DIR))?
             .into_iter()
             .map(|inode| Self::new(run, inode))
             .collect())
-    }
-
-    fn beside(&self, extension: &str) -> PathBuf {
-        self.paths.link.with_extension(extension)
     }
 
     fn describe(&self, description: &Description, chunks: &[Chunk]) -> io::Result<()> {
@@ -201,27 +161,5 @@ impl Placeholder {
         [&self.paths.description, &self.paths.link, &self.beside("chunks")]
             .into_iter()
             .try_for_each(|path| unless_deleted(fs::remove_file(path)).map(drop))
-    }
-}
-
-/// Gives a file that is being filled, or is unchanged since, the stamp that it had before. `again` takes its metadata anew.
-pub(crate) fn hide_fill(run: &Path, inode: u64, stat: Stat, again: impl FnOnce() -> io::Result<Metadata>) -> Stat {
-    let this = Placeholder::new(run, inode);
-    // In this order, since a fill may end at any point in between.
-    let is_unfilled = this.paths.description.exists();
-    let is_as_filled =
-        |stamps: &Stamps| again().is_ok_and(|now| Some(describe(String::new(), &now).stamp) == stamps.filled);
-    match load(&this.beside("stamps"))
-        .ok()
-        .filter(|stamps| is_unfilled || is_as_filled(stamps))
-    {
-        Some(Stamps {
-            before, modified_ns, ..
-        }) => Stat {
-            stamp: before,
-            modified_ns,
-            ..stat
-        },
-        None => stat,
     }
 }

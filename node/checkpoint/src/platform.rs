@@ -1,5 +1,7 @@
 //! What checkpoints need from the operating system beyond reading and writing. The simulator has its own implementation.
 
+pub(crate) mod placeholder;
+
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -13,7 +15,7 @@ use holdfast_proto::placement::Exit;
 use nix::libc;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
-use crate::placeholder::{self, Placeholder};
+use self::placeholder::Placeholder;
 
 /// Most entries in one node's checkpoint directory, and most bytes of their paths: a listing must fit in one message.
 const ENTRIES_MAX: usize = 200_000;

@@ -15,7 +15,7 @@ use crate::context::{Context, is_current, is_ready};
 use crate::error::{Error, Result};
 use crate::fetch::Fetcher;
 use crate::layout;
-use crate::maintenance::Pressure;
+use crate::pressure::Pressure;
 use crate::rdma::READ_BYTES;
 use crate::store::claim::Claim;
 use crate::store::pack::PackWriter;
@@ -96,6 +96,18 @@ pub(crate) async fn receive(
     shard: &Shard,
     round: Option<(Fence, Round)>,
 ) -> Result<()> {
+    receive_rest(context, lease, tenant, shard, round, None).await
+}
+
+/// As [`receive`], continuing the transfer that has `staged` a part of it.
+pub(crate) async fn receive_rest(
+    context: &Arc<Context>,
+    lease: LeaseId,
+    tenant: &TenantId,
+    shard: &Shard,
+    round: Option<(Fence, Round)>,
+    staged: Option<Arc<Fetcher>>,
+) -> Result<()> {
     let wanted = |state: &State| match round {
         Some((fence, round)) => state.applied.index < round.since || is_current(state, lease, fence),
         // Without a claim, only this node's view of the log keeps the shard from collection.
@@ -116,13 +128,9 @@ pub(crate) async fn receive(
             return Err(Error::Full(bytes, 0));
         }
     }
-    // It pins what has been staged until this transfer has pinned it too.
-    let arrival = round
-        .and(shard.holders.first())
-        .and_then(|from| context.arrivals.take(lease, *from));
     let purpose = if round.is_some() { "replicate" } else { "repair" };
-    let fetcher = match &arrival {
-        Some(arrival) => arrival.fetcher.clone(),
+    let fetcher = match staged {
+        Some(fetcher) => fetcher,
         None => Arc::new(Fetcher::new(context, lease, tenant, purpose).await?),
     };
     let result = context.during(wanted, pull(&fetcher, shard, claim)).await;

@@ -141,6 +141,7 @@ impl Arrivals {
 }
 
 pub(crate) async fn receive(
+    arrivals: &Arrivals,
     context: &Arc<Context>,
     from: NodeId,
     staging: Staging,
@@ -149,7 +150,7 @@ pub(crate) async fn receive(
     if total(&chunks_of(&extents)) > PACK_BYTES {
         return Err(Error::Tree("an oversized pack".to_owned()));
     }
-    let (fetcher, pin, is_first) = context.arrivals.open(context, from, staging).await?;
+    let (fetcher, pin, is_first) = arrivals.open(context, from, staging).await?;
     if is_first {
         fetcher.probe(from).await?;
     }

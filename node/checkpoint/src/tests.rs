@@ -73,14 +73,20 @@ async fn staged_chunks_survive_a_collection_and_travel_once() {
             began_ms: 0,
             bytes: shard.bytes,
         };
-        stage::receive(&receiver.context, NodeId(1), staging, pack.extents)
-            .await
-            .unwrap();
+        let call = async |request: wire::Request| {
+            let done = wire::Reply::Done.encode();
+            while receiver.clone().answer(NodeId(1), request.encode()).await.unwrap() != done {}
+        };
+        call(wire::Request::Stage(staging, pack.extents)).await;
         receiver.maintenance.collect(&receiver.context);
         let round = Some((Fence::default(), Round { since: 9, number: 0 }));
-        replicate::receive(&receiver.context, LEASE, &tenant(), &shard, round)
-            .await
-            .unwrap();
+        call(wire::Request::Replicate {
+            lease: LEASE,
+            tenant: tenant(),
+            shard: shard.clone(),
+            round,
+        })
+        .await;
         let sent: Vec<_> = receiver
             .local_transfers()
             .iter()

@@ -12,6 +12,7 @@ use holdfast_storage::disk::Disk;
 use rkyv::util::AlignedVec;
 
 use crate::error::{Error, Result};
+pub(crate) use crate::extent::{Extent, chunks_of, extents};
 use crate::store::pack::{decode_table, encode_table};
 use crate::store::{Store, chunk_of, total};
 
@@ -28,31 +29,6 @@ pub(crate) struct File {
     /// Restored, because scripts often resume from the newest file.
     pub(crate) modified_ns: u64,
     pub(crate) chunks: Vec<Chunk>,
-}
-
-/// A chunk, and where it lies in its file.
-#[derive(Debug, Clone, Copy, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-pub struct Extent {
-    pub(crate) offset: u64,
-    pub(crate) chunk: Chunk,
-}
-
-impl Extent {
-    pub(crate) fn precedes(&self, next: &Self) -> bool {
-        self.offset.checked_add(self.chunk.bytes.into()) == Some(next.offset)
-    }
-}
-
-/// Locates the chunks of one file.
-pub(crate) fn extents(chunks: impl IntoIterator<Item = Chunk>) -> impl Iterator<Item = Extent> {
-    chunks.into_iter().scan(0, |end, chunk| {
-        let offset = std::mem::replace(end, *end + u64::from(chunk.bytes));
-        Some(Extent { offset, chunk })
-    })
-}
-
-pub(crate) fn chunks_of(extents: &[Extent]) -> Vec<Chunk> {
-    extents.iter().map(|extent| extent.chunk).collect()
 }
 
 /// Passes each chunk of a file list to `put`, and returns the root.

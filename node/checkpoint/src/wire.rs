@@ -8,10 +8,10 @@ use holdfast_proto::checkpoint::{Chunk, Shard, Transfer};
 use holdfast_proto::frame::{self, FrameError};
 use holdfast_proto::id::{Digest, Fence, LeaseId, TenantId};
 
+use crate::extent::Extent;
 use crate::platform::End;
 use crate::rdma::Address;
 use crate::scan::{Entry, Listing};
-use crate::tree::Extent;
 
 const REQUEST: u16 = frame::kind::NODE + 0x62;
 const REPLY: u16 = frame::kind::NODE + 0x63;

@@ -15,7 +15,7 @@ use holdfast_net::Transport;
 use holdfast_proto::command::Command;
 use holdfast_proto::command::by_node;
 use holdfast_proto::host::SharedDirectory;
-use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::id::{Incarnation, NodeId, TenantId};
 use holdfast_proto::limits::TEXT_BYTES_MAX;
 use holdfast_proto::setting::Setting;
 use holdfast_storage::machine::State;
@@ -96,6 +96,8 @@ pub struct Parts {
 pub(crate) const IMAGES_DIR: &str = "images";
 /// In an image's directory: an empty file for each tenant that it counts for.
 pub(crate) const TENANTS_DIR: &str = "tenants";
+/// In an image's directory: the one tenant that may use it, if its layers may have passed through a worker.
+pub(crate) const OWNER_FILE: &str = "owner";
 /// The tenants' caches, beside the runs.
 pub(crate) const CACHES_DIR: &str = "caches";
 /// Copies of downloads, beside the runs.
@@ -113,6 +115,18 @@ pub(crate) static EVICTION: Mutex<()> = Mutex::new(());
 impl Parts {
     pub(crate) fn directory(&self, run: RunKey) -> PathBuf {
         self.runs.join(format!("lease-{run}"))
+    }
+
+    /// The name of a tenant's own copy of an image, if the node's first copy is for another tenant alone.
+    pub(crate) fn private_image(&self, tenant: &TenantId, source: &str) -> Option<String> {
+        let owner = std::fs::read_to_string(self.image_directory(source).join(OWNER_FILE)).ok()?;
+        (owner != tenant.as_str()).then(|| format!("{tenant} {source}"))
+    }
+
+    /// Whether a tenant could use an image without a pull.
+    pub(crate) fn has_image(&self, tenant: &TenantId, pinned: &str) -> bool {
+        let own = self.private_image(tenant, pinned);
+        self.image_directory(own.as_deref().unwrap_or(pinned)).exists()
     }
 
     /// Where an image is unpacked, by its pinned reference or its tenant and upload.

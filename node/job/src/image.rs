@@ -19,7 +19,7 @@ use serde_json::Value;
 use self::layout::Layout;
 use self::staging::Staging;
 use crate::confine::{self, Role};
-use crate::context::{Parts, TENANTS_DIR, USED_LINKS, size};
+use crate::context::{TENANTS_DIR, USED_LINKS, size};
 use crate::oci::config::{Config, architecture};
 use crate::preparation::Preparation;
 use crate::registry::{self, Registry};
@@ -35,8 +35,6 @@ static PULLS: Slots = Slots::new(32, 4);
 const WAIT: Duration = Duration::from_millis(50);
 /// In an image's directory: its files.
 const ROOT_DIR: &str = "rootfs";
-/// In an image's directory: the one tenant that may use it, if its layers may have passed through a worker.
-const OWNER_FILE: &str = "owner";
 const ARCHIVE_FILE: &str = "image.tar";
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
@@ -60,7 +58,7 @@ pub(crate) fn ensure(
         .map(|archive| format!("{tenant} {}", archive.root.digest)));
     let source = source.unwrap_or_default();
     let mut directory = claim(preparation, image, secrets, &source)?;
-    if let Some(own) = private_source(parts, tenant, &source) {
+    if let Some(own) = parts.private_image(tenant, &source) {
         directory = claim(preparation, image, secrets, &own)?;
     }
     fs::create_dir_all(directory.join(TENANTS_DIR))?;
@@ -73,18 +71,6 @@ pub(crate) fn ensure(
             None => directory.join(ROOT_DIR),
         },
     })
-}
-
-/// The name of a tenant's own copy of an image, if the node's first copy is for another tenant alone.
-fn private_source(parts: &Parts, tenant: &TenantId, source: &str) -> Option<String> {
-    let owner = fs::read_to_string(parts.image_directory(source).join(OWNER_FILE)).ok()?;
-    (owner != tenant.as_str()).then(|| format!("{tenant} {source}"))
-}
-
-/// Whether [`ensure`] would need no pull.
-pub(crate) fn is_cached(parts: &Parts, tenant: &TenantId, pinned: &str) -> bool {
-    let own = private_source(parts, tenant, pinned);
-    parts.image_directory(own.as_deref().unwrap_or(pinned)).exists()
 }
 
 /// Returns the directory of `source`, with the image in it and protected from eviction.

@@ -145,7 +145,7 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 json!((pinned.reference, pinned.architectures))
             })
         }
-        Request::HasImage(tenant, pinned) => Ok(json!(crate::image::is_cached(parts, &tenant, &pinned))),
+        Request::HasImage(tenant, pinned) => Ok(json!(parts.has_image(&tenant, &pinned))),
         Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
         Request::Storage(tenant) => Ok(json!(storage::of_tenant(parts, &tenant, true))),

@@ -23,7 +23,6 @@ pub mod forecast;
 pub mod gang;
 mod holds;
 mod limits;
-mod locality;
 pub mod pack;
 pub mod packing;
 pub mod plan;

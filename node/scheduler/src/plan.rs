@@ -7,6 +7,8 @@
 //! vote; the one node where the pool loses least, else as few nodes as will do, in one zone. What is to be spread over zones is over as many
 //! as can be, before all of that but nodes that failed. The `locality` module then moves ranks to their data.
 
+mod locality;
+
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +24,6 @@ pub use crate::demand::Ask;
 use crate::demand::Demand;
 use crate::fit::{is_accepted, model_sets, narrowed, offer, within};
 use crate::gang::{Offer, Want, lay_evenly};
-use crate::locality;
 use crate::pack::WHOLE;
 use crate::pack::mix::Mix;
 use crate::packing::Packing;

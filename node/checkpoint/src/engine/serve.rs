@@ -77,7 +77,10 @@ impl Engine {
                 shard,
                 round,
             } => Box::pin(async move {
-                replicate::receive(&engine.context, lease, &tenant, &shard, round)
+                // It pins what has been staged until this transfer has pinned it too.
+                let arrival = round.and_then(|_| engine.arrivals.take(lease, from));
+                let staged = arrival.as_ref().map(|arrival| arrival.fetcher.clone());
+                replicate::receive_rest(&engine.context, lease, &tenant, &shard, round, staged)
                     .await
                     .map(|()| Reply::Done)
             }),
@@ -87,7 +90,7 @@ impl Engine {
                     .map(|()| Reply::Done)
             }),
             Request::Stage(staging, extents) => Box::pin(async move {
-                stage::receive(&engine.context, from, staging, extents)
+                stage::receive(&engine.arrivals, &engine.context, from, staging, extents)
                     .await
                     .map(|()| Reply::Done)
             }),

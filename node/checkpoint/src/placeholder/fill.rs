@@ -1,10 +1,10 @@
 //! Fetches the data of placeholders: into the file when it is opened, or into the store when it is captured.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 
 use holdfast_base::error::chain;
 use holdfast_executor::assignment::RunKey;
@@ -31,27 +31,6 @@ const WORKLOAD_PATIENCE_MS: u64 = 30_000;
 pub(crate) const DAEMON_PATIENCE_MS: u64 = 15_000;
 /// Fills of one run at once. Each has a window of memory.
 const FILLS_AT_ONCE: usize = 2;
-
-#[derive(Default)]
-pub(crate) struct Fills {
-    /// The runs whose requests are served.
-    watched: Mutex<BTreeSet<PathBuf>>,
-    /// The runs whose upkeep is in progress.
-    pub(super) tended: Mutex<BTreeSet<PathBuf>>,
-    locks: Mutex<BTreeMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
-}
-
-impl Fills {
-    /// Held while a placeholder is changed.
-    pub(super) fn lock_of(&self, placeholder: &Placeholder) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = lock(&self.locks);
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let known = locks.entry(placeholder.paths.link.clone()).or_default();
-        let found = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&found);
-        found
-    }
-}
 
 /// Serves a run's requests until it has ended, if it has placeholders. Blocks.
 pub(crate) fn watch(context: &Arc<Context>, run: &Path) -> io::Result<()> {
@@ -178,7 +157,7 @@ impl Placeholder {
     }
 
     async fn try_fill(&self, context: &Arc<Context>) -> Result<()> {
-        let _lock = context.fills.lock_of(self).lock_owned().await;
+        let _lock = context.fills.lock_of(&self.paths.link).lock_owned().await;
         let shared = context.clone();
         self.io(context, move |this| watch(&shared, &this.run)).await?;
         let Some((description, chunks, holders)) = self.locate(context).await? else {
@@ -215,7 +194,7 @@ impl Placeholder {
 
     /// Brings its chunks into the local store, pins them and returns them. `None` if it has been filled.
     pub(crate) async fn store(&self, context: &Arc<Context>, pin: &Pin) -> Result<Option<Vec<Chunk>>> {
-        let _lock = context.fills.lock_of(self).lock_owned().await;
+        let _lock = context.fills.lock_of(&self.paths.link).lock_owned().await;
         let Some((description, chunks, holders)) = self.locate(context).await? else {
             return Ok(None);
         };

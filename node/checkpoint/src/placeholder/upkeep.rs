@@ -114,7 +114,7 @@ impl Placeholder {
     }
 
     async fn tend(&self, context: &Arc<Context>, is_live: bool, newest: &mut Option<Newest>) -> Result<()> {
-        let Ok(lock) = context.fills.lock_of(self).try_lock_owned() else {
+        let Ok(lock) = context.fills.lock_of(&self.paths.link).try_lock_owned() else {
             return Ok(());
         };
         let Some((description, is_moved)) = self.io(context, Self::inspect).await? else {

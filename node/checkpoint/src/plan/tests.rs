@@ -93,7 +93,9 @@ impl Job {
             let Some(plan) = plan else { continue };
             committed.clear();
             self.planner.incomplete = plan.incomplete;
-            for (rank, files) in plan.files {
+            for (rank, mut files) in plan.files {
+                // As a capture does.
+                files.retain(|file| !file.incidental || file.whole != Some(false));
                 committed.extend(files.iter().map(|file| format!("{rank}/{}", file.stat.path)));
                 let stamps = files.into_iter().map(|file| (file.stat.path, file.stat.stamp));
                 self.scanners[rank as usize].commit(stamps.collect());

@@ -12,9 +12,9 @@ use holdfast_storage::disk::{DiskFile, Open};
 
 use super::Store;
 use crate::error::{Error, Result};
+use crate::extent::{Extent, chunks_of};
 use crate::lock;
 use crate::reflink::{self, BLOCK_BYTES};
-use crate::tree::{Extent, chunks_of};
 
 const MAGIC: &[u8; 4] = b"HFP1";
 const ROW_BYTES: usize = 36;

@@ -130,7 +130,7 @@ impl<'a> Staging<'a> {
         fs::write(image.join("config.json"), config.to_string())?;
         let state = (self.preparation.parts.state)();
         if self.is_copied.get() && state.present_nodes().any(|node| !state.may_vote(node.spec.node)) {
-            fs::write(image.join(super::OWNER_FILE), self.preparation.tenant.as_str())?;
+            fs::write(image.join(crate::context::OWNER_FILE), self.preparation.tenant.as_str())?;
         }
         // Without this, a power loss could leave a complete-looking image with empty files.
         rustix::fs::syncfs(File::open(&image)?)?;

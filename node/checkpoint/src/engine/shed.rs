@@ -11,64 +11,19 @@ use holdfast_proto::checkpoint::{CheckpointChange, Chunk, Shard};
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::version;
 
-use super::held;
 use crate::context::Context;
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::fetch::READS_AT_ONCE;
+use crate::maintenance::held;
+use crate::pressure::Pressure;
 use crate::rdma::READ_BYTES;
 use crate::store::batches;
 use crate::wire::Request;
 use crate::{lock, replicate, tree};
 
-/// With less room, replicas move. It is below the headroom that admits them, so that they do not move back and forth.
-const MOVE_PERCENT: u64 = 15;
-/// With less room, they are released without waiting for a copy. Caches are evicted earlier.
-const RELEASE_PERCENT: u64 = 10;
-const RELEASE_BYTES_MAX: u64 = 16 << 30;
-/// Stores below 1 % of the disk, and below this size, are not why it is full.
-const NEGLIGIBLE_BYTES: u64 = 256 << 20;
 /// Failures after which a round ends: the other nodes are probably full too.
 const FAILURES_MAX: usize = 16;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Pressure {
-    None,
-    Move,
-    Release,
-}
-
-impl Pressure {
-    fn of(capacity: u64, room: u64, stored: impl FnOnce() -> u64) -> Self {
-        let percent = capacity / 100;
-        if room >= percent * MOVE_PERCENT || stored() <= room.max(percent.min(NEGLIGIBLE_BYTES)) {
-            Self::None
-        } else if room >= (percent * RELEASE_PERCENT).min(RELEASE_BYTES_MAX) {
-            Self::Move
-        } else {
-            Self::Release
-        }
-    }
-
-    /// The pressure on this node's disk if its stores grew by `added` bytes and other files shrank by `freed`. Blocks.
-    pub(super) fn measure(context: &Context, added: u64, freed: u64) -> Self {
-        let (platform, stores) = (&context.platform, &context.stores);
-        Self::of(
-            platform.capacity(stores),
-            platform.room(stores).saturating_add(freed).saturating_sub(added),
-            || context.stored_bytes() + added,
-        )
-    }
-
-    /// The pressure once the stores have grown by `added` bytes. Evicts caches if that averts it. Blocks.
-    pub(crate) fn after(context: &Context, added: u64) -> Self {
-        let is_enough = |freed| Self::measure(context, added, freed) == Self::None;
-        if let Some(evict_caches) = context.evict_caches.get().filter(|_| !is_enough(0)) {
-            evict_caches(&is_enough);
-        }
-        Self::measure(context, added, 0)
-    }
-}
 
 impl Engine {
     /// Has `evict_caches` called before a replica is shed or rejected. Its argument tells whether freeing so many more bytes
@@ -201,29 +156,4 @@ async fn verify(context: &Arc<Context>, holder: NodeId, tenant: &TenantId, root:
         .map_ok(drop)
         .try_collect()
         .await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replicas_give_way_only_if_they_matter() {
-        // In GiB.
-        for (capacity, room, stored, expected) in [
-            (1_000, 200, 700, Pressure::None),
-            (1_000, 140, 700, Pressure::Move),
-            (1_000, 140, 100, Pressure::None),
-            (1_000, 17, 100, Pressure::Move),
-            (1_000, 15, 100, Pressure::Release),
-            (1_000, 0, 0, Pressure::None),
-            (100, 12, 50, Pressure::Move),
-        ] {
-            assert_eq!(
-                Pressure::of(capacity << 30, room << 30, || stored << 30),
-                expected,
-                "{room} {stored}"
-            );
-        }
-    }
 }
