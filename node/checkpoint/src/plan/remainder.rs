@@ -121,7 +121,7 @@ impl Remainder<'_, '_> {
             let is_closed = item.stat.kind == Kind::File && item.age == Age::Settled;
             is_closed && self.older != Older::Omitted && item.path().starts_with(names::INCOMPLETE)
         });
-        kept.fold(false, |is_new, item| push(files, item, Saved::Superseded) | is_new)
+        kept.fold(false, |is_new, item| push(files, item, item.saved) | is_new)
     }
 
     fn add_links(&self, files: &mut Files) -> bool {
