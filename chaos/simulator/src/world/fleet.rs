@@ -10,12 +10,27 @@ use holdfast_proto::fleet::{FleetAction, NodeHealth, Risk, StepPhase};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
+use holdfast_storage::machine::State;
 
 use super::assembly::Live;
 use crate::random::Stream;
 use crate::runtime;
 
 const LOOK_EVERY: Duration = Duration::from_millis(400);
+
+/// Moves one of the node's leases, for each cause in turn.
+fn move_away(state: &State, node: NodeId) -> Option<Command> {
+    let (lease, fence) = state
+        .live_leases()
+        .filter(|lease| lease.requested.workload.checkpoints && lease.nodes().any(|member| member == node))
+        .find_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)))?;
+    let change = Box::new(match state.applied.index / 64 % 3 {
+        0 => CheckpointChange::Evacuate { fence },
+        1 => CheckpointChange::Evict { fence },
+        _ => CheckpointChange::FetchFailed { fence },
+    });
+    Some(Command::ChangeCheckpoints { lease, change })
+}
 
 pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut draws: Stream) {
     loop {
@@ -70,19 +85,8 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
                 continue;
             }
             None if state.cluster.level >= version::ACCOUNTING && state.applied.index % 64 == 1 => {
-                let attempt = state
-                    .live_leases()
-                    .filter(|lease| lease.requested.workload.checkpoints && lease.nodes().any(|member| member == node))
-                    .find_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)));
-                if let Some((lease, fence)) = attempt {
-                    let change = Box::new(match state.applied.index / 64 % 3 {
-                        0 => CheckpointChange::Evacuate { fence },
-                        1 => CheckpointChange::Evict { fence },
-                        _ => CheckpointChange::FetchFailed { fence },
-                    });
-                    propose
-                        .propose(by_node(node, Command::ChangeCheckpoints { lease, change }))
-                        .await;
+                if let Some(command) = move_away(&state, node) {
+                    propose.propose(by_node(node, command)).await;
                 }
                 continue;
             }

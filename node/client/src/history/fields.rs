@@ -1,7 +1,7 @@
 //! `fields-set` events as text.
 
 use holdfast_proto::billing::runtime::RankReport;
-use holdfast_proto::fields::{Entity, FieldsSet};
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::fleet::StepPhase;
 
 /// `node` is the name of the entity, if that is a node.
@@ -42,6 +42,12 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             }
             None => "the health policy was changed".to_owned(),
         },
+        _ => of_node_or_lease(fields, node),
+    }
+}
+
+fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
+    match fields {
         _ if let Some(health) = &fields.health => {
             let (risks, idle) = (health.risks.len(), health.idle.len());
             format!(

@@ -41,18 +41,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
                 fence,
                 incarnation: Incarnation(words.number_or("incarnation", own.map_or(0, |own| own.0))?),
                 since: words.number_or("since", state.applied.index)?,
-                checkpoint: ShardedCheckpoint {
-                    id: 0,
-                    step,
-                    name: format!("step-{step}"),
-                    taken: Timestamp(0),
-                    manifest: root(0).digest,
-                    bytes: 1,
-                    shards,
-                    contents: words
-                        .opt("contents")
-                        .map(|json| serde_json::from_str(&json.replace('\'', "\"")).unwrap()),
-                },
+                checkpoint: checkpoint(words, step, root(0).digest, shards),
             }
         }
         "output" => CheckpointChange::Output {
@@ -89,6 +78,21 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
         lease,
         change: Box::new(change),
     })
+}
+
+fn checkpoint(words: &Words, step: u64, manifest: Digest, shards: Vec<Shard>) -> ShardedCheckpoint {
+    ShardedCheckpoint {
+        id: 0,
+        step,
+        name: format!("step-{step}"),
+        taken: Timestamp(0),
+        manifest,
+        bytes: 1,
+        shards,
+        contents: words
+            .opt("contents")
+            .map(|json| serde_json::from_str(&json.replace('\'', "\"")).unwrap()),
+    }
 }
 
 fn fence_of(state: &State, lease: LeaseId) -> Fence {
