@@ -171,3 +171,22 @@ def test_outputs_from_before_a_migration_are_kept(cluster, tmp_path):
     for root in (tmp_path / "scratch", tmp_path / "replica"):
         found = {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
         assert found == {"d1/f": "1\n", "d2/f": "2\n", "last": "2\n", "ck/step_2.pt": "2\n"}
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_path_leads_through_symlinks(cluster, tmp_path, ranks):
+    script = "mkdir -p out/s1; cd out; echo 1 >s1/f$NODE_RANK; ln -s s1 best; ln -s ../out/best latest; ln -s loop loop"
+    lease = cluster.lease(script, f"--nodes={ranks}", "--output=out", gpus=f"{ranks}xh100")
+    cluster.reaches(lease, "ended")
+    files = {f"f{rank}": b"1\n" for rank in range(ranks)}
+    for root in (tmp_path / "scratch", tmp_path / "replica"):
+        for index, (path, expected) in enumerate(
+            [("", {"latest": "../out/best"}), ("/.", files), ("/f0", {"f0": b"1\n"})]
+        ):
+            copy(cluster, f"{lease}:out/latest{path}", f"{root}/{index}/")
+            assert tree(root / str(index)) == expected
+        copy(cluster, f"{lease}:out/latest/", root / "renamed")
+        assert tree(root / "renamed") == files
+        assert cluster.cli("cp", f"{lease}:out/loop/f", root).returncode
+        for rank in range(ranks * (root.name == "scratch")):
+            expire_scratch(cluster.node_of(lease, rank), lease)

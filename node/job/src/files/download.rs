@@ -16,7 +16,7 @@ use holdfast_proto::job::FileEntry;
 use tokio::sync::mpsc;
 
 use super::provenance::{Baseline, stored_version, version_of};
-use super::{Layers, last_run, view, walk};
+use super::{LINKS_MAX, Layers, last_run, view, walk};
 use crate::bucket::key_name;
 use crate::context::Parts;
 use crate::tree::{self, Entry, Kind, normal};
@@ -101,6 +101,29 @@ fn finish(out: &mut dyn Write, selection: &Selection) -> io::Result<()> {
     }
 }
 
+/// As for `cp -a`, `link/` and `link/.` mean the link's target, and `link` the link itself.
+fn names_target(path: &str) -> bool {
+    path.ends_with('/') || path.ends_with("/.")
+}
+
+/// Resolves the symlinks on the way to `path` among the entries of stored outputs.
+fn resolve_stored(entries: &[FileEntry], path: &str) -> PathBuf {
+    let stored_name = |path: &Path| {
+        let absolute = normal(&Path::new(oci::WORKSPACE).join(path));
+        absolute.strip_prefix(oci::WORKSPACE).unwrap_or(&absolute).to_owned()
+    };
+    let follow = |wanted: &PathBuf| {
+        entries.iter().find_map(|entry| {
+            let (target, link) = (entry.link.as_ref()?, Path::new(&entry.path));
+            let rest = wanted.strip_prefix(link).ok();
+            let rest = rest.filter(|rest| rest.file_name().is_some() || names_target(path))?;
+            Some(stored_name(&link.parent()?.join(target).join(rest)))
+        })
+    };
+    let steps = std::iter::successors(Some(stored_name(path.as_ref())), follow);
+    steps.take(LINKS_MAX).last().unwrap_or_default()
+}
+
 pub(crate) async fn scratch(
     parts: Arc<Parts>,
     lease: LeaseId,
@@ -115,8 +138,17 @@ pub(crate) async fn scratch(
         let is_output = outputs.any(|output| Path::new(&output.path) == Path::new(&path));
         drop(state);
         let view = view(parts, run, Layers::All)?;
-        let target = is_output.then(|| view.resolve(run, &view.absolute(&path))).flatten();
-        let target = target.filter(|target| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest)));
+        let wanted = view.absolute(&path);
+        let is_there = |target: &PathBuf| view.locate(run, target).is_ok_and(|(root, rest)| root.has(&rest));
+        let target = (is_output || names_target(&path)).then(|| view.resolve(run, &wanted).filter(is_there));
+        let in_parent = || {
+            Some(
+                view.resolve(run, wanted.parent()?)
+                    .filter(is_there)?
+                    .join(wanted.file_name()?),
+            )
+        };
+        let target = target.flatten().or_else(in_parent);
         let source = target.as_deref().and_then(Path::to_str).unwrap_or(&path);
         let mut due_ms = 0;
         let mut flush_if_due = |out: &mut dyn Write| {
@@ -167,8 +199,7 @@ pub(crate) async fn output(
     let bundle = parts.engine.read_bundle(lease, &tenant, shard).await;
     let mut bundle =
         bundle.map_err(|error| JobError::Unavailable(format!("cannot read the outputs: {}", chain(&error))))?;
-    let wanted = normal(&Path::new(oci::WORKSPACE).join(&path));
-    let wanted = wanted.strip_prefix(oci::WORKSPACE).unwrap_or(&wanted).to_owned();
+    let wanted = resolve_stored(&bundle.entries, &path);
     bundle.entries.retain(|entry| {
         Path::new(&entry.path).starts_with(&wanted) && is_selected(&selection, entry.path.as_ref(), &wanted)
     });
@@ -184,7 +215,10 @@ pub(crate) async fn output(
     streamed(parts, move |parts, out| {
         upload::read(parts, bundle, |mut entry, content| {
             let rest = entry.path.strip_prefix(&wanted).map_err(io::Error::other)?;
-            entry.path = tree::top_name(&wanted).components().chain(rest.components()).collect();
+            entry.path = tree::top_name(path.as_ref())
+                .components()
+                .chain(rest.components())
+                .collect();
             entry.mode &= 0o777;
             append(out, &entry, content)
         })?;
