@@ -204,14 +204,19 @@ impl Engine {
         prepared.map_err(|error| format!("cannot restore the checkpoint: {error}"))
     }
 
-    fn restore<'a>(&'a self, order: &'a PrepareOrder) -> Option<BoxFuture<'a, Result<()>>> {
-        let (state, lease) = (self.context.state(), order.run.lease);
-        let has_older = state.checkpoints_of(lease).is_none()
+    /// Whether the lease's checkpoints all predate the chunk store.
+    fn has_older_format(&self, lease: LeaseId) -> bool {
+        let state = self.context.state();
+        state.checkpoints_of(lease).is_none()
             && state
                 .leases
                 .get(&lease)
-                .is_some_and(|lease| !lease.checkpoints.is_empty());
-        (state.cluster.level >= version::SHARDS && !has_older)
+                .is_some_and(|lease| !lease.checkpoints.is_empty())
+    }
+
+    fn restore<'a>(&'a self, order: &'a PrepareOrder) -> Option<BoxFuture<'a, Result<()>>> {
+        let lease = order.run.lease;
+        (self.context.state().cluster.level >= version::SHARDS && !self.has_older_format(lease))
             .then(|| restore::restore(&self.context, lease, order.fence, &order.folder).boxed())
     }
 
@@ -219,7 +224,12 @@ impl Engine {
     ///
     /// # Errors
     /// When the record cannot be written.
-    pub async fn record_start(&self, run: PathBuf) -> Result<()> {
+    pub async fn record_start(&self, order: &PrepareOrder) -> Result<()> {
+        // Unrecorded files count as new, which moves them into the chunk store.
+        if self.has_older_format(order.run.lease) {
+            return Ok(());
+        }
+        let run = order.folder.clone();
         let record = move |context: &Context| {
             let Record {
                 restored, lacks_older, ..

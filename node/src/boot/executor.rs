@@ -132,6 +132,6 @@ async fn prepare(
         .map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
     engine.prepare(order, preparing).await?;
     jobs.prepare(order).await?;
-    let recorded = engine.record_start(order.folder.clone()).await;
+    let recorded = engine.record_start(order).await;
     recorded.map_err(|error| holdfast_base::error::chain(&error))
 }
