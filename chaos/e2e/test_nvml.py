@@ -3,6 +3,7 @@
 Run as a script, this file prints what nvidia-ml-py reads.
 """
 
+import ctypes
 import json
 import os
 import re
@@ -22,6 +23,7 @@ from cluster import Cluster, wait
 from fake_driver import FakeDriver
 
 CAPTURES = Path(os.environ.get("HOLDFAST_DATA", os.devnull)) / "hardware" / "nvidia-smi"
+WORDS = {"No": 0, "None": 0, "Disabled": 0, "Success": 0, "Yes": 1, "Enabled": 1, "Completed": 3}
 
 
 def field(number):
@@ -45,6 +47,12 @@ def memory(part):
 
 def ecc(kind):
     return call("TotalEccErrors", kind, nv.NVML_VOLATILE_ECC)
+
+
+def fabric(gpu):
+    info = nv.c_nvmlGpuFabricInfo_t()
+    nv.nvmlDeviceGetGpuFabricInfo(gpu, ctypes.byref(info))
+    return info
 
 
 # Key of the fake: (elements of `nvidia-smi -q -x`, reader in nvidia-ml-py, DCGM metric).
@@ -92,6 +100,8 @@ FIELDS = {
         "NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL",
     ),
     "recovery_action": ("gpu_recovery_action", field(nv.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION), None),
+    "fabric_state": ("fabric/state", lambda gpu: fabric(gpu).state, None),
+    "fabric_status": ("fabric/status", lambda gpu: fabric(gpu).status, None),
 }
 
 
@@ -119,7 +129,7 @@ def parse_element(element):
             if number := re.fullmatch(r"(-?[\d.]+)( \S+)?", text):
                 values.setdefault(key, round(float(number[1]) * (1000 if number[2] == " W" else 1)))
             else:
-                values.setdefault(key, {"No": 0, "None": 0, "Disabled": 0, "Yes": 1, "Enabled": 1}.get(text, text))
+                values.setdefault(key, WORDS.get(text, text))
     return values
 
 
@@ -195,7 +205,8 @@ def test_no_two_fields_are_confused(tmp_path):
     values = {key: number for number, key in enumerate(FIELDS)}
     values |= {"uuid": "GPU-0a1b2c3d-0000-4000-8000-00000000000f", "name": "NVIDIA L4", "pci": "00000002:C1:00.0"}
     values |= {"memory_total_mib": 23034, "energy_mj": 1 << 40, "nvlink_crc_errors": 1 << 33, "slowdown_margin_c": -2}
-    values |= dict.fromkeys(["mig", "remap_pending", "remap_failed", "recovery_action"], 0)
+    values |= dict.fromkeys(["mig", "remap_pending", "remap_failed", "recovery_action", "fabric_status"], 0)
+    values["fabric_state"] = 3
     (gpu,) = compare({"driver": {"version": "550.54.15", "cuda": 12040, "count": 1}, "gpu0": values}, tmp_path)
     assert gpu["model"] == "l4"
 

@@ -22,6 +22,14 @@ typedef struct {
     unsigned valueType, nvmlReturn;
     union { unsigned uiVal; u64 ullVal; } value;
 } nvmlFieldValue_t;
+typedef struct { char clusterUuid[16]; unsigned status, cliqueId; unsigned char state; } nvmlGpuFabricInfo_t;
+typedef struct {
+    unsigned version;
+    char clusterUuid[16];
+    unsigned status, cliqueId;
+    unsigned char state;
+    unsigned healthMask;
+} nvmlGpuFabricInfo_v2_t, nvmlGpuFabricInfoV_t;
 #endif
 
 #define LAYOUT(type, size, field, offset) _Static_assert(sizeof(type) == size && offsetof(type, field) == offset, #type)
@@ -33,3 +41,5 @@ LAYOUT(nvmlMarginTemperature_t, 8, marginTemperature, 4);
 LAYOUT(nvmlProcessInfo_t, 24, usedGpuMemory, 8);
 LAYOUT(nvmlEventData_t, 32, eventData, 16);
 LAYOUT(nvmlFieldValue_t, 40, nvmlReturn, 28);
+LAYOUT(nvmlGpuFabricInfo_t, 28, state, 24);
+LAYOUT(nvmlGpuFabricInfo_v2_t, 36, state, 28);

@@ -86,10 +86,20 @@ nvmlReturn_t nvmlDeviceGetNvLinkRemotePciInfo_v2(nvmlDevice_t device, unsigned l
     return pci(device, key, "", out);
 }
 
-nvmlReturn_t nvmlDeviceGetNvLinkState(nvmlDevice_t device, unsigned link, nvmlEnableState_t *out) {
+static int link_state(nvmlDevice_t device, unsigned link, unsigned *out) {
     nvmlPciInfo_t remote;
+    char key[32];
+    sprintf(key, "nvlink%u_state", link);
+    if (READ(device, key, out) == OK) return OK;
     *out = 1;
     return nvmlDeviceGetNvLinkRemotePciInfo_v2(device, link, &remote);
+}
+
+nvmlReturn_t nvmlDeviceGetNvLinkState(nvmlDevice_t device, unsigned link, nvmlEnableState_t *out) {
+    unsigned state;
+    TRY(link_state(device, link, &state));
+    *out = state == 1;
+    return OK;
 }
 
 nvmlReturn_t nvmlDeviceGetNvLinkRemoteDeviceType(nvmlDevice_t device, unsigned link, nvmlIntNvLinkDeviceType_t *out) {
@@ -100,9 +110,12 @@ nvmlReturn_t nvmlDeviceGetNvLinkRemoteDeviceType(nvmlDevice_t device, unsigned l
 }
 
 nvmlReturn_t nvmlDeviceGetMinorNumber(nvmlDevice_t device, unsigned *out) {
-    *out = index_of(device);
+    if (READ(device, "minor", out)) *out = index_of(device);
     return check(device, "fault");
 }
+
+nvmlReturn_t nvmlDeviceGetGpuInstanceId(nvmlDevice_t device, unsigned *out) { return READ(device, "gi", out); }
+nvmlReturn_t nvmlDeviceGetComputeInstanceId(nvmlDevice_t device, unsigned *out) { return READ(device, "ci", out); }
 
 nvmlReturn_t nvmlDeviceGetCudaComputeCapability(nvmlDevice_t device, int *major, int *minor) {
     TRY(READ(device, "compute_capability", major));
@@ -182,7 +195,7 @@ nvmlReturn_t nvmlDeviceGetMemoryInfo(nvmlDevice_t device, nvmlMemory_t *out) {
 }
 
 nvmlReturn_t nvmlDeviceGetFieldValues(nvmlDevice_t device, int count, nvmlFieldValue_t *fields) {
-    enum { U32 = 1, U64 = 3, I32 = 5, FIELDS = 231 };
+    enum { U32 = 1, U64 = 3, I32 = 5, LINK_STATE = 165, FIELDS = 231 };
     static const struct { const char *key; int type; } known[FIELDS] = {
         [38] = {"nvlink_crc_errors", U64},     [82] = {"memory_temperature_c", U32},
         [142] = {"remapped_correctable", U32}, [143] = {"remapped_uncorrectable", U32},
@@ -193,6 +206,10 @@ nvmlReturn_t nvmlDeviceGetFieldValues(nvmlDevice_t device, int count, nvmlFieldV
     for (nvmlFieldValue_t *field = fields; field < fields + count; field++) {
         const char *key = field->fieldId < FIELDS ? known[field->fieldId].key : NULL;
         field->nvmlReturn = UNSUPPORTED;
+        if (field->fieldId == LINK_STATE) {
+            field->valueType = U32;
+            field->nvmlReturn = link_state(device, field->scopeId, &field->value.uiVal);
+        }
         if (!key) continue;
         field->valueType = known[field->fieldId].type;
         field->nvmlReturn = known[field->fieldId].type == U64 ? READ(device, key, &field->value.ullVal)
@@ -222,6 +239,19 @@ PROCESSES(ComputeRunningProcesses_v2, "compute")
 PROCESSES(ComputeRunningProcesses_v3, "compute")
 PROCESSES(GraphicsRunningProcesses_v3, "graphics")
 GETTER(NumaNodeId, unsigned, "memory_numa")
+
+// Weak, so that a test can link its own.
+__attribute__((weak)) nvmlReturn_t nvmlDeviceGetGpuFabricInfo(nvmlDevice_t device, nvmlGpuFabricInfo_t *out) {
+    READ(device, "fabric_status", &out->status);
+    return READ(device, "fabric_state", &out->state);
+}
+
+__attribute__((weak)) nvmlReturn_t nvmlDeviceGetGpuFabricInfoV(nvmlDevice_t device, nvmlGpuFabricInfoV_t *out) {
+    if (out->version != (sizeof(nvmlGpuFabricInfo_v2_t) | 2 << 24)) return WRONG_VERSION;
+    TRY(check(device, "fabric_v2"));
+    READ(device, "fabric_status", &out->status);
+    return READ(device, "fabric_state", &out->state);
+}
 
 nvmlReturn_t nvmlDeviceGetMemoryInfo_v2(nvmlDevice_t device, nvmlMemory_v2_t *out) {
     return out->version == (sizeof *out | 2 << 24) ? memory(device, out) : WRONG_VERSION;
