@@ -14,14 +14,16 @@ use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::protocol::{Driver, Message, Status, Unit};
-use super::read;
+use super::protocol::{Driver, Fabric, Gpu, Links, Message, Status, Unit};
+use super::{read, uvm};
 use crate::DeviceFault;
 
 const LIBRARY: &str = "libnvidia-ml.so.1";
 const EVENT_WAIT_MS: u32 = 1000;
 /// Time for calls in progress to return at exit. Killing a client in the middle of a call can wedge the GPU.
 const EXIT_GRACE: Duration = Duration::from_secs(2);
+/// NVLinks take one driver call each, so they are read less often than the rest.
+const LINKS_PERIOD_MS: u64 = 5000;
 /// What NVML reports for an Xid that it cannot name.
 const UNKNOWN_XID: u32 = 999;
 
@@ -92,6 +94,7 @@ fn run() -> Result<(), NvmlError> {
         cuda: cuda.map(|version| format!("{}.{}", version / 1000, version % 1000 / 10)),
     };
     send(&Message::Opened { driver, count });
+    uvm::keep_loaded();
     thread::scope(|scope| {
         for index in 0..count {
             scope.spawn(move || serve_gpu(scope, nvml, index));
@@ -133,29 +136,45 @@ fn file_versions(library: &Path) -> [Option<(u64, i64)>; 2] {
 }
 
 fn serve_gpu<'a>(scope: &'a Scope<'a, '_>, nvml: &'a Nvml, index: u32) {
-    let mut described: Option<Vec<Unit>> = None;
-    let mut sample = || -> Result<Status, NvmlError> {
+    let mut described: Option<Gpu> = None;
+    let (mut links, mut links_due_ms, mut active_max) = (Links::default(), 0, 0);
+    let mut fabric: Option<Fabric> = None;
+    let mut sample = |now_ms: u64| -> Result<Status, NvmlError> {
         let device = nvml.device_by_index(index)?;
         let handles = read::units(&device)?;
         let units: Vec<Unit> = handles.iter().map(|(unit, _)| unit.clone()).collect();
         match &described {
-            Some(known) if *known == units => {}
+            Some(known) if known.units == units => {}
             Some(_) => send(&Message::Changed),
             None => {
-                let mut gpu = read::describe(index, &device, units.clone())?;
+                let mut gpu = read::describe(index, &device, units)?;
                 let events = subscribe(&device);
                 gpu.events_error = events.as_ref().err().map(ToString::to_string);
-                send(&Message::Found(Box::new(gpu)));
+                send(&Message::Found(Box::new(gpu.clone())));
                 if let Ok(events) = events {
                     scope.spawn(move || forward_events(index, &events));
                 }
-                described = Some(units);
+                described = Some(gpu);
             }
         }
-        read::status(&device, &handles)
+        let status = read::status(&device, &handles)?;
+        if now_ms >= links_due_ms || status.fabric != fabric {
+            (links, links_due_ms, fabric) = (read::links(&device), now_ms + LINKS_PERIOD_MS, status.fabric.clone());
+        }
+        // Links that the fabric manager trains after discovery change the NVLink groups.
+        if let Some(gpu) = described.as_mut().filter(|_| links.active > active_max) {
+            let wired = read::describe(index, &device, gpu.units.clone())?;
+            (gpu.nvswitch, gpu.peers, active_max) = (wired.nvswitch, wired.peers, links.active);
+            send(&Message::Found(Box::new(gpu.clone())));
+        }
+        Ok(Status {
+            links,
+            uvm: uvm::state(),
+            ..status
+        })
     };
     for requested_ms in requests() {
-        let status = sample().map_err(|error| match error {
+        let status = sample(requested_ms).map_err(|error| match error {
             NvmlError::GpuLost => DeviceFault::Lost,
             other => DeviceFault::Driver(other.to_string()),
         });

@@ -13,7 +13,7 @@ pub(crate) enum Message {
         driver: Driver,
         count: u32,
     },
-    /// Sent once per GPU, before its first status.
+    /// Sent before a GPU's first status, and again when NVLinks come up.
     Found(Box<Gpu>),
     Status {
         index: u32,
@@ -64,6 +64,36 @@ pub struct Gpu {
     pub events_error: Option<String>,
 }
 
+/// A GPU's registration with the NVSwitch fabric.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fabric {
+    /// It has no NVSwitch, or is older than Hopper.
+    #[default]
+    Unsupported,
+    /// CUDA fails to start, with error 802.
+    Unregistered,
+    Failed(String),
+    Ready,
+}
+
+impl Fabric {
+    pub fn problem(&self) -> Option<String> {
+        match self {
+            Self::Unsupported | Self::Ready => None,
+            Self::Unregistered => Some("waiting for the fabric manager".to_owned()),
+            Self::Failed(cause) => Some(format!("NVLink fabric failure ({cause})")),
+        }
+    }
+}
+
+/// How many NVLinks a GPU has in each state.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Links {
+    pub active: u32,
+    /// Failed, or never connected.
+    pub down: u32,
+}
+
 /// What can be leased: a whole GPU, or one MIG instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unit {
@@ -72,6 +102,8 @@ pub struct Unit {
     pub(crate) uuid: String,
     pub name: String,
     pub(crate) memory_mib: u32,
+    /// GPU instance and compute instance IDs.
+    pub(crate) mig_instance: Option<(u32, u32)>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -79,6 +111,10 @@ pub(crate) struct Status {
     pub(crate) power_limit_mw: Option<u32>,
     /// An `nvmlDeviceGpuRecoveryAction_t`.
     pub(crate) recovery: Option<u32>,
+    /// `None` if the query failed.
+    pub(crate) fabric: Option<Fabric>,
+    pub(crate) links: Links,
+    pub(crate) uvm: Option<Result<(), String>>,
     pub(crate) samples: Vec<(DeviceId, Sample)>,
     pub(crate) usage: Vec<(DeviceId, Usage)>,
 }

@@ -8,7 +8,7 @@ use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::struct_wrappers::device::PciInfo;
 use nvml_wrapper_sys::bindings::{self as sys, field_id};
 
-use super::protocol::{Gpu, Status, Unit, Usage};
+use super::protocol::{Fabric, Gpu, Links, Status, Unit, Usage};
 use crate::{Reading, Sample, Unread};
 
 /// Returns the GPU itself, or its instances in MIG mode, each with its handle.
@@ -36,10 +36,24 @@ fn unit(device: &Device<'_>) -> Result<Unit, NvmlError> {
     let uuid = device.uuid()?;
     Ok(Unit {
         id: id_of(&uuid),
+        mig_instance: uuid.starts_with("MIG-").then(|| mig_instance(device).ok()).flatten(),
         uuid,
         name: name(device)?,
         memory_mib: optional(memory(device))?.map_or(0, |(memory, _)| mib(memory.total)),
     })
+}
+
+fn mig_instance(device: &Device<'_>) -> Result<(u32, u32), NvmlError> {
+    let (library, mut gpu, mut compute) = (device.nvml().lib(), 0, 0);
+    for (call, id) in [
+        (&library.nvmlDeviceGetGpuInstanceId, &mut gpu),
+        (&library.nvmlDeviceGetComputeInstanceId, &mut compute),
+    ] {
+        let call = nvml_sym(call.as_ref())?;
+        // SAFETY: the handle is valid and `id` outlives the call.
+        nvml_try(unsafe { call(device.handle(), id) })?;
+    }
+    Ok((gpu, compute))
 }
 
 fn name(device: &Device<'_>) -> Result<String, NvmlError> {
@@ -57,7 +71,7 @@ fn id_of(uuid: &str) -> DeviceId {
 
 pub(super) fn describe(index: u32, gpu: &Device<'_>, units: Vec<Unit>) -> Result<Gpu, NvmlError> {
     let id = id_of(&gpu.uuid()?);
-    let is_active = |link: &u32| gpu.link_wrapper_for(*link).is_active().unwrap_or(false);
+    let is_active = |link: &u32| is_link_up(gpu, *link) == Some(true);
     let links: Vec<u32> = (0..sys::NVML_NVLINK_MAX_LINKS).filter(is_active).collect();
     let peers = links
         .iter()
@@ -87,6 +101,53 @@ pub(super) fn describe(index: u32, gpu: &Device<'_>, units: Vec<Unit>) -> Result
         units,
         events_error: None,
     })
+}
+
+fn is_link_up(gpu: &Device<'_>, link: u32) -> Option<bool> {
+    // From Blackwell on, an idle link sleeps.
+    let sleeps = || {
+        scoped_fields(gpu, link, [field_id::NVML_FI_DEV_NVLINK_GET_STATE]) == [Ok(sys::NVML_NVLINK_STATE_SLEEP.into())]
+    };
+    Some(gpu.link_wrapper_for(link).is_active().ok()? || sleeps())
+}
+
+pub(super) fn links(gpu: &Device<'_>) -> Links {
+    let mut links = Links::default();
+    for is_up in (0..sys::NVML_NVLINK_MAX_LINKS).filter_map(|link| is_link_up(gpu, link)) {
+        links.active += u32::from(is_up);
+        links.down += u32::from(!is_up);
+    }
+    links
+}
+
+fn fabric(gpu: &Device<'_>) -> Result<Fabric, NvmlError> {
+    let Some((state, status)) = optional(fabric_info(gpu))? else {
+        return Ok(Fabric::Unsupported);
+    };
+    Ok(match (state.into(), optional(nvml_try(status))) {
+        (sys::NVML_GPU_FABRIC_STATE_NOT_STARTED | sys::NVML_GPU_FABRIC_STATE_IN_PROGRESS, _) => Fabric::Unregistered,
+        (sys::NVML_GPU_FABRIC_STATE_COMPLETED, Ok(Some(()))) => Fabric::Ready,
+        (sys::NVML_GPU_FABRIC_STATE_COMPLETED, Err(error)) => Fabric::Failed(error.to_string()),
+        _ => Fabric::Unsupported,
+    })
+}
+
+/// Returns the state and its status. Older drivers lack the versioned call, and newer ones deprecate the other.
+fn fabric_info(gpu: &Device<'_>) -> Result<(u8, sys::nvmlReturn_t), NvmlError> {
+    let library = gpu.nvml().lib();
+    // SAFETY: all zeros is a valid value of these C structs.
+    let (mut old, mut new): (sys::nvmlGpuFabricInfo_t, sys::nvmlGpuFabricInfo_v2_t) = unsafe { std::mem::zeroed() };
+    new.version = size_of_val(&new) as u32 | 2 << 24;
+    if let Ok(call) = &library.nvmlDeviceGetGpuFabricInfoV {
+        // SAFETY: the handle is valid and `new` has the layout that its version states.
+        if nvml_try(unsafe { call(gpu.handle(), (&raw mut new).cast()) }).is_ok() {
+            return Ok((new.state, new.status));
+        }
+    }
+    let call = nvml_sym(library.nvmlDeviceGetGpuFabricInfo.as_ref())?;
+    // SAFETY: the handle is valid and `old` outlives the call.
+    nvml_try(unsafe { call(gpu.handle(), &mut old) })?;
+    Ok((old.state, old.status))
 }
 
 fn address(pci: PciInfo) -> String {
@@ -129,6 +190,7 @@ pub(super) fn status(gpu: &Device<'_>, units: &[(Unit, Device<'_>)]) -> Result<S
     let mut status = Status {
         power_limit_mw: gpu.enforced_power_limit().ok(),
         recovery: recovery_action(gpu),
+        fabric: fabric(gpu).ok(),
         ..Status::default()
     };
     // Where GPU memory is a NUMA node (Grace), the kernel keeps page cache in it.
@@ -215,11 +277,19 @@ pub(super) fn recovery_action(gpu: &Device<'_>) -> Option<u32> {
     action.ok().map(|action| action as u32)
 }
 
-/// Reads integer fields as raw bits. Calls NVML directly, because nvml-wrapper 0.13 rejects signed 32-bit values.
 fn fields<const N: usize>(gpu: &Device<'_>, ids: [u32; N]) -> [Reading<u64>; N] {
+    scoped_fields(gpu, 0, ids)
+}
+
+/// Reads integer fields as raw bits. Calls NVML directly, because nvml-wrapper 0.13 rejects signed 32-bit values.
+fn scoped_fields<const N: usize>(gpu: &Device<'_>, scope: u32, ids: [u32; N]) -> [Reading<u64>; N] {
     // SAFETY: all zeros is a valid value of this C struct.
     let blank: sys::nvmlFieldValue_t = unsafe { std::mem::zeroed() };
-    let mut values = ids.map(|id| sys::nvmlFieldValue_t { fieldId: id, ..blank });
+    let mut values = ids.map(|id| sys::nvmlFieldValue_t {
+        fieldId: id,
+        scopeId: scope,
+        ..blank
+    });
     let call = nvml_sym(gpu.nvml().lib().nvmlDeviceGetFieldValues.as_ref());
     // SAFETY: the handle is valid and `values` has N elements.
     let called = reading(call.and_then(|call| nvml_try(unsafe { call(gpu.handle(), N as i32, values.as_mut_ptr()) })));

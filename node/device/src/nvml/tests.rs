@@ -3,7 +3,7 @@
 use holdfast_proto::id::DeviceId;
 
 use super::owner::{Owner, foreign_use};
-use super::protocol::{Driver, Gpu, Message, Status, Unit, Usage};
+use super::protocol::{Driver, Gpu, Links, Message, Status, Unit, Usage};
 use super::topology::islands;
 use super::tracker::Tracker;
 use crate::DeviceFault;
@@ -19,6 +19,7 @@ fn gpu(index: u32) -> Gpu {
         uuid: format!("GPU-{index}"),
         name: "Tesla T4".to_owned(),
         memory_mib: 15_360,
+        mig_instance: None,
     };
     Gpu {
         id: id(index),
@@ -151,4 +152,46 @@ fn an_nvlink_group_has_links_between_all_pairs() {
     assert_eq!(groups(&["2", "3", "0", "1"], false), [0, 1, 0, 1]);
     let cube_mesh = ["1234", "0235", "0136", "0127", "0567", "1467", "2457", "3456"];
     assert_eq!(groups(&cube_mesh, false), [0, 0, 0, 0, 1, 1, 1, 1]);
+}
+
+#[test]
+fn inactive_links_are_a_fault_only_if_they_are_known_to_be_wired() {
+    // GPU 0 has 18 active links. The pairs are the active and inactive links of GPU 1 in successive samples.
+    for (nvswitch, mig, samples, problem) in [
+        (false, false, vec![(0, 18)], None),
+        (false, false, vec![(12, 6)], None),
+        (
+            false,
+            false,
+            vec![(12, 6), (8, 10)],
+            Some("GPU 1: only 8 of 12 NVLinks are up"),
+        ),
+        (true, false, vec![(17, 1)], Some("GPU 1: only 17 of 18 NVLinks are up")),
+        (true, false, vec![(0, 18), (18, 0)], None),
+        (true, false, vec![(0, 0)], None),
+        (true, true, vec![(0, 18)], None),
+    ] {
+        let mut tracker = opened(2);
+        for found in [Gpu { nvswitch, ..gpu(0) }, Gpu { mig, ..gpu(1) }] {
+            tracker.receive(0, Message::Found(found.into()), |_, _| None);
+        }
+        for (index, (active, down)) in samples.iter().map(|links| (1, *links)).chain([(0, (18, 0))]) {
+            let status = Ok(Status {
+                links: Links { active, down },
+                ..Status::default()
+            });
+            tracker.receive(
+                1,
+                Message::Status {
+                    index,
+                    requested_ms: 1,
+                    status,
+                },
+                |_, _| None,
+            );
+        }
+        let view = tracker.view(1).unwrap();
+        assert_eq!(view.problem.as_deref(), problem, "{samples:?}");
+        assert_eq!(view.obstacle(id(1)).is_some(), problem.is_some());
+    }
 }

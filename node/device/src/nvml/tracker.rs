@@ -6,7 +6,7 @@ use std::sync::Arc;
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::{DeviceId, Name};
 
-use super::protocol::{Driver, Gpu, Message, Status, Unit, Usage};
+use super::protocol::{Driver, Fabric, Gpu, Links, Message, Status, Unit, Usage};
 use super::topology;
 use super::view::{Discovered, View};
 use crate::condition::Condition;
@@ -35,6 +35,11 @@ struct Entry {
     fault: Option<DeviceFault>,
     power_limit_mw: Option<u32>,
     recovery: u32,
+    fabric: Fabric,
+    links: Links,
+    /// The most NVLinks that were active at once.
+    active_max: u32,
+    uvm: Option<Result<(), String>>,
     idle: BTreeSet<DeviceId>,
     /// Foreign use, and the time from which it counts.
     foreign: BTreeMap<DeviceId, (String, u64)>,
@@ -117,9 +122,15 @@ impl Tracker {
         };
         let responsive = self.entries.iter().filter(|entry| !self.is_hung(entry, now_ms));
         let problems = self.entries.iter().enumerate().filter_map(|(index, entry)| {
-            let problem = self.fault(entry, now_ms).or_else(|| entry.warning())?;
+            let problem = self
+                .fault(entry, now_ms)
+                .or_else(|| self.link_problem(entry))
+                .or_else(|| entry.warning())?;
             Some(format!("GPU {index}: {problem}"))
         });
+        // These usually affect every GPU, so each is named once.
+        let of_host: BTreeSet<String> = self.entries.iter().filter_map(Entry::cuda_problem).collect();
+        let problems = of_host.into_iter().chain(problems);
         Some(View {
             driver,
             as_of_ms: responsive
@@ -144,8 +155,24 @@ impl Tracker {
         }
     }
 
+    /// An inactive link alone is no fault: PCIe GPUs have them without a bridge, and some even with one. MIG disables all links.
+    fn link_problem(&self, entry: &Entry) -> Option<String> {
+        let gpu = entry.gpu.as_ref().filter(|gpu| !gpu.mig)?;
+        let Links { active, down } = entry.links;
+        // GPUs of one model on an NVSwitch board are wired alike.
+        let is_alike = |other: &Gpu| down > 0 && other.nvswitch && other.name == gpu.name;
+        let alike = self
+            .entries
+            .iter()
+            .filter(|other| other.gpu.as_deref().is_some_and(is_alike));
+        let expected = alike.chain([entry]).map(|other| other.active_max).max()?;
+        (active < expected).then(|| format!("only {active} of {expected} NVLinks are up"))
+    }
+
     pub(crate) fn devices(&self, now_ms: u64) -> BTreeMap<DeviceId, Discovered> {
-        let works = |entry: &Entry| self.fault(entry, now_ms).is_none() && entry.recovery == 0;
+        let works = |entry: &Entry| {
+            self.fault(entry, now_ms).is_none() && entry.recovery == 0 && entry.fabric.problem().is_none()
+        };
         let host: Vec<_> = self
             .entries
             .iter()
@@ -169,7 +196,9 @@ impl Tracker {
                     island: island + (slot * host.len()) as u16,
                     numa: gpu.numa,
                 };
-                let fault = self.fault(entry, now_ms).map(Condition::Driver);
+                let link_problem = self.link_problem(entry);
+                let fault = self.fault(entry, now_ms).or_else(|| entry.cuda_problem());
+                let fault = fault.or_else(|| link_problem.clone()).map(Condition::Driver);
                 let found = Discovered {
                     device,
                     unit: unit.clone(),
@@ -179,6 +208,10 @@ impl Tracker {
                     condition: Condition::of_recovery(entry.recovery)
                         .or(fault)
                         .or_else(|| entry.in_use(unit.id)),
+                    fabric: entry.fabric.clone(),
+                    links: entry.links,
+                    link_problem,
+                    uvm: entry.uvm.clone(),
                     clean: !entry.foreign.contains_key(&unit.id),
                     idle: entry.idle.contains(&unit.id),
                 };
@@ -193,6 +226,9 @@ impl Entry {
     fn update(&mut self, now_ms: u64, status: &Status, foreign_use: impl Fn(DeviceId, &Usage) -> Option<String>) {
         self.power_limit_mw = status.power_limit_mw.or(self.power_limit_mw);
         self.recovery = status.recovery.unwrap_or(self.recovery);
+        self.fabric = status.fabric.as_ref().unwrap_or(&self.fabric).clone();
+        (self.links, self.active_max) = (status.links, self.active_max.max(status.links.active));
+        self.uvm.clone_from(&status.uvm);
         let idle = status
             .usage
             .iter()
@@ -205,6 +241,12 @@ impl Entry {
             Some((*id, (foreign_use(*id, usage)?, from_ms)))
         });
         self.foreign = foreign.collect();
+    }
+
+    /// Why CUDA cannot start although the GPU responds.
+    fn cuda_problem(&self) -> Option<String> {
+        let problem = self.fabric.problem().or_else(|| self.uvm.clone()?.err());
+        problem.filter(|_| self.fault.is_none())
     }
 
     fn in_use(&self, unit: DeviceId) -> Option<Condition> {

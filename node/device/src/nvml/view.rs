@@ -8,7 +8,7 @@ use holdfast_proto::host::{GpuDetails, HostReport};
 use holdfast_proto::id::DeviceId;
 use holdfast_proto::limits::TEXT_BYTES_MAX;
 
-use super::protocol::{Driver, Gpu, Unit};
+use super::protocol::{Driver, Fabric, Gpu, Links, Unit};
 use crate::condition::Condition;
 
 #[derive(Debug, Clone, Default)]
@@ -35,6 +35,11 @@ pub struct Discovered {
     pub(crate) cuda_index: Option<u32>,
     /// Why it is not offered.
     pub condition: Option<Condition>,
+    pub fabric: Fabric,
+    pub links: Links,
+    pub link_problem: Option<String>,
+    /// The host's unified memory module; `None` if the driver has no device nodes.
+    pub uvm: Option<Result<(), String>>,
     /// Its latest sample shows no foreign use. Unlike `condition`, this is not debounced.
     pub(crate) clean: bool,
     /// It has no CUDA context.
@@ -49,6 +54,7 @@ impl Discovered {
         details.pci_bus_id.clone_from(&self.gpu.pci);
         details.index = Some(self.gpu.index);
         details.mig_parent = self.gpu.mig.then_some(self.gpu.id);
+        (details.minor, details.mig_instance) = (self.gpu.minor, self.unit.mig_instance);
         details.power_limit_mw = self.power_limit_mw;
         details.slowdown_c = self.gpu.slowdown_c;
         details.shutdown_c = self.gpu.shutdown_c;
@@ -58,7 +64,7 @@ impl Discovered {
 
 impl View {
     /// Updates the driver's part of a host report and returns whether it changed.
-    pub(crate) fn fill(&self, report: &mut HostReport) -> bool {
+    pub fn fill(&self, report: &mut HostReport) -> bool {
         let before = report.clone();
         report.driver_version.clone_from(&self.driver.version);
         report.cuda_version.clone_from(&self.driver.cuda);
@@ -72,6 +78,7 @@ impl View {
                 && !self.devices.contains_key(&gpu.id)
                 && (!self.complete || gpu.mig_parent.is_none())
         });
+        report.gpus.iter_mut().for_each(|gpu| gpu.minor = None);
         report.gpus.extend(self.devices.values().map(Discovered::details));
         report.gpus.sort_by_key(|gpu| gpu.id);
         *report != before

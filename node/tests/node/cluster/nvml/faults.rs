@@ -88,6 +88,25 @@ async fn recovery_actions_row_remapping_and_the_drivers_temperature_limit_set_th
 }
 
 #[tokio::test]
+async fn a_lease_waits_for_the_fabric_manager_and_the_links_that_it_trains() {
+    let host = Host::start(2, "gpu fabric_state 2; gpu nvlink0_state 0").await;
+    host.gpu(1, |_| true).await;
+    let state = host.driver.path().join("gpus.txt");
+    let early = lease(
+        &host.cluster,
+        "1xh100",
+        &["grep", "fabric_state 3", state.to_str().unwrap()],
+    )
+    .await;
+    host.graded(1, "suspect", "fabric manager").await;
+    host.inject("gpu nvlink0_state 1; gpu fabric_state 3");
+    assert_eq!(status(&host.cluster, &early, "ended").await["exit_code"], 0);
+    host.gpu(1, |gpu| gpu["island"] == 0).await;
+    host.inject("gpu1 fabric_status 999");
+    host.graded(1, "suspect", "fabric failure").await;
+}
+
+#[tokio::test]
 async fn a_driver_that_fails_at_startup_is_retried() {
     for (fault, problem) in [("!999", "cannot initialize NVML"), ("hang", "not responding")] {
         let host = Host::start(2, &format!("driver init {fault}")).await;

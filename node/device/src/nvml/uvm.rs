@@ -1,0 +1,110 @@
+//! The unified memory module, which CUDA needs and NVML does not. The first CUDA process loads it on demand, unless it is in a container.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use rustix::fs::{CWD, FileType, Mode, major, makedev, mknodat};
+
+const DEVICE: &str = "/dev/nvidia-uvm";
+const RETRY: Duration = Duration::from_secs(5);
+/// How long discovery waits for the first attempt: well within its own deadline.
+const FIRST_ATTEMPT: Duration = Duration::from_secs(2);
+
+/// Whether CUDA can use the module; `None` where the driver has no device nodes, as under WSL.
+pub(super) fn state() -> Option<Result<(), String>> {
+    Path::new("/dev/nvidiactl").exists().then(|| {
+        let node = fs::metadata(DEVICE).ok().map(|node| major(node.rdev()));
+        judge(node, &fs::read_to_string("/proc/devices").unwrap_or_default())
+    })
+}
+
+/// Compares the device node's major number with `/proc/devices`, if that shows the driver at all.
+fn judge(node: Option<u32>, devices: &str) -> Result<(), String> {
+    match (node, registered_major(devices)) {
+        (_, None) if devices.contains("nvidia") => Err("the nvidia-uvm module is not loaded".to_owned()),
+        (None, _) => Err(format!("{DEVICE} is missing")),
+        (Some(node), Some(module)) if node != module => {
+            Err(format!("{DEVICE} has major number {node} instead of {module}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn registered_major(devices: &str) -> Option<u32> {
+    devices
+        .lines()
+        .find_map(|line| line.trim().strip_suffix(" nvidia-uvm")?.parse().ok())
+}
+
+/// Starts a thread that loads the module whenever it is unusable, and waits for its first attempt.
+pub(super) fn keep_loaded() {
+    let (attempted, first) = mpsc::channel();
+    thread::spawn(move || {
+        loop {
+            if matches!(state(), Some(Err(_))) {
+                // A failure shows in `state`.
+                let _ = load();
+            }
+            let _ = attempted.send(());
+            thread::sleep(RETRY);
+        }
+    });
+    let _ = first.recv_timeout(FIRST_ATTEMPT);
+}
+
+fn load() -> io::Result<()> {
+    let run = |program, arguments: &[&str]| Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    if run("nvidia-modprobe", &["-u", "-c=0"]).is_ok() || !fs::read_to_string("/proc/devices")?.contains("nvidia") {
+        return Ok(());
+    }
+    // Some distributions do not install that helper. Root does not need it.
+    run("modprobe", &["nvidia-uvm"])?;
+    let major = registered_major(&fs::read_to_string("/proc/devices")?).ok_or(io::ErrorKind::NotFound)?;
+    for (minor, path) in [(0, DEVICE), (1, "/dev/nvidia-uvm-tools")] {
+        if !fs::metadata(path).is_ok_and(|node| node.rdev() == makedev(major, minor)) {
+            let _ = fs::remove_file(path);
+            mknodat(
+                CWD,
+                path,
+                FileType::CharacterDevice,
+                Mode::empty(),
+                makedev(major, minor),
+            )?;
+            fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_device_node_must_belong_to_the_loaded_module() {
+        let loaded = "195 nvidiactl\n509 nvidia-uvm\n";
+        for (node, devices, problem) in [
+            (Some(509), loaded, None),
+            (Some(510), "  1 mem\n", None),
+            (None, loaded, Some("/dev/nvidia-uvm is missing")),
+            (
+                Some(510),
+                loaded,
+                Some("/dev/nvidia-uvm has major number 510 instead of 509"),
+            ),
+            (
+                Some(509),
+                "195 nvidiactl\n",
+                Some("the nvidia-uvm module is not loaded"),
+            ),
+        ] {
+            assert_eq!(judge(node, devices).err().as_deref(), problem);
+        }
+    }
+}
