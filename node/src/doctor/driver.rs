@@ -1,9 +1,11 @@
-//! The NVIDIA driver and the CUDA version that it supports.
+//! The NVIDIA driver: its CUDA version, its unified memory module, the NVSwitch fabric and NVLinks.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use holdfast_device::nvml::NOT_INSTALLED;
-use holdfast_device::nvml::view::View;
+use holdfast_device::nvml::protocol::Fabric;
+use holdfast_device::nvml::view::{Discovered, View};
 use holdfast_device::sysfs::{attribute, entries};
 
 use super::Check;
@@ -44,7 +46,68 @@ pub(crate) fn checks(view: &View, has_pci_gpu: bool) -> Vec<Check> {
         Some(version) => Check::version("cuda", version, CUDA_MIN, INSTALL),
         None => Check::warning("cuda", "version unknown", "resolve the driver check first"),
     };
-    vec![driver, cuda]
+    let gpus: Gpus<'_> = view.devices.values().map(|found| (found.gpu.index, found)).collect();
+    let where_present = [uvm(&gpus), fabric(&gpus), nvlink(&gpus)];
+    [driver, cuda]
+        .into_iter()
+        .chain(where_present.into_iter().flatten())
+        .collect()
+}
+
+/// Physical GPUs by index.
+type Gpus<'a> = BTreeMap<u32, &'a Discovered>;
+
+/// Groups GPUs by what is said of them, as in `GPU 0, 1: 18 up; GPU 2: 17 up`.
+fn describe(gpus: &Gpus<'_>, text_of: impl Fn(&Discovered) -> Option<String>) -> Option<String> {
+    let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (index, text) in gpus.iter().filter_map(|(index, found)| Some((index, text_of(found)?))) {
+        groups.entry(text).or_default().push(index.to_string());
+    }
+    let groups = groups
+        .iter()
+        .map(|(text, indexes)| format!("GPU {}: {text}", indexes.join(", ")));
+    groups.reduce(|all, next| format!("{all}; {next}"))
+}
+
+fn uvm(gpus: &Gpus<'_>) -> Option<Check> {
+    Some(match gpus.values().find_map(|found| found.uvm.as_ref())? {
+        Ok(()) => Check::ok("uvm", "/dev/nvidia-uvm is present"),
+        Err(problem) => Check::error(
+            "uvm",
+            problem,
+            "run `sudo nvidia-modprobe -u -c=0`, and check `dmesg` if that fails",
+        ),
+    })
+}
+
+fn fabric(gpus: &Gpus<'_>) -> Option<Check> {
+    if let Some(problems) = describe(gpus, |found| found.fabric.problem()) {
+        let fix = "check `systemctl status nvidia-fabricmanager`; its version must be the driver's";
+        return Some(Check::error("fabric", problems, fix));
+    }
+    let ready = describe(gpus, |found| {
+        (found.fabric == Fabric::Ready).then(|| "registered".to_owned())
+    });
+    Some(Check::ok("fabric", ready?))
+}
+
+fn nvlink(gpus: &Gpus<'_>) -> Option<Check> {
+    let fix = "check `nvidia-smi nvlink --status`; drain the node and reset the GPU, or reseat its bridges";
+    if let Some(problems) = describe(gpus, |found| found.link_problem.clone()) {
+        return Some(Check::warning("nvlink", problems, fix));
+    }
+    let detail = describe(gpus, |Discovered { links, .. }| {
+        (links.active + links.down > 0).then(|| format!("{} active", links.active))
+    })?;
+    let counts = BTreeSet::from_iter(
+        gpus.values()
+            .map(|found| found.links.active)
+            .filter(|active| *active > 0),
+    );
+    Some(match counts.len() {
+        0 | 1 => Check::ok("nvlink", detail),
+        _ => Check::warning("nvlink", detail, format!("if these GPUs are wired alike, {fix}")),
+    })
 }
 
 #[cfg(test)]

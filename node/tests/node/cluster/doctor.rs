@@ -60,6 +60,16 @@ async fn driver_faults_are_reported() {
         ("driver init !18", "5m", "driver", "error", "mismatch"),
         ("driver init hang", "1s", "driver", "error", "not responding"),
         ("gpu1 fault !15", "5m", "driver", "warning", "GPU 1"),
+        ("gpu fabric_state 3", "5m", "fabric", "ok", "GPU 0, 1: registered"),
+        (
+            "gpu fabric_state 3\ngpu1 fabric_status 999",
+            "5m",
+            "fabric",
+            "error",
+            "GPU 1",
+        ),
+        ("gpu1 nvlink0_state 0", "5m", "nvlink", "warning", "GPU 1: only 0 of 1"),
+        ("gpu1 nvlink0_state 2", "5m", "nvlink", "ok", "GPU 0, 1: 1 active"),
     ] {
         fs::write(&state, format!("{healthy}{change}\n")).unwrap();
         let mut doctor = standalone(home.path(), "0", timeout);
