@@ -78,6 +78,11 @@ pub struct Rollup {
     pub optical_rx_centidbm: Option<i32>,
 }
 
+/// The Xid of an uncorrectable ECC error.
+pub const XID_UNCORRECTABLE: u32 = 48;
+/// The Xid with which the driver reports that an error affected only one process.
+pub const XID_CONTAINED: u32 = 94;
+
 /// A change in how far a device can be trusted.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(
