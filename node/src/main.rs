@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use holdfast_device::nvml;
+use holdfast_device::{cuda, nvml};
 use holdfast_job::{confine, mpi};
 use holdfast_node::{boot, cli};
 use holdfast_tools::trainer;
@@ -31,6 +31,8 @@ fn main() -> ExitCode {
         Some(mpi::RANK_COMMAND) => mpi::rank_main(&arguments.collect::<Vec<_>>()),
         Some(mpi::LAUNCH_COMMAND) => mpi::launch_main(&arguments.collect::<Vec<_>>()),
         Some(nvml::PROBE_COMMAND) => nvml::probe_main(),
+        // SAFETY: no other thread exists yet.
+        Some(cuda::COMMAND) => unsafe { cuda::main() },
         _ => cli::main(&boot::RealDaemon),
     }
 }

@@ -9,6 +9,8 @@
 pub mod catalog;
 #[doc(hidden)]
 pub mod condition;
+#[doc(hidden)]
+pub mod cuda;
 pub mod declared;
 #[doc(hidden)]
 pub mod fabric;
