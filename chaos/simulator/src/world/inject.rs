@@ -117,6 +117,11 @@ fn break_card(machine: &Machine, slot: u8, error: CardError) {
         CardError::Memory => Action::EccDouble(1),
     };
     machine.cards.act(machine.clock.boot_ms(), slot.into(), action);
+    // The driver contains half of the memory errors.
+    if matches!(error, CardError::Memory) && slot.is_multiple_of(2) {
+        let contained = Action::Xid(holdfast_proto::telemetry::XID_CONTAINED);
+        machine.cards.act(machine.clock.boot_ms(), slot.into(), contained);
+    }
 }
 
 fn break_disk(cluster: &Cluster, place: usize, error: DiskError, span_ms: u64) {

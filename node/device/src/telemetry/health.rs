@@ -7,7 +7,7 @@
 
 use holdfast_proto::device::{Device, Grade};
 use holdfast_proto::id::DeviceId;
-use holdfast_proto::telemetry::HealthEdge;
+use holdfast_proto::telemetry::{HealthEdge, XID_CONTAINED, XID_UNCORRECTABLE};
 use holdfast_storage::machine::state::Slot;
 
 use super::xid::{self, XidClass};
@@ -20,6 +20,8 @@ const SILENT_SAMPLES: u32 = 3;
 const HOT_SAMPLES: u32 = 10;
 /// Good readings for this long lift a passing trouble.
 const RECOVERY_MS: u64 = 60_000;
+/// Samples before and after an uncorrectable ECC error in which the driver may report it as contained.
+const CONTAINMENT_SAMPLES: u32 = 10;
 /// A card counts as cool this far below its slowdown temperature.
 const COOL_MARGIN_C: i32 = 5;
 /// Slowdown temperature of a model that the catalogue does not have, °C.
@@ -31,6 +33,17 @@ struct Trouble {
     grade: Grade,
     xid: Option<u32>,
     reason: String,
+}
+
+/// An uncorrectable ECC error quarantines at once: even a contained one kills a process, whose lease must move instead of failing.
+#[derive(Debug, Default)]
+struct Containment {
+    /// The error, and the samples left until it is judged.
+    pending: Option<(Trouble, u32)>,
+    /// Samples for which the last Xid 94 still counts.
+    reported: u32,
+    /// The last error was contained, so its quarantine may end.
+    confirmed: bool,
 }
 
 /// What is known about one card's health.
@@ -48,6 +61,9 @@ pub struct Watch {
     silent: u32,
     hot: u32,
     ecc_double: Option<u64>,
+    containment: Containment,
+    /// The grade last seen in the log.
+    applied: Grade,
     /// The grade that this watch and the log last agreed on.
     agreed: Option<Grade>,
     /// The grade of the last edge, until it is seen applied.
@@ -67,6 +83,8 @@ impl Watch {
             silent: 0,
             hot: 0,
             ecc_double: None,
+            containment: Containment::default(),
+            applied: Grade::Healthy,
             agreed: None,
             proposed: None,
         }
@@ -74,6 +92,9 @@ impl Watch {
 
     /// Takes in a fault that the card announced.
     pub fn announce(&mut self, xid: u32) {
+        if xid == XID_CONTAINED {
+            self.containment.reported = CONTAINMENT_SAMPLES;
+        }
         let (grade, what) = match xid::class_of(xid) {
             XidClass::Application | XidClass::Informational => return,
             XidClass::Link => (Grade::Suspect, "its links failed"),
@@ -108,6 +129,10 @@ impl Watch {
 
     /// Takes over a stored grade that this node gave, possibly before a restart.
     pub(super) fn inherit(&mut self, slot: &Slot) {
+        if slot.grade == Grade::Quarantined && slot.xid != Some(XID_UNCORRECTABLE) && self.containment.confirmed {
+            // An operator has quarantined it since.
+            (self.containment.confirmed, self.agreed) = (false, None);
+        }
         let by_xid = slot.grade == Grade::Suspect && slot.xid.is_some();
         if by_xid {
             self.worsen(Trouble {
@@ -157,10 +182,11 @@ impl Watch {
             let before = *self.ecc_double.get_or_insert(total);
             self.ecc_double = Some(total);
             if total > before {
-                self.worsen(plain(
-                    Grade::Quarantined,
-                    format!("{} uncorrected memory errors", total - before),
-                ));
+                self.worsen(Trouble {
+                    grade: Grade::Quarantined,
+                    xid: Some(XID_UNCORRECTABLE),
+                    reason: format!("{} uncorrected memory errors", total - before),
+                });
             }
         }
         if sample.remap_failed == Ok(true) {
@@ -169,6 +195,7 @@ impl Watch {
                 "a memory row could not be remapped; replace the card".to_owned(),
             ));
         }
+        self.judge_containment();
         if sample.remap_pending == Ok(true) {
             return Some(plain(
                 Grade::Suspect,
@@ -176,6 +203,25 @@ impl Watch {
             ));
         }
         self.judge_heat(sample)
+    }
+
+    fn judge_containment(&mut self) {
+        let Containment {
+            pending,
+            reported,
+            confirmed,
+        } = &mut self.containment;
+        if let Some((_, left)) = pending {
+            *left -= 1;
+        } else {
+            *reported = reported.saturating_sub(1);
+        }
+        if let Some((error, _)) = pending.take_if(|(_, left)| *left == 0) {
+            *confirmed = std::mem::take(reported) > 0 && self.grave.is_none();
+            if !*confirmed {
+                self.keep(error);
+            }
+        }
     }
 
     fn judge_heat(&mut self, sample: &Sample) -> Option<Trouble> {
@@ -190,6 +236,16 @@ impl Watch {
     }
 
     fn worsen(&mut self, trouble: Trouble) {
+        // A contained error must not end a quarantine that began before it.
+        let may_end = self.containment.pending.is_some() || !self.applied.ends_work();
+        if trouble.xid == Some(XID_UNCORRECTABLE) && may_end {
+            self.containment.pending.get_or_insert((trouble, CONTAINMENT_SAMPLES));
+        } else {
+            self.keep(trouble);
+        }
+    }
+
+    fn keep(&mut self, trouble: Trouble) {
         if self.grave.as_ref().is_none_or(|grave| grave.grade < trouble.grade) {
             self.grave = Some(trouble);
         }
@@ -211,6 +267,7 @@ impl Watch {
     fn worst(&self) -> Option<&Trouble> {
         self.condition
             .iter()
+            .chain(self.containment.pending.iter().map(|(error, _)| error))
             .chain(&self.grave)
             .chain(&self.passing)
             .max_by_key(|trouble| trouble.grade)
@@ -226,6 +283,7 @@ impl Watch {
 
     /// The change that the log should take in, if the applied grade differs from the verdict.
     pub fn wanted_edge(&mut self, now_ms: u64, device: DeviceId, applied: Grade) -> Option<HealthEdge> {
+        self.applied = applied;
         // The verdict may have changed while the last edge was being applied, but that grade is still this watch's own.
         if self.proposed.take_if(|proposed| *proposed == applied).is_some() {
             self.agreed = Some(applied);
@@ -244,7 +302,13 @@ impl Watch {
         let is_worse = wanted > applied;
         // Suspect is given by watches only, so a watch of a later daemon may lift it, once it has seen enough.
         let is_ours = self.agreed == Some(applied) || (applied == Grade::Suspect && self.is_steady(now_ms));
-        let xid = self.worst().and_then(|trouble| trouble.xid);
+        let (xid, reason) = match applied == Grade::Quarantined && !is_worse && self.containment.confirmed {
+            true if wanted == Grade::Healthy => {
+                (Some(XID_CONTAINED), "the driver contained the memory error".to_owned())
+            }
+            true => (Some(XID_CONTAINED), reason),
+            false => (self.worst().and_then(|trouble| trouble.xid), reason),
+        };
         let edge = (is_worse || is_ours).then_some(HealthEdge {
             device,
             grade: wanted,
@@ -257,6 +321,7 @@ impl Watch {
 
     fn forgive(&mut self) {
         self.grave = None;
+        self.containment = Containment::default();
         self.passing = None;
         self.silent = 0;
         self.hot = 0;

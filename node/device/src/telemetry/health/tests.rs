@@ -174,3 +174,53 @@ fn a_pending_remap_is_suspect_until_the_reset() {
     ward.act(Action::Mend);
     assert_eq!(grades(&ward.pass(70)), [Grade::Healthy]);
 }
+
+#[test]
+fn a_quarantine_for_a_memory_error_ends_only_if_the_driver_contained_it() {
+    use Action::{EccDouble, RemapFailed, RemapPending, Xid};
+    // Each action is followed by a pause in seconds.
+    for (actions, lifted_to) in [
+        (vec![(EccDouble(1), 0), (Xid(94), 0)], Some(Grade::Healthy)),
+        (
+            vec![(Xid(48), 2), (EccDouble(1), 2), (Xid(94), 0)],
+            Some(Grade::Healthy),
+        ),
+        (vec![(Xid(94), 5), (EccDouble(1), 0)], Some(Grade::Healthy)),
+        (
+            vec![(Xid(48), 0), (Xid(94), 0), (RemapPending, 0)],
+            Some(Grade::Suspect),
+        ),
+        (vec![(Xid(94), 30), (EccDouble(1), 0)], None),
+        (vec![(Xid(48), 30), (Xid(48), 0), (Xid(94), 0)], None),
+        (vec![(Xid(48), 0), (Xid(94), 3), (Xid(95), 0)], None),
+        (vec![(Xid(48), 0), (Xid(94), 3), (RemapFailed, 0)], None),
+    ] {
+        let mut ward = Ward::new();
+        let mut edges = ward.pass(1);
+        for (action, pause) in &actions {
+            ward.act(*action);
+            edges.extend(ward.pass(*pause));
+        }
+        edges.extend(ward.pass(100));
+        let mut expected = vec![(Grade::Quarantined, Some(48))];
+        expected.extend(lifted_to.map(|grade| (grade, Some(94))));
+        assert_eq!(
+            Vec::from_iter(edges.iter().map(|edge| (edge.grade, edge.xid))),
+            expected,
+            "{actions:?}"
+        );
+        ward.act(EccDouble(1));
+        ward.pass(100);
+        assert_eq!(ward.applied, Grade::Quarantined, "{actions:?}");
+    }
+}
+
+#[test]
+fn a_contained_error_does_not_end_an_earlier_quarantine() {
+    let mut ward = Ward::new();
+    ward.applied = Grade::Quarantined;
+    ward.pass(1);
+    ward.act(Action::Xid(48));
+    ward.act(Action::Xid(94));
+    assert!(ward.pass(100).is_empty());
+}
