@@ -101,7 +101,7 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
     let mut pinned = Pinned::default();
     if image.archive.is_none() {
         image.variant = request
-            .variant(&image.name, &volumes)
+            .variant(&image.name, &volumes, order.rdma)
             .map_err(|detail| mismatch("image-mismatch", detail))?;
         pinned = resolve(api, tenant, &image).await?;
         (image.pinned, image.architectures) = (Some(pinned.reference.clone()), pinned.architectures.clone());

@@ -172,7 +172,9 @@ pub(crate) async fn update(
             .as_ref()
             .is_some_and(|job| job.image == order.job.image && job.volumes == order.job.volumes);
         let mut cuda_min = before.fields.cuda_min;
-        if !is_pinned || order.models != before.lease.request.models || order.folder.is_some() {
+        // A catalog image may need another variant then.
+        let gains_rdma = order.rdma && before.fields.rdma != Some(true);
+        if !is_pinned || gains_rdma || order.models != before.lease.request.models || order.folder.is_some() {
             cuda_min = crate::image::admit(&api, &name.tenant, &mut order).await?.cuda_min;
         }
         if order

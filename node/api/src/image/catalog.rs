@@ -10,22 +10,40 @@ use holdfast_proto::job::Job;
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_storage::machine::{HostNeeds, State, Unfit};
 
-/// Name, reference, range of compute capabilities and CUDA version; best first.
-const BUILT_IN: [(&str, &str, u16, u16, u16); 8] = [
+/// Name, reference, range of compute capabilities and CUDA version.
+type Row = (&'static str, &'static str, u16, u16, u16);
+
+/// Images for amd64 only and without libibverbs, best first. They are preferred, being smaller.
+const SLIM: [Row; 5] = [
     ("pytorch", "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime", 70, 120, 128),
     ("pytorch", "pytorch/pytorch:2.6.0-cuda12.4-cudnn9-runtime", 50, 90, 124),
     ("pytorch", "pytorch/pytorch:2.7.1-cuda11.8-cudnn9-runtime", 50, 90, 118),
-    ("tensorflow", "tensorflow/tensorflow:2.19.0-gpu", 60, 90, 125),
+    // Later tags need cuDNN 9 but contain 8.9, so they fall back to the CPU.
+    ("tensorflow", "tensorflow/tensorflow:2.17.0-gpu", 60, 90, 123),
     ("tensorflow", "tensorflow/tensorflow:2.14.0-gpu", 60, 90, 118),
-    ("vllm", "vllm/vllm-openai:v0.35.0", 75, 120, 130),
+];
+
+/// Images with libibverbs and its providers, best first.
+const WITH_VERBS: [Row; 8] = [
+    ("pytorch", "nvcr.io/nvidia/pytorch:25.10-py3", 75, 121, 130),
+    ("pytorch", "nvcr.io/nvidia/pytorch:25.03-py3", 75, 120, 128),
+    ("pytorch", "nvcr.io/nvidia/pytorch:24.05-py3", 70, 90, 124),
+    ("pytorch", "nvcr.io/nvidia/pytorch:23.10-py3", 70, 90, 122),
+    ("tensorflow", "nvcr.io/nvidia/tensorflow:24.05-tf2-py3", 70, 90, 124),
+    ("vllm", "vllm/vllm-openai:v0.35.0", 75, 121, 130),
     ("vllm", "vllm/vllm-openai:v0.10.2", 70, 120, 128),
     ("vllm", "vllm/vllm-openai:v0.8.5", 70, 90, 124),
 ];
 
+/// Judges by reference, because `image add` copies the built-in variants into the operator's entry.
+fn is_slim(variant: &Variant) -> bool {
+    SLIM.iter().any(|(_, reference, ..)| *reference == variant.reference)
+}
+
 /// The built-in images, as the operator has changed them.
 pub(super) fn of(state: &State) -> BTreeMap<Name, Vec<Variant>> {
     let mut catalog: BTreeMap<Name, Vec<Variant>> = BTreeMap::new();
-    for (name, reference, compute_min, compute_max, cuda_min) in BUILT_IN {
+    for (name, reference, compute_min, compute_max, cuda_min) in SLIM.into_iter().chain(WITH_VERBS) {
         let variants = catalog
             .entry(name.parse().expect("built-in names are valid"))
             .or_default();
@@ -109,6 +127,7 @@ impl Request<'_> {
             variants.iter().find(|variant| {
                 let image = Some(Image {
                     variant: Some((*variant).clone()),
+                    architectures: Vec::from_iter(is_slim(variant).then(|| "amd64".to_owned())),
                     ..Image::default()
                 });
                 self.fits(&Job { image, ..job.clone() }, excludes)
@@ -118,17 +137,30 @@ impl Request<'_> {
     }
 
     /// The best variant that fits, or `None` if the name is not in the catalog. The error names what would fit.
-    pub(super) fn variant(&self, name: &str, job: &Job) -> Result<Option<Variant>, String> {
-        let catalog = of(self.state);
+    pub(super) fn variant(&self, name: &str, job: &Job, rdma: bool) -> Result<Option<Variant>, String> {
+        let mut catalog = of(self.state);
+        for variants in catalog.values_mut().filter(|_| rdma) {
+            variants.retain(|variant| !is_slim(variant));
+        }
         let Some((_, variants)) = catalog
             .iter()
             .find(|(known, _)| known.as_str().eq_ignore_ascii_case(name))
         else {
             return Ok(None);
         };
+        if variants.is_empty() {
+            return Err(format!(
+                "image {name} has no variant with libibverbs, which --rdma needs; use an image that has it"
+            ));
+        }
         if let Some(variant) = self.best(variants, job) {
             return Ok(Some(variant.clone()));
         }
+        let name = if rdma {
+            &format!("{name} with libibverbs, which --rdma needs,")
+        } else {
+            name
+        };
         let candidates: BTreeSet<_> = self.candidates(job).into_iter().map(|(node, _)| node).collect();
         let (mut requested, mut fitting) = (BTreeSet::new(), BTreeSet::new());
         for slot in self.state.devices.values() {
@@ -137,14 +169,21 @@ impl Request<'_> {
                 .state
                 .host_of(slot.node)
                 .and_then(|host| host.cuda_version.as_deref());
+            let containers = self.state.host_of(slot.node).and_then(|host| host.containers.as_ref());
+            let other_cpu = containers.map(|host| &host.architecture).filter(|cpu| *cpu != "amd64");
             if variants
                 .iter()
+                .filter(|variant| other_cpu.is_none() || !is_slim(variant))
                 .any(|variant| variant.fits_gpu(capability) && variant.fits_driver(cuda))
             {
                 fitting.insert(model.to_string());
             } else if candidates.contains(&slot.node) {
                 let driver = cuda.map(|version| format!(", CUDA {version}")).unwrap_or_default();
-                requested.insert(format!("{model} (compute capability {}{driver})", Version(capability)));
+                let cpu = other_cpu.map(|cpu| format!(", {cpu}")).unwrap_or_default();
+                requested.insert(format!(
+                    "{model} (compute capability {}{driver}{cpu})",
+                    Version(capability)
+                ));
             }
         }
         let others = catalog
