@@ -1,6 +1,6 @@
 //! The daemon's thread that keeps a probe running and feeds its results to the inventory and to telemetry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::condition::Condition;
 use crate::nvml::child::Probe;
 use crate::nvml::owner::{foreign_use, owner_of};
-use crate::nvml::protocol::{Message, Usage};
+use crate::nvml::protocol::{Links, Message, Usage};
 use crate::nvml::tracker::Tracker;
 use crate::nvml::view::View;
 use crate::telemetry::SAMPLE_PERIOD_MS;
@@ -39,6 +39,7 @@ enum Input {
     /// A message, with the generation of the probe that sent it.
     Probe(u64, Message),
     Refresh,
+    Exempt(DeviceId, bool),
 }
 
 /// What the monitor is connected to. It stops when `inventory` has no receiver left.
@@ -47,6 +48,9 @@ pub struct Wiring {
     /// The node's data directory, canonical.
     pub data: PathBuf,
     pub declared: Vec<Device>,
+    /// Names or paths of programs that may use GPUs outside leases.
+    pub allowed_programs: Vec<PathBuf>,
+    pub ignore_nvlinks: bool,
     pub state: ReadState,
     pub telemetry: SharedTelemetry,
     pub host: watch::Sender<HostReport>,
@@ -86,6 +90,7 @@ impl Gpus {
             retry_at_ms: 0,
             backoff_ms: 0,
             sample_due_ms: BTreeMap::new(),
+            exempt: BTreeSet::new(),
         };
         thread::Builder::new()
             .name("devices".to_owned())
@@ -97,6 +102,13 @@ impl Gpus {
     pub fn refresh(&self) {
         // A stopped monitor also closes the view.
         let _ = self.inputs.send(Input::Refresh);
+    }
+
+    /// Starts or stops tolerating any process on these GPUs. An operator's check may work through another daemon, as DCGM does.
+    pub fn exempt(&self, devices: &[DeviceId], is_exempt: bool) {
+        for device in devices {
+            let _ = self.inputs.send(Input::Exempt(*device, is_exempt));
+        }
     }
 
     /// Waits until discovery has finished or missed its deadline.
@@ -159,6 +171,7 @@ struct Monitor {
     backoff_ms: u64,
     /// By NVML index. Samples requested for launches must not speed up the health checks, which count samples.
     sample_due_ms: BTreeMap<u32, u64>,
+    exempt: BTreeSet<DeviceId>,
 }
 
 impl Monitor {
@@ -173,6 +186,8 @@ impl Monitor {
                     Input::Probe(generation, message) if generation == self.generation => self.receive(message, &state),
                     Input::Probe(..) => {}
                     Input::Refresh => refresh = true,
+                    Input::Exempt(device, true) => drop(self.exempt.insert(device)),
+                    Input::Exempt(device, false) => drop(self.exempt.remove(&device)),
                 }
             }
             let now_ms = OsClock.boot_ms();
@@ -222,7 +237,7 @@ impl Monitor {
         self.backoff_ms = (self.backoff_ms * 2).clamp(SAMPLE_PERIOD_MS, BACKOFF_MS_MAX);
     }
 
-    fn receive(&mut self, message: Message, state: &State) {
+    fn receive(&mut self, mut message: Message, state: &State) {
         let now_ms = OsClock.boot_ms();
         match &message {
             Message::Failed(_) | Message::Changed => self.stop_probe(now_ms),
@@ -265,11 +280,21 @@ impl Monitor {
             }
             Message::Opened { .. } | Message::Found(_) => {}
         }
+        if let Message::Status { status: Ok(status), .. } = &mut message
+            && self.wiring.ignore_nvlinks
+        {
+            status.links = Links::default();
+        }
         let found = matches!(message, Message::Found(_));
         let Wiring {
             node, data, telemetry, ..
         } = &self.wiring;
-        let judge = |id, usage: &Usage| foreign_use(usage, is_leased(state, *node, id), |pid| owner_of(pid, data));
+        let judge = |id, usage: &Usage| {
+            foreign_use(usage, is_leased(state, *node, id), |pid| {
+                owner_of(pid, data, &self.wiring.allowed_programs)
+            })
+        };
+        let judge = |id, usage: &Usage| judge(id, usage).filter(|_| !self.exempt.contains(&id));
         self.tracker.receive(now_ms, message, judge);
         if found {
             // Its samples and Xids count from now on, even while another GPU holds up the inventory.

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use procfs::process::Process;
 
@@ -17,19 +17,26 @@ const GRAPHICS_MIB_MAX: u32 = 2048;
 const ANCESTORS_MAX: usize = 256;
 /// Enough for a supervisor's first three arguments.
 const COMMAND_LINE_BYTES_MAX: u64 = 8192;
+/// Keeps a reason within the limit of stored text.
+const NAME_CHARS_MAX: usize = 40;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Owner {
     Workload,
     /// The MPS server, which outlives its clients.
     Mps,
-    Foreign,
+    /// It has outlived its lease's supervisor.
+    Leftover,
+    /// The operator allows its program.
+    Allowed,
+    /// With the name of its program.
+    Foreign(String),
     /// It has exited, or is in another PID namespace.
     Unknown,
 }
 
 /// Classifies a process by its ancestry, which survives a daemon restart. `data` is the canonical data directory.
-pub(crate) fn owner_of(pid: u32, data: &Path) -> Owner {
+pub(crate) fn owner_of(pid: u32, data: &Path, allowed: &[PathBuf]) -> Owner {
     let pid = pid.cast_signed();
     let arguments = |pid| -> Vec<Vec<u8>> {
         // As bytes: a data directory's name need not be UTF-8.
@@ -46,28 +53,88 @@ pub(crate) fn owner_of(pid: u32, data: &Path) -> Owner {
         _ => false,
     };
     let ancestors = std::iter::successors(Some(pid), |pid| Some(Process::new(*pid).ok()?.stat().ok()?.ppid));
-    if ancestors.take(ANCESTORS_MAX).any(is_supervisor) {
+    let is_kernel_check = arguments(pid)
+        .get(1)
+        .is_some_and(|command| command == crate::cuda::COMMAND.as_bytes())
+        && ancestors.clone().nth(1) == Some(std::process::id().cast_signed());
+    if is_kernel_check || ancestors.take(ANCESTORS_MAX).any(is_supervisor) {
         return Owner::Workload;
     }
     match arguments(pid).first() {
         Some(program) if program.ends_with(b"nvidia-cuda-mps-server") => Owner::Mps,
-        Some(program) if !program.is_empty() => Owner::Foreign,
+        _ if Process::new(pid).is_ok_and(|process| is_from_lease(&process)) => Owner::Leftover,
+        Some(program) if !program.is_empty() => {
+            let file = Process::new(pid).and_then(|process| process.exe());
+            outsider(&String::from_utf8_lossy(program), &file.unwrap_or_default(), allowed)
+        }
         _ => Owner::Unknown,
+    }
+}
+
+/// Whether a process has a lease's environment, or is in a cgroup below a node's `holdfast-ID`.
+fn is_from_lease(process: &Process) -> bool {
+    let is_root = |name: &str| {
+        name.strip_prefix("holdfast-")
+            .is_some_and(|id| u64::from_str_radix(id, 16).is_ok())
+    };
+    let mut groups = process.cgroups().into_iter().flatten();
+    groups.any(|group| group.pathname.split('/').any(is_root))
+        || process
+            .environ()
+            .is_ok_and(|variables| variables.contains_key(OsStr::new("HOLDFAST_LEASE")))
+}
+
+fn outsider(title: &str, file: &Path, allowed: &[PathBuf]) -> Owner {
+    // Some programs put their arguments, which may be private, into the title.
+    let program = title.split_whitespace().next().unwrap_or_default();
+    let name = program.rsplit('/').next().unwrap_or_default().chars();
+    let name: String = name
+        .filter(|letter| !letter.is_control())
+        .take(NAME_CHARS_MAX)
+        .collect();
+    let spellings = [Path::new(&name), Path::new(program), file];
+    let matches = |entry: &PathBuf| entry.file_name().is_some() && spellings.iter().any(|path| path.ends_with(entry));
+    match allowed.iter().any(matches) {
+        true => Owner::Allowed,
+        false => Owner::Foreign(name),
     }
 }
 
 /// Describes any use of a GPU outside a lease. While a lease runs on it, what cannot be attributed counts as the lease's.
 pub(crate) fn foreign_use(usage: &Usage, leased: bool, owner_of: impl Fn(u32) -> Owner) -> Option<String> {
-    let owners: Vec<(u32, Owner)> = usage.pids.iter().flatten().map(|pid| (*pid, owner_of(*pid))).collect();
-    let ours = leased || owners.iter().any(|(_, owner)| *owner == Owner::Workload);
-    let is_foreign = |owner| owner == Owner::Foreign || owner == Owner::Unknown && !ours;
-    if let Some((pid, _)) = owners.iter().find(|(_, owner)| is_foreign(*owner)) {
-        return Some(format!("process {pid}"));
+    let clients: Vec<_> = usage
+        .clients
+        .iter()
+        .map(|client| (client, owner_of(client.pid)))
+        .collect();
+    let ours = leased || clients.iter().any(|(_, owner)| *owner == Owner::Workload);
+    let (mut allowed_mib, mut desktop_mib) = (0_u32, 0_u32);
+    for (client, owner) in &clients {
+        match owner {
+            Owner::Allowed => allowed_mib = allowed_mib.saturating_add(client.mib),
+            Owner::Unknown if ours => {}
+            Owner::Foreign(_) | Owner::Unknown if client.graphics => {
+                desktop_mib = desktop_mib.saturating_add(client.mib)
+            }
+            _ => {}
+        }
     }
-    let leftover_mib = usage
-        .allocated_mib?
-        .saturating_sub(usage.graphics_mib.min(GRAPHICS_MIB_MAX));
-    leftover(leftover_mib).filter(|_| !ours)
+    let intruders = clients.iter().filter_map(|(client, owner)| {
+        let is_desktop = client.graphics && desktop_mib <= GRAPHICS_MIB_MAX;
+        let what = match owner {
+            // Other tenants read the reason, so it does not name a tenant's program.
+            Owner::Leftover => format!("process {} (left by a lease)", client.pid),
+            Owner::Foreign(name) if client.compute && !is_desktop => format!("process {} ({name})", client.pid),
+            Owner::Unknown if client.compute && !ours => format!("process {}", client.pid),
+            _ => return None,
+        };
+        Some((client.mib, what))
+    });
+    if let Some((_, largest)) = intruders.max() {
+        return Some(largest);
+    }
+    let excused_mib = allowed_mib.saturating_add(desktop_mib.min(GRAPHICS_MIB_MAX));
+    leftover(usage.allocated_mib?.saturating_sub(excused_mib)).filter(|_| !ours)
 }
 
 /// Describes the memory allocated on an idle GPU, if it is too much.

@@ -60,6 +60,10 @@ pub struct Gpu {
     pub(crate) peers: Vec<String>,
     pub(crate) mig: bool,
     pub(crate) units: Vec<Unit>,
+    /// The current and the maximum number of PCIe lanes, at discovery.
+    pub pcie_width: Option<(u32, u32)>,
+    /// Persistence mode, at discovery.
+    pub persistence: Option<bool>,
     /// Why Xid events are unavailable, if they are.
     pub events_error: Option<String>,
 }
@@ -121,10 +125,18 @@ pub(crate) struct Status {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Usage {
-    /// Processes with a CUDA context; `None` if the driver cannot list them.
-    pub(crate) pids: Option<Vec<u32>>,
+    pub(crate) clients: Vec<Client>,
+    /// The driver can list CUDA contexts, and there is none.
+    pub(crate) idle: bool,
     /// Memory allocated by processes; `None` if the driver's figure includes more than that.
     pub(crate) allocated_mib: Option<u32>,
-    /// The part of it that graphics processes hold.
-    pub(crate) graphics_mib: u32,
+}
+
+/// A process that uses a GPU. `nvidia-smi` shows its kinds of context as `C`, `G` or `C+G`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Client {
+    pub(crate) pid: u32,
+    pub(crate) mib: u32,
+    pub(crate) compute: bool,
+    pub(crate) graphics: bool,
 }

@@ -1,5 +1,7 @@
 //! The NVML calls that describe and sample one GPU. Only the UUID is required; any other field may be unsupported.
 
+use std::collections::BTreeMap;
+
 use holdfast_proto::id::DeviceId;
 use nvml_wrapper::Device;
 use nvml_wrapper::enum_wrappers::device::{Clock, EccCounter, MemoryError, TemperatureSensor, TemperatureThreshold};
@@ -8,7 +10,7 @@ use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::struct_wrappers::device::PciInfo;
 use nvml_wrapper_sys::bindings::{self as sys, field_id};
 
-use super::protocol::{Fabric, Gpu, Links, Status, Unit, Usage};
+use super::protocol::{Client, Fabric, Gpu, Links, Status, Unit, Usage};
 use crate::{Reading, Sample, Unread};
 
 /// Returns the GPU itself, or its instances in MIG mode, each with its handle.
@@ -99,6 +101,8 @@ pub(super) fn describe(index: u32, gpu: &Device<'_>, units: Vec<Unit>) -> Result
         peers: peers.map(address).collect(),
         mig: units.iter().all(|unit| unit.id != id),
         units,
+        pcie_width: gpu.current_pcie_link_width().ok().zip(gpu.max_pcie_link_width().ok()),
+        persistence: gpu.is_in_persistent_mode().ok(),
         events_error: None,
     })
 }
@@ -215,15 +219,27 @@ fn usage(device: &Device<'_>, allocated_mib: Option<u32>) -> Usage {
     let compute = device
         .running_compute_processes()
         .or_else(|_| device.running_compute_processes_v2());
-    let graphics = device.running_graphics_processes().unwrap_or_default();
-    let graphics = graphics.iter().map(|process| match process.used_gpu_memory {
-        UsedGpuMemory::Used(bytes) => bytes,
-        UsedGpuMemory::Unavailable => 0,
-    });
+    let graphics = device
+        .running_graphics_processes()
+        .or_else(|_| device.running_graphics_processes_v2());
+    let idle = compute.as_ref().is_ok_and(Vec::is_empty);
+    let mut clients: BTreeMap<u32, Client> = BTreeMap::new();
+    for (processes, is_compute) in [(compute, true), (graphics, false)] {
+        for process in processes.unwrap_or_default() {
+            let client = clients.entry(process.pid).or_default();
+            client.pid = process.pid;
+            client.compute |= is_compute;
+            client.graphics |= !is_compute;
+            // Both lists give the process's total.
+            if let UsedGpuMemory::Used(bytes) = process.used_gpu_memory {
+                client.mib = client.mib.max(mib(bytes));
+            }
+        }
+    }
     Usage {
-        pids: compute.ok().map(|all| all.iter().map(|process| process.pid).collect()),
+        clients: clients.into_values().collect(),
+        idle,
         allocated_mib,
-        graphics_mib: mib(graphics.fold(0, u64::saturating_add)),
     }
 }
 

@@ -3,7 +3,7 @@
 use holdfast_proto::id::DeviceId;
 
 use super::owner::{Owner, foreign_use};
-use super::protocol::{Driver, Gpu, Links, Message, Status, Unit, Usage};
+use super::protocol::{Client, Driver, Gpu, Links, Message, Status, Unit, Usage};
 use super::topology::islands;
 use super::tracker::Tracker;
 use crate::DeviceFault;
@@ -112,28 +112,58 @@ fn foreign_use_blocks_a_launch_at_once_and_changes_the_grade_if_it_lasts() {
 
 #[test]
 fn use_is_attributed_by_process_and_by_lease() {
-    for (owner, allocated_mib, graphics_mib, leased, expected) in [
-        (None, 512, 0, false, None),
-        (None, 513, 0, false, Some("513 MiB of memory")),
-        (None, 9000, 0, true, None),
-        (None, 1500, 1400, false, None),
-        (None, 9048, 9000, false, Some("7000 MiB of memory")),
-        (Some(Owner::Workload), 9000, 0, false, None),
-        (Some(Owner::Mps), 30, 0, false, None),
-        (Some(Owner::Foreign), 0, 0, true, Some("process 7")),
-        (Some(Owner::Unknown), 0, 0, true, None),
-        (Some(Owner::Unknown), 0, 0, false, Some("process 7")),
+    let app = || Owner::Foreign("app".to_owned());
+    for (processes, allocated_mib, leased, expected) in [
+        (vec![], 512, false, None),
+        (vec![], 513, false, Some("513 MiB of memory")),
+        (vec![], 9000, true, None),
+        (vec![(app(), "G", 1400)], 1500, false, None),
+        (vec![(app(), "G", 9000)], 9048, false, Some("7000 MiB of memory")),
+        (vec![(Owner::Workload, "C", 9000)], 9000, false, None),
+        (vec![(Owner::Mps, "C", 30)], 30, false, None),
+        (vec![(app(), "C", 0)], 0, true, Some("process 0 (app)")),
+        (vec![(Owner::Unknown, "C", 0)], 0, true, None),
+        (vec![(Owner::Unknown, "C", 0)], 0, false, Some("process 0")),
+        (vec![(app(), "C+G", 2048)], 2100, false, None),
+        (
+            vec![(app(), "C+G", 49), (app(), "C+G", 2000)],
+            2100,
+            false,
+            Some("process 1 (app)"),
+        ),
+        (
+            vec![(app(), "C+G", 258), (Owner::Workload, "C+G", 9000)],
+            9258,
+            true,
+            None,
+        ),
+        (
+            vec![(Owner::Leftover, "C+G", 5)],
+            5,
+            false,
+            Some("process 0 (left by a lease)"),
+        ),
+        (vec![(Owner::Allowed, "C", 5000)], 5100, false, None),
+        (
+            vec![(Owner::Allowed, "C+G", 5000)],
+            6000,
+            false,
+            Some("1000 MiB of memory"),
+        ),
     ] {
+        let clients = (0..).zip(&processes).map(|(pid, (_, kind, mib))| Client {
+            pid,
+            mib: *mib,
+            compute: kind.contains('C'),
+            graphics: kind.contains('G'),
+        });
         let usage = Usage {
-            pids: owner.map(|_| vec![7]),
+            clients: clients.collect(),
             allocated_mib: Some(allocated_mib),
-            graphics_mib,
+            ..Usage::default()
         };
-        assert_eq!(
-            foreign_use(&usage, leased, |_| owner.unwrap()).as_deref(),
-            expected,
-            "{owner:?} {usage:?}"
-        );
+        let found = foreign_use(&usage, leased, |pid| processes[pid as usize].0.clone());
+        assert_eq!(found.as_deref(), expected, "{processes:?}");
     }
 }
 

@@ -229,10 +229,7 @@ impl Entry {
         self.fabric = status.fabric.as_ref().unwrap_or(&self.fabric).clone();
         (self.links, self.active_max) = (status.links, self.active_max.max(status.links.active));
         self.uvm.clone_from(&status.uvm);
-        let idle = status
-            .usage
-            .iter()
-            .filter(|(_, usage)| usage.pids.as_ref().is_some_and(Vec::is_empty));
+        let idle = status.usage.iter().filter(|(_, usage)| usage.idle);
         self.idle = idle.map(|(id, _)| *id).collect();
         // Use that is already there at discovery counts immediately.
         let counts_from_ms = now_ms + self.answered_ms.map_or(0, |_| FOREIGN_DEBOUNCE_MS);
