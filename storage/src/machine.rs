@@ -6,6 +6,7 @@
 
 pub mod billing;
 pub mod calendar;
+mod check;
 mod checkpoints;
 mod claim;
 mod decide;
@@ -18,6 +19,7 @@ mod fleet;
 mod hash;
 pub mod invariant;
 mod job;
+mod launch;
 pub mod map;
 pub mod meter;
 pub mod queue;

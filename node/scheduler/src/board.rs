@@ -73,20 +73,20 @@ impl Board {
     /// Plans one lease beside what is kept, or on it if it is over in time.
     pub(crate) fn place<'a>(&mut self, state: &'a State, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
         let Some(kept) = &mut self.kept else {
-            return place(state, &mut self.current.side, &mut self.limits, lease);
+            return place(state, &mut self.current.side, &mut self.limits, lease, stamp);
         };
         // Work that has lost its place had one before whoever waits for their first; spot never had a right to it, and a lower
         // priority has none where an operator lets the higher one take it.
         let first = state.leases.get(&kept.place.lease);
         let yields = first.is_some_and(|first| state.yields_after(lease, first.right()).is_some());
         if lease.epoch > Epoch(0) && lease.requested.terms.plan != Plan::Spot && !yields {
-            return place(state, &mut self.current.side, &mut self.limits, lease);
+            return place(state, &mut self.current.side, &mut self.limits, lease, stamp);
         }
-        let beside = place(state, &mut kept.beside, &mut self.limits, lease);
+        let beside = place(state, &mut kept.beside, &mut self.limits, lease, stamp);
         if !matches!(beside, Try::NoRoom(_)) {
             return beside;
         }
-        match place(state, &mut self.current.side, &mut self.limits, lease) {
+        match place(state, &mut self.current.side, &mut self.limits, lease, stamp) {
             Try::Placed(_) if !kept.place.lets_pass(lease, stamp) => Try::Kept(Reason::Kept {
                 lease: kept.place.lease,
             }),
@@ -96,8 +96,8 @@ impl Board {
 }
 
 /// Plans one lease of the state.
-fn place<'a>(state: &'a State, side: &mut Side, limits: &mut Limits, lease: &'a Lease) -> Try<'a> {
-    let ask = match request::ready(state, limits, lease) {
+fn place<'a>(state: &'a State, side: &mut Side, limits: &mut Limits, lease: &'a Lease, stamp: Timestamp) -> Try<'a> {
+    let ask = match request::ready(state, limits, lease, stamp) {
         Ok(ask) => ask,
         Err(reason) => return Try::Waits(reason),
     };

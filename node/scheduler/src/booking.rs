@@ -10,6 +10,7 @@ use std::sync::Arc;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
 use holdfast_proto::displacement::{Cause, ReservedCause};
+use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::reservation::{MoveReservation, Reservation, Window};
 use holdfast_proto::time::Timestamp;
@@ -81,12 +82,18 @@ fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> 
 /// Other devices for a reservation, if its own cannot serve it and nobody runs on them.
 fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> {
     let made = &one.made;
-    let reason = trouble(state, made)?;
+    let broken = state.broken_for(made.reservation);
+    let reason = trouble(state, made, &broken)?;
     if state.claimants(made.reservation).any(|lease| lease.stays()) {
         return None;
     }
     let mut others = state.clone();
     others.reservations.remove(&made.reservation);
+    for node in &broken {
+        if let Some(node) = others.nodes.get_mut(node) {
+            Arc::make_mut(node).cordoned.get_or_insert_default();
+        }
+    }
     let window = Window {
         from: made.window.from.max(now),
         ..made.window
@@ -106,7 +113,7 @@ fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> 
 }
 
 /// What is wrong with the devices of a reservation, if anything. A node that is silent for a moment is not lost.
-fn trouble(state: &State, made: &Reservation) -> Option<String> {
+fn trouble(state: &State, made: &Reservation, broken: &[NodeId]) -> Option<String> {
     if made.allocations.is_empty() {
         return Some("it had none".to_owned());
     }
@@ -121,6 +128,9 @@ fn trouble(state: &State, made: &Reservation) -> Option<String> {
         }
         if node.cordoned.is_some() {
             return Some(format!("node {label} is cordoned"));
+        }
+        if broken.contains(&part.node) {
+            return Some(format!("node {label} cannot start its leases"));
         }
         let well = |slot: &Arc<Slot>| slot.grade == Grade::Healthy;
         let mut devices = part.devices.iter();

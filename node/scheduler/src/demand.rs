@@ -11,8 +11,12 @@ use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::label::Label;
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::Allocation;
+use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{HostNeeds, State};
+
+/// A node's error leaves room for the rest of the reason in the log.
+const CAUSE_BYTES_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX / 2;
 
 /// An [`Ask`] and the lease's optional fields.
 #[derive(Debug, Clone)]
@@ -61,8 +65,30 @@ impl<'a> Demand<'a> {
     }
 
     pub(crate) fn avoids(&self, device: DeviceId) -> bool {
-        self.avoiding
-            .is_some_and(|Avoiding(state, lease)| state.avoids(lease, device))
+        self.avoiding.is_some_and(|Avoiding(state, lease)| {
+            state.avoids(lease, device)
+                || state
+                    .devices
+                    .get(&device)
+                    .is_some_and(|slot| state.fails_launches(slot.node))
+        })
+    }
+
+    /// Excludes the nodes that have failed to launch the lease, until its backoff ends.
+    pub(crate) fn backing_off(mut self, state: &State, lease: &Lease, now: Timestamp) -> Self {
+        if state.launch_backoff(lease).is_some_and(|until| now < until) {
+            for node in lease.failed_on.iter().filter_map(|node| state.nodes.get(node)) {
+                let failure = lease.launch_failures().find(|(failed, _)| *failed == node.spec.node);
+                let why = failure.map(|(_, why)| format!(": {}", &why[..why.floor_char_boundary(CAUSE_BYTES_MAX)]));
+                let text = format!(
+                    "{} failed to launch it, and will be retried{}",
+                    node.spec.label,
+                    why.unwrap_or_default()
+                );
+                self.unfit.entry(node.spec.node).or_insert(text);
+            }
+        }
+        self
     }
 
     pub(crate) fn is_risky(&self, plan: &[Allocation]) -> bool {

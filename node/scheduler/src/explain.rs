@@ -102,15 +102,15 @@ pub fn extended_order(
 /// Explains a lease that waits.
 #[must_use]
 pub fn lease(state: &State, lease: &Lease) -> Explanation {
-    let mut ask = request::of(state, lease);
+    let now = state.applied.stamp;
+    let mut ask = request::of(state, lease).backing_off(state, lease, now);
     let claim = state.claim_of(lease.id());
     let limited = match claim {
         Some(_) => None,
         None => Limits::default().narrow(state, lease, &mut ask).err(),
     };
-    let held = request::ready(state, &mut Limits::default(), lease).err();
+    let held = request::ready(state, &mut Limits::default(), lease, now).err();
     let limited = held.filter(|reason| matches!(reason, Reason::Billing(_))).or(limited);
-    let now = state.applied.stamp;
     let place = |queue: &[&Arc<Lease>]| queue.iter().position(|waiting| waiting.id() == lease.id());
     let mut ahead = queue::head(state, PLANNED_MAX, |head| place(head).is_some());
     ahead.truncate(place(&ahead).unwrap_or(usize::MAX));

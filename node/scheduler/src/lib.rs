@@ -280,6 +280,9 @@ impl Scheduler {
             if self.placing.contains_key(&id) || self.held_back(now_ms, id) {
                 continue;
             }
+            if let Some(until) = state.launch_backoff(lease).filter(|until| stamp < *until) {
+                self.look_again(now_ms + until.since(stamp).0);
+            }
             match self.plan(&mut board, state, lease, stamp) {
                 Try::Placed(allocations) => commands.push(self.commit(now_ms, &mut board, state, lease, allocations)),
                 Try::Waits(reason) => commands.extend(self.defer(now_ms, lease, || reason)),
@@ -289,7 +292,7 @@ impl Scheduler {
                         board.kept = self.reserve(now_ms, stamp, state, &board.current.side, &ask);
                     }
                     // Those that wait before it may need other devices, which nobody's giving way would free.
-                    if asks_left > 0 && lease.requested.terms.plan != Plan::Spot {
+                    if asks_left > 0 && lease.requested.terms.plan != Plan::Spot && billing::is_billed(state, id) {
                         let first = asks_left == GIVE_WAY_TRIES_MAX;
                         asks_left -= 1;
                         let place = board.beside(id);
@@ -392,7 +395,7 @@ impl Scheduler {
                 from,
             });
         }
-        let ask = match request::ready(state, &mut board.limits, lease) {
+        let ask = match request::ready(state, &mut board.limits, lease, stamp) {
             Ok(ask) => ask,
             Err(reason) => return Try::Waits(reason),
         };

@@ -77,7 +77,12 @@ pub(crate) fn of_order<'a>(
 }
 
 /// The same within its tenant's limits, if the lease may be placed now.
-pub(crate) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease) -> Result<Demand<'a>, Reason> {
+pub(crate) fn ready<'a>(
+    state: &'a State,
+    limits: &mut Limits,
+    lease: &'a Lease,
+    now: Timestamp,
+) -> Result<Demand<'a>, Reason> {
     let label = |node| {
         let known = state.nodes.get(&node);
         known.map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
@@ -121,7 +126,7 @@ pub(crate) fn ready<'a>(state: &'a State, limits: &mut Limits, lease: &'a Lease)
     if let Some(cause) = state.account_hold(lease) {
         return Err(Reason::Billing(cause));
     }
-    let mut ask = of(state, lease);
+    let mut ask = of(state, lease).backing_off(state, lease, now);
     if ask.models.is_empty() && state.lease_fields(lease.id()).spot_ceiling_micros.is_some() {
         return Err(Reason::Billing(Cause::PriceCeiling));
     }

@@ -25,6 +25,7 @@ mod booked;
 mod cases;
 mod fields;
 mod forecast;
+mod launches;
 mod locality;
 mod moved;
 mod rights;

@@ -150,8 +150,9 @@ impl State {
     #[must_use]
     pub fn available_to(&self, reserved: &Reserved) -> BTreeSet<DeviceId> {
         let made = &reserved.made;
+        let broken = self.broken_for(made.reservation);
         let open = made.allocations.iter().filter(|part| {
-            let node = self.nodes.get(&part.node);
+            let node = self.nodes.get(&part.node).filter(|_| !broken.contains(&part.node));
             node.is_some_and(|node| {
                 node.status == NodeStatus::Ready && node.cordoned.is_none() && node.quiet_until.is_none()
             })

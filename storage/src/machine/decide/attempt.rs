@@ -12,6 +12,7 @@ use holdfast_proto::limits::{NODE_LAUNCH_FAILURES_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version::ACCOUNTING;
 
 use super::super::draft::Draft;
 use super::super::state::{Lease, Placement, Run};
@@ -248,7 +249,9 @@ fn exited(
         Some(rank) => rank.exits(draft, attempt, exit, time),
         None => super::fees::grace(draft, id, epoch),
     }
-    quarantine(draft, node, exit);
+    if draft.level() < ACCOUNTING {
+        quarantine(draft, node, exit);
+    }
     follow(draft, id, epoch, node, exit, was_over);
     Ok(())
 }

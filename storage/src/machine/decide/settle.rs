@@ -8,6 +8,7 @@ use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::limits::LEASE_ATTEMPTS_MAX;
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::version::ACCOUNTING;
 
 use super::super::draft::Draft;
 use super::super::meter;
@@ -133,7 +134,9 @@ pub(super) fn end_attempt(draft: &mut Draft, id: LeaseId) -> bool {
         attempt: placement.attempt,
     });
     let failed = draft.state().leases.get(&id).map_or(0, |lease| lease.failed_attempts);
-    if failed < LEASE_ATTEMPTS_MAX {
+    // Only restarts in place are bounded: a lease that moves backs off instead.
+    let moves = placement.given_up || placement.attempt.0 < LEASE_ATTEMPTS_MAX;
+    if failed < LEASE_ATTEMPTS_MAX || (moves && draft.level() >= ACCOUNTING) {
         return true;
     }
     end(draft, id, EndReason::Failed);

@@ -50,6 +50,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::FieldsSet(set) if let Some(heard) = set.fields.last_heard => {
             change_all(state, |coverage| coverage.backdate(at, meter::failed_at(heard, at)));
         }
+        Event::FieldsSet(set) if set.fields.host.is_some() => state.count_reserved(at),
         Event::MachineLevelRaised { .. }
         | Event::NodeRegistered { .. }
         | Event::NodeUnreachable { .. }
@@ -60,6 +61,9 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         | Event::DeviceGraded { .. } => state.count_reserved(at),
         Event::StartAccepted { lease, .. }
         | Event::AllocationExited { lease, .. }
+        | Event::LeaseMigrating { lease, .. }
+        | Event::LeaseEnding { lease, .. }
+        | Event::PlacementDeferred { lease, .. }
         | Event::PlacementCommitted { lease, .. }
             if let Some(id) = state.claim_of(*lease) =>
         {

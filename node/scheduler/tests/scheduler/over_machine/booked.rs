@@ -32,7 +32,7 @@ impl Cluster {
         Ok(ReservationId(self.index))
     }
 
-    fn claim(&mut self, reservation: ReservationId, devices: u32) -> LeaseId {
+    pub(super) fn claim(&mut self, reservation: ReservationId, devices: u32) -> LeaseId {
         let create = CreateLeaseWith {
             lease: self.order(devices, None),
             conditions: vec![Condition::Claim(Box::new(Claim { reservation }))],

@@ -14,7 +14,7 @@ impl Cluster {
     }
 
     /// The lease's only member could not be started.
-    fn fail_launch(&mut self, lease: LeaseId) {
+    pub(super) fn fail_launch(&mut self, lease: LeaseId) {
         let found = self.state().leases.get(&lease).unwrap().clone();
         let exited = Command::ReportExited {
             lease,

@@ -1,5 +1,8 @@
 //! Who goes first: tenants that had less, leases that waited long, limits, and spot that gives way.
 
+use holdfast_proto::billing::Action;
+use holdfast_proto::billing::policy::TariffChange;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::preemption::Preemption;
 use holdfast_proto::tenant::{Limit, ModelLimit};
 
@@ -208,6 +211,40 @@ fn spot_gives_way_to_on_demand_as_little_as_will_do_and_comes_back_when_there_is
         spot.iter()
             .all(|lease| cluster.state().leases.get(lease).unwrap().failed_attempts == 0)
     );
+}
+
+#[test]
+fn an_unbilled_lease_neither_preempts_spot_nor_raises_its_price() {
+    for (unbilled, victims, spot_micros) in [(None, 1, 2_000_000), (Some(true), 0, 1_200_000)] {
+        let (mut cluster, mut scheduler) = (Cluster::at_level(&[(4, "a100")], LEVEL_MAX), Scheduler::new());
+        cluster.duration = Span::seconds(3_600);
+        cluster.request_of("blue", 2, Plan::Spot);
+        for _ in 0..2 {
+            cluster.second(&mut scheduler);
+            let mut fields = Fields::default();
+            fields.unbilled = unbilled;
+            let create = Command::CreateLease(Box::new(cluster.order(2, None)));
+            cluster.apply(operator(), create.with_fields(fields)).unwrap();
+        }
+        let state = cluster.state();
+        let mut change = TariffChange {
+            tariff: Tariff::clone(state.tariffs.get(&state.cluster.tariff).unwrap()),
+            policy: state.current_policy().clone(),
+            effective: None,
+        };
+        change.tariff.version += 1;
+        change.policy.spot_floating = true;
+        let floating = Action::SetTariff(Box::new(change));
+        cluster.apply(operator(), floating.into()).unwrap();
+        cluster.now_ms += 60_000;
+        let commands = cluster.settle(&mut scheduler);
+        assert_eq!(preempted(&commands).len(), victims);
+        let announced = Action::AnnounceSpot {
+            model: name("a100"),
+            micros: spot_micros,
+        };
+        assert!(commands.contains(&announced.into()), "{commands:?}");
+    }
 }
 
 #[test]

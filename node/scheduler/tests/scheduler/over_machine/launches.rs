@@ -1,0 +1,78 @@
+//! Launches that nodes fail.
+
+use holdfast_proto::version::ACCOUNTING;
+
+use super::*;
+
+/// Fails each launch of a lease for so many seconds, and returns when they were tried.
+fn fail_for(cluster: &mut Cluster, scheduler: &mut Scheduler, lease: LeaseId, seconds: u64) -> Vec<u64> {
+    let mut tried = Vec::new();
+    for second in 0..seconds {
+        cluster.now_ms += 1_000;
+        cluster.settle(scheduler);
+        if cluster.status(lease) == LeaseStatus::Placed {
+            cluster.fail_launch(lease);
+            tried.push(second);
+        }
+    }
+    tried
+}
+
+#[test]
+fn a_lease_backs_off_from_its_only_node_and_starts_after_the_repair() {
+    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(2, "a100")], ACCOUNTING), Scheduler::new());
+    let lease = cluster.request(1, None);
+    let tried = fail_for(&mut cluster, &mut scheduler, lease, 1_110);
+    assert_eq!(tried, [0, 1, 3, 7, 15, 31, 63, 127, 255, 511, 811]);
+    let reason = cluster.reason(lease).unwrap();
+    assert!(
+        reason.ends_with("will be retried: the spool folder is read-only"),
+        "{reason}"
+    );
+
+    let other = cluster.request(1, None);
+    cluster.second(&mut scheduler);
+    assert_eq!(
+        [other, lease].map(|lease| cluster.status(lease)),
+        [LeaseStatus::Active, LeaseStatus::Migrating]
+    );
+    cluster.second(&mut scheduler);
+    assert_eq!(cluster.status(lease), LeaseStatus::Active);
+}
+
+#[test]
+fn new_leases_take_a_failing_node_last() {
+    let (mut cluster, mut scheduler) = (
+        Cluster::at_level(&[(4, "a100"), (1, "a100")], ACCOUNTING),
+        Scheduler::new(),
+    );
+    let mut first_nodes = Vec::new();
+    for _ in 0..5 {
+        let lease = cluster.request(1, None);
+        cluster.settle(&mut scheduler);
+        first_nodes.extend(cluster.nodes_of(lease));
+        if cluster.nodes_of(lease) == [2] {
+            cluster.fail_launch(lease);
+            cluster.settle(&mut scheduler);
+        }
+    }
+    assert_eq!(first_nodes, [2, 2, 2, 1, 2]);
+}
+
+#[test]
+fn a_reservation_leaves_a_node_that_cannot_launch_its_lease() {
+    let (mut cluster, mut scheduler) = (
+        Cluster::at_level(&[(1, "a100"), (1, "a100")], ACCOUNTING),
+        Scheduler::new(),
+    );
+    let reservation = cluster.reserve(1, 0, 3_600).unwrap();
+    let lease = cluster.claim(reservation, 1);
+    cluster.settle(&mut scheduler);
+    let broken = cluster.nodes_of(lease);
+    cluster.now_ms += 1_000;
+    cluster.fail_launch(lease);
+    cluster.settle(&mut scheduler);
+    cluster.second(&mut scheduler);
+    assert_eq!(cluster.status(lease), LeaseStatus::Active);
+    assert_ne!(cluster.nodes_of(lease), broken);
+}

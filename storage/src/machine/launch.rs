@@ -1,0 +1,67 @@
+//! What follows from a launch that a node fails: the lease backs off from that node, and other leases prefer other nodes.
+//!
+//! A failure may depend on the request in ways that no node can tell, so it neither cordons the node nor ends the lease.
+
+use holdfast_proto::id::{NodeId, ReservationId};
+use holdfast_proto::limits::NODE_LAUNCH_FAILURES_MAX;
+use holdfast_proto::placement::Exit;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
+
+use super::job::Unfit;
+use super::state::{Lease, Run, State};
+
+/// The backoff after a lease's first failed launch. It doubles with each further one.
+const BACKOFF_MS: u64 = 1_000;
+/// Bounds how long a lease overlooks a repaired node.
+const BACKOFF_MS_MAX: u64 = 300_000;
+
+impl Lease {
+    /// Returns the nodes that failed its latest launch, with their reasons.
+    #[doc(hidden)]
+    pub fn launch_failures(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let members = self.placement.iter().flat_map(|placement| &placement.members);
+        members.filter_map(|member| match &member.run {
+            Run::Exited(Exit::LaunchFailed(reason)) => Some((member.allocation.node, reason.as_str())),
+            _ => None,
+        })
+    }
+}
+
+impl State {
+    /// Returns until when a waiting lease keeps off the nodes that have failed to launch it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn launch_backoff(&self, lease: &Lease) -> Option<Timestamp> {
+        let doublings = lease.failed_attempts.saturating_sub(1).min(u16::BITS);
+        let applies = self.cluster.level >= ACCOUNTING && lease.launch_failures().next().is_some();
+        applies.then(|| lease.since.plus(Span((BACKOFF_MS << doublings).min(BACKOFF_MS_MAX))))
+    }
+
+    /// Whether a node has failed several launches in a row.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fails_launches(&self, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .is_some_and(|node| node.launch_failures >= NODE_LAUNCH_FAILURES_MAX)
+    }
+
+    /// Returns the nodes on which a fault keeps a waiting lease of a reservation from starting.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn broken_for(&self, reservation: ReservationId) -> Vec<NodeId> {
+        let mut broken = Vec::new();
+        let waits = |lease: &Lease| self.cluster.level >= ACCOUNTING && lease.queue_key().is_some();
+        for lease in self.claimants(reservation).filter(|lease| waits(lease)) {
+            if self.launch_backoff(lease).is_some() {
+                broken.extend(&lease.failed_on);
+            }
+            let unfit = self.unfit_nodes(self.needs_of(lease)).into_iter();
+            let faults =
+                unfit.filter(|(_, why)| matches!(why, Unfit::Sandbox(_) | Unfit::Images(_) | Unfit::Network(_)));
+            broken.extend(faults.map(|(node, _)| node));
+        }
+        broken
+    }
+}
