@@ -7,6 +7,7 @@ use holdfast_proto::condition;
 use holdfast_proto::device::Grade;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId, ReservationId};
+use holdfast_proto::placement::Exit;
 use holdfast_proto::reservation::{Reservation, ReservationCharge};
 use holdfast_proto::silence::SILENCE_MS_MIN;
 
@@ -18,6 +19,8 @@ struct Term {
     claimants: BTreeSet<LeaseId>,
     /// The claimant that is not ending.
     holder: Option<LeaseId>,
+    /// The node that has failed to launch the holder, while that waits.
+    failed_on: Option<NodeId>,
     /// How long a lease could start on it, and how long one could have run.
     least_ms: u64,
     most_ms: u64,
@@ -69,8 +72,11 @@ impl Commitments {
             else {
                 continue;
             };
-            term.most_ms += elapsed_ms;
-            if !self.cordoned.contains(&part.node) && !part.devices.iter().any(|device| self.unhealthy.contains(device))
+            let failed_on = term.holder.and(term.failed_on);
+            term.most_ms += elapsed_ms * u64::from(failed_on != Some(part.node));
+            if failed_on.is_none()
+                && !self.cordoned.contains(&part.node)
+                && !part.devices.iter().any(|device| self.unhealthy.contains(device))
             {
                 term.least_ms += elapsed_ms;
             }
@@ -89,6 +95,7 @@ impl Commitments {
                     made: (**made).clone(),
                     claimants: BTreeSet::new(),
                     holder: None,
+                    failed_on: None,
                     least_ms: 0,
                     most_ms: 0,
                 };
@@ -108,6 +115,7 @@ impl Commitments {
                 if let Some(term) = condition::claimed(conditions).and_then(|id| self.terms.get_mut(&id)) =>
             {
                 term.claimants.insert(*lease);
+                term.failed_on = None;
                 if let Some(other) = term.holder.replace(*lease) {
                     return Err(format!("{lease} claims the GPU that {other} has"));
                 }
@@ -130,6 +138,20 @@ impl Commitments {
                     .values_mut()
                     .for_each(|term| term.least_ms = term.least_ms.saturating_sub(unnoticed_ms));
             }
+            other => self.replay_fault(other),
+        }
+        Ok(())
+    }
+
+    fn replay_fault(&mut self, event: &Event) {
+        let held = self.terms.values_mut().filter(|term| term.holder == event.lease());
+        match event {
+            Event::AllocationExited {
+                node,
+                exit: Exit::LaunchFailed(_),
+                ..
+            } => held.for_each(|term| term.failed_on = Some(*node)),
+            Event::PlacementCommitted { .. } => held.for_each(|term| term.failed_on = None),
             Event::NodeUnreachable { node, .. } | Event::NodeRemoved { node } => {
                 mark(&mut self.unreachable, *node, true)
             }
@@ -143,7 +165,6 @@ impl Commitments {
             Event::DeviceGraded { edge, .. } => mark(&mut self.unhealthy, edge.device, edge.grade != Grade::Healthy),
             _ => {}
         }
-        Ok(())
     }
 }
 

@@ -54,8 +54,10 @@ const HASH_EVERY_MS: u64 = 2_000;
 const QUIET_WITHIN: Duration = Duration::from_secs(3);
 /// Preparations of 1,000 that fail.
 const FAILS_PER_1000: u64 = 15;
-/// Failures in a row after which the next one succeeds: a node with more is cordoned, which nobody here undoes.
-const FAILURES_MAX: u32 = 2;
+/// Of 1,000 preparations that follow a failed one, those that fail too.
+const FAILS_AGAIN_PER_1000: u64 = 600;
+/// Failures in a row after which the next one succeeds, so that backoffs end within a run.
+const FAILURES_MAX: u32 = 3;
 
 /// What runs here and how long it was frozen, as the executor last saw it.
 type Work = Arc<Mutex<Vec<NodeWork>>>;
@@ -387,7 +389,12 @@ impl Surroundings for Around {
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
         // A lease over all devices has nowhere else to go.
         let may_fail = self.failures < FAILURES_MAX && !self.cluster.is_closed();
-        let fails = may_fail && self.draws.chance(FAILS_PER_1000);
+        let fails = may_fail
+            && self.draws.chance(if self.failures > 0 {
+                FAILS_AGAIN_PER_1000
+            } else {
+                FAILS_PER_1000
+            });
         self.failures = if fails { self.failures + 1 } else { 0 };
         let took = Duration::from_millis(self.draws.between(1, 60));
         let (engine, gates, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
