@@ -26,6 +26,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: '{{ $value }} nodes are lost. See `holdfast nodes`.'}
+      - alert: HoldfastLaunchesFailing
+        expr: max by (job) (holdfast_nodes_failing_launches) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: 'Launches keep failing on {{ $value }} nodes. See `holdfast cluster status`.'}
       - alert: HoldfastDataUnderReplicated
         expr: max by (job) (holdfast_under_replicated_leases{status="degraded"}) > 0
         for: 15m
@@ -41,6 +46,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: '{{ $labels.UUID }} on {{ $labels.Hostname }} is {{ $labels.grade }}. See `holdfast gpus`.'}
+      - alert: HoldfastGpuCheckFailing
+        expr: max by (job, outcome) (holdfast_gpu_checks) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: '{{ $value }} GPU checks ended as {{ $labels.outcome }}. See `holdfast check list`.'}
       - alert: HoldfastLeasesInterrupted
         expr: min by (job, status) (holdfast_leases{status=~"frozen|migrating"}) > 0
         for: 15m

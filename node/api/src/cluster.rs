@@ -6,7 +6,6 @@ use holdfast_client::wire::cluster::{
     Applied, ClusterStatus, ClusterView, ClusterWarning, NoteOrder, PreemptionOrder, TariffView,
 };
 use holdfast_proto::command::Command;
-use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::{NodeRole, NodeStatus};
 use holdfast_proto::preemption::Preemption;
@@ -32,6 +31,7 @@ pub async fn status(State(api): State<Api>, caller: Caller, reading: Reading) ->
     let mut status = public_status(&api, &reading.state).await;
     if caller.role == Role::Operator {
         status.warnings.extend(replica_warnings(&reading.state));
+        status.warnings.extend(launch_warning(&reading.state));
     }
     status.backup = api.backups.view().filter(|_| caller.role == Role::Operator);
     Ok(reading.answer(&status))
@@ -49,14 +49,14 @@ pub(crate) async fn public_status(api: &Api, state: &Machine) -> ClusterStatus {
     }
 }
 
-/// Leases named in one message.
+/// Leases or nodes named in one message.
 const NAMED_MAX: usize = 5;
 
-/// Names the first few leases and counts the rest. `None` if there are none.
-fn name_leases(leases: impl IntoIterator<Item = LeaseId>) -> Option<String> {
-    let mut leases = leases.into_iter().fuse();
-    let named = Vec::from_iter(leases.by_ref().take(NAMED_MAX).map(|lease| lease.to_string())).join(", ");
-    match leases.count() {
+/// Names the first few and counts the rest. `None` if there are none.
+fn name_some(all: impl IntoIterator<Item: ToString>) -> Option<String> {
+    let mut all = all.into_iter().fuse();
+    let named = Vec::from_iter(all.by_ref().take(NAMED_MAX).map(|one| one.to_string())).join(", ");
+    match all.count() {
         0 => (!named.is_empty()).then_some(named),
         more => Some(format!("{named} and {more} more")),
     }
@@ -80,8 +80,21 @@ fn replica_warnings(state: &Machine) -> impl Iterator<Item = ClusterWarning> {
     kinds.into_iter().filter_map(|(code, leases, problem)| {
         Some(ClusterWarning {
             code: code.to_owned(),
-            message: format!("stored data of {} {problem}", name_leases(leases)?),
+            message: format!("stored data of {} {problem}", name_some(leases)?),
         })
+    })
+}
+
+fn launch_warning(state: &Machine) -> Option<ClusterWarning> {
+    let failing = state
+        .present_nodes()
+        .filter(|node| state.fails_launches(node.spec.node));
+    let nodes = name_some(failing.map(|node| &node.spec.label))?;
+    Some(ClusterWarning {
+        code: "launches-failing".to_owned(),
+        message: format!(
+            "launches keep failing on {nodes}; run `holdfast doctor` there, and `holdfast uncordon` after the repair"
+        ),
     })
 }
 

@@ -147,6 +147,7 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     write_subscriptions(out, state);
     write_webhooks(out, state);
     write_replicas(out, state);
+    write_launches(out, state);
 
     out.family(
         "holdfast_nodes",
@@ -180,6 +181,18 @@ fn write_state(out: &mut Exposition, state: &Machine) {
     for ((model, free), count) in devices {
         out.sample(&[("model", model), ("free", &free.to_string())], count);
     }
+}
+
+fn write_launches(out: &mut Exposition, state: &Machine) {
+    out.family(
+        "holdfast_nodes_failing_launches",
+        Kind::Gauge,
+        "Nodes that have failed several launches in a row.",
+    );
+    let failing = state
+        .present_nodes()
+        .filter(|node| state.fails_launches(node.spec.node));
+    out.sample(&[], failing.count());
 }
 
 fn write_replicas(out: &mut Exposition, state: &Machine) {

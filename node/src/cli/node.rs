@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::node::{CordonOrder, GpuList, NodeList, NodeView, PartView};
 use holdfast_client::{Client, ClientError, segment};
+use holdfast_proto::check::CheckOutcome;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::label::Label;
 use holdfast_proto::rejection::Rejection;
@@ -102,6 +103,15 @@ fn row(node: &NodeView) -> Vec<String> {
         notes.extend(host.driver_version.iter().map(|version| format!("driver {version}")));
         notes.extend(host.cuda_version.iter().map(|version| format!("CUDA {version}")));
         notes.extend(host.driver_problem.clone());
+        if let Some(containers) = host.containers.as_ref().filter(|_| node.devices > 0) {
+            match (&containers.sandbox_problem, &containers.image_problem) {
+                (Some(why), Some(same)) if why == same => notes.push(format!("no containers: {why}")),
+                (sandboxes, images) => {
+                    notes.extend(sandboxes.iter().map(|why| format!("no sandboxes: {why}")));
+                    notes.extend(images.iter().map(|why| format!("no images: {why}")));
+                }
+            }
+        }
         notes.extend(host.fabric.iter().map(|fabric| {
             let rate = fabric
                 .ports
@@ -143,13 +153,24 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
         let rows = list.gpus.iter().map(|gpu| {
             let holder = |lease: Option<LeaseId>| lease.map_or("leased".to_owned(), |lease| lease.to_string());
             let part = |part: &PartView| format!("{} {}", percent(part.milli), holder(part.lease));
+            let running = gpu.checks.iter().find(|check| check.outcome == CheckOutcome::Running);
             let held = match (gpu.parts.as_slice(), gpu.leased) {
                 ([], true) => holder(gpu.lease),
-                ([], false) => "free".to_owned(),
+                ([], false) => running.map_or("free".to_owned(), |check| format!("free (check {})", check.name)),
                 (parts, _) => parts.iter().map(part).collect::<Vec<_>>().join(", "),
             };
             let xid = gpu.xid.filter(|xid| !gpu.reason.contains(&format!("xid {xid}")));
             let fault = xid.map(|xid| format!("Xid {xid} ")).unwrap_or_default();
+            let passed_ms = gpu.checks.iter().filter_map(|check| check.passed_ms).max();
+            let age = passed_ms.map(|at_ms| render::length(console.clock.wall_ms().saturating_sub(at_ms)));
+            let mut notes = vec![format!("{fault}{}", gpu.reason)];
+            notes.extend(age.map(|age| format!("last passed a check {age} ago")));
+            let doubtful = gpu
+                .checks
+                .iter()
+                .filter(|check| check.outcome == CheckOutcome::Inconclusive);
+            notes.extend(doubtful.map(|check| format!("{} check inconclusive", check.name)));
+            notes.retain(|note| !note.is_empty());
             vec![
                 gpu.label.clone(),
                 gpu.zone.clone(),
@@ -158,7 +179,7 @@ pub async fn gpus(client: &Client, console: &mut Console<'_>) -> Result<(), CliE
                 word(&gpu.grade),
                 held,
                 gpu.uuid.clone().unwrap_or_else(|| gpu.id.to_string()),
-                format!("{fault}{}", gpu.reason),
+                notes.join("; "),
             ]
         });
         render::table(
