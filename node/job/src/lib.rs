@@ -23,6 +23,9 @@ mod bucket;
 mod cdi;
 pub mod confine;
 mod context;
+mod defaults;
+mod devices;
+pub mod diagnosis;
 mod download;
 mod download_cache;
 mod files;
@@ -45,6 +48,7 @@ mod service;
 mod slots;
 mod tool;
 pub mod tree;
+mod trial;
 mod upload;
 pub mod voter;
 

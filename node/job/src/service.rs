@@ -22,16 +22,17 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::setting::Sealed;
 use holdfast_storage::machine::State;
 use tokio::sync::mpsc::{Receiver, Sender};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::access::{self, Commands};
 use crate::context::Parts;
+use crate::devices::Devices;
 use crate::output::Member;
 use crate::prepare::Wanted;
 use crate::scratch::{self, storage};
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
-use crate::{files, fpga, lock, probe};
+use crate::{files, fpga, lock, probe, trial};
 
 /// The exit code of a workload that succeeded but whose outputs could not be saved: `EX_IOERR`.
 const EXIT_OUTPUTS_LOST: i32 = 74;
@@ -42,6 +43,9 @@ pub struct Jobs {
     members: Mutex<BTreeMap<RunKey, Arc<Member>>>,
     uploads: Uploads,
     commands: Commands,
+    devices: Arc<Devices>,
+    /// Makes the probe repeat its trials.
+    launch_failed: Arc<Notify>,
 }
 
 impl Jobs {
@@ -74,21 +78,27 @@ impl Jobs {
                 scratch::evict_caches(&parts, is_enough);
             }
         });
-        parts.runtime.spawn(probe::run(parts.clone(), host));
+        let (devices, launch_failed) = (Arc::new(Devices::new(host.subscribe())), Arc::new(Notify::new()));
+        parts
+            .runtime
+            .spawn(probe::run(parts.clone(), devices.clone(), host, launch_failed.clone()));
         Ok(Arc::new(Self {
             parts,
             members: Mutex::default(),
             uploads: Uploads::default(),
             commands: Commands::default(),
+            devices,
+            launch_failed,
         }))
     }
 
     /// Prepares a run, after its checkpoint has been restored. An error counts against the node.
     pub async fn prepare(&self, order: &PrepareOrder) -> Result<(), String> {
-        let wanted = Wanted::of(&(self.parts.state)(), order);
-        let (run, devices) = (order.run, order.work.allocation.devices.clone());
+        let wanted = Wanted::of(&(self.parts.state)(), order, self.devices.clone());
+        let order = order.clone();
         let prepare = move |parts: &Parts| {
-            fpga::claim(parts, run, &devices)?;
+            fpga::claim(parts, order.run, &order.work.allocation.devices)?;
+            crate::defaults::write(&(parts.state)(), &order)?;
             wanted?.map_or(Ok(()), |wanted| wanted.prepare(parts))
         };
         let prepared = self.parts.blocking(prepare).await;
@@ -107,33 +117,38 @@ impl Jobs {
     }
 
     /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs are saved.
+    ///
+    /// The exit of a container that the node's own fault kept from starting becomes a failed launch.
     pub fn hold(&self, report: Command) -> BoxFuture<'static, Command> {
         let (mut report, fields) = match report {
             Command::Extended(extended) => (extended.base, extended.fields),
             base => (base, Fields::default()),
         };
-        let member = match &report {
-            Command::ReportExited {
-                lease,
-                epoch,
-                attempt,
-                exit,
-                ..
-            } if exit.needs_a_start() || *exit == Exit::Stopped => lock(&self.members)
-                .get(&RunKey {
-                    lease: *lease,
-                    epoch: *epoch,
-                    attempt: *attempt,
-                })
-                .cloned(),
-            _ => None,
+        let Command::ReportExited {
+            lease, epoch, attempt, ..
+        } = report
+        else {
+            return Box::pin(std::future::ready(report.with_fields(fields)));
         };
+        let run = RunKey { lease, epoch, attempt };
+        let member = lock(&self.members).get(&run).cloned();
+        let (parts, launch_failed) = (self.parts.clone(), self.launch_failed.clone());
         Box::pin(async move {
-            if let (Some(member), Command::ReportExited { exit, .. }) = (member, &mut report)
-                && !member.finish().await
-                && exit.is_success()
-            {
-                *exit = Exit::Code(EXIT_OUTPUTS_LOST);
+            if let Command::ReportExited { exit, .. } = &mut report {
+                if matches!(exit, Exit::Code(1..) | Exit::Vanished | Exit::LaunchFailed(_))
+                    && let Some(fault) = parts.blocking(move |parts| trial::node_fault(parts, run)).await
+                {
+                    *exit = Exit::LaunchFailed(fault);
+                }
+                if matches!(exit, Exit::LaunchFailed(_)) {
+                    launch_failed.notify_one();
+                }
+                if let Some(member) = member.filter(|_| exit.needs_a_start() || *exit == Exit::Stopped)
+                    && !member.finish().await
+                    && exit.is_success()
+                {
+                    *exit = Exit::Code(EXIT_OUTPUTS_LOST);
+                }
             }
             report.with_fields(fields)
         })

@@ -15,10 +15,16 @@ use crate::notice;
 
 /// File name of the [`Setup`].
 pub const SETUP_FILE: &str = "setup.json";
+/// Variables that depend on the host. Every other source overrides them.
+#[doc(hidden)]
+pub const DEFAULTS_FILE: &str = "defaults.json";
 /// File name of the secrets, a map of variables. It is deleted when the run ends.
 pub const SECRETS_FILE: &str = "secrets.json";
 /// Text that the daemon leaves here before it kills a workload is added to the output.
 pub const NOTICE_FILE: &str = "notice";
+/// Exists if the container did not start.
+#[doc(hidden)]
+pub const NOT_STARTED_FILE: &str = "not-started";
 /// A symlink to the pipe of standard input. Whoever opens it removes it, and closing it is then the end of input.
 pub const STDIN_LINK: &str = "stdin";
 /// Directories of the separately recorded streams.
@@ -190,6 +196,7 @@ impl Setup {
         let setup: Self = record::read(folder, SETUP_FILE)?.unwrap_or_default();
         let secrets: BTreeMap<String, String> = record::read(folder, SECRETS_FILE)?.unwrap_or_default();
         let layers = [
+            record::read(folder, DEFAULTS_FILE)?.unwrap_or_default(),
             setup.defaults.clone(),
             secrets,
             std::mem::take(&mut spec.env),
