@@ -42,3 +42,24 @@ def public(tmp_path_factory):
 @pytest.fixture(scope="session")
 def image(public, tmp_path_factory):
     return public.push(services.build_image(tmp_path_factory.mktemp("image"), "base"), "team/base:1")
+
+
+@pytest.fixture(scope="session")
+def image_archive(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("archive")
+    layout = services.build_image(directory, "base")
+    services.call("skopeo", "copy", f"oci:{layout}", f"oci-archive:{directory}/image.tar")
+    return directory / "image.tar"
+
+
+@pytest.fixture(scope="module")
+def archive(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("archive")
+    services.call(
+        "skopeo",
+        "copy",
+        "--quiet",
+        f"oci:{services.build_image(directory, 'base')}",
+        f"oci-archive:{directory}/image.tar",
+    )
+    return directory / "image.tar"

@@ -15,5 +15,5 @@ oracles chaos/e2e/test_promises_status.py &
 status=$!
 oracles chaos/e2e/test_promises_data.py || failed=1
 wait "$status" || failed=1
-oracles chaos/e2e/test_promises{,_money}.py || failed=1
+oracles chaos/e2e/test_promises{,_hosts,_money}.py || failed=1
 [[ $failed == 0 ]]

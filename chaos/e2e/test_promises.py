@@ -19,7 +19,7 @@ import pytest
 from cluster import HOST, Cluster, wait
 from extremes import Extremes
 from lab import lab
-from services import build_image, call
+from services import call
 from tenancy import Tenant, await_sandboxes, run_args
 
 first, _, last = os.environ.get("HOLDFAST_PROMISES", "20").rpartition("-")
@@ -33,13 +33,6 @@ JOURNAL = """until [ -e /journal/$HOLDFAST_LEASE.done ]; do
     echo $HOLDFAST_EPOCH.$HOLDFAST_ATTEMPT $(cut -d' ' -f1 /proc/uptime) >>/journal/$HOLDFAST_LEASE-$HOLDFAST_RANK
     sleep 0.1
 done"""
-
-
-@pytest.fixture(scope="module")
-def archive(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("archive")
-    call("skopeo", "copy", "--quiet", f"oci:{build_image(directory, 'base')}", f"oci-archive:{directory}/image.tar")
-    return directory / "image.tar"
 
 
 @contextmanager
@@ -227,7 +220,7 @@ def test_blame(seed, archive):
         if fault == "power":
             advances(here, lease)
             cluster.nodes[2].power_off()
-        wait(lambda: (shown := cluster.json("show", lease))["epoch"] > 1 or shown["status"] == "ended", "the move")
+            wait(lambda: (shown := cluster.json("show", lease))["epoch"] > 1 or shown["status"] == "ended", "the move")
         advances(here, lease)
         wait(lambda: cluster.json("show", lease)["status"] == "active", "the start")
         (here.journal / f"{lease}.done").touch()
