@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
+use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::host::HostReport;
@@ -20,6 +21,7 @@ use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::setting::Sealed;
+use crate::stall::{QuietRanks, Stall};
 use crate::subscription::SubscriptionKey;
 use crate::time::{Span, Timestamp};
 use crate::version;
@@ -161,6 +163,16 @@ fields! {
     downloads: BTreeMap<String, u64> = version::ACCOUNTING;
     /// Checkpoints: which attempts saved the outputs.
     output_history: Box<OutputHistory> = version::ACCOUNTING;
+    /// Lease: it is restarted or ended after this long without progress, in milliseconds.
+    stall_ms: u64 = version::ACCOUNTING;
+    /// Lease: its latest stall.
+    stall: Box<Stall> = version::ACCOUNTING;
+    /// Node: its ranks that show no progress.
+    quiet_ranks: Box<QuietRanks> = version::ACCOUNTING;
+    /// Node: the latest result of each active check on each of its GPUs.
+    checks: Vec<CheckResult> = version::ACCOUNTING;
+    /// Lease: an operator created it, and its GPU time is free.
+    unbilled: bool = version::ACCOUNTING;
 }
 
 impl Fields {
@@ -168,9 +180,11 @@ impl Fields {
     pub(crate) fn version(&self) -> u32 {
         let versions = self.present().map(|(_, version)| version);
         let network = self.host.iter().flat_map(|host| &host.network_problem);
+        let rdma = self.host.iter().flat_map(|host| &host.rdma_problem);
         versions
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))
+            .chain(rdma.map(|_| version::ACCOUNTING))
             .fold(version::FIELDS, u32::max)
     }
 }

@@ -15,6 +15,7 @@
 mod macros;
 
 pub mod billing;
+pub mod check;
 pub mod checkpoint;
 mod codec;
 pub mod command;
@@ -43,6 +44,7 @@ pub mod reservation;
 pub mod service;
 pub mod setting;
 pub mod silence;
+pub mod stall;
 pub mod subscription;
 pub mod tariff;
 pub mod telemetry;

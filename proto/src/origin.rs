@@ -37,6 +37,7 @@ pub enum Allowed<'a> {
 pub fn allowed(command: &Command) -> Allowed<'_> {
     match command {
         Command::Extended(extended) if extended.fields.waive_fee.is_some() => Allowed::Operator,
+        Command::Extended(extended) if extended.fields.unbilled == Some(true) => Allowed::Operator,
         Command::Extended(extended) => allowed(&extended.base),
         Command::InitCluster(_) => Allowed::Genesis,
         Command::CordonNode { .. }
@@ -124,7 +125,9 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Image { .. } => Allowed::Operator,
         Setting::Progress { .. } => Allowed::LeaseOwner,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
-        Setting::Downloads(node, _) => Allowed::Node(*node),
+        Setting::Downloads(node, _) | Setting::Checks(node, _) | Setting::Fleet(FleetAction::ReportQuiet(node, _)) => {
+            Allowed::Node(*node)
+        }
         Setting::OwnToken(_) | Setting::RevokeOwn(_) => Allowed::Bearer,
         Setting::Fleet(FleetAction::Policy(_) | FleetAction::Start(..) | FleetAction::Stop) => Allowed::Operator,
         Setting::Fleet(FleetAction::Report(node, _) | FleetAction::Finish(node, ..)) => Allowed::Node(*node),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::billing::account::Cause;
+use crate::check::CheckResult;
 use crate::fleet::FleetAction;
 use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
@@ -89,6 +90,8 @@ pub enum Setting {
     RegistryReached(LeaseId),
     /// A node reports the sizes of all its cached downloads, by source ID.
     Downloads(NodeId, BTreeMap<String, u64>),
+    /// A node reports new results of its active checks.
+    Checks(NodeId, Vec<CheckResult>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

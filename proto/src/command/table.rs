@@ -158,7 +158,8 @@ impl Command {
             Self::Set { setting } => match &**setting {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
-                Setting::Downloads(..) => Some(crate::version::ACCOUNTING),
+                Setting::Downloads(..) | Setting::Checks(..) => Some(crate::version::ACCOUNTING),
+                Setting::Fleet(FleetAction::ReportQuiet(..)) => Some(crate::version::ACCOUNTING),
                 Setting::Fleet(_) => Some(FLEET_HEALTH),
                 Setting::Hold { .. } | Setting::RegistryReached(_) => Some(TENANCY),
                 Setting::SignIn { .. } | Setting::OwnToken(_) | Setting::RevokeOwn(_) => Some(SIGN_IN),

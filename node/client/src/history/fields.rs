@@ -55,6 +55,18 @@ fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
                 node.unwrap_or_default()
             )
         }
+        _ if fields.checks.is_some() => format!("the check results of {} changed", node.unwrap_or_default()),
+        _ if let Some(quiet) = &fields.quiet_ranks => {
+            format!(
+                "{} has {} ranks without progress",
+                node.unwrap_or_default(),
+                quiet.since.len()
+            )
+        }
+        _ if let Some(stall) = &fields.stall => match stall.since {
+            Some(since) => format!("the job has made no progress since {since}"),
+            None => "the job is making progress again".to_owned(),
+        },
         _ if let Some(cached) = &fields.downloads => {
             format!("{} has {} cached downloads", node.unwrap_or_default(), cached.len())
         }

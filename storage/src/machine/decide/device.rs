@@ -10,13 +10,14 @@ use holdfast_proto::label::{LEVEL, Label};
 use holdfast_proto::limits::NODE_DEVICES_MAX;
 use holdfast_proto::node::{Inventory, NodeRole, NodeStatus};
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::telemetry::{HealthEdge, Rollup};
+use holdfast_proto::telemetry::{HealthEdge, Rollup, XID_CONTAINED, XID_UNCORRECTABLE};
+use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::super::state::{Node, Slot};
 use super::node::is_present;
 use super::settle::migrate;
-use super::shape;
+use super::{check, shape};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejection> {
     match command {
@@ -34,8 +35,11 @@ pub(super) fn decide(draft: &mut Draft, command: &Command) -> Result<(), Rejecti
         } => labelled(draft, *node, *incarnation, labels),
         Command::GradeDevice { node, edge } => {
             draft.node(*node)?;
-            slot(draft, *node, edge.device)?;
+            let slot = slot(draft, *node, edge.device)?;
             shape::text("reason", &edge.reason)?;
+            if edge.grade == Grade::Healthy {
+                check::clear(draft, &slot, &edge.reason);
+            }
             grade(draft, *node, edge.clone());
             if edge.grade == Grade::Healthy {
                 super::fleet::clear(draft, *node, edge.device);
@@ -109,6 +113,8 @@ fn inventory_reported(
         };
         grade(draft, node, edge);
     }
+    // A new GPU may have failed a check before it was listed.
+    check::regrade(draft, node, &check::passively_healthy(draft.state(), node));
     Ok(())
 }
 
@@ -163,7 +169,19 @@ fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), R
         let slot = slot(draft, node, edge.device)?;
         // What is out stays out, whatever a restarted daemon believes: an operator clears it.
         let stays_out = slot.grade == Grade::Quarantined && edge.grade != Grade::Missing;
-        if slot.grade != edge.grade && !stays_out {
+        let is_contained = draft.level() >= version::ACCOUNTING
+            && (slot.xid, edge.xid) == (Some(XID_UNCORRECTABLE), Some(XID_CONTAINED));
+        if stays_out && is_contained && !edge.grade.ends_work() {
+            // Without the Xid, because a grade that has one lasts until it is cleared.
+            grade(
+                draft,
+                node,
+                HealthEdge {
+                    xid: None,
+                    ..edge.clone()
+                },
+            );
+        } else if draft.state().passive_grade(&slot) != edge.grade && !stays_out {
             grade(draft, node, edge.clone());
         }
     }
@@ -172,6 +190,7 @@ fn health(draft: &mut Draft, node: NodeId, edges: &[HealthEdge]) -> Result<(), R
 
 /// Changes a device's grade. Work on a device that is out of the pool stops, and moves once that is proven.
 fn grade(draft: &mut Draft, node: NodeId, edge: HealthEdge) {
+    let edge = check::with_hold(draft.state(), edge);
     let holders = draft.state().holders(edge.device);
     let reason = format!("device {} is {}: {}", edge.device, grade_name(edge.grade), edge.reason);
     let ends_work = edge.grade.ends_work();

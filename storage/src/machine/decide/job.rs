@@ -166,6 +166,7 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             changed.downloads = Some(cached.clone());
             Entity::Node(*node)
         }
+        Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),

@@ -1,0 +1,135 @@
+//! Decides the results of active checks: which failures count, and how they change grades.
+
+use holdfast_proto::check::{CheckOutcome, CheckResult, DETAIL_BYTES_MAX, RESULTS_MAX};
+use holdfast_proto::device::Grade;
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
+use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::telemetry::HealthEdge;
+use holdfast_proto::version;
+
+use super::super::draft::Draft;
+use super::super::state::{Slot, State};
+use super::{fields, shape};
+
+/// One command takes GPUs out of service on at most one in this many of the nodes that run it, rounded up.
+const FAILED_NODES_ONE_IN: usize = 4;
+
+pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) -> Result<(), Rejection> {
+    shape::level(draft.level(), version::ACCOUNTING, "this setting")?;
+    draft.node(node)?;
+    shape::within("number of check results", reported.len(), 1..=RESULTS_MAX)?;
+    let mut results = draft.state().checks_on(node).to_vec();
+    for mut result in reported.iter().cloned() {
+        shape::within("bytes of evidence", result.detail.len(), 0..=DETAIL_BYTES_MAX)?;
+        shape::text("evidence", &result.detail)?;
+        let is_same = |old: &mut CheckResult| (&old.check, old.device) == (&result.check, result.device);
+        let old = results.extract_if(.., is_same).next();
+        result.at = Some(draft.at());
+        result.passed = match old {
+            // A command's failure may be intermittent, so it stands until an operator clears the GPU.
+            Some(old) if old.outcome == CheckOutcome::Failed && !old.is_kernel() => {
+                results.push(old);
+                continue;
+            }
+            _ if result.outcome == CheckOutcome::Skipped => continue,
+            _ if result.outcome == CheckOutcome::Passed => result.at,
+            old => old
+                .filter(|old| old.revision == result.revision)
+                .and_then(|old| old.passed),
+        };
+        if let Some(doubt) = doubt(draft.state(), node, &result) {
+            result.set(CheckOutcome::Inconclusive, &format!("{doubt}; {}", result.detail));
+        }
+        results.push(result);
+    }
+    shape::within("number of check results", results.len(), 0..=RESULTS_MAX)?;
+    results.sort_by(|left, right| (left.device, &left.check).cmp(&(right.device, &right.check)));
+    // Before the results change: a hold is recognized by its reason.
+    let healthy = passively_healthy(draft.state(), node);
+    store(draft, node, results);
+    regrade(draft, node, &healthy);
+    Ok(())
+}
+
+/// Returns why a command's failure is more likely its own fault than the GPU's.
+fn doubt(state: &State, node: NodeId, result: &CheckResult) -> Option<&'static str> {
+    if result.outcome != CheckOutcome::Failed || result.is_kernel() {
+        return None;
+    }
+    let nodes_with = |test: &dyn Fn(&CheckResult) -> bool| -> Vec<NodeId> {
+        let matches = |other: &CheckResult| other.check == result.check && test(other);
+        let nodes = state.present_nodes().map(|known| known.spec.node);
+        nodes.filter(|id| state.checks_on(*id).iter().any(matches)).collect()
+    };
+    if nodes_with(&|other| other.revision == result.revision && other.passed.is_some()).is_empty() {
+        return Some("the command has not passed on any GPU yet");
+    }
+    let failed = nodes_with(&|other| other.outcome == CheckOutcome::Failed);
+    let limit = nodes_with(&|_| true).len().div_ceil(FAILED_NODES_ONE_IN);
+    (!failed.contains(&node) && failed.len() >= limit).then_some("the command fails on too many nodes")
+}
+
+/// Makes the failed checks of a GPU that an operator clears pending, and its kernel check too.
+pub(super) fn clear(draft: &mut Draft, slot: &Slot, reason: &str) {
+    let state = draft.state();
+    let is_working = slot.grade == Grade::Healthy && state.is_held(slot);
+    if is_working || state.checks_of(slot.device.id).next().is_none() {
+        return;
+    }
+    let mut results = state.checks_on(slot.node).to_vec();
+    for result in results.iter_mut().filter(|result| result.device == slot.device.id) {
+        if result.is_kernel() || result.outcome == CheckOutcome::Failed {
+            result.set(CheckOutcome::Pending, reason);
+            result.at = Some(draft.at());
+        }
+    }
+    store(draft, slot.node, results);
+}
+
+fn store(draft: &mut Draft, node: NodeId, results: Vec<CheckResult>) {
+    let mut changed = Fields::default();
+    changed.checks = Some(results);
+    fields::set(draft, Entity::Node(node), changed);
+}
+
+pub(super) fn passively_healthy(state: &State, node: NodeId) -> Vec<DeviceId> {
+    let healthy = state
+        .devices_of(node)
+        .filter(|slot| state.passive_grade(slot) == Grade::Healthy);
+    healthy.map(|slot| slot.device.id).collect()
+}
+
+/// Applies or lifts the holds of GPUs that are otherwise healthy.
+pub(super) fn regrade(draft: &mut Draft, node: NodeId, devices: &[DeviceId]) {
+    for &device in devices {
+        let reason = "no check is failing or pending".to_owned();
+        let edge = with_hold(
+            draft.state(),
+            HealthEdge {
+                device,
+                grade: Grade::Healthy,
+                xid: None,
+                reason,
+            },
+        );
+        let slot = draft.state().devices.get(&device).expect("the node has this device");
+        if slot.grade != edge.grade || (edge.grade != Grade::Healthy && slot.reason != edge.reason) {
+            draft.emit(Event::DeviceGraded { node, edge });
+        }
+    }
+}
+
+/// Turns a return to service into the GPU's hold, if it has one.
+pub(super) fn with_hold(state: &State, edge: HealthEdge) -> HealthEdge {
+    match state.check_hold(edge.device).filter(|_| edge.grade == Grade::Healthy) {
+        Some(reason) => HealthEdge {
+            device: edge.device,
+            grade: Grade::Suspect,
+            xid: None,
+            reason,
+        },
+        None => edge,
+    }
+}
