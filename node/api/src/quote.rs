@@ -60,8 +60,11 @@ pub async fn quote(api: State<Api>, caller: Caller, order: Resolved<LeaseOrder>)
 pub(crate) async fn quote_with_options(
     State(api): State<Api>,
     caller: Caller,
-    Resolved(LeaseRequest { mut order, .. }): Resolved<LeaseRequest>,
+    Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
+    if options.unbilled == Some(true) {
+        return Err(Failure::bad_request("an unbilled lease has no price to quote"));
+    }
     let tenant = tenant_of(&caller, order.tenant.take())?;
     let reading = fresh(&api).await?;
     if order.spot_ceiling_micros.is_some() {

@@ -60,6 +60,10 @@ options! {
         image_args: bool => image_args;
         /// Those of the outputs whose paths are relative to `/workspace`, and not to the image's `WORKDIR`.
         workspace_outputs: Vec<String> => workspace_outputs;
+        /// Restarts a job that shows no progress for this long, or ends it as failed if it has no retries left.
+        stall_ms: u64 => stall_ms;
+        /// Charges nothing for its GPU time. Only an operator may set this, and the lease cannot be spot or be renewed.
+        unbilled: bool => unbilled;
     }
 }
 

@@ -230,7 +230,7 @@ impl State {
     #[must_use]
     pub fn funded_runway(&self, lease: &Lease) -> Option<Span> {
         let (tenant, at) = (&lease.requested.tenant, self.applied.stamp);
-        if self.claim_of(lease.id()).is_some() || !self.books.accounts.get(tenant)?.is_limited() {
+        if self.is_uncharged(lease) || !self.books.accounts.get(tenant)?.is_limited() {
             return None;
         }
         let gauges = self.funds_of(tenant, at).gauges;

@@ -197,10 +197,15 @@ impl State {
         }
     }
 
+    /// Whether a lease's GPU time is not charged to it: a reservation pays for it, or it is unbilled.
+    pub(in crate::machine) fn is_uncharged(&self, lease: &Lease) -> bool {
+        self.claim_of(lease.id()).is_some() || self.lease_fields(lease.id()).unbilled == Some(true)
+    }
+
     /// Returns why the tenant's account keeps a lease from being placed.
     #[must_use]
     pub fn account_hold(&self, lease: &Lease) -> Option<Cause> {
-        let (requested, is_free) = (&lease.requested, self.claim_of(lease.id()).is_some());
+        let (requested, is_free) = (&lease.requested, self.is_uncharged(lease));
         let blocked = self.blocked(&requested.tenant, requested.project.as_ref(), is_free);
         blocked.or_else(|| {
             // A lease that has run gets its GPUs back, and a service its instances.

@@ -136,7 +136,7 @@ impl State {
             Status::Suspended => return Some((now, Cause::Suspended)),
             Status::Closed => return Some((now, Cause::Closed)),
             // Its reservation is billed whether it runs or not.
-            Status::Active if self.claim_of(lease.id()).is_some() => return None,
+            Status::Active if self.is_uncharged(lease) => return None,
             Status::Active => {}
         }
         let gauges = funds?

@@ -9,12 +9,12 @@ use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{LeaseId, NodeId, ReservationId, TenantId};
-use holdfast_proto::lease::Plan;
+use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
 use holdfast_proto::placement::master_port;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::Span;
-use holdfast_proto::version;
+use holdfast_proto::{stall, version};
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
@@ -45,6 +45,8 @@ const LEASE_FIELDS: &[&str] = &[
     "workspace_outputs",
     "cuda_min",
     "image_nodes",
+    "unbilled",
+    "stall_ms",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -100,12 +102,25 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
     let request = &create.request;
     shape::request(draft.level(), request)?;
     check_failover(draft, &create.tenant, fields)?;
+    if let Some(timeout) = fields.stall_ms.map(Span) {
+        shape::within("stall timeout", timeout, stall::TIMEOUTS)?;
+        if create.kind != LeaseKind::Job {
+            return Err(shape::out_of_range(
+                "stall timeout",
+                timeout,
+                "unset for a session or a service",
+            ));
+        }
+    }
     if let Some(ceiling) = fields.spot_ceiling_micros.filter(|_| create.terms.plan != Plan::Spot) {
         return Err(shape::out_of_range(
             "price ceiling",
             ceiling,
             "absent unless the plan is spot",
         ));
+    }
+    if fields.unbilled == Some(true) && create.terms.plan == Plan::Spot {
+        return Err(shape::out_of_range("plan", "spot", "on-demand for an unbilled lease"));
     }
     if let Some(job) = &fields.job {
         job::check(draft, create, job)?;
@@ -139,6 +154,7 @@ fn check_failover(draft: &Draft, tenant: &TenantId, fields: &Fields) -> Result<(
 fn check_host(host: &HostReport) -> Result<(), Rejection> {
     shape::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
     shape::text("network", host.network_problem.as_deref().unwrap_or_default())?;
+    shape::text("rdma", host.rdma_problem.as_deref().unwrap_or_default())?;
     if let Some(fabric) = &host.fabric {
         shape::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
         let ports = fabric.ports.iter().flat_map(|port| [&port.device, &port.link_layer]);

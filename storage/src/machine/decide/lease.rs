@@ -152,7 +152,7 @@ fn request(
         None => limits(draft, create, billed_milli)?,
     }
     if billed {
-        admission::admit_lease(draft, project, create, conditions)?;
+        admission::admit_lease(draft, project, create, conditions, fields.unbilled == Some(true))?;
     }
     draft.emit(Event::LeaseRequested(Box::new(LeaseRequested {
         // The id is the log index, so two replicas cannot name one lease differently.
@@ -352,6 +352,9 @@ fn renew(draft: &mut Draft, who: &Principal, id: LeaseId, more: Span) -> Result<
 pub(super) fn extend(draft: &mut Draft, id: LeaseId, more: Span) -> Result<(), Rejection> {
     let lease = draft.lease(id)?;
     goes_on(&lease)?;
+    if draft.state().lease_fields(id).unbilled == Some(true) {
+        return Err(wrong_state(&lease, "an unbilled lease cannot be renewed"));
+    }
     if lease.expires.is_some_and(|expires| expires <= draft.at()) {
         // Its supervisors have stopped the work at that time already.
         return Err(wrong_state(&lease, "its time was up before this renewal"));

@@ -278,7 +278,7 @@ fn check_share(draft: &Draft, lease: &Lease, slot: &Slot) -> Result<(), String> 
 
 /// Returns what all devices together cost for an hour, by the tariff of the request. Those of a reservation are paid by it.
 fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], allocations: &[Allocation]) -> Result<u64, Rejection> {
-    if draft.state().claim_of(lease.id()).is_some() {
+    if draft.state().is_uncharged(lease) {
         return Ok(0);
     }
     let plan = lease.requested.terms.plan;

@@ -140,6 +140,11 @@ pub(super) fn template(
 
 /// Decides the request for an instance's lease.
 pub(super) fn request(draft: &mut Draft, project: Option<&ProjectId>, command: &Command) -> Result<(), Rejection> {
+    // A template's fields bypass the table of origins, which reserves this one for operators.
+    if command.split().1.unbilled.is_some() {
+        let field = "unbilled".to_owned();
+        return Err(Rejection::FieldUnexpected { field });
+    }
     fields::check(draft, command)?;
     let (base, extra) = command.split();
     match base {
