@@ -62,6 +62,8 @@ pub struct Config {
     pub sensors: holdfast_control::sensors::Config,
     /// The commands of rolling maintenance.
     pub maintenance: holdfast_control::maintenance::Config,
+    /// Active checks of idle GPUs.
+    pub checks: holdfast_control::check::Config,
     /// Scheduled backups.
     pub backup: holdfast_job::backup::Config,
     /// Webhooks.
@@ -112,6 +114,10 @@ pub struct DeviceConfig {
     pub declared: Vec<Declaration>,
     /// Commands that program and reset declared devices.
     pub commands: Vec<holdfast_job::boards::Commands>,
+    /// Names or paths of programs that may use GPUs outside leases.
+    pub allowed_programs: Vec<PathBuf>,
+    /// Offer GPUs whose NVLinks are down.
+    pub ignore_nvlinks: bool,
     /// CPU for tenants, in thousandths of a core; all of it when absent.
     pub cpu_milli: Option<u32>,
     /// Memory for tenants, in MiB; all but a reserve when absent.
@@ -261,6 +267,7 @@ impl Default for Config {
             storage: StorageConfig::default(),
             sensors: Default::default(),
             maintenance: Default::default(),
+            checks: Default::default(),
             workloads: holdfast_job::Config::default(),
             rdma: RdmaConfig::default(),
             api: ApiConfig::default(),

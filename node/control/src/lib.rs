@@ -5,6 +5,8 @@
 
 mod bill_import;
 pub mod certificate;
+#[doc(hidden)]
+pub mod check;
 pub mod clock;
 pub mod context;
 pub mod discovery;
@@ -21,5 +23,7 @@ pub mod retention;
 pub mod scheduler;
 mod script;
 pub mod sensors;
+#[doc(hidden)]
+pub mod stall;
 pub mod telemetry;
 pub mod view;

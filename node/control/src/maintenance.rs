@@ -1,4 +1,4 @@
-//! This node's part of rolling maintenance: its command, its reboot, and `holdfast doctor`.
+//! This node's part of rolling maintenance: its command, its reboot, the kernel check and `holdfast doctor`.
 //!
 //! A durable marker records each stage before it begins, so that neither the command nor the reboot is repeated after a restart.
 
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::process::Command;
 
+use crate::check::Checks;
 use crate::context::Shared;
 use crate::script;
 
@@ -52,6 +53,13 @@ pub struct Task {
 impl Task {
     /// Runs until it is dropped.
     pub async fn run(self) {
+        self.run_with(None).await;
+    }
+
+    /// As [`Self::run`], and a node must also pass the kernel check of `checks`.
+    #[doc(hidden)]
+    pub async fn run_with(self, checks: Option<Checks>) {
+        let checks = checks.as_ref();
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             // After a start, the applied state may be one from long ago.
@@ -63,8 +71,8 @@ impl Task {
                 .ok()
                 .and_then(|bytes| serde_json::from_slice::<(u64, Stage)>(&bytes).ok());
             let result = match marked.filter(|(number, _)| *number == run) {
-                None => self.perform(run, limit).await,
-                Some((_, Stage::Begun)) => self.check(limit).await,
+                None => self.perform(run, limit, checks).await,
+                Some((_, Stage::Begun)) => self.check(limit, checks).await,
                 Some((_, Stage::Finished(problem))) => problem.map_or(Ok(()), Err),
             };
             let problem = result.err().map(|why| {
@@ -99,7 +107,7 @@ impl Task {
             .map_err(|error| format!("cannot record the progress: {error}"))
     }
 
-    async fn perform(&self, run: u64, limit: Duration) -> Result<(), String> {
+    async fn perform(&self, run: u64, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
         let command = self.config.command.as_ref().ok_or("it has no maintenance command")?;
         self.mark(run, &Stage::Begun)?;
         for (name, script) in [("command", command)]
@@ -125,10 +133,13 @@ impl Task {
             tokio::time::sleep(limit).await;
             return Err("it did not restart".to_owned());
         }
-        self.check(limit).await
+        self.check(limit, checks).await
     }
 
-    async fn check(&self, limit: Duration) -> Result<(), String> {
+    async fn check(&self, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
+        if let Some(checks) = checks {
+            checks.after_maintenance().await?;
+        }
         let mut doctor = Command::new(&self.doctor.0);
         doctor.args(&self.doctor.1);
         let (Some(failure), output) = script::run(doctor, limit).await else {

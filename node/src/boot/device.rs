@@ -3,11 +3,12 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use holdfast_control::check::Checks;
 use holdfast_control::context::Shared;
 #[doc(hidden)]
 pub use holdfast_control::inventory::InventoryTask;
 use holdfast_control::telemetry::{report as report_telemetry, report_leaks};
-use holdfast_control::{health, maintenance, sensors};
+use holdfast_control::{health, maintenance, sensors, stall};
 use holdfast_device::DeviceProbe;
 use holdfast_device::declared::Declared;
 use holdfast_device::monitor::{Gpus, Wiring};
@@ -28,6 +29,7 @@ const MEMORY_KEPT: u64 = 8;
 
 /// The devices of this node.
 pub(super) struct Devices {
+    pub(super) checks: Checks,
     telemetry: SharedTelemetry,
     inventory: watch::Receiver<Vec<Device>>,
     /// Exactly one of these two samples the devices.
@@ -92,6 +94,8 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
             node: shared.me,
             data: config.data.canonicalize()?,
             declared,
+            allowed_programs: config.devices.allowed_programs.clone(),
+            ignore_nvlinks: config.devices.ignore_nvlinks,
             state: shared.state.clone(),
             telemetry: telemetry.clone(),
             host: shared.host.clone(),
@@ -100,6 +104,12 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared) -> io::Result<Device
         (inventory, Some(gpus), None)
     };
     Ok(Devices {
+        checks: Checks::new(
+            shared.clone(),
+            config.checks.clone(),
+            gpus.clone(),
+            config.data.join("checks"),
+        ),
         telemetry,
         inventory,
         gpus,
@@ -114,7 +124,10 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
     let (me, incarnation, state) = (shared.me, shared.incarnation, &shared.state);
     let (source, propose) = (&shared.source, &shared.propose);
     let graded = state.clone();
-    let applied = Arc::new(move |device| graded().devices.get(&device).map(|slot| slot.grade));
+    let applied = Arc::new(move |device| {
+        let state = graded();
+        state.devices.get(&device).map(|slot| state.passive_grade(slot))
+    });
     tokio::spawn(report_telemetry::<TokioRuntime>(
         me,
         devices.telemetry(),
@@ -135,17 +148,15 @@ pub(super) fn report(config: &Config, devices: &Devices, shared: &Shared) {
         state: state.clone(),
         propose: propose.clone(),
     };
-    let (gpus, reporting) = (
-        devices.gpus(),
-        task.run::<TokioRuntime>(devices.inventory(), source.applied()),
-    );
+    let (gpus, applied) = (devices.gpus(), source.applied());
+    let checked = devices.checks.clone().start(devices.inventory());
     tokio::spawn(async move {
         if let Some(gpus) = gpus {
             // Only after `measure`: it may move the daemon and its children to another cgroup.
             gpus.refresh();
             gpus.discovered().await;
         }
-        reporting.await;
+        task.run::<TokioRuntime>(checked.await, applied).await;
     });
 }
 
@@ -153,6 +164,8 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
     let maintainable = config.maintenance.command.is_some();
     tokio::spawn(sensors::poll(config.sensors.clone(), devices.telemetry()));
     tokio::spawn(health::report(shared.clone(), devices.telemetry(), maintainable));
+    let runs = config.data.join("executor");
+    tokio::spawn(stall::report(shared.clone(), devices.telemetry(), runs));
     let mut arguments: Vec<_> = ["--json", "doctor", "--data"].map(Into::into).into();
     arguments.push(config.data.clone().into());
     let task = maintenance::Task {
@@ -162,7 +175,7 @@ fn watch_health(config: &Config, devices: &Devices, shared: &Shared) {
         doctor: (std::env::current_exe().unwrap_or_else(|_| "holdfast".into()), arguments),
     };
     if maintainable {
-        tokio::spawn(task.run());
+        tokio::spawn(task.run_with(Some(devices.checks.clone())));
     }
 }
 

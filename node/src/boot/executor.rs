@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::Propose;
+use holdfast_control::check::Checks;
 use holdfast_control::context::NodeKeeper;
 use holdfast_control::view::authority;
 use holdfast_device::monitor::Gpus;
@@ -43,6 +44,7 @@ pub(super) struct ExecutorSurroundings {
     pub(super) gpus: Option<Gpus>,
     /// Their readings.
     pub(super) telemetry: SharedTelemetry,
+    pub(super) checks: Checks,
     pub(super) runtime: Handle,
 }
 
@@ -92,10 +94,13 @@ impl Surroundings for ExecutorSurroundings {
     }
 
     fn prepare(&mut self, order: PrepareOrder, done: Prepared) {
-        let (gpus, inventory) = (self.gpus.clone(), self.devices.clone());
+        let (gpus, inventory, checks) = (self.gpus.clone(), self.devices.clone(), self.checks.clone());
         let (engine, jobs, preparing) = (self.engine.clone(), self.jobs.clone(), self.starts.preparing());
         self.runtime.spawn(async move {
             super::shutdown::hold_launch().await;
+            if let Err(obstacle) = checks.vacated(&order.work.allocation.devices).await {
+                return done.done(Err(obstacle));
+            }
             if let Some(gpus) = gpus
                 && let Err(obstacle) = gpus.preflight(&order.work.allocation.devices).await
             {

@@ -116,6 +116,7 @@ pub(super) fn start_executor(
         devices: devices.inventory(),
         gpus: devices.gpus(),
         telemetry: devices.telemetry(),
+        checks: devices.checks.clone(),
         runtime: tokio::runtime::Handle::current(),
     };
     let worker = Worker::start(core, parts.clock.clone(), surroundings).map_err(|error| failed(&error))?;

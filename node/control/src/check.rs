@@ -1,0 +1,314 @@
+//! Active checks: the kernel check and the operator's commands, which a node runs on GPUs that no lease holds.
+//!
+//! Only results enter the log, so the scheduler and billing see a GPU under test as free. When a lease is placed on it, the
+//! node stops the check before it launches the workload.
+
+mod config;
+mod process;
+mod schedule;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_consensus::Outcome;
+use holdfast_device::condition::Condition;
+use holdfast_device::monitor::Gpus;
+use holdfast_proto::check::CheckOutcome::{Failed, Inconclusive, Passed, Pending, Skipped};
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::device::{Device, DeviceKind, Grade};
+use holdfast_proto::id::DeviceId;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::version;
+use holdfast_storage::machine::State;
+use tokio::sync::{OnceCell, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::config::Check;
+pub use self::config::Config;
+use self::process::Verdict;
+use self::schedule::{Schedule, Snapshot, had_cuda, must_yield};
+use crate::context::Shared;
+
+const TICK: Duration = Duration::from_millis(250);
+/// Longest wait for a check to stop. The driver takes seconds to free a large context.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const MAINTENANCE_RETRY: Duration = Duration::from_secs(2);
+
+type Finished = (Check, Vec<DeviceId>, Option<Verdict>);
+
+/// A node's active checks.
+#[derive(Clone)]
+pub struct Checks {
+    shared: Shared,
+    checks: Vec<Check>,
+    gpus: Option<Gpus>,
+    /// Holds the output of each check's last run, as `GPU/NAME.log`.
+    pub logs: PathBuf,
+    /// The GPUs on which a check's process may exist.
+    busy: watch::Sender<BTreeSet<DeviceId>>,
+    orphans_killed: Arc<OnceCell<()>>,
+}
+
+impl Checks {
+    /// Without `gpus`, the devices are simulated or declared, and get no kernel check.
+    pub fn new(shared: Shared, Config(mut checks): Config, gpus: Option<Gpus>, logs: PathBuf) -> Self {
+        checks.retain(|check| gpus.is_some() || !check.is_kernel());
+        Self {
+            shared,
+            checks,
+            gpus,
+            logs,
+            busy: watch::Sender::default(),
+            orphans_killed: Arc::default(),
+        }
+    }
+
+    /// Starts checking the devices that are `found`. Returns the inventory to report, once its GPUs are checked or held.
+    pub async fn start(self, found: watch::Receiver<Vec<Device>>) -> watch::Receiver<Vec<Device>> {
+        let (offer, mut offered) = watch::channel(Vec::new());
+        let has_kernel = self.checks.iter().any(Check::is_kernel);
+        tokio::spawn(self.run(found.clone(), offer));
+        if has_kernel && offered.changed().await.is_ok() {
+            offered
+        } else {
+            found
+        }
+    }
+
+    /// Waits until checks have left the GPUs of a lease that has been placed on them.
+    pub async fn vacated(&self, devices: &[DeviceId]) -> Result<(), String> {
+        self.kill_orphans().await;
+        let mut busy = self.busy.subscribe();
+        let left = busy.wait_for(|busy| devices.iter().all(|device| !busy.contains(device)));
+        let left = timeout(STOP_TIMEOUT, left).await.map(drop);
+        left.map_err(|_| "a GPU check is stuck in the driver".to_owned())
+    }
+
+    /// Runs the kernel check on a drained node. It retries until the check's timeout, as the fabric manager may be starting.
+    pub(crate) async fn after_maintenance(&self) -> Result<(), String> {
+        let (state, node) = ((self.shared.state)(), self.shared.me);
+        let gpus = state
+            .devices_of(node)
+            .filter(|slot| slot.device.kind == DeviceKind::Gpu && slot.grade != Grade::Missing);
+        let (faulty, sound): (Vec<_>, Vec<_>) = gpus.partition(|slot| slot.grade == Grade::Quarantined);
+        let Some(kernel) = self.checks.iter().find(|check| check.is_kernel() && !sound.is_empty()) else {
+            return Ok(());
+        };
+        // GPUs are named only to leave faulty ones out: the maintenance may have changed the MIG layout.
+        let uuids = sound
+            .iter()
+            .filter_map(|slot| Some(state.gpu_details(slot.device.id)?.uuid()));
+        let visible = ("CUDA_VISIBLE_DEVICES".to_owned(), uuids.collect::<Vec<_>>().join(","));
+        let env = BTreeMap::from_iter((!faulty.is_empty()).then_some(visible));
+        let deadline = Instant::now() + kernel.timeout;
+        loop {
+            let uncordoned = self.until(|state| !state.drains.contains_key(&node));
+            match process::run(kernel, env.clone(), uncordoned).await.0 {
+                Some(Verdict { outcome: Passed, .. }) | None => return Ok(()),
+                Some(Verdict { outcome: Skipped, .. }) if !had_cuda(&state, node) => return Ok(()),
+                Some(Verdict { detail, .. }) if Instant::now() >= deadline => {
+                    return Err(format!("kernel check failed: {detail}"));
+                }
+                Some(_) => sleep(MAINTENANCE_RETRY).await,
+            }
+        }
+    }
+
+    /// Kills what the previous daemon's commands left behind, once.
+    async fn kill_orphans(&self) {
+        let kill = async || {
+            if !self.checks.iter().all(Check::is_kernel) {
+                drop(timeout(STOP_TIMEOUT, process::kill_tagged(self.shared.me.to_string())).await);
+            }
+        };
+        self.orphans_killed.get_or_init(kill).await;
+    }
+
+    /// Identifies a run: a GPU has only one at a time.
+    fn tag(&self, devices: &[DeviceId]) -> String {
+        format!("{}/{}", self.shared.me, devices[0])
+    }
+
+    /// Waits until the applied state meets a condition, or the replica stops.
+    async fn until(&self, is_met: impl Fn(&State) -> bool) {
+        let mut applied = self.shared.source.applied();
+        while !is_met(&(self.shared.state)()) && applied.changed().await.is_some() {}
+    }
+
+    async fn run(self, mut found: watch::Receiver<Vec<Device>>, offer: watch::Sender<Vec<Device>>) {
+        let (node, incarnation) = (self.shared.me, Some(self.shared.incarnation));
+        // Until then, the applied state may lack leases that are running.
+        self.until(|state| {
+            state
+                .nodes
+                .get(&node)
+                .is_some_and(|known| known.incarnation == incarnation)
+        })
+        .await;
+        self.kill_orphans().await;
+        let mut schedule = Schedule::new(node, self.checks.clone());
+        let (mut runs, mut has_offered) = (JoinSet::<Finished>::new(), false);
+        let mut finished = None;
+        loop {
+            let mut inventory = found.borrow_and_update().clone();
+            let state = (self.shared.state)();
+            let at = self.snapshot(&state, &inventory);
+            for (check, devices, verdict) in finished
+                .take()
+                .into_iter()
+                .chain(std::iter::from_fn(|| runs.try_join_next()))
+                .flatten()
+            {
+                schedule.finish(&at, &check, &devices, verdict);
+            }
+            schedule.observe(&at);
+            let busy = self.busy.borrow().clone();
+            for (check, devices) in schedule.start(&at, busy) {
+                runs.spawn(self.clone().perform(check, devices));
+            }
+            // The monitor publishes a new GPU in its inventory just before it does in its view.
+            let is_new = |gpu: &Device| gpu.kind == DeviceKind::Gpu && !state.devices.contains_key(&gpu.id);
+            let awaits =
+                |gpu: &Device| (is_new(gpu) || at.listed.contains(&gpu.id)) && schedule.is_unverified(&state, gpu.id);
+            let is_settled = !inventory.iter().any(awaits);
+            if (state.cluster.level < version::ACCOUNTING || self.report(&mut schedule).await) && is_settled {
+                // A new cluster reaches the version that records holds only after its first inventory.
+                let holds = || {
+                    schedule
+                        .unreported
+                        .values()
+                        .filter(|result| matches!(result.outcome, Pending | Failed))
+                };
+                inventory.retain(|gpu| !is_new(gpu) || holds().all(|hold| hold.device != gpu.id));
+                if !std::mem::replace(&mut has_offered, true) || *offer.borrow() != inventory {
+                    offer.send_replace(inventory);
+                }
+            }
+            if self.checks.is_empty() && schedule.unreported.is_empty() && state.checks_on(node).is_empty() {
+                return;
+            }
+            drop(state);
+            tokio::select! {
+                Some(run) = runs.join_next() => finished = Some(run),
+                Ok(()) = found.changed() => {}
+                () = sleep(TICK) => {}
+            }
+        }
+    }
+
+    fn snapshot<'a>(&self, state: &'a State, inventory: &[Device]) -> Snapshot<'a> {
+        let gpus = inventory.iter().filter(|device| device.kind == DeviceKind::Gpu);
+        let (mut listed, mut unusable): (Vec<_>, _) = (gpus.map(|gpu| gpu.id).collect(), Vec::new());
+        if let Some(Some(view)) = self.gpus.as_ref().map(|gpus| gpus.view.borrow()).as_deref() {
+            // A GPU that the driver has dropped may still have a tenant, so a command for the whole node must wait.
+            if listed.iter().any(|device| !view.devices.contains_key(device)) {
+                unusable.clone_from(&listed);
+            }
+            listed.retain(|device| view.devices.contains_key(device));
+            let impaired = view
+                .devices
+                .values()
+                .filter(|gpu| !matches!(gpu.condition, None | Some(Condition::Reset(_))));
+            unusable.extend(impaired.map(|gpu| gpu.device.id));
+        }
+        let now = Duration::from_millis(self.shared.clock.boot_ms());
+        Snapshot {
+            state,
+            now,
+            listed,
+            unusable,
+        }
+    }
+
+    /// Proposes the unreported results, and returns whether none is left.
+    async fn report(&self, schedule: &mut Schedule) -> bool {
+        if !schedule.unreported.is_empty() {
+            let node = self.shared.me;
+            let setting = Box::new(Setting::Checks(node, schedule.unreported.values().cloned().collect()));
+            match self
+                .shared
+                .propose
+                .propose(by_node(node, Command::Set { setting }))
+                .await
+            {
+                Outcome::Applied { index, .. } => self.until(|state| state.applied.index >= index).await,
+                Outcome::Refused { rejection, .. } => tracing::warn!(%rejection, "check report rejected"),
+                Outcome::Unknown { .. } => return false,
+            }
+            schedule.unreported.clear();
+        }
+        true
+    }
+
+    async fn perform(self, check: Check, devices: Vec<DeviceId>) -> Finished {
+        let yields = |state: &State| {
+            devices
+                .iter()
+                .any(|device| must_yield(state, self.shared.me, &check, *device))
+        };
+        let exempt = |on| {
+            self.gpus
+                .iter()
+                .filter(|_| !check.is_kernel())
+                .for_each(|gpus| gpus.exempt(&devices, on))
+        };
+        // Mark the GPUs before reading the state: either this sees a new lease, or its launch sees the mark.
+        self.busy.send_modify(|busy| busy.extend(&devices));
+        let (mut verdict, mut child) = (None, None);
+        if !yields(&(self.shared.state)()) {
+            exempt(true);
+            (verdict, child) = process::run(&check, self.environment(&check, &devices), self.until(yields)).await;
+            exempt(false);
+        }
+        let (busy, marked) = (self.busy.clone(), devices.clone());
+        let tag = (!check.is_kernel()).then(|| self.tag(&devices));
+        tokio::spawn(async move {
+            if let Some(tag) = tag {
+                process::kill_tagged(tag).await;
+            }
+            if let Some(mut child) = child {
+                drop(child.wait().await);
+            }
+            busy.send_modify(|busy| busy.retain(|device| !marked.contains(device)));
+        });
+        if let Some(verdict) = &verdict {
+            self.log(&check, &devices, verdict).await;
+        }
+        (check, devices, verdict)
+    }
+
+    fn environment(&self, check: &Check, devices: &[DeviceId]) -> BTreeMap<String, String> {
+        let uuids = devices.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let variables = [
+            (process::TAG, self.tag(devices)),
+            ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
+            ("CUDA_VISIBLE_DEVICES", uuids.clone()),
+            ("HOLDFAST_DEVICES", uuids),
+            ("HOLDFAST_LOCAL_DEVICES", devices.len().to_string()),
+        ];
+        let mut env = BTreeMap::from(variables.map(|(name, value)| (name.to_owned(), value)));
+        self.gpus.iter().for_each(|gpus| gpus.name_devices(devices, &mut env));
+        if check.is_kernel() {
+            // An index would select another GPU if CUDA cannot see this one.
+            env.insert("CUDA_VISIBLE_DEVICES".to_owned(), env["HOLDFAST_DEVICES"].clone());
+        }
+        env
+    }
+
+    async fn log(&self, check: &Check, devices: &[DeviceId], verdict: &Verdict) {
+        for device in devices {
+            if matches!(verdict.outcome, Failed | Inconclusive) {
+                tracing::warn!(check = %check.name, %device, detail = verdict.detail, "GPU check failed");
+            }
+            let directory = self.logs.join(device.to_string());
+            let created = tokio::fs::create_dir_all(&directory).await;
+            let written = tokio::fs::write(directory.join(format!("{}.log", check.name)), &verdict.output).await;
+            if let Err(error) = created.and(written) {
+                tracing::warn!(check = %check.name, %error, "cannot save a check's output");
+            }
+        }
+    }
+}
