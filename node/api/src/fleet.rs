@@ -7,6 +7,7 @@ use axum::response::Response;
 use holdfast_base::exposition::{Exposition, Kind};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::fleet::{FleetHealth, GpuHealth, MaintenanceNode, MaintenanceOrder, MaintenanceView};
+use holdfast_proto::check::CheckOutcome;
 use holdfast_proto::device::{DeviceKind, Grade};
 use holdfast_proto::fleet::{FleetAction, HealthPolicy, MaintenanceTerms, StepPhase};
 use holdfast_proto::id::DeviceId;
@@ -205,6 +206,21 @@ pub(crate) fn write_metrics(out: &mut Exposition, state: &Machine) {
     );
     for gpu in health.gpus.iter().filter(|gpu| gpu.score > 0) {
         out.sample(&[("gpu", &gpu.gpu.to_string()), ("node", gpu.node.as_str())], gpu.score);
+    }
+    out.family(
+        "holdfast_gpu_checks",
+        Kind::Gauge,
+        "Active checks whose latest run on a GPU did not pass.",
+    );
+    for (name, outcome) in [
+        ("failed", CheckOutcome::Failed),
+        ("inconclusive", CheckOutcome::Inconclusive),
+    ] {
+        let results = state.present_nodes().flat_map(|node| state.checks_on(node.spec.node));
+        out.sample(
+            &[("outcome", name)],
+            results.filter(|result| result.outcome == outcome).count(),
+        );
     }
     let warned = health.gpus.iter().filter(|gpu| gpu.warned_ms.is_some()).count();
     out.gauge(

@@ -4,7 +4,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::node::{GpuList, GpuView, GradeOrder, PartView};
+use holdfast_client::wire::node::{CheckView, GpuList, GpuView, GradeOrder, PartView};
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{DeviceId, LeaseId};
 use holdfast_proto::telemetry::HealthEdge;
@@ -14,6 +14,7 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::issue;
+use crate::peer::CheckLog;
 use crate::problem::Failure;
 use crate::read::Reading;
 
@@ -29,6 +30,8 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
 }
 
 /// Sets a GPU's health grade, taking it out of service or returning it to service.
+///
+/// If its node runs the kernel check, a GPU that is set to `healthy` is `suspect` until it has passed.
 #[utoipa::path(post, path = "/v1/gpus/{gpu}/grade", tag = "nodes", request_body = GradeOrder,
     params(("gpu" = String, Path, description = "GPU UUID")),
     responses((status = 200, description = "Health grade updated", body = Applied)))]
@@ -59,6 +62,38 @@ pub async fn grade(
             .await?
             .applied(),
     )
+}
+
+/// Returns the latest result of an active check on a GPU, with its output.
+#[utoipa::path(get, path = "/v1/gpus/{gpu}/checks/{name}", tag = "nodes",
+    params(("gpu" = String, Path, description = "GPU UUID"), ("name" = String, Path, description = "Check name")),
+    responses((status = 200, description = "The result", body = CheckView)))]
+pub(crate) async fn check(
+    State(api): State<Api>,
+    reading: Reading,
+    Path((id, name)): Path<(String, String)>,
+) -> Result<Response, Failure> {
+    let log = CheckLog {
+        gpu: id.parse()?,
+        check: name.parse()?,
+    };
+    let result = reading
+        .state
+        .checks_of(log.gpu)
+        .find(|result| result.check == log.check);
+    let (result, slot) = result.zip(reading.state.devices.get(&log.gpu)).ok_or_else(|| {
+        let detail = format!(
+            "{} has no result of the check `{}`; see `holdfast check list`",
+            log.gpu, log.check
+        );
+        Failure::new(StatusCode::NOT_FOUND, "check-unknown", detail)
+    })?;
+    let mut view = CheckView::from(result);
+    view.output = log
+        .fetch(&api, slot.node)
+        .await
+        .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(reading.answer(&view))
 }
 
 /// A device as `caller` sees it.
@@ -93,5 +128,6 @@ pub fn view(state: &Machine, slot: &Slot, caller: &Caller) -> GpuView {
         island: slot.device.island,
         numa: slot.device.numa,
         details: details.cloned(),
+        checks: state.checks_of(slot.device.id).map(CheckView::from).collect(),
     }
 }

@@ -29,6 +29,7 @@ pub mod event;
 mod files;
 mod fleet;
 pub mod forward;
+mod goodput;
 pub mod gpu;
 mod gpu_hours;
 pub mod gzip;
@@ -220,6 +221,7 @@ pub struct Api {
     grants: Arc<auth::grant::Grants>,
     rollups: Arc<telemetry::rollups::Rollups>,
     utilization: Arc<gpu_hours::Cache>,
+    goodput: Arc<goodput::Cache>,
     requests: Arc<Requests>,
     histograms: Arc<metrics::histograms::Histograms>,
     compressors: Arc<Compressors>,
@@ -251,6 +253,7 @@ impl Api {
             grants: Arc::default(),
             rollups: Arc::default(),
             utilization: Arc::default(),
+            goodput: Arc::default(),
             requests: Arc::default(),
             histograms: Arc::default(),
             accounts: Arc::default(),
@@ -299,6 +302,14 @@ impl Api {
     #[must_use]
     pub fn with_backups(self, backups: Arc<backup::Backups>) -> Self {
         Self { backups, ..self }
+    }
+
+    /// Serves the output of this node's active checks from a directory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_check_logs(self, directory: std::path::PathBuf) -> Self {
+        self.peers.check_logs.get_or_init(|| directory);
+        self
     }
 
     /// Offers single sign-on, if it is configured.

@@ -1,9 +1,10 @@
-//! Collects what only each node knows: its GPU samples and its Raft progress.
+//! Collects what only each node knows: its GPU samples, the output of its checks, and its Raft progress.
 //!
 //! Nodes ask each other over the control connection with their own certificates. No user's token travels, so one cached response
 //! serves every viewer, and a worker never sees an operator's token. A node is asked only when a request needs it.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use holdfast_device::Sample;
 use holdfast_device::telemetry::task::SharedTelemetry;
 use holdfast_net::{Class, NetError, Refusal, Service, Transport};
 use holdfast_proto::frame;
-use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
+use holdfast_proto::id::{DeviceId, LeaseId, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -43,6 +44,35 @@ struct Request {
     /// The GPUs whose samples of the last `span_ms` are wanted. Without any, the newest sample of every GPU.
     gpus: Vec<DeviceId>,
     span_ms: u64,
+}
+
+/// A request for the output of a check's last run.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct CheckLog {
+    pub(crate) gpu: DeviceId,
+    pub(crate) check: Name,
+}
+
+impl CheckLog {
+    /// Returns `None` if the node is unreachable or has no such output.
+    pub(crate) async fn fetch(&self, api: &Api, node: NodeId) -> Option<Bytes> {
+        if node == api.parts().node {
+            return self.read(api).await;
+        }
+        let request = frame::encode_payload(KIND, &serde_json::to_vec(self).ok()?);
+        let call = api.peers.transport.get()?.call(node, Class::Control, request);
+        timeout(CALL_TIMEOUT, call).await.ok()?.ok()
+    }
+
+    async fn read(&self, api: &Api) -> Option<Bytes> {
+        // A name has no slash.
+        let path = api
+            .peers
+            .check_logs
+            .get()?
+            .join(format!("{}/{}.log", self.gpu, self.check));
+        tokio::fs::read(path).await.ok().map(Bytes::from)
+    }
 }
 
 /// A node's response.
@@ -87,6 +117,7 @@ struct Entry {
 pub(crate) struct Peers {
     pub(crate) transport: OnceLock<Arc<dyn Transport>>,
     pub(crate) telemetry: OnceLock<SharedTelemetry>,
+    pub(crate) check_logs: OnceLock<PathBuf>,
     entries: watch::Sender<BTreeMap<NodeId, Entry>>,
     calls: Semaphore,
     retries: Semaphore,
@@ -97,6 +128,7 @@ impl Default for Peers {
         Self {
             transport: OnceLock::new(),
             telemetry: OnceLock::new(),
+            check_logs: OnceLock::new(),
             entries: watch::Sender::default(),
             calls: Semaphore::new(CALLS_MAX),
             retries: Semaphore::new(CALLS_MAX),
@@ -237,6 +269,9 @@ impl Service for Responder {
                 let secret = grant::respond(&api, from, message).await;
                 secret.map(Bytes::from).ok_or_else(|| Refusal("no grant".to_owned()))
             });
+        }
+        if let (Some(api), Some(log)) = (self.0.get().cloned(), decode::<CheckLog>(&request)) {
+            return Box::pin(async move { log.read(&api).await.ok_or_else(|| Refusal("no output".to_owned())) });
         }
         let respond = move || {
             let api = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;

@@ -208,6 +208,7 @@ fn cluster_routes() -> Vec<Route> {
 route::<node::__path_abandon, _, _>(Needs::Operator, node::abandon),
         route::<gpu::__path_list, _, _>(Needs::Reads, gpu::list),
         route::<gpu::__path_grade, _, _>(Needs::Operator, gpu::grade),
+route::<gpu::__path_check, _, _>(Needs::Operator, gpu::check),
         route::<event::__path_events, _, _>(Needs::AnyToken, event::events),
         route::<subscription::__path_create, _, _>(Needs::Subscribes, subscription::create),
         route::<subscription::__path_list, _, _>(Needs::AnyToken, subscription::list),

@@ -73,6 +73,7 @@ pub(super) fn start(
         .with_jobs(jobs)
         .with_oidc(&config.oidc)
         .with_tenant_limits(config.tenant_limits)
+        .with_check_logs(devices.checks.logs.clone())
         .with_backups(storage.backups.clone());
     link.responder
         .connect(&built, shared.transport.clone(), devices.telemetry());

@@ -200,6 +200,13 @@ fn reserved(world: &World, lease: LeaseId) -> ReserveDevices {
     }
 }
 
+fn passed_check(world: &World) -> Command {
+    let device = *world.state().devices.last().unwrap().0;
+    let result = json!({ "check": "kept", "device": device, "revision": 1, "outcome": "passed", "detail": "" });
+    let setting = serde_json::from_value(json!({ "checks": [world.node, [result]] })).unwrap();
+    Command::Set { setting }
+}
+
 /// A world in which each operation has something to answer, with a lease that runs and one to end.
 pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     let world = World::start().await;
@@ -220,6 +227,7 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
         reason: "fan".to_owned(),
     });
     world.write(lease, epoch, "hello\n", true);
+    world.say(passed_check(&world));
     let secret = json!({ "secret": { "tenant": "default", "name": "gone", "sealed": { "key": "k", "data": "AAAA" } } });
     world.operate(Command::Set {
         setting: serde_json::from_value(secret).unwrap(),

@@ -1,5 +1,6 @@
 //! Nodes and devices as clients see them.
 
+use holdfast_proto::check::{CheckOutcome, CheckResult};
 use holdfast_proto::device::{DeviceKind, Grade};
 use holdfast_proto::host::{GpuDetails, HostReport};
 use holdfast_proto::id::{DeviceId, LeaseId, Name, NodeId};
@@ -160,6 +161,41 @@ pub struct GpuView {
     /// What the driver reports; absent for simulated and declared devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<GpuDetails>,
+    /// The latest result of each of its active checks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<CheckView>,
+}
+
+/// The latest result of an active check on one GPU.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CheckView {
+    /// `kernel`, or the name of an operator's command.
+    pub name: Name,
+    /// How it ended.
+    pub outcome: CheckOutcome,
+    /// The evidence, or why it is pending.
+    pub detail: String,
+    /// When it was recorded.
+    pub at_ms: u64,
+    /// When the GPU last passed it.
+    pub passed_ms: Option<u64>,
+    /// The end of its last run's output; absent in lists, and if the node is unreachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output: Option<String>,
+}
+
+impl From<&CheckResult> for CheckView {
+    fn from(result: &CheckResult) -> Self {
+        Self {
+            name: result.check.clone(),
+            outcome: result.outcome,
+            detail: result.detail.clone(),
+            at_ms: result.at.unwrap_or_default().0,
+            passed_ms: result.passed.map(|at| at.0),
+            output: None,
+        }
+    }
 }
 
 /// A part of a device that a lease holds.
