@@ -1,5 +1,6 @@
-//! `holdfast health`, `utilization` and `maintenance`.
+//! `holdfast health`, `check`, `utilization` and `maintenance`.
 
+mod check;
 mod gpu_hours;
 mod health;
 mod maintenance;
@@ -21,6 +22,9 @@ pub enum FleetCommand {
     /// Update nodes a few at a time: drain, run a command, reboot, check and uncordon.
     #[command(subcommand)]
     Maintenance(maintenance::MaintenanceCommand),
+    /// Show the results and output of the checks that nodes run on idle GPUs.
+    #[command(subcommand, alias = "checks")]
+    Check(check::CheckCommand),
 }
 
 impl FleetCommand {
@@ -29,12 +33,14 @@ impl FleetCommand {
             self,
             Self::Health(health::HealthArgs { command: None, .. })
                 | Self::Maintenance(maintenance::MaintenanceCommand::Status)
+                | Self::Check(_)
         )
     }
 
     pub(super) async fn run(self, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
         match self {
             Self::Health(args) => health::health(args, client, console).await?,
+            Self::Check(command) => check::check(command, client, console).await?,
             Self::Utilization(args) => gpu_hours::utilization(args, client, console).await?,
             Self::Maintenance(command) => return maintenance::maintenance(command, client, console).await,
         }

@@ -1,15 +1,23 @@
 //! `holdfast node clear-gpu`: returns a GPU to service.
 
+use std::time::Duration;
+
 use clap::Args;
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::node::GradeOrder;
+use holdfast_client::wire::node::{GpuList, GradeOrder, NodeList};
+use holdfast_proto::check::{CheckOutcome, KERNEL};
 use holdfast_proto::device::Grade;
 use holdfast_proto::id::DeviceId;
+use holdfast_proto::node::NodeStatus;
 use reqwest::Method;
 
 use super::console::Console;
 use super::error::CliError;
+
+const POLL: Duration = Duration::from_millis(500);
+/// A little more than the kernel check's default timeout.
+const POLLS_MAX: usize = 300;
 
 /// Arguments of `node clear-gpu`.
 #[derive(Debug, Args)]
@@ -28,7 +36,47 @@ pub(super) async fn clear(args: ClearArgs, client: &Client, console: &mut Consol
         reason: args.reason,
     };
     let done: Applied = client.command(Method::POST, &path, &order).await?.body;
-    console.show(&done, |_, _| {
-        "GPU cleared; its node takes it out of service again if the fault persists".to_owned()
-    })
+    let message = verdict(args.uuid, client, console).await?;
+    console.show(&done, |_, _| message)
+}
+
+/// Waits for the kernel check of a cleared GPU, if its node runs one.
+async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -> Result<String, CliError> {
+    let later = |when: &str| {
+        Ok(format!(
+            "GPU cleared; it stays out of service until it passes the kernel check, {when}"
+        ))
+    };
+    for poll in 0..POLLS_MAX {
+        let gpus = client.get::<GpuList>("/v1/gpus").await?.body.gpus;
+        let gpu = gpus.iter().find(|gpu| gpu.id == device);
+        let kernel = gpu.and_then(|gpu| gpu.checks.iter().find(|check| check.name.as_str() == KERNEL));
+        let Some((gpu, kernel)) = gpu
+            .zip(kernel)
+            .filter(|(_, kernel)| kernel.outcome != CheckOutcome::Passed)
+        else {
+            return Ok("GPU cleared; its node takes it out of service again if the fault persists".to_owned());
+        };
+        if kernel.outcome == CheckOutcome::Failed {
+            return Err(CliError::CheckFailed(kernel.detail.clone()));
+        }
+        if gpu.leased {
+            return later("which runs when its lease has ended");
+        }
+        let nodes = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
+        let node = nodes
+            .into_iter()
+            .find(|node| node.id == gpu.node && node.status == NodeStatus::Ready);
+        // A drained node has closed the driver.
+        if node
+            .is_none_or(|node| node.cordoned.is_some() && node.host.is_some_and(|host| host.driver_problem.is_some()))
+        {
+            return later("which runs when its node is back in service");
+        }
+        if poll == 0 {
+            console.tell("Running the kernel check");
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    later("which has not finished; see `holdfast gpus`")
 }

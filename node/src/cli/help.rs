@@ -22,7 +22,7 @@ const GROUPS: [(&str, &str); 12] = [
     ("Set up a node", "doctor init join serve completions help"),
     (
         "Operate the cluster",
-        "top cluster nodes node cordon uncordon health utilization maintenance",
+        "top cluster nodes node cordon uncordon health check utilization maintenance",
     ),
     (
         "Events",

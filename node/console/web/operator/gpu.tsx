@@ -88,6 +88,9 @@ function Service({ gpu }: { gpu: GpuView }): JSX.Element {
           submit={grade("healthy")}
         >
           <p>{t("The GPU takes new leases again. Repair or reset it first if it had a fault.")}</p>
+          {gpu.checks?.some(({ name }) => name === "kernel") && (
+            <p>{t("It must first pass the kernel check. This page shows the result.")}</p>
+          )}
           <ReasonField />
         </DialogButton>
       )}
@@ -108,6 +111,8 @@ function Service({ gpu }: { gpu: GpuView }): JSX.Element {
 
 function GpuFacts({ gpu }: { gpu: GpuView }): JSX.Element {
   const { details } = gpu;
+  const passedMs = Math.max(0, ...(gpu.checks ?? []).map(({ passed_ms }) => passed_ms ?? 0));
+  const running = gpu.checks?.find(({ outcome }) => outcome === "running");
   const shared = gpu.parts?.reduce((milli, part) => milli + part.milli, 0);
   return (
     <div class="columns level">
@@ -119,6 +124,8 @@ function GpuFacts({ gpu }: { gpu: GpuView }): JSX.Element {
             [t("Reason"), gpu.reason || "–"],
             gpu.xid != null && ["Xid", gpu.xid],
             [t("Status since"), time(gpu.since_ms)],
+            passedMs > 0 && [t("GPU checks last passed"), time(passedMs)],
+            !!running && [t("Running check"), running.name],
             [t("Lease"), gpu.leased ? <LeaseLinks ids={holders(gpu)} /> : t("Not leased")],
             !!shared && [t("Share leased"), `${number(shared / 10)} %`],
           ]}

@@ -92,6 +92,8 @@ export const operator = {
   ID: "ID",
   Address: "地址",
   "Status since": "状态起始时间",
+  "Running check": "正在运行的检查",
+  "It must first pass the kernel check. This page shows the result.": "它必须先通过内核检查。结果将显示在本页。",
   Labels: "标签",
   Version: "版本",
   "Clock offset": "时钟偏差",
