@@ -39,6 +39,9 @@ pub struct HostReport {
     /// Why it cannot join or filter the network of a sandboxed gang; from cluster version [`crate::version::TENANCY`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_problem: Option<String>,
+    /// Why its RDMA adapters cannot enter a container; from cluster version [`crate::version::ACCOUNTING`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdma_problem: Option<String>,
 }
 
 /// A node's support for sandboxes and images.
@@ -141,6 +144,12 @@ pub struct GpuDetails {
     /// Temperature at which the GPU shuts down, in °C.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shutdown_c: Option<i32>,
+    /// The N of `/dev/nvidiaN`, while the driver lists the GPU. Known only on its node, and never replicated.
+    #[serde(skip)]
+    pub minor: Option<u32>,
+    /// A MIG instance's GPU instance and compute instance IDs. Known only on its node, and never replicated.
+    #[serde(skip)]
+    pub mig_instance: Option<(u32, u32)>,
 }
 
 impl GpuDetails {

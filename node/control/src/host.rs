@@ -29,6 +29,10 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             report.containers.take_if(|_| !supports(version::JOBS));
             report.gateway.take_if(|_| !supports(version::SERVICES));
             report.network_problem.take_if(|_| !supports(version::TENANCY));
+            report.rdma_problem.take_if(|_| !supports(version::ACCOUNTING));
+            for gpu in &mut report.gpus {
+                (gpu.minor, gpu.mig_instance) = (None, None);
+            }
             if !supports(version::FLEETS) {
                 report.containers.take_if(|containers| {
                     let mut tenants = containers.volumes.iter().flat_map(|volume| &volume.tenants);
@@ -43,7 +47,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::TENANCY);
+            let settled = supports(version::ACCOUNTING);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {

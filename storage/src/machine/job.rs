@@ -48,6 +48,8 @@ pub enum Unfit {
     Size(u32),
     /// It lacks the image, whose registry was unreachable when the lease was requested.
     Uncached,
+    /// Its RDMA adapters cannot enter a container, and why.
+    Rdma(String),
 }
 
 impl fmt::Display for Unfit {
@@ -66,6 +68,7 @@ impl fmt::Display for Unfit {
             ),
             Self::Network(why) => write!(out, "cannot isolate a multi-node sandbox: {why}"),
             Self::Size(devices) => write!(out, "has {devices} GPUs, and RDMA in a sandbox takes whole nodes"),
+            Self::Rdma(why) => write!(out, "cannot use RDMA in a container: {why}"),
             Self::Uncached => write!(out, "lacks the image, whose registry is unreachable"),
         }
     }
@@ -173,6 +176,9 @@ impl State {
             && !(request.devices_min <= self.device_count(node) && self.keeps_to_one_node(needs))
         {
             return Some(Unfit::Network(why.clone()));
+        }
+        if let (Some(why), Some(true)) = (&host.rdma_problem, fields.rdma) {
+            return Some(Unfit::Rdma(why.clone()));
         }
         if let (Some(true), Some(nodes)) = (fields.whole_nodes, fields.nodes)
             && self.device_count(node).saturating_mul(nodes) != request.devices_min
