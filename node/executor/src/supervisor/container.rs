@@ -19,7 +19,7 @@ use nix::sys::stat::{Mode, SFlag, fchmod, fstat, umask};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, STAGE};
+use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, NOT_STARTED_FILE, STAGE};
 use super::spec::Spec;
 use crate::cgroup::Group;
 
@@ -85,6 +85,8 @@ pub(super) fn outcome(folder: &Path) -> Result<Pid, i32> {
         .trim()
         .parse()
         .map(Pid::from_raw)
+        // Without the file, the daemon accepts the exit code.
+        .inspect_err(|_| drop(fs::write(folder.join(NOT_STARTED_FILE), "")))
         .map_err(|_| match read(LOG_FILE) {
             log if is_missing(&log) => libc::ENOENT,
             log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
