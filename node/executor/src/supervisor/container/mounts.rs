@@ -215,6 +215,28 @@ pub(super) fn stage(config: &mut Value, folder: &Path, ids: IdMap) -> io::Result
         mounts.push(staged(&name, &device["path"]));
     }
     config["mounts"] = json!(mounts);
+    complete_dev()
+}
+
+/// In a user namespace, runc binds the standard device nodes from its own `/dev`. A minimal one may lack some.
+fn complete_dev() -> io::Result<()> {
+    const STANDARD: [(&str, u64, u64); 6] = [
+        ("/dev/null", 1, 3),
+        ("/dev/zero", 1, 5),
+        ("/dev/full", 1, 7),
+        ("/dev/random", 1, 8),
+        ("/dev/urandom", 1, 9),
+        ("/dev/tty", 5, 0),
+    ];
+    if STANDARD.iter().all(|(path, ..)| Path::new(path).exists()) {
+        return Ok(());
+    }
+    let options = Some("mode=755,size=1m");
+    mount(Some("tmpfs"), "/dev", Some("tmpfs"), MsFlags::MS_NOSUID, options)?;
+    for (path, major, minor) in STANDARD {
+        mknod(path, SFlag::S_IFCHR, Mode::empty(), makedev(major, minor))?;
+        fs::set_permissions(path, Permissions::from_mode(0o666))?;
+    }
     Ok(())
 }
 
