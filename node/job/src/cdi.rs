@@ -1,11 +1,14 @@
 //! Reads Container Device Interface specs, which say what a container needs to use a GPU or an RDMA adapter.
 
+pub(crate) mod generate;
+pub(crate) mod verify;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 #[derive(Debug, Deserialize)]
@@ -25,7 +28,7 @@ struct Device {
 }
 
 /// What to add to a container.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Edits {
     pub(crate) env: Vec<String>,
@@ -35,7 +38,7 @@ pub(crate) struct Edits {
     pub(crate) additional_gids: Vec<u32>,
 }
 
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Node {
     path: PathBuf,
@@ -47,7 +50,7 @@ pub(crate) struct Node {
     permissions: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Hook {
     pub(crate) hook_name: String,
@@ -56,7 +59,7 @@ pub(crate) struct Hook {
     pub(crate) rest: BTreeMap<String, Value>,
 }
 
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Mount {
     pub(crate) host_path: PathBuf,
@@ -67,8 +70,30 @@ pub(crate) struct Mount {
     pub(crate) options: Vec<String>,
 }
 
+impl Hook {
+    pub(crate) fn program(&self) -> &Path {
+        Path::new(self.rest.get("path").and_then(Value::as_str).unwrap_or_default())
+    }
+}
+
 impl Edits {
-    fn add(&mut self, more: &Self) {
+    fn has_node(&self, path: &Path) -> bool {
+        self.device_nodes.iter().any(|node| node.path == path)
+    }
+
+    /// Adds a device node of the host, in place of any other at its path.
+    pub(crate) fn add_node(&mut self, path: &Path) -> io::Result<()> {
+        let node = Node {
+            path: path.to_owned(),
+            ..Node::default()
+        }
+        .on_host()?;
+        self.device_nodes.retain(|other| other.path != path);
+        self.device_nodes.push(node);
+        Ok(())
+    }
+
+    pub(crate) fn add(&mut self, more: &Self) {
         fn unite<T: PartialEq + Clone>(all: &mut Vec<T>, more: &[T]) {
             for item in more {
                 if !all.contains(item) {
@@ -85,17 +110,35 @@ impl Edits {
 }
 
 impl Node {
+    fn source(&self) -> &Path {
+        self.host_path.as_ref().unwrap_or(&self.path)
+    }
+
+    /// The node with the numbers that the host has now. Dynamic majors change between boots.
+    fn on_host(&self) -> io::Result<Self> {
+        let source = self.source();
+        let found = source
+            .metadata()
+            .map_err(|error| crate::failed(source.display(), &error))?;
+        let kind = match found.file_type() {
+            kind if kind.is_char_device() => "c",
+            kind if kind.is_block_device() => "b",
+            _ => return Err(io::Error::other(format!("{} is not a device node", source.display()))),
+        };
+        Ok(Self {
+            kind: Some(kind.to_owned()),
+            major: Some(rustix::fs::major(found.rdev())),
+            minor: Some(rustix::fs::minor(found.rdev())),
+            ..self.clone()
+        })
+    }
+
     /// The OCI device, owned by `uid`, and the cgroup rule that allows it.
     pub(crate) fn to_oci(&self, uid: u32) -> io::Result<(Value, Value)> {
-        let (kind, major, minor) = match self.major {
-            Some(major) => (self.kind.as_deref().unwrap_or("c"), major, self.minor.unwrap_or(0)),
-            None => {
-                let host = self.host_path.as_ref().unwrap_or(&self.path);
-                let found = host.metadata().map_err(|error| crate::failed(host.display(), &error))?;
-                let kind = if found.file_type().is_block_device() { "b" } else { "c" };
-                (kind, rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()))
-            }
+        let Some(major) = self.major else {
+            return self.on_host()?.to_oci(uid);
         };
+        let (kind, minor) = (self.kind.as_deref().unwrap_or("c"), self.minor.unwrap_or(0));
         let access = self
             .permissions
             .as_deref()

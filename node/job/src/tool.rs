@@ -2,10 +2,13 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+use holdfast_base::env::Clock;
 
 /// The only variables of the daemon that a program sees. No credentials are among them.
 const PASSED: [&str; 6] = [
@@ -30,7 +33,25 @@ pub(crate) fn find(name: &str) -> io::Result<PathBuf> {
     let found = directories
         .map(|directory| directory.join(name))
         .find(|file| file.is_absolute() && file.is_file());
-    found.ok_or_else(|| io::Error::other(format!("{name} is not installed")))
+    found.ok_or_else(|| io::Error::new(NODE_LACKS, format!("{name} is not installed")))
+}
+
+/// A file's inode and change time, which differ once it is replaced or edited.
+pub(crate) type Stamp = (u64, i64, i64);
+
+pub(crate) fn stamp(file: &Path) -> Option<Stamp> {
+    file.metadata()
+        .ok()
+        .map(|found| (found.ino(), found.ctime(), found.ctime_nsec()))
+}
+
+/// A check for [`run`] that fails after a time.
+pub(crate) fn timeout(clock: &dyn Clock, timeout_ms: u64) -> impl Fn() -> io::Result<()> {
+    let deadline_ms = clock.boot_ms().saturating_add(timeout_ms);
+    move || match clock.boot_ms() < deadline_ms {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("timed out after {} s", timeout_ms / 1_000))),
+    }
 }
 
 /// A command that works in `directory`, which is also its home.
