@@ -4,6 +4,8 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
+//! `devices` verifies the `cdi` specs of GPUs, and `probe` reports what is broken on the node, as found by `trial` containers.
+//!
 //! Images, inputs and each Hugging Face `model` pass through `download`, which copies them from another node's `download_cache` if it can.
 //!
 //! `fpga` programs and resets the declared [`boards`], and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.

@@ -34,6 +34,9 @@ pub(crate) const CACHE: &str = "/holdfast/cache";
 pub(crate) const PROGRAMS: &str = "/holdfast/bin";
 pub(crate) const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
+/// Ample for ldconfig on a large image. Without it, a hook that hangs would hold the GPUs until the lease expires.
+const HOOK_TIMEOUT_S: u32 = 120;
+
 /// What root has, as in Docker. In a sandbox they count only within its user namespace.
 const ROOT_CAPABILITIES: [&str; 14] = [
     "CAP_AUDIT_WRITE",
@@ -193,6 +196,9 @@ impl Plan {
             // A hook runs as root on the host. Without variables of its own it would get the tenant's, LD_PRELOAD included.
             if entry["env"].as_array().is_none_or(Vec::is_empty) {
                 entry["env"] = json!([format!("PATH={DEFAULT_PATH}")]);
+            }
+            if entry["timeout"].is_null() {
+                entry["timeout"] = json!(HOOK_TIMEOUT_S);
             }
             let earlier = config["hooks"][&hook.hook_name].as_array().cloned().unwrap_or_default();
             config["hooks"][&hook.hook_name] = earlier.into_iter().chain([entry]).collect();

@@ -6,6 +6,7 @@ mod seed;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_executor::core::PrepareOrder;
@@ -22,13 +23,14 @@ use holdfast_storage::machine::State;
 
 use crate::bucket::Bucket;
 use crate::context::{Parts, printable};
+use crate::devices::Devices;
 use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
 use crate::scratch::{self, quota, storage};
 use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
-use crate::{failed, fpga, image, model, mpi, probe, upload, voter};
+use crate::{failed, fpga, image, model, mpi, trial, upload, voter};
 
 /// Tries of a first start, whose tenant is probably watching.
 const FIRST_TRIES: u32 = 3;
@@ -45,11 +47,12 @@ pub(crate) struct Wanted {
     /// The lease has never run.
     first: bool,
     fields: Fields,
+    devices: Arc<Devices>,
 }
 
 impl Wanted {
     /// `None` for a plain process, which needs no preparation.
-    pub(crate) fn of(state: &State, order: &PrepareOrder) -> io::Result<Option<Self>> {
+    pub(crate) fn of(state: &State, order: &PrepareOrder, devices: Arc<Devices>) -> io::Result<Option<Self>> {
         let lease = state
             .leases
             .get(&order.run.lease)
@@ -67,6 +70,7 @@ impl Wanted {
             contained,
             first: lease.expires.is_none(),
             fields: fields.clone(),
+            devices,
         }))
     }
 
@@ -141,7 +145,7 @@ impl Wanted {
             true => Values::new(),
             false => voter::reveal(parts, self.order.run.lease).map_err(io::Error::other)?,
         };
-        let shift = self.ids.filter(|_| !probe::has_idmapped_mounts(parts));
+        let shift = self.ids.filter(|_| !trial::has_idmapped_mounts(parts));
         let image = self.job.image.as_ref().map(|image| {
             image::ensure(preparation, self.tenant(), image, &secrets, shift).map_err(|error| {
                 io::Error::new(

@@ -5,15 +5,15 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
-use holdfast_executor::supervisor::record::WORK_DIR;
+use holdfast_executor::supervisor::record::{self, WORK_DIR};
 use holdfast_executor::supervisor::setup::{IdMap, Setup};
 use holdfast_proto::job::is_mount_point;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Node;
 
 use super::Wanted;
-use crate::cdi::{Edits, Specs};
 use crate::context::Parts;
+use crate::devices::EDITS_FILE;
 use crate::image::Unpacked;
 use crate::network::{self, Network};
 use crate::oci::{self, Bind, Plan};
@@ -41,7 +41,7 @@ impl Wanted {
         image.filter(|_| !has_command || self.fields.entrypoint.is_some() || self.fields.image_args == Some(true))
     }
 
-    /// Everything but the mounts, which need the run's files.
+    /// Everything but the mounts, which need the run's files, and the devices, which are verified after the downloads.
     pub(super) fn plan(&self, parts: &Parts, image: Option<&Unpacked>) -> io::Result<Plan> {
         let (state, work, docker) = ((parts.state)(), &self.order.work, self.as_docker(image));
         let folder = work.requested.workload.folder.clone();
@@ -75,7 +75,6 @@ impl Wanted {
             attempt: format!("{:?} {}", state.cluster.id, self.order.run),
             cwd: folder.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
             stop_signal: docker.and_then(|image| image.config.stop_signal()),
-            devices: self.devices(parts, &state)?,
             memory_mib: work.allocation.memory_mib,
             ..Plan::default()
         })
@@ -119,6 +118,9 @@ impl Wanted {
         cache: PathBuf,
         setup: &mut Setup,
     ) -> io::Result<()> {
+        let (leased, has_rdma) = (&self.order.work.allocation.devices, self.fields.rdma == Some(true));
+        plan.devices = self.devices.of_run(parts, leased, has_rdma)?;
+        record::write_atomic(&self.order.folder, EDITS_FILE, &plan.devices)?;
         let volumes = self.volumes(parts)?;
         plan.file_bytes_max = volumes
             .iter()
@@ -218,40 +220,6 @@ impl Wanted {
             )));
         }
         Ok(vec![Bind::new(self.order.folder.join(CHECKPOINTS_DIR), target, true)])
-    }
-
-    fn devices(&self, parts: &Parts, state: &State) -> io::Result<Edits> {
-        let (specs, mut edits) = (Specs::load(&parts.config.cdi_directories), Edits::default());
-        let mut require = |name: &str| match specs.add(name, &mut edits) {
-            true => Ok(()),
-            false => Err(io::Error::new(
-                NODE_LACKS,
-                format!("no CDI spec on this node names {name}"),
-            )),
-        };
-        let ports = state
-            .fabric_of(parts.node)
-            .filter(|_| self.fields.rdma == Some(true))
-            .into_iter()
-            .flat_map(|fabric| &fabric.ports);
-        ports
-            .map(|port| &port.device)
-            .try_for_each(|adapter| require(adapter))?;
-        let inventory = state.nodes.get(&parts.node).and_then(|node| node.inventory.as_ref());
-        for id in &self.order.work.allocation.devices {
-            // A simulated or declared device has a node only if the operator wrote a spec for it.
-            let index = inventory
-                .filter(|known| known.simulated)
-                .and_then(|known| known.devices.iter().position(|device| device.id == *id));
-            match (state.gpu_details(*id), index) {
-                (Some(gpu), _) => require(&gpu.uuid())?,
-                (None, Some(index)) => {
-                    drop(require(&id.to_string()).or_else(|_| require(&format!("holdfast.local/simulated={index}"))))
-                }
-                (None, None) => drop(require(&id.to_string())),
-            }
-        }
-        Ok(edits)
     }
 
     /// Replaces the host's paths and addresses in the executor's variables, unless the tenant has set them.

@@ -1,0 +1,172 @@
+//! Trial containers, which have nothing of a tenant's in them: if one fails, the node is broken.
+
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use std::{fs, io};
+
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::cgroup;
+use holdfast_executor::cgroup::spec::GroupChoice;
+use holdfast_executor::launch::Launcher;
+use holdfast_executor::launch_config::{CHECKPOINTS_DIR, Outfit};
+use holdfast_executor::supervisor::output::read_output;
+use holdfast_executor::supervisor::record::{self, ExitRecord};
+use holdfast_executor::supervisor::setup::{IdMap, NOT_STARTED_FILE, SETUP_FILE, Setup};
+use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
+
+use crate::cdi::Edits;
+use crate::context::{Parts, printable};
+use crate::devices::EDITS_FILE;
+use crate::network::Network;
+use crate::oci::{self, Plan};
+use crate::{lock, scratch};
+
+/// In a run whose container did not start: what was wrong with the node, or null. Every report of the exit must agree.
+const FAULT_FILE: &str = "node-fault.json";
+/// runc looks for the program last, so an empty image that gets this far has passed its mounts and hooks.
+const ABSENT_PROGRAM: &str = "/holdfast-trial";
+const TRIAL_MS: u64 = 30_000;
+const RETRY_IDMAP_MS: u64 = 600_000;
+/// The ids before the first tenant's.
+const NOBODY: IdMap = IdMap {
+    root: 65_534,
+    base: Some((1 << 31) - IdMap::COUNT),
+};
+
+/// What a trial container has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trial {
+    /// A sandbox on the host's files.
+    Sandbox,
+    /// An image, mounted with a sandbox's ids.
+    IdmappedImage,
+    /// An image for a trusted tenant.
+    Image,
+    /// An empty image, which hooks can write to as they would to a real one.
+    Hooks { sandboxed: bool },
+}
+
+/// Whether sandboxes get an image through an idmapped mount, which overlayfs supports from Linux 5.19.
+pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
+    static PASSED: AtomicBool = AtomicBool::new(false);
+    static TRIED_MS: Mutex<Option<u64>> = Mutex::new(None);
+    if parts.config.idmapped_mounts && !PASSED.load(Relaxed) {
+        let (mut tried_ms, now_ms) = (lock(&TRIED_MS), parts.clock.boot_ms());
+        // A full disk fails the trial too.
+        if !PASSED.load(Relaxed) && tried_ms.is_none_or(|then_ms| now_ms > then_ms + RETRY_IDMAP_MS) {
+            let outcome = run(parts, Trial::IdmappedImage, &Edits::default());
+            let copies = |error: &io::Error| tracing::info!(%error, "no idmapped mounts; each sandboxed tenant gets copies of its images");
+            PASSED.store(outcome.inspect_err(copies).is_ok(), Relaxed);
+            *tried_ms = Some(now_ms);
+        }
+    }
+    PASSED.load(Relaxed)
+}
+
+/// If a run's container did not start, and a trial with its devices fails too, returns why. Blocks.
+pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<String> {
+    static DECIDING: Mutex<()> = Mutex::new(());
+    let directory = parts.directory(key);
+    let _deciding = directory.join(NOT_STARTED_FILE).exists().then(|| lock(&DECIDING))?;
+    if let Ok(Some(fault)) = record::read(&directory, FAULT_FILE) {
+        return fault;
+    }
+    let container = record::read::<Setup>(&directory, SETUP_FILE).ok()??.container?;
+    let devices = record::read(&directory, EDITS_FILE).ok()??;
+    let sandboxed = container.extras().ok()?.ids.is_some();
+    let kind = container.image.map_or(Trial::Sandbox, |_| Trial::Hooks { sandboxed });
+    let fault = run(parts, kind, &devices)
+        .err()
+        .map(|error| printable(&error.to_string()));
+    // On a full disk, the next report repeats the trial.
+    let _ = record::write_atomic(&directory, FAULT_FILE, &fault);
+    fault
+}
+
+/// Starts a container as a lease would.
+pub(crate) fn run(parts: &Parts, kind: Trial, devices: &Edits) -> io::Result<()> {
+    // Trials share a cgroup, which each one clears.
+    static RUNNING: Mutex<()> = Mutex::new(());
+    let _running = lock(&RUNNING);
+    let launcher = Launcher::new(parts.program.clone(), &parts.runs.join("trials"))?;
+    let name = format!("{:016x}", parts.entropy.random_u64());
+    let directory = launcher.folder_of(&name);
+    let outcome = prepare(parts, &directory, kind, devices).and_then(|()| launch(parts, &launcher, &name, kind));
+    scratch::delete(&[directory]);
+    outcome
+}
+
+fn prepare(parts: &Parts, directory: &Path, kind: Trial, devices: &Edits) -> io::Result<()> {
+    for inner in [record::WORK_DIR, CHECKPOINTS_DIR] {
+        fs::create_dir_all(directory.join(inner))?;
+    }
+    let mut plan = Plan {
+        directory: directory.to_owned(),
+        ids: (!matches!(kind, Trial::Image | Trial::Hooks { sandboxed: false })).then_some(NOBODY),
+        devices: devices.clone(),
+        idmapped: kind == Trial::IdmappedImage,
+        name: "trial".to_owned(),
+        cwd: Some("/".to_owned()),
+        ..Plan::default()
+    };
+    if kind == Trial::Sandbox {
+        let (rank, hosts) = (0, Vec::new());
+        plan.network = Network::Private { rank, hosts };
+    } else if matches!(kind, Trial::Hooks { .. }) {
+        let (image, owner) = (plan.image.insert(directory.join("empty")), plan.ids.map(|ids| ids.root));
+        // NVIDIA's hook skips ldconfig in an image without a linker cache.
+        fs::create_dir_all(image.join("etc"))?;
+        fs::write(image.join("etc/ld.so.cache"), "")?;
+        for name in ["", "etc", "etc/ld.so.cache"] {
+            std::os::unix::fs::chown(image.join(name), owner, owner)?;
+        }
+    } else {
+        // An empty image, with the host's programs in it.
+        fs::create_dir(plan.image.insert(directory.join("empty")))?;
+        plan.binds = oci::host::view(parts)?.0;
+        plan.binds.retain(|bind| {
+            ["/bin", "/lib", "/usr"]
+                .iter()
+                .any(|top| bind.target.to_string_lossy().starts_with(top))
+        });
+    }
+    record::write_atomic(
+        directory,
+        SETUP_FILE,
+        &Setup {
+            container: Some(plan.build(parts)?),
+            ..Setup::default()
+        },
+    )
+}
+
+fn launch(parts: &Parts, launcher: &Launcher, name: &str, kind: Trial) -> io::Result<()> {
+    let directory = launcher.folder_of(name);
+    let (program, code) = match kind {
+        Trial::Hooks { .. } => (ABSENT_PROGRAM, 127),
+        _ => ("/bin/true", 0),
+    };
+    let (root, deadline_ms) = (Outfit::trial_root_of(parts.node), parts.clock.boot_ms() + TRIAL_MS);
+    // A trial that was killed leaves its empty cgroup behind.
+    cgroup::remove_all(GroupChoice::Auto, &root);
+    let mut spec = Spec::new(name, root, vec![program.to_owned()], deadline_ms);
+    spec.policy = DeadlinePolicy::Stop;
+    launcher
+        .launch(&spec)
+        .map_err(|error| crate::failed("the trial container did not start", &error))?;
+    let exit = loop {
+        match record::read::<ExitRecord>(&directory, record::EXIT_FILE)? {
+            Some(exit) => break exit,
+            None if parts.clock.boot_ms() < deadline_ms => std::thread::sleep(Duration::from_millis(10)),
+            None => return Err(io::Error::other("the trial container timed out")),
+        }
+    };
+    let output = String::from_utf8_lossy(&read_output(&directory, 0, 4_000)?.bytes).into_owned();
+    // A hook can miss a program too.
+    match exit.code == Some(code) && (code == 0 || output.contains(&format!("stat {program}"))) {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("the trial container failed: {output}"))),
+    }
+}
