@@ -7,6 +7,7 @@ use holdfast_proto::billing::money::{WHOLE_PPM, part};
 use holdfast_proto::billing::policy::SPOT_FLOOR_PPM;
 use holdfast_proto::command::Command;
 use holdfast_proto::device::ModelName;
+use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
@@ -54,6 +55,11 @@ fn spot_price(list: u64, busy: u64, usable: u64) -> u64 {
     part(list, SPOT_FLOOR_PPM + u32::try_from(above_floor).unwrap_or(0))
 }
 
+/// An unbilled lease is not demand: it neither preempts tenants nor raises their spot price.
+pub(crate) fn is_billed(state: &State, lease: LeaseId) -> bool {
+    state.lease_fields(lease).unbilled != Some(true)
+}
+
 fn announcements(state: &State) -> impl Iterator<Item = Action> {
     let mut models: BTreeMap<&ModelName, (u64, u64)> = BTreeMap::new();
     let heard = state.present_nodes().filter(|node| node.takes_work());
@@ -62,7 +68,12 @@ fn announcements(state: &State) -> impl Iterator<Item = Action> {
         .filter(|slot| !slot.grade.ends_work())
     {
         let (busy, usable) = models.entry(&slot.device.model).or_default();
-        *busy += u64::from(!state.holders(slot.device.id).is_empty());
+        *busy += u64::from(
+            state
+                .holders(slot.device.id)
+                .into_iter()
+                .any(|holder| is_billed(state, holder.lease)),
+        );
         *usable += 1;
     }
     models.into_iter().filter_map(|(model, (busy, usable))| {
