@@ -155,6 +155,9 @@ GETTER(PowerUsage, unsigned, "power_mw")
 GETTER(EnforcedPowerLimit, unsigned, "power_limit_mw")
 GETTER(TotalEnergyConsumption, u64, "energy_mj")
 GETTER(CurrentClocksThrottleReasons, u64, "throttle_reasons")
+GETTER(PersistenceMode, nvmlEnableState_t, "persistence")
+GETTER(CurrPcieLinkWidth, unsigned, "pcie_width")
+GETTER(MaxPcieLinkWidth, unsigned, "pcie_width_max")
 GETTER(PcieReplayCounter, unsigned, "pcie_replays")
 
 nvmlReturn_t nvmlDeviceGetTemperature(nvmlDevice_t device, nvmlTemperatureSensors_t sensor, unsigned *out) {
