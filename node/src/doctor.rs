@@ -4,8 +4,10 @@
 //! so it never hides the other checks.
 
 pub(crate) mod cluster;
+pub(crate) mod containers;
 pub(crate) mod driver;
 pub(crate) mod framework;
+pub(crate) mod gpu;
 pub(crate) mod host;
 pub(crate) mod node;
 pub(crate) mod rdma;
@@ -16,6 +18,7 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Status {
+    Skipped,
     Ok,
     Warning,
     Error,
@@ -27,7 +30,7 @@ pub(crate) struct Check {
     pub(crate) name: &'static str,
     pub(crate) status: Status,
     pub(crate) detail: String,
-    /// Present unless the status is ok.
+    /// Present for a warning or an error.
     pub(crate) fix: Option<String>,
 }
 
@@ -38,6 +41,13 @@ impl Check {
             status: Status::Ok,
             detail: detail.into(),
             fix: None,
+        }
+    }
+
+    fn skipped(name: &'static str, reason: impl Into<String>) -> Self {
+        Self {
+            status: Status::Skipped,
+            ..Self::ok(name, reason)
         }
     }
 

@@ -1,7 +1,9 @@
 //! `holdfast doctor`: runs the machine checks and prints the report.
 
+use std::cell::Cell;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,17 +16,24 @@ use serde::Serialize;
 use super::console::Console;
 use super::error::CliError;
 use super::init::NodeFlags;
+use super::interrupt::{Interrupts, interrupted};
 use super::render;
-use crate::doctor::{Check, Status, cluster, driver, framework, host, node, rdma};
+use crate::doctor::{Check, Status, cluster, containers, driver, framework, gpu, host, node, rdma};
 
 /// Options of `holdfast doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "Run it as the node's user. Exits with 1 if any check is an error; warnings exit with 0.")]
 pub struct DoctorArgs {
+    /// Also test this node's idle GPUs through unbilled leases; needs an operator's credentials and takes a few minutes.
+    #[arg(long)]
+    gpu: bool,
+    /// With --gpu, also test a sandbox with this catalog or registry image, such as pytorch or ubuntu:24.04.
+    #[arg(long, requires = "gpu", value_parser = image)]
+    image: Option<String>,
     /// Python interpreter whose cuDNN, PyTorch and TensorFlow are checked.
     #[arg(long, value_name = "PROGRAM", default_value = "python3")]
     python: PathBuf,
-    /// Time allowed for the driver, each framework and each node to respond.
+    /// Time allowed for the driver, each framework and each node to respond, and for each GPU test.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "60s")]
     timeout: Span,
     /// Where sysfs is mounted, for RDMA and PCI devices.
@@ -50,6 +59,13 @@ pub struct DoctorArgs {
     bulk_port: Option<u16>,
 }
 
+fn image(name: &str) -> Result<String, &'static str> {
+    match name.trim().is_empty() || super::job::archive(name).is_some() {
+        true => Err("expected a catalog name or a registry reference"),
+        false => Ok(name.to_owned()),
+    }
+}
+
 #[derive(Serialize)]
 struct Report {
     /// The most severe status of any check.
@@ -68,7 +84,10 @@ pub(super) fn doctor(args: DoctorArgs, console: &mut Console<'_>) -> Result<u8, 
     Ok(u8::from(status == Status::Error))
 }
 
-async fn run(args: DoctorArgs, console: &Console<'_>) -> Result<Vec<Check>, CliError> {
+async fn run(args: DoctorArgs, console: &mut Console<'_>) -> Result<Vec<Check>, CliError> {
+    if args.gpu && !matches!(console.view, holdfast_client::View::Fresh) {
+        return Err(CliError::Usage("--gpu cannot be used with --stale or --at".to_owned()));
+    }
     if !args.sysfs.is_dir() {
         return Err(CliError::Usage(format!(
             "--sysfs: {} is not a directory",
@@ -94,11 +113,57 @@ async fn run(args: DoctorArgs, console: &Console<'_>) -> Result<Vec<Check>, CliE
     checks.extend(framework::checks(&args.python, timeout, !gpus.devices.is_empty()).await);
     checks.extend(rdma::checks(&rdma_ports));
     checks.extend([host::cgroups(), host::memlock(daemon, !rdma_ports.is_empty())]);
+    checks.extend(containers::checks(
+        &config,
+        &gpus,
+        daemon.is_some(),
+        &*console.clock,
+        args.timeout.0,
+    ));
     checks.extend(node::ports(&config, daemon.is_some()));
     checks.extend([host::disk(&config.data), host::clock()]);
     let credentials = credentials(console).map(|found| Ok(found?));
     checks.extend(cluster::checks(credentials, &*console.clock, timeout).await);
+    if args.gpu {
+        let clock = console.clock.clone();
+        let test = gpu::Test {
+            driver: &gpus,
+            data: &config.data,
+            sysfs: &args.sysfs,
+            python: &args.python,
+            image: args.image.as_deref(),
+            timeout,
+            clock: &*clock,
+            interrupted: &Cell::new(false),
+        };
+        checks.extend(test_gpus(&test, console).await?);
+    }
     Ok(checks)
+}
+
+/// A first signal lets the test release its leases. A second one does not wait for that.
+async fn test_gpus(test: &gpu::Test<'_>, console: &mut Console<'_>) -> Result<Vec<Check>, CliError> {
+    let mut interrupts = Interrupts::listen();
+    let client = console.client().map_err(|error| error.told());
+    let mut progress = |step: &str| {
+        if !test.interrupted.get() {
+            console.tell(step);
+        }
+    };
+    let mut running = pin!(test.run(client, &mut progress));
+    let exit_code = tokio::select! {
+        checks = &mut running => return Ok(checks),
+        exit_code = interrupts.next() => exit_code,
+    };
+    test.interrupted.set(true);
+    let outcome = tokio::select! {
+        checks = running => match checks.into_iter().find(|check| check.name == "cleanup") {
+            Some(check) => format!("{}; {}", check.detail, check.fix.unwrap_or_default()),
+            None => "the test's leases have ended".to_owned(),
+        },
+        _ = interrupts.next() => "the test's leases will expire; `holdfast leases` lists them".to_owned(),
+    };
+    Err(interrupted(exit_code, outcome))
 }
 
 /// Missing credentials are an error only if the user has named a cluster.

@@ -11,11 +11,20 @@ use serde::Deserialize;
 use super::Check;
 use crate::config::{BULK_PORT, Config, LEASE_PORT, MAIN_PORT};
 
-/// Where the node listened at its last start.
+/// The node's settings at its last start.
 #[derive(Deserialize)]
 struct Settings {
     bind: IpAddr,
     address: NodeAddress,
+    simulate: Option<String>,
+}
+
+fn settings(data: &Path) -> Option<Settings> {
+    serde_json::from_slice(&fs::read(data.join("settings.json")).ok()?).ok()
+}
+
+pub(super) fn simulates(data: &Path) -> bool {
+    settings(data).is_some_and(|settings| settings.simulate.is_some())
 }
 
 /// The daemon's process ID. Does not try the lock, which could make a starting node fail.
@@ -31,10 +40,9 @@ pub(crate) fn running(data: &Path) -> Option<u32> {
 
 /// Tries the ports that `holdfast serve` would use.
 pub(crate) fn ports(config: &Config, is_running: bool) -> Vec<Check> {
-    let settings = fs::read(config.data.join("settings.json")).unwrap_or_default();
-    let (ip, main, lease, bulk) = match serde_json::from_slice(&settings) {
-        Ok(Settings { bind, address }) => (bind, address.main_port, address.lease_port, address.bulk_port),
-        Err(_) => (Ipv4Addr::UNSPECIFIED.into(), MAIN_PORT, LEASE_PORT, BULK_PORT),
+    let (ip, main, lease, bulk) = match settings(&config.data) {
+        Some(Settings { bind, address, .. }) => (bind, address.main_port, address.lease_port, address.bulk_port),
+        None => (Ipv4Addr::UNSPECIFIED.into(), MAIN_PORT, LEASE_PORT, BULK_PORT),
     };
     let node = &config.node;
     let ports = [
