@@ -958,6 +958,7 @@ impl Event {
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Metrics => FLEETS,
             Self::FieldsSet(set) if set.fields.version() >= JOBS => set.fields.version(),
             Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,
+            Self::HealthWarned(warning) => warning.kind.version(),
             Self::PolicySet(policy) => policy.version(),
             Self::TariffScheduled { change: Some(change) } => change.policy.version(),
             Self::LedgerPosted(entry) if entry.kind > crate::billing::ledger::Kind::Payout => {

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DeviceId, Epoch, LeaseId, NodeId};
 use crate::json_archive::archive_as_json;
+use crate::stall::QuietRanks;
 use crate::time::{Span, Timestamp};
 
 /// How far ahead trends are projected, and how long a warning stands.
@@ -152,6 +153,8 @@ pub enum FleetAction {
     Advance,
     /// A node has finished its part of a run, with a problem or without.
     Finish(NodeId, u64, Option<String>),
+    /// A node replaces its list of ranks that show no progress.
+    ReportQuiet(NodeId, QuietRanks),
 }
 
 /// What a warning is about.
@@ -166,6 +169,18 @@ pub enum WarningKind {
     IdleLease,
     /// Maintenance has stopped at a node.
     MaintenanceFailed,
+    /// A job makes no progress.
+    StalledJob,
+}
+
+impl WarningKind {
+    /// The cluster version that a reader needs to decode it.
+    pub(crate) fn version(self) -> u32 {
+        match self {
+            Self::GpuRisk | Self::IdleLease | Self::MaintenanceFailed => crate::version::FLEET_HEALTH,
+            Self::StalledJob => crate::version::ACCOUNTING,
+        }
+    }
 }
 
 /// Something that a person should look at.
@@ -178,7 +193,7 @@ pub struct HealthWarning {
     pub node: NodeId,
     /// The GPU, for a risk.
     pub device: Option<DeviceId>,
-    /// The lease, if it is idle.
+    /// The lease, if it is idle or stalled.
     pub lease: Option<LeaseId>,
     /// In words.
     pub text: String,
