@@ -2,9 +2,10 @@
 
 use holdfast_proto::fields::Entity;
 use holdfast_proto::fleet::{HealthPolicy, LONG_LEASE, Maintenance, MaintenanceStep, NodeHealth, Risk, StepPhase};
-use holdfast_proto::id::{DeviceId, NodeId};
+use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::stall::{QuietRanks, WARN_AFTER};
 use holdfast_proto::time::{Span, Timestamp};
 
 use super::State;
@@ -78,6 +79,30 @@ impl State {
     pub fn is_idle_too_long(&self, lease: &Lease, now: Timestamp) -> bool {
         let times = self.idle_warned(lease).zip(self.health_policy().idle_release_ms);
         times.is_some_and(|(warned, wait_ms)| now.since(warned) >= Span(wait_ms)) && self.is_idle(lease)
+    }
+
+    /// Returns a node's ranks that show no progress.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn quiet_ranks(&self, node: NodeId) -> Option<&QuietRanks> {
+        self.fields_of(&Entity::Node(node)).quiet_ranks.as_deref()
+    }
+
+    /// Returns how long a job may show no progress before it counts as stalled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stall_timeout(&self, lease: LeaseId) -> Span {
+        self.lease_fields(lease).stall_ms.map_or(WARN_AFTER, Span)
+    }
+
+    /// Returns a job's last sign of progress, if its latest attempt has stalled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stalled_since(&self, lease: &Lease) -> Option<Timestamp> {
+        let (stall, placement) = (self.lease_fields(lease.id()).stall.as_ref()?, lease.placement.as_ref()?);
+        stall
+            .since
+            .filter(|_| (stall.epoch, stall.attempt) == (placement.epoch, placement.attempt))
     }
 
     /// Returns the current or the last maintenance run.

@@ -13,7 +13,7 @@ use holdfast_proto::version;
 use super::super::draft::Draft;
 use super::attempt::{in_epoch, wrong_state};
 use super::settle::{end, migrate};
-use super::{fields, maintenance, shape};
+use super::{fields, maintenance, shape, stall};
 
 /// Far more than one node runs.
 const IDLE_LEASES_MAX: usize = 10_000;
@@ -23,6 +23,7 @@ pub(super) fn decide(draft: &mut Draft, action: &FleetAction) -> Result<(), Reje
     match action {
         FleetAction::Policy(policy) => set_policy(draft, *policy),
         FleetAction::Report(node, health) => report(draft, *node, health),
+        FleetAction::ReportQuiet(node, quiet) => stall::report(draft, *node, quiet),
         FleetAction::Evacuate(id, epoch) => {
             let lease = draft.lease(*id)?;
             in_epoch(&lease, *epoch)?;

@@ -43,11 +43,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             lease.reason = Some(reason.clone());
             lease.meter.open = None;
         }),
-        Event::LeaseEnding { lease, reason } => state.change_lease(*lease, |lease| {
-            lease.enter(LeaseStatus::Ending(*reason), at);
-            lease.reason = None;
-            lease.meter.open = None;
-        }),
+        Event::LeaseEnding { lease, reason } => ending(state, *lease, *reason, record),
         Event::LeaseEnded { lease, reason, .. } => ended(state, *lease, *reason, record),
         Event::LeaseRenewed {
             lease,
@@ -71,6 +67,23 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }),
         _ => {}
     }
+}
+
+fn ending(state: &mut State, id: LeaseId, reason: EndReason, record: &EventRecord) {
+    let is_stalled = state
+        .leases
+        .get(&id)
+        .is_some_and(|lease| state.stalled_since(lease).is_some());
+    let timed_out = is_stalled && reason == EndReason::Failed && state.lease_fields(id).stall_ms.is_some();
+    state.change_lease(id, |lease| {
+        lease.enter(LeaseStatus::Ending(reason), record.at);
+        lease.reason = None;
+        lease.meter.open = None;
+        // A rank that has finished, or that exits cleanly on SIGTERM, must not make this look like a success.
+        if timed_out {
+            lease.exit_code = Some(holdfast_proto::stall::EXIT_CODE);
+        }
+    });
 }
 
 fn charged(state: &mut State, line: &ChargeLine) {

@@ -219,6 +219,9 @@ impl Rewind {
             self.by,
         );
         self.clamp(fields.last_heard.iter_mut().chain(&mut fields.idle_warned));
+        self.clamp(fields.stall.iter_mut().flat_map(|stall| &mut stall.since));
+        // Clamped, they could pass for reports on a later attempt. Nodes send them again.
+        fields.quiet_ranks.iter_mut().for_each(|quiet| quiet.since.clear());
         let risks = fields.health.iter_mut().flat_map(|health| &mut health.risks);
         self.clamp(risks.flat_map(|risk| &mut risk.warned));
         let steps = fields.maintenance.iter_mut().flat_map(|run| &mut run.steps);
