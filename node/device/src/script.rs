@@ -47,6 +47,8 @@ pub enum Action {
     Mend,
     /// `idle`: it runs no kernel, even while it is leased.
     Idle,
+    /// `stall`: while it is leased, it shows full utilization at flat, low power, as in a stuck collective.
+    Stall,
 }
 
 /// One action at one moment.
@@ -147,6 +149,7 @@ fn parse_action(action: &str, value: Option<&str>) -> Result<Action, String> {
         "remap-failed" => Some(Action::RemapFailed),
         "lose" => Some(Action::Lose),
         "idle" => Some(Action::Idle),
+        "stall" => Some(Action::Stall),
         "hang" => Some(Action::Hang),
         "mend" => Some(Action::Mend),
         _ => None,

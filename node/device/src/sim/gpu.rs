@@ -32,6 +32,7 @@ struct Trouble {
     lost: bool,
     hung: bool,
     idle: bool,
+    stalled: bool,
     remap_pending: bool,
     remap_failed: bool,
 }
@@ -99,6 +100,7 @@ impl Card {
                 return Some(XID_LOST);
             }
             Action::Idle => self.trouble.idle = true,
+            Action::Stall => self.trouble.stalled = true,
             Action::Hang => self.trouble.hung = true,
             Action::Mend => self.trouble = Trouble::default(),
         }
@@ -116,17 +118,18 @@ impl Card {
         let temperature = self.temperature_c();
         let throttle = self.trouble.throttle | if self.is_too_hot() { THROTTLE_THERMAL } else { 0 };
         let used_mib = self.memory_used_mib();
+        let (kernel_percent, memory_percent) = match (self.is_busy(), self.trouble.stalled) {
+            (false, _) => (0, 0),
+            (true, true) => (100, 0),
+            (true, false) => (94 + self.wobble(now_ms, 6), 48 + self.wobble(now_ms, 20)),
+        };
         Ok(Sample {
             temperature_c: Ok(temperature),
             memory_temperature_c: has(self.model.memory_sensor, temperature + 7),
             power_mw: Ok(self.power_mw()),
             energy_mj: Ok(self.energy_uj / 1000),
-            utilisation_percent: Ok(if self.is_busy() { 94 + self.wobble(now_ms, 6) } else { 0 }),
-            memory_utilisation_percent: Ok(if self.is_busy() {
-                48 + self.wobble(now_ms, 20)
-            } else {
-                0
-            }),
+            utilisation_percent: Ok(kernel_percent),
+            memory_utilisation_percent: Ok(memory_percent),
             memory_used_mib: Ok(used_mib),
             memory_free_mib: Ok(self.model.memory_mib - used_mib),
             sm_clock_mhz: Ok(self.sm_clock_mhz(throttle)),
@@ -171,7 +174,8 @@ impl Card {
             return 0;
         }
         let span = self.model.power_limit_mw - self.model.power_idle_mw;
-        self.model.power_idle_mw + if self.is_busy() { span / 100 * 88 } else { 0 }
+        let percent = if self.trouble.stalled { 12 } else { 88 };
+        self.model.power_idle_mw + if self.is_busy() { span / 100 * percent } else { 0 }
     }
 
     pub(super) fn leaked_mib(&self) -> u32 {
