@@ -1,0 +1,103 @@
+use holdfast_device::Unread;
+
+use super::*;
+
+const H100: Gpu = Gpu {
+    id: DeviceId([1; 16]),
+    limit_mw: 700_000,
+    is_fraction: false,
+};
+const TIMEOUT: Span = Span::seconds(60);
+
+fn sample(kernel_percent: u32, memory_percent: u32, watts: u32) -> Sample {
+    Sample {
+        utilisation_percent: Ok(kernel_percent),
+        memory_utilisation_percent: Ok(memory_percent),
+        power_mw: Ok(watts * 1_000),
+        temperature_c: Err(Unread::NotSupported),
+        memory_temperature_c: Err(Unread::NotSupported),
+        energy_mj: Err(Unread::NotSupported),
+        memory_used_mib: Err(Unread::NotSupported),
+        memory_free_mib: Err(Unread::NotSupported),
+        sm_clock_mhz: Err(Unread::NotSupported),
+        memory_clock_mhz: Err(Unread::NotSupported),
+        throttle_reasons: Err(Unread::NotSupported),
+        ecc_single_bit: Err(Unread::NotSupported),
+        ecc_double_bit: Err(Unread::NotSupported),
+        remapped_correctable: Err(Unread::NotSupported),
+        remapped_uncorrectable: Err(Unread::NotSupported),
+        remap_pending: Err(Unread::NotSupported),
+        remap_failed: Err(Unread::NotSupported),
+        pcie_replays: Err(Unread::NotSupported),
+        nvlink_crc_errors: Err(Unread::NotSupported),
+        coolant_decic: Err(Unread::NotSupported),
+        optical_rx_centidbm: Err(Unread::NotSupported),
+    }
+}
+
+/// Returns the second at which a rank with these samples is reported. Cluster time steps by a day every second.
+fn reported_at(gpu: Gpu, at: impl Fn(u32) -> Option<Sample>) -> Option<u32> {
+    let mut window = Window::new(0, None);
+    (1..300).find(|second| {
+        let now_ms = u64::from(*second) * 1_000;
+        let sign = window.read(gpu, at(*second).iter().map(|sample| (now_ms, sample)), now_ms);
+        window.observe(sign, now_ms, false);
+        window.judge((Timestamp(now_ms * 86_400), now_ms), TIMEOUT, Timestamp(0));
+        window.quiet_since.is_some()
+    })
+}
+
+#[test]
+fn only_a_gpu_that_spins_or_waits_is_quiet() {
+    let fraction = Gpu {
+        is_fraction: true,
+        ..H100
+    };
+    for (case, gpu, (kernel, memory, watts), expected) in [
+        ("stuck collective", H100, (100, 0, 152), Some(60)),
+        ("the rank that it waits for", H100, (0, 0, 129), Some(60)),
+        ("steady high power", H100, (100, 0, 650), None),
+        ("small model", H100, (35, 3, 150), None),
+        ("memory-bound", H100, (100, 70, 280), None),
+        ("busy fraction", fraction, (100, 0, 152), None),
+        ("idle fraction", fraction, (0, 0, 129), Some(60)),
+    ] {
+        assert_eq!(
+            reported_at(gpu, |second| Some(sample(kernel, memory, watts + second % 4))),
+            expected,
+            "{case}"
+        );
+    }
+    assert_eq!(
+        reported_at(H100, |second| Some(sample(100, 0, 150 + second % 30 * 3))),
+        None
+    );
+}
+
+#[test]
+fn missing_readings_restart_the_window() {
+    let stuck = || sample(100, 0, 152);
+    assert_eq!(reported_at(H100, |_| None), None);
+    assert_eq!(
+        reported_at(H100, |second| (!(30..40).contains(&second)).then(stuck)),
+        Some(100)
+    );
+    assert_eq!(
+        reported_at(H100, |_| Some(Sample {
+            power_mw: Err(Unread::NotSupported),
+            ..stuck()
+        })),
+        None
+    );
+}
+
+#[test]
+fn a_stall_outlasts_a_restart_of_the_daemon_until_any_rank_makes_progress() {
+    for (sign, is_stalled) in [(Sign::Progress, true), (Sign::Quiet, false)] {
+        let mut window = Window::new(0, Some(Timestamp(7)));
+        window.observe(Sign::Unknown, 1_000, true);
+        assert_eq!(window.quiet_since, Some(Timestamp(7)));
+        window.observe(sign, 2_000, is_stalled);
+        assert_eq!(window.quiet_since, None);
+    }
+}
