@@ -152,6 +152,9 @@ impl Archived {
             failover: None,
             job: None,
             progress: None,
+            stall: None,
+            goodput: None,
+            gpus_checked_ms: None,
         }
     }
 

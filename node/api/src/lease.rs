@@ -2,6 +2,8 @@
 
 pub(crate) mod list;
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::LOCATION;
@@ -10,13 +12,15 @@ use holdfast_client::history::{memory_advice, sentence_naming};
 use holdfast_client::wire::checkpoint::Migration;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::event::{HistoryLine, LeaseHistory};
+use holdfast_client::wire::goodput::StallView;
 use holdfast_client::wire::lease::{
     LeaseAccepted, LeaseList, LeaseOrder, LeaseRenewal, LeaseSize, LeaseView, MemberView,
 };
 use holdfast_client::wire::options::{LeaseRequest, Options};
 use holdfast_proto::command::Command;
+use holdfast_proto::device::DeviceKind;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::{Cursor, LeaseId};
+use holdfast_proto::id::{Cursor, DeviceId, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::rejection::status_name;
@@ -125,7 +129,7 @@ pub async fn show(
     Path(id): Path<String>,
 ) -> Result<Response, Failure> {
     let state = &reading.state;
-    let view = match caller.lease(state, &id) {
+    let mut view = match caller.lease(state, &id) {
         Ok(lease) => view(state, lease, reading.now),
         Err(unknown) if reading.past => return Err(unknown),
         Err(unknown) => archive::find(&api, &caller, id.parse()?)
@@ -133,6 +137,7 @@ pub async fn show(
             .ok_or(unknown)?
             .view(state),
     };
+    view.goodput = crate::goodput::of_lease(&api, &reading, view.id).await;
     Ok(reading.answer(&notice::attach(state, view)))
 }
 
@@ -247,13 +252,16 @@ pub async fn history(
         .as_ref()
         .and_then(|shown| shown.progress.clone())
         .filter(|text| !text.is_empty());
-    let idle = records.iter().rev().find_map(|record| match &record.event {
-        Event::HealthWarned(warning) => Some((record.cursor.index, &warning.text)),
-        _ => None,
-    });
-    let cause = |record: &EventRecord| match (&record.event, &progress, idle) {
-        // So is the warning in the entry that releases an idle lease.
-        (Event::LeaseEnding { .. }, _, Some((index, text))) if index == record.cursor.index => format!("; {text}"),
+    let warnings: BTreeMap<_, _> = records
+        .iter()
+        .filter_map(|record| match &record.event {
+            Event::HealthWarned(warning) => Some((record.cursor.index, &warning.text)),
+            _ => None,
+        })
+        .collect();
+    let cause = |record: &EventRecord| match (&record.event, &progress, warnings.get(&record.cursor.index)) {
+        // So is the warning in the entry that stops an idle or stalled lease.
+        (Event::LeaseEnding { .. } | Event::AttemptEnded { .. }, _, Some(text)) => format!("; {text}"),
         (Event::LeaseEnded { .. }, Some(text), _) => format!("; last report: {text}"),
         _ => String::new(),
     };
@@ -330,7 +338,33 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         failover: failover(state, lease, now),
         job: state.job_of(lease.id()).cloned(),
         progress: state.lease_fields(lease.id()).progress.clone(),
+        stall: stall(state, lease),
+        goodput: None,
+        gpus_checked_ms: state
+            .checks_passed(devices(lease))
+            .filter(|_| lease.stays())
+            .map(|at| at.0),
     }
+}
+
+fn devices(lease: &Lease) -> impl Iterator<Item = DeviceId> {
+    let members = lease.placement.iter().flat_map(|placement| &placement.members);
+    members.flat_map(|member| member.allocation.devices.iter().copied())
+}
+
+fn stall(state: &Machine, lease: &Lease) -> Option<StallView> {
+    let mut stall = StallView::default();
+    stall.timeout_ms = state.lease_fields(lease.id()).stall_ms;
+    stall.since_ms = state.stalled_since(lease).map(|since| since.0);
+    stall.timeout_ms.or(stall.since_ms)?;
+    stall.undetectable = devices(lease).any(|id| {
+        state.gpu_details(id).is_some_and(|gpu| gpu.mig_parent.is_some())
+            || state
+                .devices
+                .get(&id)
+                .is_some_and(|slot| slot.device.kind != DeviceKind::Gpu)
+    });
+    Some(stall)
 }
 
 fn member(state: &Machine, lease: LeaseId, member: &Member) -> MemberView {

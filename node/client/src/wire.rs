@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod deliver;
 pub mod event;
 pub mod fleet;
+pub mod goodput;
 pub mod job;
 pub mod lane;
 pub mod lease;

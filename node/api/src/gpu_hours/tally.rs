@@ -1,6 +1,7 @@
 //! Folds events into GPU time by hour, model, tenant and use. Pure.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use holdfast_client::wire::fleet::{GpuHours, Utilization, UtilizationRow};
 use holdfast_proto::condition;
@@ -11,6 +12,8 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::telemetry::Rollup;
 use holdfast_storage::machine::State;
+
+use crate::goodput::timeline::{Phase, Timeline, summarize};
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 /// Hours that are kept: 90 days.
@@ -33,6 +36,8 @@ enum Use {
     Busy,
     /// In kWh, not GPU hours.
     Energy,
+    /// A second division of the time that leases held, in GPU milliseconds.
+    Held(Phase),
 }
 
 /// A GPU model, a tenant and a use.
@@ -71,6 +76,12 @@ pub(super) struct Tally {
     now: BTreeMap<Key, f64>,
     booked_ms: Option<u64>,
     hours: BTreeMap<u64, BTreeMap<Key, f64>>,
+    /// Of live leases, whose past may still be relabelled. Each is booked when its lease ends.
+    timelines: BTreeMap<LeaseId, Timeline>,
+    /// Also of GPUs whose node has been removed since.
+    models: BTreeMap<DeviceId, Name>,
+    /// The time of the first event.
+    first_ms: Option<u64>,
 }
 
 impl Tally {
@@ -85,6 +96,10 @@ impl Tally {
         }
         for lease in state.live_leases().filter(|lease| lease.id().index <= floor.index) {
             tally.request(&lease.requested);
+            tally.timelines.insert(
+                lease.id(),
+                Timeline::resume(lease, state.milli_of(lease.id()), floor.index),
+            );
             tally.change(lease.id(), |known| {
                 known.share = f64::from(state.milli_of(lease.id())) / 1e3
             });
@@ -113,13 +128,14 @@ impl Tally {
     }
 
     pub(super) fn wants(tag: u16) -> bool {
-        // All that it reads were in the first release.
-        tag <= 89
+        // The events of the first release, and `fields-set`.
+        tag <= 90
     }
 
     pub(super) fn add(&mut self, record: &EventRecord) {
         let at_ms = record.at.0;
         self.advance(at_ms, GRAIN_MS);
+        self.trace(at_ms, &record.event);
         match &record.event {
             Event::InventoryReported { node, inventory } => self.set_gpus(*node, inventory.devices.iter()),
             Event::NodeUnreachable { node, .. } => self.on_node(*node, |node| node.is_down = true),
@@ -169,6 +185,44 @@ impl Tally {
         }
     }
 
+    fn trace(&mut self, at_ms: u64, event: &Event) {
+        self.first_ms.get_or_insert(at_ms);
+        let Some(id) = event.lease() else { return };
+        if matches!(event, Event::LeaseRequested(_)) || self.timelines.contains_key(&id) {
+            self.timelines.entry(id).or_default().add(at_ms, event);
+        }
+        if matches!(event, Event::LeaseEnded { .. }) {
+            for (key, span, gpus) in self.held(id, at_ms.saturating_sub(HOURS_MAX * HOUR_MS)..at_ms) {
+                for hour in span.start / HOUR_MS..span.end.div_ceil(HOUR_MS) {
+                    let ms = span.end.min((hour + 1) * HOUR_MS) - span.start.max(hour * HOUR_MS);
+                    *self.hours.entry(hour).or_default().entry(key.clone()).or_default() += gpus * ms as f64;
+                }
+            }
+            self.timelines.remove(&id);
+        }
+    }
+
+    /// Returns how many GPUs of each model a live lease held in each of its phases within a period.
+    fn held(&self, id: LeaseId, period: Range<u64>) -> Vec<(Key, Range<u64>, f64)> {
+        let mut found = Vec::new();
+        let Some((lease, timeline)) = self.leases.get(&id).zip(self.timelines.get(&id)) else {
+            return found;
+        };
+        for (span, phase, ranks) in timeline.spans(period.start.max(self.first_ms.unwrap_or(period.end))..period.end) {
+            let mut gpus = BTreeMap::<&Name, f64>::new();
+            for model in ranks
+                .iter()
+                .flat_map(|rank| &rank.devices)
+                .filter_map(|gpu| self.models.get(gpu))
+            {
+                *gpus.entry(model).or_default() += timeline.share();
+            }
+            let key = |model: &Name| (model.clone(), Some(lease.tenant.clone()), Use::Held(phase));
+            found.extend(gpus.into_iter().map(|(model, count)| (key(model), span.clone(), count)));
+        }
+        found
+    }
+
     /// Books the time up to `until_ms`, if more than `grain_ms` has passed.
     pub(super) fn advance(&mut self, until_ms: u64, grain_ms: u64) {
         let booked_ms = *self.booked_ms.get_or_insert(until_ms);
@@ -207,8 +261,10 @@ impl Tally {
     }
 
     fn set_gpus<'a>(&mut self, node: NodeId, devices: impl Iterator<Item = &'a Device>) {
+        let gpus: Vec<_> = devices.filter(|device| device.kind == DeviceKind::Gpu).collect();
+        self.models.extend(gpus.iter().map(|gpu| (gpu.id, gpu.model.clone())));
         self.on_node(node, |node| {
-            for gpu in devices.filter(|device| device.kind == DeviceKind::Gpu) {
+            for gpu in gpus {
                 node.gpus.entry(gpu.id).or_insert((gpu.model.clone(), true));
             }
         });
@@ -365,7 +421,12 @@ impl Tally {
             BTreeMap::<&Name, Sums>::new(),
         );
         let hours = self.hours.range(since_ms / HOUR_MS..);
-        for ((model, tenant, how), amount) in hours.clone().flat_map(|(_, hour)| hour) {
+        let first_ms = hours.clone().next().map_or(since_ms, |(hour, _)| hour * HOUR_MS);
+        let (until_ms, mut live) = (self.booked_ms.unwrap_or(since_ms), BTreeMap::<Key, f64>::new());
+        for (key, span, gpus) in self.timelines.keys().flat_map(|id| self.held(*id, first_ms..until_ms)) {
+            *live.entry(key).or_default() += gpus * (span.end - span.start) as f64;
+        }
+        for ((model, tenant, how), amount) in hours.flat_map(|(_, hour)| hour).chain(&live) {
             let own = tenant.as_ref().map(|tenant| tenants.entry(tenant).or_default());
             for sums in [&mut total, models.entry(model).or_default()].into_iter().chain(own) {
                 *sums.entry(*how).or_default() += amount;
@@ -373,8 +434,8 @@ impl Tally {
         }
         let rows = |all: BTreeMap<&Name, Sums>| all.iter().map(|(name, sums)| row(name.as_str(), sums)).collect();
         Utilization {
-            since_ms: hours.map(|(hour, _)| hour * HOUR_MS).next().unwrap_or(since_ms),
-            until_ms: self.booked_ms.unwrap_or(since_ms),
+            since_ms: first_ms,
+            until_ms,
             complete,
             total: row("", &total),
             models: rows(models),
@@ -408,6 +469,7 @@ fn row(name: &str, sums: &Sums) -> UtilizationRow {
         allocated_hours: sum(5),
         hours,
         energy_kwh: of(Use::Energy),
+        goodput: summarize(|phase| of(Use::Held(phase))),
     }
 }
 

@@ -6,6 +6,8 @@ use holdfast_proto::id::{DeviceId, LeaseId, Name, NodeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::goodput::Goodput;
+
 /// One GPU's risk of failing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GpuHealth {
@@ -90,6 +92,9 @@ pub struct UtilizationRow {
     pub hours: GpuHours,
     /// Energy that the GPUs measured.
     pub energy_kwh: f64,
+    /// Absent if no lease held GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goodput: Option<Goodput>,
 }
 
 /// The response of `/v1/utilization`.

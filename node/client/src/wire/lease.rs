@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::checkpoint::FailoverView;
+use super::goodput::{Goodput, StallView};
 use super::pricing::Fees;
 
 /// CPU or memory that an order leaves out: the default is reserved, and the workload may use its GPUs' share of the node.
@@ -382,6 +383,15 @@ pub struct LeaseView {
     /// The latest report on its image, inputs or outputs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
+    /// Present if it has a stall timeout or has stalled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stall: Option<StallView>,
+    /// Absent in lists, before its first placement, and once its first events have expired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub goodput: Option<Goodput>,
+    /// When all its GPUs had last passed an active check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpus_checked_ms: Option<u64>,
 }
 
 /// One member of a lease's placement.
