@@ -210,7 +210,7 @@ impl Round<'_> {
                 tenant: self.key.tenant.clone(),
                 project: None,
             };
-            Filter::of_subscription(caller, &logged.filter)
+            Filter::of_subscription(caller, &logged.filter).for_webhook()
         });
         filter.passes(state, record)
     }
