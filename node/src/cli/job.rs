@@ -19,6 +19,10 @@ use super::error::CliError;
 /// Image, secrets and data.
 #[derive(Debug, Args)]
 pub struct JobArgs {
+    /// Stop a job that has had no output, no checkpoint and flat, low GPU power for this long, such as 15m; restart it if it has
+    /// --retries left, or else exit with 124 [default: only warn, after 15m].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    stall: Option<Span>,
     /// Run in a container: a catalog name (see `holdfast image list`), a registry reference, or a local .tar archive.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) image: Option<String>,
@@ -136,24 +140,27 @@ fn volume(text: &str) -> Result<Volume, String> {
     }
 }
 
+pub(super) fn archive(image: &str) -> Option<PathBuf> {
+    let prefixed = ["oci-archive:", "docker-archive:"]
+        .iter()
+        .find_map(|prefix| image.strip_prefix(prefix));
+    let is_file = image.starts_with(['/', '.']) || [".tar", ".tar.gz", ".tgz"].iter().any(|end| image.ends_with(end));
+    prefixed.or(is_file.then_some(image)).map(PathBuf::from)
+}
+
 impl JobArgs {
     /// The local file that `--image` names, if it names one.
     pub(super) fn archive(&self) -> Option<PathBuf> {
-        let image = self.image.as_deref()?;
-        let prefixed = ["oci-archive:", "docker-archive:"]
-            .iter()
-            .find_map(|prefix| image.strip_prefix(prefix));
-        let is_file =
-            image.starts_with(['/', '.']) || [".tar", ".tar.gz", ".tgz"].iter().any(|end| image.ends_with(end));
-        prefixed.or(is_file.then_some(image)).map(PathBuf::from)
+        archive(self.image.as_deref()?)
     }
 
-    /// How the image is run.
+    /// How the image is run, and the stall timeout.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         if self.image.is_none() && (self.args || self.entrypoint.is_some()) {
             return Err(CliError::Usage("--entrypoint and --args need --image".to_owned()));
         }
         let mut options = LeaseOptions::default();
+        options.stall_ms = self.stall.map(|timeout| timeout.0);
         (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
         let has_program = command.first().is_some_and(|program| !program.starts_with('-'));
         // Otherwise the working directory is /workspace, and a cluster of an earlier release can take the lease.

@@ -272,7 +272,7 @@ pub(super) async fn submit(
     if let Some(source) = source {
         order.resume_from = Some(source.find(client).await?);
     }
-    warn_of_mig(&order, console);
+    warn_of_mig(&order, lease_options.stall_ms.is_some(), console);
     optional.warn(client, console).await;
     resource::rank_by_fp64(&mut order, fp64, client).await?;
     if !yes {
@@ -318,7 +318,10 @@ pub(super) async fn submit(
     ))
 }
 
-fn warn_of_mig(order: &LeaseOrder, console: &mut Console<'_>) {
+fn warn_of_mig(order: &LeaseOrder, has_stall_timeout: bool, console: &mut Console<'_>) {
+    if has_stall_timeout && order.models.iter().any(is_mig_profile) {
+        console.tell("warning: --stall cannot detect a stall on a MIG instance, which reports no power or utilization of its own");
+    }
     if order.devices > 1 && order.models.iter().any(is_mig_profile) {
         console.tell("warning: a CUDA process may see only one MIG instance, and NCCL does not support MIG; start one process per entry of CUDA_VISIBLE_DEVICES");
     }

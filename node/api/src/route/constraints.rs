@@ -23,6 +23,7 @@ use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
 use holdfast_proto::reservation::{WINDOW_MS_MAX, WINDOW_MS_MIN};
 use holdfast_proto::service::{CONCURRENCY_MAX, INSTANCES_MAX, SCHEDULES_MAX, TIMEOUT_MAX};
 use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX};
+use holdfast_proto::stall::TIMEOUTS;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::Role;
 use holdfast_proto::webhook::URL_BYTES_MAX;
@@ -86,6 +87,7 @@ fn lease_rules() -> Vec<Rule> {
         ("LeaseOrder", "priority", range(0, u8::MAX)),
         ("LeaseOrder", "grace_ms", range(0, 3_600_000)),
         ("LeaseOrder", "retries", range(0, RETRIES_MAX)),
+        ("LeaseOrder", "stall_ms", range(TIMEOUTS.start().0, TIMEOUTS.end().0)),
         ("LeaseOrder", "keep_checkpoints_ms", range(0, RETENTION_MAX)),
         ("LeaseOrder", "command", json!({ "maxItems": WORKLOAD_WORDS_MAX, "items": no_nul })),
         ("LeaseOrder", "command", json!({ "prefixItems": [{ "type": "string", "pattern": r"^[^\x00]+$" }] })),

@@ -130,6 +130,10 @@ impl Status {
             Event::FieldsSet(set) if let Some(text) = &set.fields.progress => {
                 Some(text.clone()).filter(|text| text.starts_with(char::is_uppercase))
             }
+            Event::FieldsSet(set) if let Some(stall) = &set.fields.stall => stall
+                .since
+                .is_none()
+                .then(|| "The job is making progress again".to_owned()),
             Event::FieldsSet(set) => set
                 .fields
                 .retries_used

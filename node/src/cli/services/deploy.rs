@@ -31,12 +31,13 @@ use super::{Target, model};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 5] = [
+const UNFIT: [(&str, &str); 6] = [
     ("kind", "--kind"),
     ("name", "--name"),
     ("start_by", "--start-by"),
     ("entrypoint", "--entrypoint"),
     ("args", "--args"),
+    ("stall", "--stall"),
 ];
 /// The members of an order that a flag sets even when its value is the default.
 const MEMBERS: [(&str, &[&str]); 9] = [

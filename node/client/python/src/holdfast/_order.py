@@ -28,6 +28,7 @@ class Options(TypedDict, total=False):
     keep_checkpoints: Duration | None
     resume_from: str | None
     retries: int | None
+    stall: Duration | None
     grace: Duration | None
     spot: bool | None
     max_price: Amount | None
@@ -89,6 +90,7 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "keep_checkpoints": ("keep_checkpoints_ms", _units.duration_ms),
     "resume_from": ("resume_from", _same),
     "retries": ("retries", _same),
+    "stall": ("stall_ms", _units.duration_ms),
     "grace": ("grace_ms", _units.duration_ms),
     "spot": ("plan", lambda spot: "spot" if spot else "on-demand"),
     "max_price": ("spot_ceiling_micros", lambda amount: _units.scaled(amount, 1_000_000, "max_price")),
