@@ -6,6 +6,7 @@ use holdfast_client::Client;
 use holdfast_client::wire::account::LeaseWithNotice;
 use holdfast_client::wire::checkpoint::FailoverView;
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::goodput::Goodput;
 use holdfast_client::wire::lease::{LeaseRenewal, LeaseSize, LeaseView, MemberView};
 use holdfast_proto::billing::display;
 use holdfast_proto::id::Name;
@@ -226,6 +227,40 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
     ]
 }
 
+fn health_rows(console: &Console<'_>, lease: &LeaseView) -> [(&'static str, String); 4] {
+    let (stall, when) = (lease.stall.unwrap_or_default(), |at| render::when(at, &console.zone));
+    let caveat = if stall.undetectable {
+        ", but a stall cannot be detected on these devices"
+    } else {
+        ""
+    };
+    let stalled = |since| format!("no output, no checkpoint and flat, low GPU power since {}", when(since));
+    [
+        (
+            "stall limit",
+            stall.timeout_ms.map(|ms| format!("{}{caveat}", Span(ms))),
+        ),
+        ("stalled", stall.since_ms.map(stalled)),
+        ("goodput", lease.goodput.map(goodput)),
+        (
+            "GPU checks",
+            lease.gpus_checked_ms.map(|at| format!("last passed {}", when(at))),
+        ),
+    ]
+    .map(|(name, text)| (name, text.unwrap_or_default()))
+}
+
+fn goodput(goodput: Goodput) -> String {
+    let share = |ms: u64| format!("{:.1} %", 100.0 * ms as f64 / goodput.held_gpu_ms as f64);
+    let [(_, productive), lost @ ..] = goodput.parts();
+    let lost = lost.map(|(name, ms)| format!("{name} {}", share(ms))).join(", ");
+    format!(
+        "{} of {} of GPU time ({lost})",
+        share(productive),
+        render::length(goodput.held_gpu_ms)
+    )
+}
+
 fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
     let lease = &shown.lease;
     let when = |at: u64| render::when(at, &console.zone);
@@ -284,7 +319,15 @@ fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
         ),
         ("command", render::command(&lease.command)),
     ];
-    let mut text = render::fields(&[&state_rows(console, shown)[..], &rows, &super::job::rows(lease)].concat());
+    let mut text = render::fields(
+        &[
+            &state_rows(console, shown)[..],
+            &rows,
+            &health_rows(console, lease),
+            &super::job::rows(lease),
+        ]
+        .concat(),
+    );
     text.extend(lease.members.iter().map(member_lines));
     text
 }

@@ -46,9 +46,21 @@ fn words(console: &Console<'_>, report: &Utilization) -> String {
         let cells = rows.iter().map(|row| {
             let amounts = [row.total_hours, row.energy_kwh].map(|amount| format!("{amount:.2}"));
             let shares = [row.allocated_hours, row.hours.busy].map(|hours| percent(hours, row.total_hours));
-            [row.name.clone()].into_iter().chain(amounts).chain(shares).collect()
+            let goodput = row
+                .goodput
+                .map_or_else(|| "-".to_owned(), |goodput| percent(goodput.share_ppm.into(), 1e6));
+            [row.name.clone()]
+                .into_iter()
+                .chain(amounts)
+                .chain(shares)
+                .chain([goodput])
+                .collect()
         });
-        render::table(console.width, &[title, "GPU HOURS", "KWH", "ALLOCATED", "BUSY"], cells)
+        render::table(
+            console.width,
+            &[title, "GPU HOURS", "KWH", "ALLOCATED", "BUSY", "GOODPUT"],
+            cells,
+        )
     };
     let total = &report.total;
     let uses = total.hours.parts().map(|(name, hours)| {
@@ -61,7 +73,7 @@ fn words(console: &Console<'_>, report: &Utilization) -> String {
     let [since, until] = [report.since_ms, report.until_ms].map(|ms| render::when(ms, &console.zone));
     let [allocated, busy] = [total.allocated_hours, total.hours.busy].map(|hours| percent(hours, total.total_hours));
     let partial = if report.complete { "" } else { " (incomplete)" };
-    let parts = [
+    let mut parts = vec![
         format!(
             "{since} to {until}{partial}: {allocated} allocated, {busy} busy, {:.2} kWh",
             total.energy_kwh
@@ -70,5 +82,23 @@ fn words(console: &Console<'_>, report: &Utilization) -> String {
         table("MODEL", &report.models),
         table("TENANT", &report.tenants),
     ];
-    parts.map(|part| part.trim_end().to_owned()).join("\n\n")
+    if let Some(goodput) = total.goodput {
+        let rows = goodput.parts().map(|(name, ms)| {
+            vec![
+                name.to_owned(),
+                format!("{:.2}", ms as f64 / 3.6e6),
+                percent(ms as f64, goodput.held_gpu_ms as f64),
+            ]
+        });
+        parts.push(render::table(
+            console.width,
+            &["GOODPUT", "GPU HOURS", "SHARE OF HELD"],
+            rows,
+        ));
+    }
+    parts
+        .iter()
+        .map(|part| part.trim_end())
+        .collect::<Vec<_>>()
+        .join("\n\n")
 }
