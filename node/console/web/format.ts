@@ -11,6 +11,10 @@ export function number(value: number, options: Intl.NumberFormatOptions = {}): s
   return format.format(value);
 }
 
+export function share(part: number, whole: number): string {
+  return number(whole && part / whole, { style: "percent", minimumFractionDigits: 1, maximumFractionDigits: 1 });
+}
+
 /** ISO 4217's decimals, as in proto/src/billing/money.rs. Those of `Intl` differ, for example for IQD and RSD. */
 function decimals(currency: string): number {
   if (/BIF|CLP|DJF|GNF|ISK|JPY|KMF|KRW|PYG|RWF|UGX|VND|VUV|XAF|XOF|XPF/.test(currency)) return 0;

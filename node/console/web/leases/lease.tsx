@@ -6,6 +6,7 @@ import { useQuery } from "../api/query";
 import { link } from "../location";
 import { mayRent } from "../session";
 import { t } from "../text";
+import { Goodput } from "../ui/goodput";
 import { Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
 import { Actions } from "./actions";
@@ -38,6 +39,7 @@ function Sections({ lease }: { lease: LeaseView }): JSX.Element {
         <Files lease={lease} />
         <Details lease={lease} />
       </div>
+      {lease.goodput && <Goodput goodput={lease.goodput} />}
       <Cost bill={bill} lines={history.data ?? []} name={name} />
     </>
   );

@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
-import { duration, money, rate, time } from "../format";
+import { duration, money, rate, share, time } from "../format";
 import { link } from "../location";
 import { seesAll } from "../session";
 import { t, word } from "../text";
@@ -39,7 +39,7 @@ function Waiting({ lease: { id, waits_because } }: { lease: LeaseView }): JSX.El
 }
 
 export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
-  const { notice, failover, status, progress } = lease;
+  const { notice, failover, status, progress, stall } = lease;
   const waits = status === "pending" || (status === "migrating" && lease.waits_because);
   return (
     <>
@@ -52,6 +52,12 @@ export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
           })}
         </p>
       )}
+      {stall?.since_ms && (
+        <p class="callout warn" role="alert">
+          {t("Stalled: no output, no checkpoint and flat, low GPU power since {time}.", { time: time(stall.since_ms) })}
+        </p>
+      )}
+      {stall?.undetectable && <p class="callout warn">{t("A stall cannot be detected on these devices.")}</p>}
       {failover?.warning && <p class="callout warn">{t("Warning: {reason}", { reason: failover.warning })}</p>}
       {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
       {waits && <Waiting lease={lease} />}
@@ -72,6 +78,7 @@ export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
         !ended && expires_ms
           ? [t("Time left"), duration(expires_ms - as_of_ms)]
           : [t("Duration"), duration(lease.duration_ms)],
+        lease.goodput != null && [t("Goodput"), share(lease.goodput.share_ppm, 1e6)],
         lease.exit_code != null && [t("Exit code"), lease.exit_code],
       ]}
     />
@@ -104,6 +111,8 @@ export function Details({ lease }: { lease: LeaseView }): JSX.Element {
           row(t("Reservation"), lease.reservation),
           row(t("Image"), job?.image?.name),
           row(t("Secrets"), job?.secrets?.join(", ")),
+          row(t("GPU checks last passed"), lease.gpus_checked_ms, time),
+          row(t("Stall limit"), lease.stall?.timeout_ms, duration),
           row(t("Retries used"), failover?.retries, (allowed) => `${failover?.retries_used} / ${allowed}`),
         ]}
       />

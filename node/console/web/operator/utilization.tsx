@@ -2,8 +2,9 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { number, time } from "../format";
+import { number, share, time } from "../format";
 import { type Text, t } from "../text";
+import { Goodput } from "../ui/goodput";
 import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Table } from "../ui/table";
@@ -21,8 +22,6 @@ const USES: [keyof Schemas["GpuHours"], Text][] = [
 ];
 
 const amount = (value: number): string => number(value, { minimumFractionDigits: 2, maximumFractionDigits: 2 });
-const share = (part: number, whole: number): string =>
-  number(whole && part / whole, { style: "percent", minimumFractionDigits: 1, maximumFractionDigits: 1 });
 
 function Rows({ title, rows }: { title: Text; rows: Schemas["UtilizationRow"][] }): JSX.Element {
   return (
@@ -37,6 +36,7 @@ function Rows({ title, rows }: { title: Text; rows: Schemas["UtilizationRow"][] 
           { title: t("GPU hours"), cell: (row) => amount(row.total_hours), numeric: true },
           { title: t("Allocated"), cell: (row) => share(row.allocated_hours, row.total_hours), numeric: true },
           { title: t("Busy"), cell: (row) => share(row.hours.busy, row.total_hours), numeric: true },
+          { title: t("Goodput"), cell: ({ goodput }) => goodput && share(goodput.share_ppm, 1e6), numeric: true },
           { title: "kWh", cell: (row) => amount(row.energy_kwh), numeric: true, minor: true },
         ]}
       />
@@ -65,6 +65,7 @@ export function Utilization(): JSX.Element {
                 ]}
               />
             </Card>
+            {total.goodput && <Goodput goodput={total.goodput} />}
             <Rows title="By model" rows={models} />
             <Rows title="By tenant" rows={tenants} />
           </>
