@@ -17,7 +17,7 @@ use super::super::billing::holdback::FUNDED_MIN;
 use super::super::billing::runtime::{AttemptTab, Unbilled};
 use super::super::draft::Draft;
 use super::super::meter;
-use super::super::state::{Lease, State};
+use super::super::state::{Lease, Run, State};
 use super::{fees, settle};
 
 /// The longest that the meter runs after an exit: an outage too short to count, and the start of a daemon.
@@ -89,9 +89,20 @@ impl Unsettled {
         if *exit == Exit::Stopped && self.is_spent(draft) {
             return settle::end(draft, self.lease, EndReason::Capped);
         }
-        if vanished || (self.tab.is_over() && (self.tab.faulted || self.tab.first_vanished().is_some())) {
+        let faulted = self.tab.faulted || self.tab.first_vanished().is_some() || self.launch_failed(draft.state());
+        if vanished || (self.tab.is_over() && faulted) {
             self.credit_lost_work(draft);
         }
+    }
+
+    /// Whether a node failed to launch this attempt. A slow container counts as started, and is billed, before that is known.
+    fn launch_failed(&self, state: &State) -> bool {
+        let lease = state.leases.get(&self.lease);
+        let placements = lease.into_iter().flat_map(|lease| lease.placements());
+        placements
+            .filter(|placement| (placement.epoch, placement.attempt) == (self.epoch, self.tab.attempt))
+            .flat_map(|placement| &placement.members)
+            .any(|member| matches!(member.run, Run::Exited(Exit::LaunchFailed(_))))
     }
 
     /// Whether its node stopped it, without an order, because its cap or its tenant's funds ran out.
@@ -308,7 +319,10 @@ impl Unsettled {
                 .0
                 .saturating_sub(self.tab.saved.0),
         );
-        let lost = unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default());
+        let lost = match self.launch_failed(state) {
+            true => unsaved,
+            false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
+        };
         let lost = lost.max(self.billed_while_dead(state, lease));
         // No line follows, so the credit can share the rounding of the lease's total.
         let prior = if is_ending {
