@@ -103,6 +103,8 @@ fn row(node: &NodeView) -> Vec<String> {
         notes.extend(host.driver_version.iter().map(|version| format!("driver {version}")));
         notes.extend(host.cuda_version.iter().map(|version| format!("CUDA {version}")));
         notes.extend(host.driver_problem.clone());
+        let rdma = host.rdma_problem.iter();
+        notes.extend(rdma.map(|why| format!("no --rdma in containers: {why}")));
         if let Some(containers) = host.containers.as_ref().filter(|_| node.devices > 0) {
             match (&containers.sandbox_problem, &containers.image_problem) {
                 (Some(why), Some(same)) if why == same => notes.push(format!("no containers: {why}")),
