@@ -66,6 +66,7 @@ struct Account {
     heard: bool,
     /// Its reservation pays for it.
     claims: bool,
+    unbilled: bool,
     tenant: TenantId,
     /// Up to this much of a line is free, if its tenant's funds have just run out.
     overdraft_ms: u64,
@@ -233,7 +234,12 @@ impl Ledger {
             floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
         };
         let part = |part: &Allocation| part.devices.iter().filter_map(price).sum::<u128>() * self.billed(account, part);
-        let exact: u128 = account.allocations.iter().filter(|_| !account.claims).map(part).sum();
+        let exact: u128 = account
+            .allocations
+            .iter()
+            .filter(|_| !account.claims && !account.unbilled)
+            .map(part)
+            .sum();
         ((exact + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
     }
 
@@ -377,6 +383,7 @@ impl Ledger {
             metered: false,
             heard: true,
             claims: false,
+            unbilled: false,
             tenant: requested.tenant.clone(),
             overdraft_ms: 0,
             ranks: pauses::Ranks::default(),
@@ -414,10 +421,9 @@ impl Ledger {
                 from,
             } => return self.reprice(*lease, *micros_per_hour, from.0),
             Event::FieldsSet(set) => {
-                if let Some((lease, milli)) = set.lease().zip(set.fields.billed_milli_max) {
-                    self.accounts
-                        .entry(lease)
-                        .and_modify(|account| account.billed_max = milli.into());
+                if let Some(account) = set.lease().and_then(|lease| self.accounts.get_mut(&lease)) {
+                    account.unbilled |= set.fields.unbilled == Some(true);
+                    account.billed_max = set.fields.billed_milli_max.map_or(account.billed_max, Into::into);
                 }
             }
             Event::DeviceGraded { edge, .. } if edge.grade.ends_work() => drop(self.out.insert(edge.device)),

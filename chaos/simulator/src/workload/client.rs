@@ -354,6 +354,14 @@ impl Client {
             return Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }));
         }
         let mut fields = self.fields(devices, work_ms, saves);
+        let is_operator = matches!(
+            self.principal(),
+            Principal::Bearer {
+                role: Role::Operator,
+                ..
+            }
+        );
+        fields.unbilled = (self.billing && is_operator && plan != Plan::Spot && work_ms % 11 == 2).then_some(true);
         fields.spot_ceiling_micros = (self.billing && plan == Plan::Spot && work_ms % 2 == 1).then_some(2_500_000);
         Command::CreateLease(Box::new(lease)).with_fields(fields)
     }
@@ -364,6 +372,7 @@ impl Client {
         fields.nodes = (matches!(devices, 2 | 4) && work_ms.is_multiple_of(3)).then_some(2);
         fields.memory_share = work_ms.is_multiple_of(5).then_some(true);
         fields.retries = (work_ms % 4 == 1).then_some(1);
+        fields.stall_ms = (work_ms % 7 == 1).then_some(5_000);
         fields.keep_checkpoints = (saves && work_ms % 3 != 1).then_some(Span(work_ms % 2_000));
         fields.job = (self.sandboxes && work_ms % 8 == 3).then(|| {
             Box::new(Job {

@@ -14,11 +14,14 @@ use holdfast_device::DeviceProbe as _;
 use holdfast_device::sim::SimDevices;
 use holdfast_device::telemetry::SAMPLE_PERIOD_MS;
 use holdfast_device::telemetry::task::{SharedTelemetry, look};
+use holdfast_proto::check::{CheckOutcome, CheckResult, KERNEL};
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::host::Containers;
 use holdfast_proto::id::{Incarnation, NodeId};
+use holdfast_proto::setting::Setting;
+use holdfast_proto::version;
 use tokio::sync::watch;
 
 use super::assembly::Live;
@@ -37,8 +40,13 @@ pub(super) fn start(machine: &Machine, incarnation: Incarnation, live: &Live, pr
     runtime::spawn_on(host, sample(cards, telemetry.clone(), found));
 
     let source = live.source.clone();
-    let applied = Arc::new(move |device| source.state().devices.get(&device).map(|slot| slot.grade));
+    let applied = Arc::new(move |device| {
+        let state = source.state();
+        state.devices.get(&device).map(|slot| state.passive_grade(slot))
+    });
     runtime::spawn_on(host, report::<Simulated>(me, telemetry, applied, propose.clone()));
+
+    runtime::spawn_on(host, report_checks(me, live.clone(), propose.clone()));
 
     if setup::has_sandboxes() {
         runtime::spawn_on(host, report_containers(me, incarnation, live.clone(), propose.clone()));
@@ -77,5 +85,29 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: Live, p
     while live.source.state().host_of(node).is_none() {
         runtime::sleep(Duration::from_millis(500)).await;
         propose.propose(by_node(node, report.clone())).await;
+    }
+}
+
+/// Stands in for the active checks of one GPU. Some fail soon after the daemon starts, and every retry passes.
+async fn report_checks(node: NodeId, live: Live, propose: Arc<dyn Propose>) {
+    for round in 0_u64.. {
+        runtime::sleep(Duration::from_millis(700)).await;
+        let state = live.source.state();
+        let gpu = state.devices_of(node).next().map(|slot| slot.device.id);
+        let Some(device) = gpu.filter(|_| state.cluster.level >= version::ACCOUNTING) else {
+            continue;
+        };
+        let is_due = |result: &CheckResult| result.is_kernel() && result.outcome != CheckOutcome::Passed;
+        let (check, outcome) = match (state.applied.index + round) % 16 {
+            _ if state.checks_of(device).any(is_due) => (KERNEL, CheckOutcome::Passed),
+            _ if round >= 6 => continue,
+            0 | 1 => (KERNEL, CheckOutcome::Failed),
+            2 | 3 => ("burn", CheckOutcome::Passed),
+            4 => ("burn", CheckOutcome::Failed),
+            _ => continue,
+        };
+        let result = CheckResult::new(setup::name(check), 0, device, outcome, "drawn");
+        let setting = Box::new(Setting::Checks(node, vec![result]));
+        propose.propose(by_node(node, Command::Set { setting })).await;
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use holdfast_consensus::leadership::Lead as _;
 use holdfast_proto::billing::account::Status;
+use holdfast_proto::check::{CheckOutcome, CheckResult};
 use holdfast_proto::command::Command;
 use holdfast_proto::device::Grade;
 use holdfast_proto::fields::Fields;
@@ -280,7 +281,11 @@ fn raise_storage_quota(state: &State) -> Option<Command> {
 }
 
 fn repaired(state: &State) -> impl Iterator<Item = Command> {
-    let sick = state.devices.values().filter(|slot| is_sick(slot));
+    // The kernel check lifts its own hold.
+    let sick = state.devices.values().filter(|slot| {
+        let needs_clearing = |result: &CheckResult| !result.is_kernel() && result.outcome == CheckOutcome::Failed;
+        state.passive_grade(slot) != Grade::Healthy || state.checks_of(slot.device.id).any(needs_clearing)
+    });
     sick.map(|slot| Command::GradeDevice {
         node: slot.node,
         edge: HealthEdge {
