@@ -24,7 +24,8 @@ pub(super) fn command(world: &mut World, words: &Words, request: Option<Command>
     };
     let template = match request {
         Some(Command::CreateLease(lease)) if words.opt("devices").is_some() => {
-            json!({ "lease": lease, "conditions": [], "fields": { "job": parse("job")? }, "health": { "start_timeout_ms": 60_000 } })
+            let fields = json!({ "job": parse("job")?, "unbilled": parse("unbilled")? });
+            json!({ "lease": lease, "conditions": [], "fields": fields, "health": { "start_timeout_ms": 60_000 } })
         }
         _ => Value::Null,
     };
