@@ -1,0 +1,219 @@
+"""Active checks on real daemons with the fake NVML and CUDA drivers."""
+
+import fcntl
+import json
+import signal
+import time
+
+import pytest
+
+from cluster import Cluster, processes, wait
+from fake_cuda import FakeCuda
+from fake_driver import FakeDriver
+
+
+@pytest.fixture
+def cluster():
+    with Cluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def driver(cluster):
+    return FakeCuda(cluster.root / "driver", 2)
+
+
+def start(cluster, config, *flags, env=None):
+    path = cluster.root / f"n{len(cluster.nodes)}.toml"
+    path.write_text(config)
+    node = cluster.add("--config", path, *flags, env=env, role="worker")
+    node.serve_flags = ["--config", path]
+    return node
+
+
+def gpus(cluster):
+    return sorted(cluster.json("gpus")["gpus"], key=lambda gpu: gpu.get("details", {}).get("index", 0))
+
+
+def grades(cluster):
+    return [gpu["grade"] for gpu in gpus(cluster)]
+
+
+def results(cluster, name, field="outcome"):
+    return [check[field] for gpu in gpus(cluster) for check in gpu.get("checks", []) if check["name"] == name]
+
+
+def reaches(cluster, name, *outcomes):
+    wait(lambda: results(cluster, name) == list(outcomes), f"{name} {outcomes}")
+
+
+def test_a_host_on_which_cuda_cannot_start_is_not_sold_until_it_can(cluster, driver):
+    driver.inject("driver cuda_init !802")
+    start(cluster, "", env=driver.env)
+    assert set(grades(cluster)) == {"suspect"}
+    reaches(cluster, "kernel", "failed", "failed")
+    lease = cluster.lease("sleep 600")
+    assert "802" in gpus(cluster)[0]["reason"]
+    assert wait(lambda: cluster.json("show", lease)["waits_because"], "the scheduler")
+    driver.inject("driver cuda_init ok")
+    assert cluster.reaches(lease, "active")["gpus_checked_ms"]
+    assert "last passed" in cluster.ok("gpus", env={"COLUMNS": "300"})
+
+
+def test_a_host_without_libcuda_is_not_checked(cluster):
+    start(cluster, "", env=FakeDriver(cluster.root / "driver", 2).env)
+    assert cluster.run("true").returncode == 0
+    assert grades(cluster) == ["healthy"] * 2 and not results(cluster, "kernel")
+
+
+def test_a_hang_holds_one_gpu_without_making_it_dirty(cluster, driver):
+    driver.inject("gpu1 cuda_kernel hang")
+    node = start(cluster, "checks.kernel.timeout = '20s'", env=driver.env)
+    reaches(cluster, "kernel", "passed", "pending")
+    daemon = node.daemon.process.pid
+    (pid,) = [pid for pid, (parent, args) in processes().items() if parent == daemon and "gpu-check" in args]
+    driver.inject(f"gpu1 compute {pid}:900")
+    assert cluster.run("sleep 4").returncode == 0
+    assert grades(cluster) == ["healthy", "suspect"]
+    driver.inject("gpu1 compute none")
+    wait(lambda: "timed out after 20s" in gpus(cluster)[1]["reason"], "the timeout")
+    node.stop()
+    driver.inject("gpu1 cuda_kernel ok")
+
+
+def test_a_restart_checks_only_idle_gpus(cluster, driver):
+    node = start(cluster, "", env=driver.env)
+    lease = cluster.lease("sleep 600")
+    cluster.reaches(lease, "active")
+    driver.inject("gpu cuda_kernel wrong")
+    node.stop()
+    node.start()
+    reaches(cluster, "kernel", *("passed" if gpu["leased"] else "failed" for gpu in gpus(cluster)))
+    cluster.reaches(lease, "active")
+    assert sorted(grades(cluster)) == ["healthy", "suspect"]
+    cluster.ok("release", lease)
+    reaches(cluster, "kernel", "failed", "failed")
+    node.stop()
+    (cluster.root / "n0.toml").write_text("checks.kernel.enabled = false")
+    node.start()
+    wait(lambda: grades(cluster) == ["healthy"] * 2, "the holds to end")
+
+
+def test_clearing_and_maintenance_need_a_pass(cluster, driver):
+    cluster.add(gpus=False)
+    config = """maintenance.command = 'true'
+        checks.kernel.timeout = '5s'
+        checks.diag = { command = 'echo >>runs; seq 100000', after = ['fault', 'maintenance'] }"""
+    start(cluster, config, env=driver.env)
+
+    def has_run(times):
+        wait(lambda: len((cluster.root / "runs").read_text()) == times, f"run {times}")
+        reaches(cluster, "diag", "passed", "passed")
+
+    reaches(cluster, "diag", "passed", "passed")
+    gpu = gpus(cluster)[0]["id"]
+    assert cluster.ok("check", "show", "diag", gpu).endswith("99999\n100000\n")
+    driver.inject("gpu0 xid 48", "gpu0 cuda_context !214")
+    has_run(2)
+    assert grades(cluster) == ["quarantined", "healthy"]
+    cleared = cluster.cli("node", "clear-gpu", gpu)
+    assert cleared.returncode == 65 and "214" in cleared.stderr
+    assert grades(cluster) == ["suspect", "healthy"]
+    driver.inject("gpu0 cuda_context ok")
+    cluster.ok("node", "clear-gpu", gpu)
+    assert grades(cluster) == ["healthy"] * 2
+
+    driver.inject("driver cuda_init !802")
+    assert cluster.cli("maintenance", "start", "n1").returncode == 65
+    assert "kernel check failed" in cluster.json("maintenance", "status")["reason"]
+    assert results(cluster, "kernel") == ["pending"] * 2
+    assert "back in service" in cluster.ok("node", "clear-gpu", gpu)
+    driver.inject("driver cuda_init ok")
+    cluster.ok("maintenance", "start", "--resume")
+    has_run(3)
+    assert grades(cluster) == ["healthy"] * 2
+
+
+def test_a_failure_outlasts_a_restart_and_a_broken_command_grades_nothing(cluster, driver):
+    config = """[checks]
+        missing = { command = 'no-such-program', every = '1s' }
+        mistyped = { command = 'ls --no-such-flag', every = '1s' }
+        diag = { command = '. ./gpu$CUDA_VISIBLE_DEVICES', every = '1s', timeout = '3s', per_gpu = true }"""
+    (cluster.root / "gpu0").write_text("echo '| Memory | Fail |'; echo +--+; exit 226")
+    (cluster.root / "gpu1").write_text("true")
+    node = start(cluster, config, env=driver.env)
+    reaches(cluster, "diag", "failed", "passed")
+    for name in ("missing", "mistyped"):
+        reaches(cluster, name, "inconclusive", "inconclusive")
+    (cluster.root / "gpu0").write_text("true")
+    node.stop(signal.SIGKILL)
+    node.start()
+    # The monitor lifts a suspect grade after a minute of good readings.
+    time.sleep(65)
+    assert grades(cluster) == ["suspect", "healthy"]
+    assert gpus(cluster)[0]["reason"] == "diag check failed: exit code 226: | Memory | Fail |"
+    assert (
+        'holdfast_gpu_checks{outcome="failed"} 1' in cluster.http("GET", "/metrics", token=cluster.token("operator"))[1]
+    )
+    (cluster.root / "gpu1").write_text("sleep 600")
+    cluster.ok("node", "clear-gpu", gpus(cluster)[0]["id"])
+    reaches(cluster, "diag", "passed", "failed")
+    assert gpus(cluster)[1]["reason"] == "diag check failed: timed out after 3s"
+
+
+def test_a_command_yields_to_leases_and_drains_and_leaves_nothing_behind(cluster, driver):
+    # Both processes inherit the lock and ignore SIGTERM, and one leaves the process group.
+    (cluster.root / "burn").write_text("trap '' TERM; exec 9>lock; flock 9; setsid sleep 200 & touch up; sleep 200")
+    node = start(cluster, "checks.burn = { command = 'sh burn', every = '1d' }", env=driver.env)
+    is_alone = f"flock -n {cluster.root}/lock true"
+
+    def is_running():
+        wait((cluster.root / "up").exists, "the command")
+        (cluster.root / "up").unlink()
+        reaches(cluster, "burn", "running", "running")
+
+    is_running()
+    assert "free (check burn)" in cluster.ok("gpus", env={"COLUMNS": "300"})
+    # DCGM's workers are children of its own daemon. They are tolerated during the check, but not at a launch.
+    driver.inject("gpu compute 1:9000")
+    time.sleep(4)
+    assert cluster.view()["n0"]["devices_free"] == 2 and not cluster.json("leases")["leases"]
+    lease = cluster.lease(f"test -e {cluster.root}/clean && {is_alone}")
+    wait(lambda: "dirty" in grades(cluster), "the leftover process")
+    (cluster.root / "clean").touch()
+    driver.inject("gpu compute none")
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    is_running()
+    assert cluster.run(is_alone, "--plan", "spot").returncode == 0
+    is_running()
+    node.stop(signal.SIGKILL)
+    node.start()
+    assert cluster.run(is_alone).returncode == 0
+    is_running()
+    cluster.ok("node", "drain", "n0")
+    reaches(cluster, "burn", "pending", "pending")
+    time.sleep(5)
+    with (cluster.root / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_stall_triggers_a_command_on_the_gpus_of_the_job(cluster):
+    (cluster.root / "faults").write_text("0s gpu0 stall\n0s gpu1 stall")
+    config = "checks.nccl = { command = '! test -e broken', after = ['stall'], per_gpu = true }"
+    start(cluster, config, "--simulate", "2xh100", "--simulate-script", "faults")
+    reaches(cluster, "nccl", "passed", "passed")
+    (cluster.root / "broken").touch()
+    used = cluster.reaches(cluster.lease("sleep 600", "--stall", "5s"), "ended")["members"][0]["devices"]
+    reaches(cluster, "nccl", *("failed" if gpu["id"] in used else "passed" for gpu in gpus(cluster)))
+
+
+def test_only_an_operator_gets_an_unbilled_lease(cluster):
+    cluster.add("--simulate", "1xh100")
+    order = {"devices": 1, "duration_ms": 60_000, "command": ["sleep", "1"], "unbilled": True}
+    tenant = cluster.token("tenant", "--tenant", "default")
+    assert cluster.http("POST", "/v1/leases", order, token=tenant)[0] == 403
+    status, body = cluster.http("POST", "/v1/services", {"name": "free", "instance": order}, token=tenant)
+    assert status >= 400 and "unbilled" in body
+    lease = json.loads(cluster.http("POST", "/v1/leases", order, token=cluster.token("operator"))[1])["lease"]
+    ended = cluster.reaches(lease, "ended")
+    assert (ended["exit_code"], ended["charged_micros"]) == (0, 0)
