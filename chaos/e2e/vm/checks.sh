@@ -224,7 +224,7 @@ if [[ ! -e $pending ]]; then
     useradd -m bob
     (umask 077 && fallocate -l 256M /swap && mkswap -q /swap && swapon /swap)
     checks=$(<selected)
-    all='rdma root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped'
+    all='rdma rdma_sandbox root_shell user_without_manager own_cgroup user_with_manager older_unit sandbox service scope_stopped'
     all+=' xfs_quotas ext4_quotas reboot join_service without_package'
     xargs -n 1 <<<"${checks:-$all}" >"$pending"
 fi

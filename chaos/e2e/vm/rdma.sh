@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Checkpoints over real verbs, between two nodes that share a Soft-RoCE device. This proves function, not speed.
+# Checkpoints and a sandboxed job over real verbs, on a Soft-RoCE device. This proves function, not speed.
 
 # start_rdma_node NAME PORT COMMAND...
 start_rdma_node() {
@@ -22,16 +22,40 @@ restores_on_b() {
     is "$(holdfast logs "$lease")" run --zone b --resume-from "$lease" --checkpoint-dir . -- sh -c 'md5sum <w'
 }
 
-check_rdma() {
-    local daemons=()
-    use_node /root/rdma /root/rdma/a
+# start_fabric HOME: the adapter rxe0, and node a.
+start_fabric() {
+    use_node "$1" "$1/a"
     mkdir "$HOME"
-    modprobe -a dummy rdma_rxe
+    modprobe -a dummy rdma_rxe rdma_ucm tun
     ip link add d0 mtu 9000 up type dummy
     ip addr add 192.0.2.1/24 dev d0
     rdma link add rxe0 type rxe netdev d0
     printf '%s\n' '[rdma]' 'fabric = "lab"' 'trusted = true' >"$HOME/rdma.toml"
     start_rdma_node a 7500 init
+    eventually is lab node .host.fabric.name
+}
+
+check_rdma_sandbox() {
+    local daemons=() sandbox=(run --tenant stranger --rdma --)
+    start_fabric /root/rdma-sandbox
+    holdfast tenant set stranger >/dev/null
+    eventually is true node '.host.containers | . != null and .sandbox_problem == null'
+    is $'rdma_cm\nuverbs0\nunlimited' "${sandbox[@]}" sh -c 'ls /dev/infiniband; ulimit -l'
+    # The buffers exceed the default memlock limit of 8 MiB.
+    local pingpong='ibv_rc_pingpong -d rxe0 -g 1 -n 1 -m 4096 -s 9000000'
+    "${sandbox[@]}" sh -c "$pingpong & sleep 3; $pingpong 192.0.2.1 && wait \$!"
+    "${sandbox[@]}" sh -c 'rping -s -a 192.0.2.1 -C 3 & sleep 3; rping -c -a 192.0.2.1 -C 3 -Vv' | grep rdma-ping-2
+    run --tenant stranger -- test ! -e /dev/infiniband
+    kill "${daemons[@]}"
+    wait "${daemons[@]}"
+    rdma link delete rxe0
+    ip link delete d0
+    eventually is 0 scopes
+}
+
+check_rdma() {
+    local daemons=()
+    start_fabric /root/rdma
     eventually is 'lab true' fabrics
     start_rdma_node b 7510 join 127.0.0.1:7500 --token "$(holdfast --json token create | jq -r .token)"
     eventually is 'lab true lab true' fabrics
@@ -49,6 +73,7 @@ check_rdma() {
     ip addr flush dev d0
     ip link set d0 down
     rdma link delete rxe0
+    ip link delete d0
     restores_on_b
     holdfast transfers
     is true replication '.status == "done" and .rdma_bytes > 1048576 and .quic_bytes > 1048576'
