@@ -24,7 +24,7 @@ use holdfast_proto::version;
 use holdfast_storage::machine::State;
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use self::config::Check;
 pub use self::config::Config;
@@ -103,13 +103,13 @@ impl Checks {
             .filter_map(|slot| Some(state.gpu_details(slot.device.id)?.uuid()));
         let visible = ("CUDA_VISIBLE_DEVICES".to_owned(), uuids.collect::<Vec<_>>().join(","));
         let env = BTreeMap::from_iter((!faulty.is_empty()).then_some(visible));
-        let deadline = Instant::now() + kernel.timeout;
+        let deadline = self.now() + kernel.timeout;
         loop {
             let uncordoned = self.until(|state| !state.drains.contains_key(&node));
             match process::run(kernel, env.clone(), uncordoned).await.0 {
                 Some(Verdict { outcome: Passed, .. }) | None => return Ok(()),
                 Some(Verdict { outcome: Skipped, .. }) if !had_cuda(&state, node) => return Ok(()),
-                Some(Verdict { detail, .. }) if Instant::now() >= deadline => {
+                Some(Verdict { detail, .. }) if self.now() >= deadline => {
                     return Err(format!("kernel check failed: {detail}"));
                 }
                 Some(_) => sleep(MAINTENANCE_RETRY).await,
@@ -130,6 +130,10 @@ impl Checks {
     /// Identifies a run: a GPU has only one at a time.
     fn tag(&self, devices: &[DeviceId]) -> String {
         format!("{}/{}", self.shared.me, devices[0])
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_millis(self.shared.clock.boot_ms())
     }
 
     /// Waits until the applied state meets a condition, or the replica stops.
@@ -214,7 +218,7 @@ impl Checks {
                 .filter(|gpu| !matches!(gpu.condition, None | Some(Condition::Reset(_))));
             unusable.extend(impaired.map(|gpu| gpu.device.id));
         }
-        let now = Duration::from_millis(self.shared.clock.boot_ms());
+        let now = self.now();
         Snapshot {
             state,
             now,

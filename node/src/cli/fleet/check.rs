@@ -49,7 +49,7 @@ pub(super) async fn check(command: CheckCommand, client: &Client, console: &mut 
             .lines()
             .map(|line| render::plain(&line.replace('\t', "    ")))
             .collect();
-        format!("{summary}\n\n{}", lines.join("\n"))
+        format!("{summary}\n{}", lines.join("\n"))
     })
 }
 
