@@ -44,12 +44,17 @@ def nodes_of(spec, name):
 
 
 def waits_for_repair(tenant, flags, problem, repair):
-    """A job that is submitted to the broken node is not billed, and succeeds after the repair."""
-    cluster, lease = tenant.cluster, tenant.start("true", *flags)
+    """A job that is submitted to the broken node costs nothing, and succeeds after the repair."""
+    cluster = tenant.cluster
+
+    def balance():
+        return json.loads(tenant.ok("balance", "--json"))["accounts"][0]["balance_micros"]
+
+    before, lease = balance(), tenant.start("true", *flags)
     reports(cluster, problem)
     wait(lambda: cluster.json("show", lease)["status"] not in ("active", "starting"), "the launch to fail")
     assert cluster.json("show", lease)["status"] != "ended" and not cluster.view()["n0"]["cordoned"]
-    assert cluster.json("bill", lease)["total_micros"] == 0
+    assert balance() == before
     repair()
     assert cluster.reaches(lease, "ended")["exit_code"] == 0
 
