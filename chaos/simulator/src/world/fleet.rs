@@ -9,6 +9,7 @@ use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::fleet::{FleetAction, NodeHealth, Risk, StepPhase};
 use holdfast_proto::id::NodeId;
 use holdfast_proto::setting::Setting;
+use holdfast_proto::stall::QuietRanks;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 
@@ -30,6 +31,21 @@ fn move_away(state: &State, node: NodeId) -> Option<Command> {
         _ => CheckpointChange::FetchFailed { fence },
     });
     Some(Command::ChangeCheckpoints { lease, change })
+}
+
+/// All nodes find the same leases quiet, so that gangs stall too.
+fn quiet_ranks(state: &State, node: NodeId) -> Option<QuietRanks> {
+    let turn = state.applied.index / 64;
+    let quiet = state
+        .leases_on(node)
+        .into_iter()
+        .filter(|lease| (lease.index + turn).is_multiple_of(3));
+    let is_due = state.cluster.level >= version::ACCOUNTING && state.applied.index % 8 == 3;
+    let incarnation = state.nodes.get(&node)?.incarnation.filter(|_| is_due)?;
+    Some(QuietRanks::new(
+        incarnation,
+        quiet.map(|lease| (lease, state.applied.stamp)),
+    ))
 }
 
 pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut draws: Stream) {
@@ -90,6 +106,7 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
                 }
                 continue;
             }
+            None if let Some(quiet) = quiet_ranks(&state, node) => FleetAction::ReportQuiet(node, quiet),
             None => continue,
         };
         propose.propose(by_node(node, action.into())).await;
