@@ -57,8 +57,10 @@ pub(crate) async fn preview_with_options(
     rehearse(&api, &caller, &reading.state, command)
         .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
     let whole_nodes = reading.state.check_tenancy(&tenant, &wanted, &conditions, &fields);
-    if let Ok(Some(nodes)) = whole_nodes {
-        (fields.nodes, fields.whole_nodes) = (Some(nodes), Some(true));
+    if let Ok(nodes) = whole_nodes
+        && reading.state.is_sandboxed_rdma(&tenant, &fields)
+    {
+        (fields.nodes, fields.whole_nodes) = (nodes.or(fields.nodes), Some(nodes.is_some()));
     }
     let explanation = explain::extended_order(&reading.state, &tenant, (&wanted, &conditions, &fields), right, length);
     let preview = told(&reading.state, explanation);

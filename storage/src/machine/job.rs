@@ -150,6 +150,14 @@ impl State {
             && with_devices.all(|node| lacks_network(node.spec.node))
     }
 
+    fn suits_rdma_sandbox(&self, node: NodeId, needs: HostNeeds<'_>) -> bool {
+        match (needs.fields.whole_nodes, needs.fields.nodes) {
+            (Some(true), Some(nodes)) => self.device_count(node).saturating_mul(nodes) == needs.request.devices_min,
+            (Some(false), _) => self.has_infiniband(node),
+            _ => true,
+        }
+    }
+
     /// Returns why a node cannot run a lease, if it cannot.
     #[must_use]
     pub fn unfit(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
@@ -180,9 +188,7 @@ impl State {
         if let (Some(why), Some(true)) = (&host.rdma_problem, fields.rdma) {
             return Some(Unfit::Rdma(why.clone()));
         }
-        if let (Some(true), Some(nodes)) = (fields.whole_nodes, fields.nodes)
-            && self.device_count(node).saturating_mul(nodes) != request.devices_min
-        {
+        if !self.suits_rdma_sandbox(node, needs) {
             return Some(Unfit::Size(self.device_count(node)));
         }
         let mut volumes = needs.job.into_iter().flat_map(|job| &job.volumes);

@@ -104,10 +104,31 @@ impl State {
         ))
     }
 
+    /// Whether a node's verbs work from any network namespace. Those of RoCE need the host's interfaces.
+    pub(super) fn has_infiniband(&self, node: NodeId) -> bool {
+        self.fabric_of(node)
+            .is_some_and(|fabric| fabric.ports.iter().all(|port| port.link_layer == "InfiniBand"))
+    }
+
+    fn fits_infiniband(&self, request: &ResourceRequest, conditions: &[Condition]) -> bool {
+        self.cluster.level >= version::ACCOUNTING
+            && self.fabrics().into_iter().any(|mut nodes| {
+                nodes.retain(|node| self.has_infiniband(*node));
+                self.most_on(&nodes, request, conditions) >= request.devices_min
+            })
+    }
+
+    /// Whether a new request is for RDMA in a sandbox, and so must take whole nodes to get their network.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_sandboxed_rdma(&self, tenant: &TenantId, fields: &Fields) -> bool {
+        self.cluster.level >= version::TENANCY && fields.rdma == Some(true) && self.sandbox_uid(tenant).is_some()
+    }
+
     /// Checks a new request against what its tenant may share. Returns the number of nodes if it must have them whole.
     ///
     /// # Errors
-    /// When it asks for a forbidden fraction, or for RDMA in a sandbox on part of a node.
+    /// When it asks for a forbidden fraction, or for RoCE in a sandbox on part of a node.
     pub fn check_tenancy(
         &self,
         tenant: &TenantId,
@@ -117,7 +138,7 @@ impl State {
     ) -> Result<Option<u32>, Rejection> {
         let (milli, devices) = (condition::milli(conditions), request.devices_min);
         self.check_fraction(tenant, milli)?;
-        if self.cluster.level < version::TENANCY || fields.rdma != Some(true) || self.sandbox_uid(tenant).is_none() {
+        if !self.is_sandboxed_rdma(tenant, fields) {
             return Ok(None);
         }
         // For each fabric and node size, the nodes whose devices the request could have all.
@@ -138,6 +159,7 @@ impl State {
         counts
             .find(|nodes| *nodes == 1 || !request.single_node)
             .map(Some)
+            .or_else(|| (milli == DEVICE_MILLI && self.fits_infiniband(request, conditions)).then_some(None))
             .ok_or_else(|| {
                 let sizes: BTreeSet<_> = sizes.keys().map(|(size, _)| size.to_string()).collect();
                 let sizes = match sizes.is_empty() {

@@ -91,7 +91,7 @@ impl Wanted {
             let hosts = network::one_family(&nodes.map(|node| resolve(node)).collect::<io::Result<Vec<_>>>()?)?;
             return Ok(Network::Private { rank, hosts });
         }
-        if members.len() == 1 && self.fields.rdma != Some(true) {
+        if members.len() == 1 && (self.fields.rdma != Some(true) || self.fields.whole_nodes == Some(false)) {
             let hosts = Vec::new();
             return Ok(Network::Private { rank, hosts });
         }

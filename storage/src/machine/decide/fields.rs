@@ -242,7 +242,8 @@ pub(super) fn assign_master_port(draft: &mut Draft, lease: LeaseId, leader: Node
 pub(super) fn assign_network(draft: &mut Draft, lease: &Lease, members: usize) {
     let state = draft.state();
     let stored = state.lease_fields(lease.id());
-    let is_private = members > 1 && stored.rdma != Some(true) && state.sandbox_uid(&lease.requested.tenant).is_some();
+    let is_on_host = stored.rdma == Some(true) && stored.whole_nodes != Some(false);
+    let is_private = members > 1 && !is_on_host && state.sandbox_uid(&lease.requested.tenant).is_some();
     if draft.level() >= version::TENANCY && is_private != stored.private_network.unwrap_or(false) {
         let mut fields = Fields::default();
         fields.private_network = Some(is_private);

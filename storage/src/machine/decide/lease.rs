@@ -144,7 +144,8 @@ fn request(
     derived.nodes = draft
         .state()
         .check_tenancy(&create.tenant, &create.request, conditions, fields)?;
-    derived.whole_nodes = derived.nodes.map(|_| true);
+    let is_sandboxed_rdma = draft.state().is_sandboxed_rdma(&create.tenant, fields);
+    derived.whole_nodes = is_sandboxed_rdma.then_some(derived.nodes.is_some());
     let billed_milli = *draft.state().billed_range(&create.request, conditions, None).end();
     derived.billed_milli_max = Some(billed_milli).filter(|billed| *billed > condition::milli(conditions).into());
     match condition::claimed(conditions) {
