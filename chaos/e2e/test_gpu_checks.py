@@ -2,6 +2,7 @@
 
 import fcntl
 import json
+import re
 import signal
 import time
 
@@ -58,6 +59,29 @@ def test_a_host_on_which_cuda_cannot_start_is_not_sold_until_it_can(cluster, dri
     driver.inject("driver cuda_init ok")
     assert cluster.reaches(lease, "active")["gpus_checked_ms"]
     assert "last passed" in cluster.ok("gpus", env={"COLUMNS": "300"})
+
+
+@pytest.mark.parametrize("reboots", [False, True])
+def test_no_job_starts_where_cuda_has_broken_since_the_last_check(cluster, driver, reboots):
+    node, starts = start(cluster, "", env=driver.env), cluster.root / "starts"
+    starts.touch()
+
+    def submit():
+        return [cluster.lease(f"echo >>{starts}; sleep 600") for _ in range(2)]
+
+    leases = submit() if reboots else []
+    wait(lambda: len(starts.read_text()) == len(leases), "the first starts")
+    starts.write_text("")
+    driver.inject("driver cuda_init !802")
+    if reboots:
+        node.power_off()
+        node.start()
+    leases = leases or submit()
+    reaches(cluster, "kernel", "failed", "failed")
+    assert grades(cluster) == ["suspect"] * 2 and not starts.read_text()
+    driver.inject("driver cuda_init ok")
+    for lease in leases:
+        cluster.reaches(lease, "active")
 
 
 def test_a_host_without_libcuda_is_not_checked(cluster):
@@ -217,3 +241,14 @@ def test_only_an_operator_gets_an_unbilled_lease(cluster):
     lease = json.loads(cluster.http("POST", "/v1/leases", order, token=cluster.token("operator"))[1])["lease"]
     ended = cluster.reaches(lease, "ended")
     assert (ended["exit_code"], ended["charged_micros"]) == (0, 0)
+
+
+def test_maintenance_passes_mig_instances_beside_a_quarantined_gpu(cluster, driver):
+    keys = ["name NVIDIA H100 80GB HBM3 MIG 1g.10gb", "memory_total_mib 9984", "memory_used_mib 0"]
+    driver.inject("gpu0 mig 1", *(f"gpu0.{at} {key}" for at in (0, 1) for key in [*keys, "memory_reserved_mib 0"]))
+    start(cluster, "", "--simulate", "1xa100")
+    start(cluster, "maintenance.command = 'true'\nchecks.kernel.timeout = '10s'", env=driver.env)
+    driver.inject("gpu1 xid 95")
+    wait(lambda: "quarantined" in grades(cluster), "the quarantine")
+    wait(lambda: cluster.cli("maintenance", "start", "n1").returncode == 0, "the run")
+    assert wait(lambda: re.findall(r"n1 +(done|failed)", cluster.ok("maintenance", "status")), "its end") == ["done"]

@@ -18,7 +18,7 @@ use holdfast_device::monitor::Gpus;
 use holdfast_proto::check::CheckOutcome::{Failed, Inconclusive, Passed, Pending, Skipped};
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::{Device, DeviceKind, Grade};
-use holdfast_proto::id::DeviceId;
+use holdfast_proto::id::{DeviceId, LeaseId};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
@@ -50,6 +50,8 @@ pub struct Checks {
     /// The GPUs on which a check's process may exist.
     busy: watch::Sender<BTreeSet<DeviceId>>,
     orphans_killed: Arc<OnceCell<()>>,
+    /// Kernel checks that failed before a launch, until the schedule takes them.
+    failed: watch::Sender<Vec<Finished>>,
 }
 
 impl Checks {
@@ -63,6 +65,7 @@ impl Checks {
             logs,
             busy: watch::Sender::default(),
             orphans_killed: Arc::default(),
+            failed: watch::Sender::default(),
         }
     }
 
@@ -87,6 +90,37 @@ impl Checks {
         left.map_err(|_| "a GPU check is stuck in the driver".to_owned())
     }
 
+    /// Runs the kernel check on a lease's GPUs. A busy node has no idle moment for it, and CUDA can break at any time.
+    pub async fn before_launch(&self, lease: LeaseId, devices: &[DeviceId]) -> Result<(), String> {
+        let state = (self.shared.state)();
+        // An earlier placement may still use the GPUs, and an operator's unbilled lease is a diagnosis itself.
+        let applies = state.leases.get(&lease).is_some_and(|lease| lease.earlier.is_empty())
+            && state.lease_fields(lease).unbilled != Some(true);
+        let Some(kernel) = self.checks.iter().find(|check| check.is_kernel() && applies) else {
+            return Ok(());
+        };
+        let mut runs = JoinSet::new();
+        for &device in devices {
+            if state.gpu_details(device).is_some() && state.holders(device).len() == 1 {
+                let (kernel, env) = (kernel.clone(), self.environment(kernel, &[device]));
+                runs.spawn(async move { (device, process::run(&kernel, env, std::future::pending()).await.0) });
+            }
+        }
+        let needs_cuda = had_cuda(&state, self.shared.me);
+        drop(state);
+        let mut result = Ok(());
+        for (device, verdict) in runs.join_all().await {
+            let fails = |verdict: &Verdict| verdict.outcome == Failed || (verdict.outcome == Skipped && needs_cuda);
+            if let Some(verdict) = verdict.filter(fails) {
+                self.log(kernel, &[device], &verdict).await;
+                result = Err(format!("{device} failed the kernel check: {}", verdict.detail));
+                self.failed
+                    .send_modify(|failed| failed.push((kernel.clone(), vec![device], Some(verdict))));
+            }
+        }
+        result
+    }
+
     /// Runs the kernel check on a drained node. It retries until the check's timeout, as the fabric manager may be starting.
     pub(crate) async fn after_maintenance(&self) -> Result<(), String> {
         let (state, node) = ((self.shared.state)(), self.shared.me);
@@ -101,14 +135,24 @@ impl Checks {
         let uuids = sound
             .iter()
             .filter_map(|slot| Some(state.gpu_details(slot.device.id)?.uuid()));
-        let visible = ("CUDA_VISIBLE_DEVICES".to_owned(), uuids.collect::<Vec<_>>().join(","));
-        let env = BTreeMap::from_iter((!faulty.is_empty()).then_some(visible));
-        let deadline = self.now() + kernel.timeout;
+        if faulty.is_empty() {
+            return self.until_passed(kernel, BTreeMap::new()).await;
+        }
+        // A process sees only one MIG instance.
+        for uuid in uuids.collect::<Vec<_>>() {
+            self.until_passed(kernel, [("CUDA_VISIBLE_DEVICES".to_owned(), uuid)].into())
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn until_passed(&self, kernel: &Check, env: BTreeMap<String, String>) -> Result<(), String> {
+        let (node, deadline) = (self.shared.me, self.now() + kernel.timeout);
         loop {
             let uncordoned = self.until(|state| !state.drains.contains_key(&node));
             match process::run(kernel, env.clone(), uncordoned).await.0 {
                 Some(Verdict { outcome: Passed, .. }) | None => return Ok(()),
-                Some(Verdict { outcome: Skipped, .. }) if !had_cuda(&state, node) => return Ok(()),
+                Some(Verdict { outcome: Skipped, .. }) if !had_cuda(&(self.shared.state)(), node) => return Ok(()),
                 Some(Verdict { detail, .. }) if self.now() >= deadline => {
                     return Err(format!("kernel check failed: {detail}"));
                 }
@@ -165,6 +209,7 @@ impl Checks {
                 .into_iter()
                 .chain(std::iter::from_fn(|| runs.try_join_next()))
                 .flatten()
+                .chain(self.failed.send_replace(Vec::new()))
             {
                 schedule.finish(&at, &check, &devices, verdict);
             }

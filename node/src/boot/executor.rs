@@ -106,6 +106,12 @@ impl Surroundings for ExecutorSurroundings {
             {
                 return done.done(Err(obstacle));
             }
+            if let Err(obstacle) = checks
+                .before_launch(order.run.lease, &order.work.allocation.devices)
+                .await
+            {
+                return done.done(Err(obstacle));
+            }
             let here: Vec<DeviceId> = inventory.borrow().iter().map(|device| device.id).collect();
             let prepared = prepare(&engine, &jobs, &preparing, &order, &here).await;
             super::shutdown::hold_launch().await;
