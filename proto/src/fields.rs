@@ -15,7 +15,7 @@ use crate::billing::runtime::{RankReport, RunTime};
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
-use crate::host::HostReport;
+use crate::host::{HostFeature, HostReport};
 use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::job::Job;
@@ -173,6 +173,8 @@ fields! {
     checks: Vec<CheckResult> = version::ACCOUNTING;
     /// Lease: an operator created it, and its GPU time is free.
     unbilled: bool = version::ACCOUNTING;
+    /// Node: the features that have worked on it, and stopped working at least once.
+    lapsed_features: Vec<HostFeature> = version::ACCOUNTING;
 }
 
 impl Fields {

@@ -44,6 +44,38 @@ pub struct HostReport {
     pub rdma_problem: Option<String>,
 }
 
+/// Something that a node may offer to containers.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum HostFeature {
+    /// Containers without an image.
+    Sandboxes,
+    /// Containers with one.
+    Images,
+    /// Private networks for sandboxed gangs.
+    Networks,
+    /// RDMA adapters.
+    Rdma,
+}
+
+impl HostReport {
+    /// Returns the features that work.
+    #[must_use]
+    pub fn features(&self) -> Vec<HostFeature> {
+        let all = self.containers.iter().flat_map(|containers| {
+            [
+                (HostFeature::Sandboxes, containers.sandbox_problem.is_none()),
+                (HostFeature::Images, containers.image_problem.is_none()),
+                (HostFeature::Networks, self.network_problem.is_none()),
+                (HostFeature::Rdma, self.fabric.is_some() && self.rdma_problem.is_none()),
+            ]
+        });
+        all.filter_map(|(feature, works)| works.then_some(feature)).collect()
+    }
+}
+
 /// A node's support for sandboxes and images.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -82,7 +82,8 @@ fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> 
 /// Other devices for a reservation, if its own cannot serve it and nobody runs on them.
 fn relocation(state: &State, one: &Reserved, now: Timestamp) -> Option<Command> {
     let made = &one.made;
-    let broken = state.broken_for(made.reservation);
+    let unable = state.unable_to_start(made.reservation);
+    let broken: Vec<_> = unable.into_iter().map(|(node, _)| node).collect();
     let reason = trouble(state, made, &broken)?;
     if state.claimants(made.reservation).any(|lease| lease.stays()) {
         return None;

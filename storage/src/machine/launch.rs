@@ -2,7 +2,9 @@
 //!
 //! A failure may depend on the request in ways that no node can tell, so it neither cordons the node nor ends the lease.
 
-use holdfast_proto::id::{NodeId, ReservationId};
+use holdfast_proto::fields::Entity;
+use holdfast_proto::host::HostFeature;
+use holdfast_proto::id::{Attempt, NodeId, ReservationId};
 use holdfast_proto::limits::NODE_LAUNCH_FAILURES_MAX;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::time::{Span, Timestamp};
@@ -35,7 +37,11 @@ impl State {
     pub fn launch_backoff(&self, lease: &Lease) -> Option<Timestamp> {
         let doublings = lease.failed_attempts.saturating_sub(1).min(u16::BITS);
         let applies = self.cluster.level >= ACCOUNTING && lease.launch_failures().next().is_some();
-        applies.then(|| lease.since.plus(Span((BACKOFF_MS << doublings).min(BACKOFF_MS_MAX))))
+        // A launch that fails slowly holds its GPUs, unbilled, for at most half of the time.
+        let first = lease.placement.as_ref().filter(|placed| placed.attempt == Attempt(1));
+        let held = first.map_or(Span(0), |placed| lease.since.since(placed.granted));
+        let backoff = Span((BACKOFF_MS << doublings).min(BACKOFF_MS_MAX)).max(held);
+        applies.then(|| lease.since.plus(backoff))
     }
 
     /// Whether a node has failed several launches in a row.
@@ -47,21 +53,31 @@ impl State {
             .is_some_and(|node| node.launch_failures >= NODE_LAUNCH_FAILURES_MAX)
     }
 
-    /// Returns the nodes on which a fault keeps a waiting lease of a reservation from starting.
+    /// Returns the nodes that cannot start a waiting lease of a reservation, and whether that is an outage.
     #[doc(hidden)]
     #[must_use]
-    pub fn broken_for(&self, reservation: ReservationId) -> Vec<NodeId> {
-        let mut broken = Vec::new();
+    pub fn unable_to_start(&self, reservation: ReservationId) -> Vec<(NodeId, bool)> {
+        let mut unable = Vec::new();
         let waits = |lease: &Lease| self.cluster.level >= ACCOUNTING && lease.queue_key().is_some();
         for lease in self.claimants(reservation).filter(|lease| waits(lease)) {
             if self.launch_backoff(lease).is_some() {
-                broken.extend(&lease.failed_on);
+                unable.extend(lease.failed_on.iter().map(|node| (*node, true)));
             }
-            let unfit = self.unfit_nodes(self.needs_of(lease)).into_iter();
-            let faults =
-                unfit.filter(|(_, why)| matches!(why, Unfit::Sandbox(_) | Unfit::Images(_) | Unfit::Network(_)));
-            broken.extend(faults.map(|(node, _)| node));
+            for (node, why) in self.unfit_nodes(self.needs_of(lease)) {
+                let feature = match why {
+                    Unfit::Sandbox(_) => HostFeature::Sandboxes,
+                    Unfit::Images(_) => HostFeature::Images,
+                    Unfit::Network(_) => HostFeature::Networks,
+                    Unfit::Rdma(_) => HostFeature::Rdma,
+                    _ => continue,
+                };
+                // Otherwise a tenant could stop the meter by asking for something that was never on offer.
+                let lapsed = self.fields_of(&Entity::Node(node)).lapsed_features.as_deref();
+                let is_essential =
+                    feature == HostFeature::Sandboxes && self.sandbox_uid(&lease.requested.tenant).is_some();
+                unable.push((node, is_essential || lapsed.unwrap_or_default().contains(&feature)));
+            }
         }
-        broken
+        unable
     }
 }

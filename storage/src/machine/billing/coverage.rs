@@ -150,9 +150,12 @@ impl State {
     #[must_use]
     pub fn available_to(&self, reserved: &Reserved) -> BTreeSet<DeviceId> {
         let made = &reserved.made;
-        let broken = self.broken_for(made.reservation);
+        let unable = self.unable_to_start(made.reservation);
         let open = made.allocations.iter().filter(|part| {
-            let node = self.nodes.get(&part.node).filter(|_| !broken.contains(&part.node));
+            let node = self
+                .nodes
+                .get(&part.node)
+                .filter(|_| !unable.contains(&(part.node, true)));
             node.is_some_and(|node| {
                 node.status == NodeStatus::Ready && node.cordoned.is_none() && node.quiet_until.is_none()
             })

@@ -191,6 +191,9 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         if fields.sandboxed == Some(true) && draft.state().fields_of(&entity).uid.is_none() {
             fields.uid = Some(job::next_uid(draft.state()));
         }
+        if let Some(host) = &fields.host {
+            note_lapses(draft, &entity, host);
+        }
         set(draft, entity, fields);
     }
     if let Some(source) = fields.resume_from {
@@ -198,6 +201,19 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
     }
     if let Some(job) = &fields.job {
         checkpoint::keep_uploads(draft, job);
+    }
+}
+
+/// Records what a node stops offering. That is a fault, unlike the lack of a feature that it never had.
+fn note_lapses(draft: &mut Draft, node: &Entity, host: &HostReport) {
+    let stored = draft.state().fields_of(node);
+    let known = stored.lapsed_features.clone().unwrap_or_default();
+    let mut lapsed = stored.host.as_deref().map(HostReport::features).unwrap_or_default();
+    lapsed.retain(|feature| !host.features().contains(feature) && !known.contains(feature));
+    if draft.level() >= version::ACCOUNTING && !lapsed.is_empty() {
+        let mut fields = Fields::default();
+        fields.lapsed_features = Some([known, lapsed].concat());
+        set(draft, node.clone(), fields);
     }
 }
 
