@@ -292,7 +292,7 @@ impl Scheduler {
                         board.kept = self.reserve(now_ms, stamp, state, &board.current.side, &ask);
                     }
                     // Those that wait before it may need other devices, which nobody's giving way would free.
-                    if asks_left > 0 && lease.requested.terms.plan != Plan::Spot && billing::is_billed(state, id) {
+                    if asks_left > 0 && request::may_preempt(state, lease) {
                         let first = asks_left == GIVE_WAY_TRIES_MAX;
                         asks_left -= 1;
                         let place = board.beside(id);

@@ -9,6 +9,7 @@ use holdfast_proto::condition::{Condition, labels, milli, only, preferred};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::{Plan, ResourceRequest};
+use holdfast_proto::limits::LEASE_ATTEMPTS_MAX;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_storage::machine::State;
@@ -223,4 +224,10 @@ fn quota_left(state: &State, lease: &Lease) -> u32 {
         tenant.quota.devices_max.saturating_sub(others)
     });
     left.max(lease.devices)
+}
+
+/// Whether other leases yield to this one. One whose launches keep failing would preempt them for nothing, again and again.
+pub(crate) fn may_preempt(state: &State, lease: &Lease) -> bool {
+    let keeps_failing = state.launch_backoff(lease).is_some() && lease.failed_attempts >= LEASE_ATTEMPTS_MAX;
+    lease.requested.terms.plan != Plan::Spot && crate::billing::is_billed(state, lease.id()) && !keeps_failing
 }

@@ -76,3 +76,27 @@ fn a_reservation_leaves_a_node_that_cannot_launch_its_lease() {
     assert_eq!(cluster.status(lease), LeaseStatus::Active);
     assert_ne!(cluster.nodes_of(lease), broken);
 }
+
+#[test]
+fn a_slow_failure_backs_off_for_as_long_as_it_held_the_gpus() {
+    let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100")], ACCOUNTING), Scheduler::new());
+    let lease = cluster.request(1, None);
+    cluster.settle(&mut scheduler);
+    cluster.now_ms += 40_000;
+    cluster.fail_launch(lease);
+    assert_eq!(fail_for(&mut cluster, &mut scheduler, lease, 40), [39]);
+}
+
+#[test]
+fn a_lease_whose_launches_keep_failing_preempts_nobody() {
+    for (failing_for, victims) in [(64, 1), (128, 0)] {
+        let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100")], ACCOUNTING), Scheduler::new());
+        cluster.duration = Span::seconds(3_600);
+        let lease = cluster.request(1, None);
+        fail_for(&mut cluster, &mut scheduler, lease, failing_for);
+        cluster.request_of("blue", 1, Plan::Spot);
+        cluster.second(&mut scheduler);
+        cluster.now_ms += 300_000;
+        assert_eq!(super::rights::preempted(&cluster.settle(&mut scheduler)).len(), victims);
+    }
+}

@@ -52,7 +52,7 @@ impl Cluster {
 /// No lease.
 const NOBODY: [LeaseId; 0] = [];
 
-fn preempted(said: &[Command]) -> Vec<LeaseId> {
+pub(super) fn preempted(said: &[Command]) -> Vec<LeaseId> {
     let victim = |command: &Command| match command {
         Command::PreemptLease { lease, .. } => Some(*lease),
         _ => None,
