@@ -50,6 +50,8 @@ pub enum Unfit {
     Uncached,
     /// Its RDMA adapters cannot enter a container, and why.
     Rdma(String),
+    /// It has no InfiniBand, which a sandbox needs for RDMA on part of a node.
+    NoInfiniband,
 }
 
 impl fmt::Display for Unfit {
@@ -69,6 +71,10 @@ impl fmt::Display for Unfit {
             Self::Network(why) => write!(out, "cannot isolate a multi-node sandbox: {why}"),
             Self::Size(devices) => write!(out, "has {devices} GPUs, and RDMA in a sandbox takes whole nodes"),
             Self::Rdma(why) => write!(out, "cannot use RDMA in a container: {why}"),
+            Self::NoInfiniband => write!(
+                out,
+                "has no InfiniBand, which a sandbox needs for RDMA on part of a node"
+            ),
             Self::Uncached => write!(out, "lacks the image, whose registry is unreachable"),
         }
     }
@@ -150,11 +156,11 @@ impl State {
             && with_devices.all(|node| lacks_network(node.spec.node))
     }
 
-    fn suits_rdma_sandbox(&self, node: NodeId, needs: HostNeeds<'_>) -> bool {
-        match (needs.fields.whole_nodes, needs.fields.nodes) {
-            (Some(true), Some(nodes)) => self.device_count(node).saturating_mul(nodes) == needs.request.devices_min,
-            (Some(false), _) => self.has_infiniband(node),
-            _ => true,
+    fn unfit_for_rdma_sandbox(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
+        let size = self.device_count(node);
+        match (needs.fields.whole_nodes?, needs.fields.nodes) {
+            (true, nodes) => (size.saturating_mul(nodes?) != needs.request.devices_min).then_some(Unfit::Size(size)),
+            (false, _) => (!self.has_infiniband(node)).then_some(Unfit::NoInfiniband),
         }
     }
 
@@ -188,8 +194,8 @@ impl State {
         if let (Some(why), Some(true)) = (&host.rdma_problem, fields.rdma) {
             return Some(Unfit::Rdma(why.clone()));
         }
-        if !self.suits_rdma_sandbox(node, needs) {
-            return Some(Unfit::Size(self.device_count(node)));
+        if let Some(unfit) = self.unfit_for_rdma_sandbox(node, needs) {
+            return Some(unfit);
         }
         let mut volumes = needs.job.into_iter().flat_map(|job| &job.volumes);
         if let Some(volume) = volumes.find(|volume| containers.shares(needs.tenant, volume).is_none()) {
