@@ -26,7 +26,7 @@ pub enum CheckOutcome {
     Passed,
     /// The GPU failed, and is out of service.
     Failed,
-    /// The command failed, but may itself be at fault. The GPU stays in service.
+    /// The command failed, but may itself be at fault. The GPU keeps its grade.
     Inconclusive,
     /// The check does not apply to the GPU. Reporting this deletes its result.
     Skipped,
@@ -53,6 +53,12 @@ pub struct CheckResult {
     /// When the GPU last passed this revision; absent in a node's report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub passed: Option<Timestamp>,
+    /// One run covers all GPUs of the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub whole_node: bool,
+    /// The GPU has failed this command before, and is out of service until it passes; unset in a node's report.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retest: bool,
 }
 
 impl CheckResult {
@@ -67,6 +73,8 @@ impl CheckResult {
             detail: truncate(detail),
             at: None,
             passed: None,
+            whole_node: false,
+            retest: false,
         }
     }
 

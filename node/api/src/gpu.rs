@@ -31,7 +31,7 @@ pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure>
 
 /// Sets a GPU's health grade, taking it out of service or returning it to service.
 ///
-/// If its node runs the kernel check, a GPU that is set to `healthy` is `suspect` until it has passed.
+/// A GPU that is set to `healthy` is `suspect` until it has passed the kernel check, and any check that it had failed.
 #[utoipa::path(post, path = "/v1/gpus/{gpu}/grade", tag = "nodes", request_body = GradeOrder,
     params(("gpu" = String, Path, description = "GPU UUID")),
     responses((status = 200, description = "Health grade updated", body = Applied)))]

@@ -127,7 +127,10 @@ impl Checks {
         let gpus = state
             .devices_of(node)
             .filter(|slot| slot.device.kind == DeviceKind::Gpu && slot.grade != Grade::Missing);
-        let (faulty, sound): (Vec<_>, Vec<_>) = gpus.partition(|slot| slot.grade == Grade::Quarantined);
+        // A GPU that was out of service before says nothing about the maintenance.
+        let (faulty, sound): (Vec<_>, Vec<_>) = gpus.partition(|slot| {
+            slot.grade == Grade::Quarantined || state.checks_of(slot.device.id).any(|result| result.outcome == Failed)
+        });
         let Some(kernel) = self.checks.iter().find(|check| check.is_kernel() && !sound.is_empty()) else {
             return Ok(());
         };

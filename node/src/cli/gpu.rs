@@ -55,7 +55,13 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
             .zip(kernel)
             .filter(|(_, kernel)| kernel.outcome != CheckOutcome::Passed)
         else {
-            return Ok("GPU cleared; its node takes it out of service again if the fault persists".to_owned());
+            let retest = gpu.and_then(|gpu| gpu.checks.iter().find(|check| check.retest));
+            return Ok(match retest.map(|check| &check.name) {
+                Some(name) => format!(
+                    "GPU cleared; it stays out of service until it passes the {name} check; see `holdfast check list`"
+                ),
+                None => "GPU cleared; its node takes it out of service again if the fault persists".to_owned(),
+            });
         };
         if kernel.outcome == CheckOutcome::Failed {
             return Err(CliError::CheckFailed(kernel.detail.clone()));

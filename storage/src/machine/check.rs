@@ -44,6 +44,9 @@ impl State {
         if let Some(CheckResult { check, detail, .. }) = failed {
             return Some(format!("{check} check failed: {detail}"));
         }
+        if let Some(CheckResult { check, .. }) = self.checks_of(device).find(|result| result.retest) {
+            return Some(format!("{check} check pending: it failed, and has yet to pass"));
+        }
         let kernel = self.checks_of(device).find(|result| result.is_kernel())?;
         (kernel.outcome == CheckOutcome::Pending).then(|| format!("kernel check pending: {}", kernel.detail))
     }

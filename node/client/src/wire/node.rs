@@ -180,6 +180,8 @@ pub struct CheckView {
     pub at_ms: u64,
     /// When the GPU last passed it.
     pub passed_ms: Option<u64>,
+    /// The GPU has failed it before, and is out of service until it passes.
+    pub retest: bool,
     /// The end of its last run's output; absent in lists, and if the node is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
@@ -193,6 +195,7 @@ impl From<&CheckResult> for CheckView {
             detail: result.detail.clone(),
             at_ms: result.at.unwrap_or_default().0,
             passed_ms: result.passed.map(|at| at.0),
+            retest: result.retest,
             output: None,
         }
     }

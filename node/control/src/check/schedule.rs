@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use holdfast_proto::check::CheckOutcome::{self, Failed, Inconclusive, Pending, Running, Skipped};
-use holdfast_proto::check::CheckResult;
+use holdfast_proto::check::{CheckResult, KERNEL};
 use holdfast_proto::device::{DeviceKind, Grade};
 use holdfast_proto::fleet::StepPhase;
 use holdfast_proto::id::{DeviceId, LeaseId, Name, NodeId};
+use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
@@ -112,7 +113,10 @@ impl Schedule {
         let key = (result.check.clone(), result.device);
         let is_news = match self.stored(state, &key) {
             // Retries must not fill the log.
-            Some(old) => old.outcome != Failed || result.outcome != Failed || old.detail != result.detail,
+            Some(old) => {
+                old.outcome != Failed
+                    || (old.outcome, old.revision, &old.detail) != (result.outcome, result.revision, &result.detail)
+            }
             None => result.outcome != Skipped,
         };
         self.unreported.remove(&key);
@@ -144,10 +148,9 @@ impl Schedule {
             let previous = self.last_runs.get(&key).and_then(|run| run.backoff).unwrap_or_default();
             let backoff = (outcome == Failed).then(|| (previous * 2).clamp(BACKOFF_MIN, BACKOFF_MAX));
             self.last_runs.insert(key, LastRun { ended: at.now, backoff });
-            self.report(
-                state,
-                CheckResult::new(check.name.clone(), check.revision(), *device, outcome, &detail),
-            );
+            let mut result = CheckResult::new(check.name.clone(), check.revision(), *device, outcome, &detail);
+            result.whole_node = !check.per_gpu;
+            self.report(state, result);
         }
     }
 
@@ -189,6 +192,12 @@ impl Schedule {
             let since = state.lease_fields(lease).stall.as_ref().and_then(|stall| stall.since);
             self.triggers
                 .extend(since.map(|since| ((Trigger::Stall, device), since)));
+            // The GPU may be why the workload crashed or hung.
+            let ended = state.leases.get(&lease).and_then(|lease| lease.end_reason());
+            if matches!(ended, Some(EndReason::Failed | EndReason::Expired)) {
+                self.last_runs
+                    .retain(|(check, gpu), _| check.as_str() != KERNEL || *gpu != device);
+            }
         }
         let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
         let maintained = steps.find(|step| step.node == self.node && step.phase == StepPhase::Done);
@@ -252,14 +261,12 @@ impl Schedule {
         };
         let age = Duration::from_millis(at.state.applied.stamp.since(stored.at.unwrap_or_default()).0);
         let has_fired = |trigger: &Trigger| self.triggers.get(&(*trigger, device)).copied() > stored.at;
-        // A pass on another GPU shows that the command works.
-        let passed_since = |other: &CheckResult| other.check == check.name && other.passed >= stored.at;
         match stored.outcome {
             _ if self.unreported.contains_key(&key) => false,
             Pending => true,
-            Failed | Running => false,
+            Failed => stored.revision != check.revision(),
+            Running => false,
             Inconclusive if elapsed.is_none_or(|elapsed| elapsed >= INCONCLUSIVE_RETRY) => true,
-            Inconclusive if at.state.checks_on(self.node).iter().any(passed_since) => true,
             _ if stored.revision != check.revision() || check.after.iter().any(has_fired) => true,
             _ => check.every.is_some_and(|every| elapsed.unwrap_or(age) >= every),
         }
@@ -273,7 +280,8 @@ impl Schedule {
                     .idle_since
                     .get(&device)
                     .is_some_and(|since| at.now >= *since + IDLE_MIN)
-                && self.outcome(at.state, &(check.name.clone(), device)) != Some(Failed)
+                && (self.outcome(at.state, &(check.name.clone(), device)) != Some(Failed)
+                    || self.is_due(at, check, device))
         };
         !must_yield(at.state, self.node, check, device) && (check.is_kernel() || suits_command())
     }

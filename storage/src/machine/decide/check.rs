@@ -27,9 +27,12 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
         let is_same = |old: &mut CheckResult| (&old.check, old.device) == (&result.check, result.device);
         let old = results.extract_if(.., is_same).next();
         result.at = Some(draft.at());
+        let had_failed = old.as_ref().is_some_and(awaits_pass);
+        let is_changed = |old: &CheckResult| old.revision != result.revision && result.outcome != CheckOutcome::Skipped;
+        result.retest = had_failed && !matches!(result.outcome, CheckOutcome::Passed | CheckOutcome::Failed);
         result.passed = match old {
-            // A command's failure may be intermittent, so it stands until an operator clears the GPU.
-            Some(old) if old.outcome == CheckOutcome::Failed && !old.is_kernel() => {
+            // A command's failure may be intermittent, so it stands until an operator clears the GPU or changes the command.
+            Some(old) if had_failed && !old.retest && !is_changed(&old) => {
                 results.push(old);
                 continue;
             }
@@ -39,8 +42,9 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
                 .filter(|old| old.revision == result.revision)
                 .and_then(|old| old.passed),
         };
-        if let Some(doubt) = doubt(draft.state(), node, &result) {
-            result.set(CheckOutcome::Inconclusive, &format!("{doubt}; {}", result.detail));
+        if !had_failed && awaits_pass(&result) && fails_too_widely(draft.state(), node, &result) {
+            let detail = format!("the command fails on too many nodes; {}", result.detail);
+            result.set(CheckOutcome::Inconclusive, &detail);
         }
         results.push(result);
     }
@@ -53,39 +57,45 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
     Ok(())
 }
 
-/// Returns why a command's failure is more likely its own fault than the GPU's.
-fn doubt(state: &State, node: NodeId, result: &CheckResult) -> Option<&'static str> {
-    if result.outcome != CheckOutcome::Failed || result.is_kernel() {
-        return None;
-    }
+/// Whether a GPU has failed a command, and not passed it since.
+fn awaits_pass(result: &CheckResult) -> bool {
+    result.retest || (result.outcome == CheckOutcome::Failed && !result.is_kernel())
+}
+
+/// Whether a command's failure is more likely its own fault than the GPU's.
+fn fails_too_widely(state: &State, node: NodeId, result: &CheckResult) -> bool {
     let nodes_with = |test: &dyn Fn(&CheckResult) -> bool| -> Vec<NodeId> {
         let matches = |other: &CheckResult| other.check == result.check && test(other);
         let nodes = state.present_nodes().map(|known| known.spec.node);
         nodes.filter(|id| state.checks_on(*id).iter().any(matches)).collect()
     };
-    if nodes_with(&|other| other.revision == result.revision && other.passed.is_some()).is_empty() {
-        return Some("the command has not passed on any GPU yet");
-    }
-    let failed = nodes_with(&|other| other.outcome == CheckOutcome::Failed);
-    let limit = nodes_with(&|_| true).len().div_ceil(FAILED_NODES_ONE_IN);
-    (!failed.contains(&node) && failed.len() >= limit).then_some("the command fails on too many nodes")
+    let failed = nodes_with(&awaits_pass);
+    let limit = nodes_with(&|_| true).len().div_ceil(FAILED_NODES_ONE_IN).max(1);
+    !failed.contains(&node) && failed.len() >= limit
 }
 
-/// Makes the failed checks of a GPU that an operator clears pending, and its kernel check too.
+/// Repeats the kernel check of a GPU that an operator clears, and the runs that it failed, on all their GPUs.
 pub(super) fn clear(draft: &mut Draft, slot: &Slot, reason: &str) {
-    let state = draft.state();
+    let (state, device) = (draft.state(), slot.device.id);
     let is_working = slot.grade == Grade::Healthy && state.is_held(slot);
-    if is_working || state.checks_of(slot.device.id).next().is_none() {
+    if is_working || state.checks_of(device).next().is_none() {
         return;
     }
     let mut results = state.checks_on(slot.node).to_vec();
-    for result in results.iter_mut().filter(|result| result.device == slot.device.id) {
-        if result.is_kernel() || result.outcome == CheckOutcome::Failed {
+    for result in &mut results {
+        let shares_run = |own: &CheckResult| own.whole_node && own.check == result.check && awaits_pass(own);
+        let is_own = result.device == device;
+        if (is_own && result.is_kernel())
+            || (awaits_pass(result) && (is_own || state.checks_of(device).any(shares_run)))
+        {
             result.set(CheckOutcome::Pending, reason);
-            result.at = Some(draft.at());
+            (result.at, result.retest) = (Some(draft.at()), !result.is_kernel());
         }
     }
+    let mut others = passively_healthy(state, slot.node);
+    others.retain(|other| *other != device);
     store(draft, slot.node, results);
+    regrade(draft, slot.node, &others);
 }
 
 fn store(draft: &mut Draft, node: NodeId, results: Vec<CheckResult>) {
@@ -104,7 +114,7 @@ pub(super) fn passively_healthy(state: &State, node: NodeId) -> Vec<DeviceId> {
 /// Applies or lifts the holds of GPUs that are otherwise healthy.
 pub(super) fn regrade(draft: &mut Draft, node: NodeId, devices: &[DeviceId]) {
     for &device in devices {
-        let reason = "no check is failing or pending".to_owned();
+        let reason = "back in service".to_owned();
         let edge = with_hold(
             draft.state(),
             HealthEdge {
