@@ -28,6 +28,11 @@ def expect(host, name, *patterns):
         assert re.match(pattern, row), row
 
 
+def grades(cluster, host):
+    by_uuid = {gpu["id"]: gpu["grade"] for gpu in cluster.json("gpus")["gpus"]}
+    return [by_uuid[uuid] for uuid in host.uuids]
+
+
 def assert_clean(cluster, host):
     assert cluster.json("leases")["leases"] == []
     assert {lease["so_far_micros"] for lease in cluster.json("leases", "--ended")["leases"]} == {0}
@@ -84,6 +89,7 @@ def test_each_fault_is_reported_for_its_gpu(cluster):
     faults = ["wrong kernel result", "not in the lease", "timed out after 8s", "exited with 13"]
     expect(host, "kernel", *(f"error GPU {index} .*{fault}" for index, fault in enumerate(faults)))
     expect(host, "freeze", "skipped")
+    wait(lambda: grades(cluster, host) == ["quarantined", "suspect", "suspect", "suspect"], "the grades")
     assert_clean(cluster, host)
 
 
@@ -94,6 +100,8 @@ def test_bad_links_and_a_host_without_runc(cluster):
     assert host.doctor() == 1
     expect(host, "host-copy", "ok", "warning GPU 1: 0.1 GB/s")
     expect(host, "peer-copy", "error GPU 0 to GPU 1: .*corrupted", "warning .*access to 0 of 1; NVLink to GPU 0")
+    expect(host, "health", "error GPU 0 .*corrupted data")
+    assert grades(cluster, host) == ["quarantined", "healthy"]
     expect(host, "pcie", "warning .*GPU 1: x4 of x16")
     expect(host, "persistence", "warning GPU 1: off")
     expect(host, "gpudirect", "warning neither")

@@ -7,6 +7,7 @@ mod driver;
 mod report;
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 use std::{env, thread};
@@ -21,8 +22,9 @@ pub use self::report::{GpuReport, HostCopy, PeerCopy, Report};
 
 /// The hidden subcommand that runs [`main`].
 pub const COMMAND: &str = "gpu-check";
-/// The exit code on a host without a usable `libcuda`. A failure exits with 1.
+/// The exit code on a host with neither a usable `libcuda` nor NVIDIA's kernel driver. A failure exits with 1.
 pub const NO_LIBRARY: u8 = 69;
+const KERNEL_DRIVER: &str = "/proc/driver/nvidia/version";
 const USAGE: u8 = 64;
 const HOLD_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -79,11 +81,13 @@ pub unsafe fn main() -> ExitCode {
                 problem: Some(error.to_string()),
                 gpus,
             });
-            ExitCode::from(if matches!(error, Error::Library(_)) {
-                NO_LIBRARY
-            } else {
-                1
-            })
+            ExitCode::from(
+                if matches!(error, Error::Library(_)) && !Path::new(KERNEL_DRIVER).exists() {
+                    NO_LIBRARY
+                } else {
+                    1
+                },
+            )
         }
     }
 }
@@ -130,13 +134,16 @@ fn test(gpus: &mut [(DeviceId, Result<Context, Error>)], copies: bool) -> Report
         report.gpus.push(gpu_report(*uuid, context.as_ref()));
     }
     for (from, gpu) in report.gpus.iter_mut().enumerate().filter(|_| copies) {
+        let mut describe = |error: Error| {
+            gpu.corrupts |= error.is_corruption();
+            error.to_string()
+        };
         if let Ok(context) = &mut gpus[from].1 {
-            gpu.host = Some(context.copy_with_host().map_err(|error| error.to_string()));
+            gpu.host = Some(context.copy_with_host().map_err(&mut describe));
         }
         for to in 0..gpus.len() {
             if let Ok([(_, Ok(context)), (uuid, Ok(peer))]) = gpus.get_disjoint_mut([from, to]) {
-                gpu.peers
-                    .push((*uuid, context.copy_to(peer).map_err(|error| error.to_string())));
+                gpu.peers.push((*uuid, context.copy_to(peer).map_err(&mut describe)));
             }
         }
     }
@@ -147,6 +154,7 @@ fn gpu_report(uuid: DeviceId, context: Result<&Context, &Error>) -> GpuReport {
     GpuReport {
         uuid,
         problem: context.err().map(Error::to_string),
+        corrupts: context.is_err_and(Error::is_corruption),
         dma_buf: context.is_ok_and(Context::supports_dma_buf),
         ..GpuReport::default()
     }

@@ -32,7 +32,7 @@ const LATER_ROWS: [&str; 9] = [
     "freeze",
     "health",
 ];
-const DIAGNOSE: &str = "check `holdfast gpus`, `nvidia-smi` and `dmesg`";
+const DIAGNOSE: &str = "check `holdfast gpus`, `nvidia-smi` and `dmesg`; after a repair, run `holdfast node clear-gpu`";
 
 pub(crate) struct Test<'a> {
     pub(crate) driver: &'a View,
@@ -137,7 +137,7 @@ impl Test<'_> {
             checks.push(frozen.unwrap_or_else(|failure| failure.check("freeze", DIAGNOSE)));
             let tested: Vec<_> = passed.iter().map(|gpu| gpu.id).collect();
             checks.push(match runner.check_health(&tested).await {
-                Ok(()) => Check::ok("health", "the tested GPUs are still healthy"),
+                Ok(()) => Check::ok("health", "the GPUs that passed are still healthy"),
                 Err(failure) => failure.check("health", DIAGNOSE),
             });
         }

@@ -18,6 +18,8 @@ pub struct Report {
 pub struct GpuReport {
     pub uuid: DeviceId,
     pub problem: Option<String>,
+    /// The kernel or a copy produced wrong data without an error.
+    pub corrupts: bool,
     /// The driver can export its memory to an RDMA adapter as a DMA-BUF.
     pub dma_buf: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,4 +72,10 @@ pub(super) enum Error {
     Unexpected,
     #[error("assigned to this process, but not visible to CUDA")]
     Invisible,
+}
+
+impl Error {
+    pub(super) fn is_corruption(&self) -> bool {
+        matches!(self, Self::WrongResult { .. } | Self::Corrupted)
+    }
 }

@@ -34,7 +34,7 @@ async fn measure<'a>(runner: &Runner<'_>, gpus: &[&'a GpuView]) -> Result<Vec<Me
     let gpus = runner.idle(gpus).await?;
     let mut order = runner.gpu_check(runner.order(&gpus), Some("--copies"));
     order.duration_ms += PAIR_MS * u64::from(order.devices).pow(2);
-    let report = kernel::verify(&runner.run(order).await?, &gpus)?;
+    let report = kernel::test(runner, order, &gpus).await?;
     let of = |gpu: &GpuView| report.gpus.iter().find(|tested| tested.uuid == gpu.id).cloned();
     Ok(gpus.into_iter().filter_map(|gpu| Some((gpu, of(gpu)?))).collect())
 }

@@ -1,5 +1,6 @@
 //! The kernel test, as a plain process and in sandboxes.
 
+use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::node::{GpuView, NodeView};
 use holdfast_device::cuda::Report;
 use holdfast_proto::device::Grade;
@@ -35,8 +36,19 @@ pub(super) fn verify(output: &Output, gpus: &[&GpuView]) -> Result<Report, Failu
     }
 }
 
+/// Runs `gpu-check` in a lease, verifies its report, and quarantines the GPUs that corrupt data.
+pub(super) async fn test(runner: &Runner<'_>, order: LeaseOrder, gpus: &[&GpuView]) -> Result<Report, Failure> {
+    let output = runner.run(order).await?;
+    for tested in reports(&output).flat_map(|report| report.gpus) {
+        if tested.corrupts && gpus.iter().any(|gpu| gpu.id == tested.uuid) {
+            runner.quarantine(tested.uuid, output.lease.id).await?;
+        }
+    }
+    verify(&output, gpus)
+}
+
 pub(super) async fn run(runner: &Runner<'_>, gpu: &GpuView) -> Result<Report, Failure> {
-    verify(&runner.run(runner.gpu_check(runner.order(&[gpu]), None)).await?, &[gpu])
+    test(runner, runner.gpu_check(runner.order(&[gpu]), None), &[gpu]).await
 }
 
 /// Tests a GPU if it is available.
@@ -85,7 +97,7 @@ async fn in_sandbox(
     lease::sandbox(&mut order, node, image)?;
     // First with the CUDA_VISIBLE_DEVICES that tenants get, then without it.
     for flag in [None, Some("--isolated")] {
-        verify(&runner.run(runner.gpu_check(order.clone(), flag)).await?, &[gpu])?;
+        test(runner, runner.gpu_check(order.clone(), flag), &[gpu]).await?;
     }
     let place = image.map(|image| format!(" in {image}")).unwrap_or_default();
     let others = match node.devices {

@@ -9,7 +9,7 @@ use holdfast_base::env::Clock;
 use holdfast_client::wire::account::{StatusOrder, TenantStatusList};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseOrder, LeaseView, NODE_SHARE};
-use holdfast_client::wire::node::{GpuList, GpuView, NodeList, NodeView};
+use holdfast_client::wire::node::{GpuList, GpuView, GradeOrder, NodeList, NodeView};
 use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::wire::token::TenantView;
 use holdfast_client::{Client, ClientError};
@@ -236,6 +236,17 @@ impl<'a> Runner<'a> {
             .map(str::to_owned)
             .collect();
         order
+    }
+
+    /// Takes a GPU that has produced wrong data out of service. The next check might not see that again.
+    pub(super) async fn quarantine(&self, gpu: DeviceId, lease: LeaseId) -> Result<(), Failure> {
+        let order = GradeOrder {
+            grade: Grade::Quarantined,
+            reason: format!("it corrupted data in `doctor --gpu`; see `holdfast logs {lease}`"),
+        };
+        let path = format!("/v1/gpus/{gpu}/grade");
+        self.client.command::<Applied>(Method::POST, &path, &order).await?;
+        Ok(())
     }
 
     /// Runs a lease to its end.
