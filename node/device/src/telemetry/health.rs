@@ -22,6 +22,8 @@ const HOT_SAMPLES: u32 = 10;
 const RECOVERY_MS: u64 = 60_000;
 /// Samples before and after an uncorrectable ECC error in which the driver may report it as contained.
 const CONTAINMENT_SAMPLES: u32 = 10;
+/// A day of samples. Each error costs a job its progress, so a second one that soon stays quarantined.
+const PROBATION_SAMPLES: u32 = 86_400;
 /// A card counts as cool this far below its slowdown temperature.
 const COOL_MARGIN_C: i32 = 5;
 /// Slowdown temperature of a model that the catalogue does not have, °C.
@@ -44,6 +46,8 @@ struct Containment {
     reported: u32,
     /// The last error was contained, so its quarantine may end.
     confirmed: bool,
+    /// Samples until another error is forgiven.
+    probation: u32,
 }
 
 /// What is known about one card's health.
@@ -210,14 +214,17 @@ impl Watch {
             pending,
             reported,
             confirmed,
+            probation,
         } = &mut self.containment;
+        *probation = probation.saturating_sub(1);
         if let Some((_, left)) = pending {
             *left -= 1;
         } else {
             *reported = reported.saturating_sub(1);
         }
         if let Some((error, _)) = pending.take_if(|(_, left)| *left == 0) {
-            *confirmed = std::mem::take(reported) > 0 && self.grave.is_none();
+            *confirmed = std::mem::take(reported) > 0 && self.grave.is_none() && *probation == 0;
+            *probation = PROBATION_SAMPLES;
             if !*confirmed {
                 self.keep(error);
             }

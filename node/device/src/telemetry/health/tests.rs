@@ -224,3 +224,19 @@ fn a_contained_error_does_not_end_an_earlier_quarantine() {
     ward.act(Action::Xid(94));
     assert!(ward.pass(100).is_empty());
 }
+
+#[test]
+fn a_second_contained_error_within_a_day_stays_quarantined() {
+    let mut ward = Ward::new();
+    for (pause, grade) in [
+        (1, Grade::Healthy),
+        (86_400, Grade::Healthy),
+        (80_000, Grade::Quarantined),
+    ] {
+        ward.pass(pause);
+        ward.act(Action::Xid(48));
+        ward.act(Action::Xid(94));
+        ward.pass(100);
+        assert_eq!(ward.applied, grade);
+    }
+}
