@@ -78,6 +78,7 @@ def test_a_link_that_is_down_holds_its_gpu_unless_the_operator_accepts_it(cluste
     graded(cluster, 1, "suspect", "only 1 of 2 NVLinks")
     assert cluster.run("echo $CUDA_VISIBLE_DEVICES", gpus="2xh100").stdout == "0,2\n"
     node.stop()
+    driver.inject("gpu1 fabric_state 2")
     node.start("serve", *configured(cluster, "ignore_nvlinks = true"))
     graded(cluster, 1, "healthy")
 

@@ -283,7 +283,7 @@ impl Monitor {
         if let Message::Status { status: Ok(status), .. } = &mut message
             && self.wiring.ignore_nvlinks
         {
-            status.links = Links::default();
+            (status.links, status.fabric) = (Links::default(), None);
         }
         let found = matches!(message, Message::Found(_));
         let Wiring {
