@@ -28,6 +28,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Walks of a quiet rank's files within one timeout. Over more than a minute, small writes could add up to a save.
 const WALKS: u64 = 20;
 const WALK_EVERY_MS_MAX: u64 = 60_000;
+/// A walk is followed by a pause of this many times its duration, so that one large tree cannot occupy the daemon.
+const WALK_REST: u64 = 20;
 
 /// Runs until it is dropped. `runs` is the executor's directory.
 pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
@@ -53,14 +55,18 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
             let (timeout, now_ms) = (state.stall_timeout(run.lease), telemetry.now_ms());
             let mut rank = earlier.remove(&run).unwrap_or_else(|| Rank::new(now_ms, stalled));
             let mut sign = rank.gpus(&state, lease, &assigned.member.allocation.devices, &telemetry);
-            if sign == Sign::Quiet && (now_ms >= rank.walk_ms || rank.window.is_due(now_ms, timeout)) {
+            let may_walk = now_ms >= rank.rested_ms;
+            if sign == Sign::Quiet && may_walk && (now_ms >= rank.walk_ms || rank.window.is_due(now_ms, timeout)) {
                 rank.walk_ms = now_ms + (timeout.0 / WALKS).min(WALK_EVERY_MS_MAX);
                 sign = rank.files(&directory).await;
+                rank.rested_ms = now_ms + (telemetry.now_ms() - now_ms) * WALK_REST;
             }
             sign = sign.max(rank.counters(&state, lease, read(&directory, Counters::read).await.flatten(), now_ms));
             rank.window.observe(sign, now_ms, stalled.is_some());
-            rank.window
-                .judge((shared.replica.clock().time(), now_ms), timeout, lease.since);
+            if may_walk {
+                rank.window
+                    .judge((shared.replica.clock().time(), now_ms), timeout, lease.since);
+            }
             ranks.insert(run, rank);
         }
         let quiet = ranks
@@ -94,6 +100,7 @@ struct Rank {
     pauses: Option<(Timestamp, u64)>,
     files: Option<Files>,
     walk_ms: u64,
+    rested_ms: u64,
 }
 
 impl Rank {
@@ -104,6 +111,7 @@ impl Rank {
             pauses: None,
             files: None,
             walk_ms: 0,
+            rested_ms: 0,
         }
     }
 
