@@ -191,7 +191,7 @@ pub struct HealthWarning {
     pub kind: WarningKind,
     /// The node that found it.
     pub node: NodeId,
-    /// The GPU, for a risk.
+    /// The GPU that is at risk, or suspect under a stalled job.
     pub device: Option<DeviceId>,
     /// The lease, if it is idle or stalled.
     pub lease: Option<LeaseId>,

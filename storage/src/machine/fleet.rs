@@ -1,5 +1,6 @@
 //! Queries over fleet health, and what is due. The scheduler and the rules ask the same questions, so that they agree.
 
+use holdfast_proto::device::Grade;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::fleet::{HealthPolicy, LONG_LEASE, Maintenance, MaintenanceStep, NodeHealth, Risk, StepPhase};
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
@@ -7,9 +8,10 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::stall::{QuietRanks, WARN_AFTER};
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::ACCOUNTING;
 
 use super::State;
-use super::state::Lease;
+use super::state::{Lease, Run, Slot};
 
 impl State {
     /// Returns what the cluster does about risks and idle leases.
@@ -103,6 +105,31 @@ impl State {
         stall
             .since
             .filter(|_| (stall.epoch, stall.attempt) == (placement.epoch, placement.attempt))
+    }
+
+    /// Returns a lease's GPUs that have become suspect under it.
+    pub(super) fn suspect_gpus(&self, lease: &Lease) -> impl Iterator<Item = &Slot> {
+        let members = lease.placement.iter().flat_map(|placement| &placement.members);
+        let devices = members.flat_map(|member| &member.allocation.devices);
+        devices.filter_map(|device| {
+            self.devices
+                .get(device)
+                .map(AsRef::as_ref)
+                .filter(|slot| slot.grade == Grade::Suspect)
+        })
+    }
+
+    /// Returns the GPU whose fault explains why a lease's attempt has crashed or reached its stall timeout.
+    pub(super) fn gpu_to_blame(&self, lease: &Lease) -> Option<&Slot> {
+        let placement = lease.placement.as_ref().filter(|_| self.cluster.level >= ACCOUNTING)?;
+        let timed_out = self.stalled_since(lease).is_some() && self.lease_fields(lease.id()).stall_ms.is_some();
+        let crashed = placement
+            .members
+            .iter()
+            .any(|member| matches!(&member.run, Run::Exited(exit) if exit.needs_a_start() && !exit.is_success()));
+        // A crash is usually the program's own, so it takes an Xid: heat or a slow driver kills no process.
+        self.suspect_gpus(lease)
+            .find(|slot| timed_out || (crashed && slot.xid.is_some()))
     }
 
     /// Returns the current or the last maintenance run.

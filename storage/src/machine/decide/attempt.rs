@@ -19,7 +19,7 @@ use super::super::state::{Lease, Placement, Run};
 use super::fields::take_retry;
 use super::node::is_present;
 use super::runtime::Unsettled;
-use super::settle::{end, end_attempt, migrate, settle};
+use super::settle::{end, end_attempt, leave_faulty_gpu, migrate, settle};
 
 pub(super) fn decide(draft: &mut Draft, command: &Command, time: Option<RunTime>) -> Result<(), Rejection> {
     match command {
@@ -308,6 +308,9 @@ fn follow(draft: &mut Draft, id: LeaseId, epoch: Epoch, node: NodeId, exit: &Exi
         } else {
             activate(draft, id);
         }
+        return;
+    }
+    if leave_faulty_gpu(draft, &lease) {
         return;
     }
     // A member whose peer cannot be heard often fails because of that; then the work is not to blame.

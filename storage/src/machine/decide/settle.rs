@@ -169,3 +169,20 @@ pub(super) fn migrate(draft: &mut Draft, id: LeaseId, reason: &str) {
     }
     settle(draft, id);
 }
+
+/// Moves a lease whose attempt has failed because of a GPU, without using a retry. Returns whether that was the cause.
+pub(super) fn leave_faulty_gpu(draft: &mut Draft, lease: &Lease) -> bool {
+    let Some(slot) = draft.state().gpu_to_blame(lease) else {
+        return false;
+    };
+    let reason = format!("{} is suspect: {}", slot.device.id, slot.reason);
+    draft.emit(Event::PlacementAbandoned {
+        lease: lease.id(),
+        epoch: lease.epoch,
+        avoid: Vec::new(),
+    });
+    if end_attempt(draft, lease.id()) {
+        migrate(draft, lease.id(), &reason);
+    }
+    true
+}

@@ -14,7 +14,7 @@ use holdfast_proto::version;
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
 use super::node::is_present;
-use super::settle::{end, end_attempt, settle};
+use super::settle::{end, end_attempt, leave_faulty_gpu, settle};
 use super::{fields, shape};
 
 pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Result<(), Rejection> {
@@ -59,8 +59,11 @@ fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
     let id = lease.id();
     let (options, timeout) = (draft.state().lease_fields(id), draft.state().stall_timeout(id));
     let stops = options.stall_ms.is_some();
+    let suspect = draft.state().suspect_gpus(lease).next().map(|slot| slot.device.id);
+    let cause = suspect.map(|gpu| format!("; {gpu} is suspect")).unwrap_or_default();
     let outcome = match (stops, options.retries_used.unwrap_or(0) < options.retries.unwrap_or(0)) {
         (false, _) => "it keeps running and is still billed",
+        (true, _) if suspect.is_some() => "it will be moved, and the stall is credited",
         (true, true) => "it will be restarted",
         (true, false) => "it has no retries left",
     };
@@ -68,11 +71,13 @@ fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
     draft.emit(Event::HealthWarned(Box::new(HealthWarning {
         kind: WarningKind::StalledJob,
         node,
-        device: None,
+        device: suspect,
         lease: Some(id),
-        text: format!("the job has stalled: no output, no checkpoint and flat, low GPU power for {timeout}; {outcome}"),
+        text: format!(
+            "the job has stalled: no output, no checkpoint and flat, low GPU power for {timeout}{cause}; {outcome}"
+        ),
     })));
-    if !stops {
+    if !stops || leave_faulty_gpu(draft, lease) {
         return;
     }
     if !fields::take_retry(draft, id) {

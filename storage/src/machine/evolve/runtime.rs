@@ -291,8 +291,10 @@ fn has_fault(state: &State, lease: LeaseId) -> bool {
             || (state.status_of(member.allocation.node) != NodeStatus::Ready
                 && !state.leases.get(&lease).is_some_and(|lease| lease.runs_when_isolated()))
     };
-    let placement = state.leases.get(&lease).and_then(|lease| lease.placement.as_ref());
-    placement.is_some_and(|placement| placement.members.iter().any(has_failed))
+    state.leases.get(&lease).is_some_and(|lease| {
+        let mut members = lease.placement.iter().flat_map(|placement| &placement.members);
+        members.any(has_failed) || state.gpu_to_blame(lease).is_some()
+    })
 }
 
 fn current(state: &State, lease: LeaseId) -> Key {
