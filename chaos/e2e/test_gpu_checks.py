@@ -11,6 +11,7 @@ import pytest
 from cluster import Cluster, processes, wait
 from fake_cuda import FakeCuda
 from fake_driver import FakeDriver
+from gpu_host import GpuHost
 
 
 @pytest.fixture
@@ -90,6 +91,54 @@ def test_a_host_without_libcuda_is_not_checked(cluster):
     assert grades(cluster) == ["healthy"] * 2 and not results(cluster, "kernel")
 
 
+def test_a_kernel_driver_without_libcuda_is_a_fault(cluster):
+    host = GpuHost(cluster)
+    host.sh("mount -t tmpfs tmpfs /proc/driver; mkdir /proc/driver/nvidia; touch /proc/driver/nvidia/version")
+    host.add()
+    reaches(cluster, "kernel", "failed", "failed")
+    assert "cannot load CUDA" in gpus(cluster)[0]["reason"]
+
+
+def test_a_failed_lease_has_its_gpu_checked(cluster, driver):
+    start(cluster, "", env=driver.env)
+    assert cluster.run(f"echo gpu cuda_kernel wrong >>{driver.state}; sleep 1; false").returncode == 1
+    wait(lambda: sorted(grades(cluster)) == ["healthy", "suspect"], "the check")
+
+
+@pytest.mark.parametrize(("xid", "then"), [(74, "exit 1"), (74, "sleep 600"), (95, "exit 1")])
+def test_a_job_that_crashes_or_stalls_after_a_gpu_fault_moves(cluster, driver, xid, then):
+    driver.inject("gpu utilization 100", "gpu power_mw 120000")
+    start(cluster, "", env=driver.env)
+    fault = f"echo gpu$CUDA_VISIBLE_DEVICES xid {xid} >>{driver.state}; {then}"
+    lease = cluster.lease(f"if mkdir {cluster.root}/once; then sleep 1; {fault}; fi", "--stall", "10s")
+    ended = cluster.reaches(lease, "ended")
+    assert (ended["exit_code"], ended["epoch"]) == (0, 2)
+    assert f"xid {xid}" in cluster.ok("why", lease).lower()
+
+
+def test_a_cleared_gpu_is_not_sold_before_its_failed_command_passes(cluster, driver):
+    config = "checks.diag = {{ command = 'sleep 2; echo >>runs; {} -e repaired', every = '1d' }}"
+    node = start(cluster, config.format("ls --mistyped"), env=driver.env)
+
+    def fails(times):
+        wait(lambda: len((cluster.root / "runs").read_text()) == times, f"run {times}")
+        reaches(cluster, "diag", "failed", "failed")
+
+    reaches(cluster, "diag", "failed", "failed")
+    lease = cluster.lease("true")
+    node.stop()
+    (cluster.root / "n0.toml").write_text(config.format("test"))
+    node.start()
+    fails(2)
+    assert "until it passes the diag check" in cluster.ok("node", "clear-gpu", gpus(cluster)[1]["id"])
+    fails(3)
+    assert cluster.json("show", lease)["epoch"] == 0
+    (cluster.root / "repaired").touch()
+    cluster.ok("node", "clear-gpu", gpus(cluster)[1]["id"])
+    assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    assert grades(cluster) == ["healthy"] * 2
+
+
 def test_a_hang_holds_one_gpu_without_making_it_dirty(cluster, driver):
     driver.inject("gpu1 cuda_kernel hang")
     node = start(cluster, "checks.kernel.timeout = '20s'", env=driver.env)
@@ -158,17 +207,15 @@ def test_clearing_and_maintenance_need_a_pass(cluster, driver):
     assert grades(cluster) == ["healthy"] * 2
 
 
-def test_a_failure_outlasts_a_restart_and_a_broken_command_grades_nothing(cluster, driver):
+def test_a_failure_outlasts_a_restart_and_a_missing_command_grades_nothing(cluster, driver):
     config = """[checks]
         missing = { command = 'no-such-program', every = '1s' }
-        mistyped = { command = 'ls --no-such-flag', every = '1s' }
         diag = { command = '. ./gpu$CUDA_VISIBLE_DEVICES', every = '1s', timeout = '3s', per_gpu = true }"""
     (cluster.root / "gpu0").write_text("echo '| Memory | Fail |'; echo +--+; exit 226")
     (cluster.root / "gpu1").write_text("true")
     node = start(cluster, config, env=driver.env)
     reaches(cluster, "diag", "failed", "passed")
-    for name in ("missing", "mistyped"):
-        reaches(cluster, name, "inconclusive", "inconclusive")
+    reaches(cluster, "missing", "inconclusive", "inconclusive")
     (cluster.root / "gpu0").write_text("true")
     node.stop(signal.SIGKILL)
     node.start()

@@ -4,6 +4,7 @@
 //! read before the duties, which the executor's own thread keeps by calling in that order.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use holdfast_checkpoint::Engine;
 use holdfast_consensus::Propose;
@@ -28,6 +29,10 @@ use holdfast_transfer::starts::{Preparing, Starts};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+/// Long enough for a round of samples.
+const GRADE_POLL: Duration = Duration::from_millis(200);
+const GRADE_POLLS_MAX: u32 = 10;
+
 /// What the executor of this node looks at and speaks to.
 pub(super) struct ExecutorSurroundings {
     pub(super) me: NodeId,
@@ -46,6 +51,29 @@ pub(super) struct ExecutorSurroundings {
     pub(super) telemetry: SharedTelemetry,
     pub(super) checks: Checks,
     pub(super) runtime: Handle,
+}
+
+impl ExecutorSurroundings {
+    /// Delays the report of a crash until the log has this node's GPU faults, which decide who is to blame.
+    fn grades_before(&self, command: &Command) -> impl Future<Output = ()> + use<> {
+        let crashed = matches!(command.split().0, Command::ReportExited { exit, .. } if exit.needs_a_start() && !exit.is_success());
+        let gpus = self.gpus.clone().filter(|_| crashed);
+        let (me, state, telemetry) = (self.me, self.state.clone(), self.telemetry.clone());
+        async move {
+            let Some(gpus) = gpus else { return };
+            gpus.refresh();
+            for _ in 0..GRADE_POLLS_MAX {
+                tokio::time::sleep(GRADE_POLL).await;
+                let measured = |device| Some(telemetry.lock().grade(device)?.0);
+                if state()
+                    .devices_of(me)
+                    .all(|slot| measured(slot.device.id) <= Some(slot.grade))
+                {
+                    return;
+                }
+            }
+        }
+    }
 }
 
 impl Surroundings for ExecutorSurroundings {
@@ -81,9 +109,10 @@ impl Surroundings for ExecutorSurroundings {
     }
 
     fn propose(&mut self, command: Command) {
-        let hold = self.engine.hold(&command);
+        let (hold, graded) = (self.engine.hold(&command), self.grades_before(&command));
         let (me, propose, saved) = (self.me, self.propose.clone(), self.jobs.hold(command));
         self.runtime.spawn(async move {
+            graded.await;
             if let Some(hold) = hold {
                 hold.await;
             }
