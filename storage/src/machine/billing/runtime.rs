@@ -140,8 +140,8 @@ impl AttemptTab {
         Span(self.billed.0 + running.map_or(0, |line| meter::charged(&line).0))
     }
 
-    /// Compares a complete set of reports with the `billed` time.
-    pub(in crate::machine) fn unbilled(&self, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
+    /// Returns how long it has lived, by a complete set of reports.
+    pub(super) fn alive(&self) -> Span {
         // Running ranks report at different moments, and only the shortest figure holds for all of them.
         let shortest = self
             .ranks
@@ -152,8 +152,16 @@ impl AttemptTab {
         let alive = shortest
             .or(self.ranks.values().map(|rank| rank.alive).max())
             .unwrap_or_default();
-        let alive = self.first_vanished().map_or(alive, |first| first.min(alive));
-        let ran = alive.min(at.since(self.accepted)).0.saturating_sub(self.frozen.0);
+        self.first_vanished().map_or(alive, |first| first.min(alive))
+    }
+
+    /// Compares a complete set of reports with the `billed` time.
+    pub(in crate::machine) fn unbilled(&self, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
+        let ran = self
+            .alive()
+            .min(at.since(self.accepted))
+            .0
+            .saturating_sub(self.frozen.0);
         let stop = [self.stopped, lease.expires]
             .into_iter()
             .flatten()

@@ -2,11 +2,14 @@
 
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
 use holdfast_proto::billing::money::{scale, signed};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{NodeId, ReservationId};
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Timestamp;
 
-use crate::machine::state::State;
+use super::runtime::AttemptTab;
+use crate::machine::meter;
+use crate::machine::state::{Lease, State};
 
 /// The latest posted time of a reservation's GPUs on one node. Its layout is frozen once released.
 #[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
@@ -43,35 +46,56 @@ impl State {
     /// Returns the credits for what was posted of a node's time after it `failed`.
     pub(in crate::machine) fn posted_after(&self, node: NodeId, failed: Timestamp) -> Vec<Entry> {
         let reservations = self.books.unconfirmed.iter().filter(|((of, _), _)| *of == node);
-        let leases = self.leases_on(node).into_iter().filter_map(|id| {
-            let (lease, tab) = (self.leases.get(&id)?, self.books.tab(id));
-            let open = lease.meter.open.filter(|_| lease.meter.runs() && lease.awaits(node))?;
-            // One that runs while isolated is settled by its node's report.
-            (failed < tab.accrued.until && !lease.runs_when_isolated()).then(|| Unconfirmed {
-                item: self.lease_item(lease),
-                micros_per_hour: open.micros_per_hour,
-                from: open.from.plus(open.unpaid).max(tab.up_since),
-                until: tab.accrued.until,
-            })
-        });
-        let credit = |posted: Unconfirmed| {
-            let from = posted.from.max(failed);
-            let micros =
-                amount_micros(posted.until.since(from), posted.micros_per_hour).filter(|micros| *micros > 0)?;
-            let entry = Entry::new(
-                posted.item,
-                self.books.month()?,
-                Kind::SlaCredit,
-                posted.until,
-                0,
-                -signed(micros),
-            );
-            Some(Entry { from, ..entry })
-        };
+        let leases = self.leases_on(node).into_iter().filter_map(|id| self.leases.get(&id));
+        // One that runs while isolated is settled by its node's report: see `accrued_while_dead`.
+        let stopped = leases.filter(|lease| lease.awaits(node) && !lease.runs_when_isolated());
         reservations
-            .map(|(_, posted)| posted.clone())
-            .chain(leases)
-            .filter_map(credit)
+            .filter_map(|(_, posted)| self.credit_from(posted.clone(), failed))
+            .chain(stopped.filter_map(|lease| self.accrued_after(lease, failed)))
             .collect()
+    }
+
+    /// Returns the credit for what a month's end has posted of a lease's running interval after its workload `stopped`.
+    pub(in crate::machine) fn accrued_after(&self, lease: &Lease, stopped: Timestamp) -> Option<Entry> {
+        let tab = self.books.tab(lease.id());
+        let open = lease
+            .meter
+            .open
+            .filter(|_| lease.meter.runs() && stopped < tab.accrued.until)?;
+        let posted = Unconfirmed {
+            item: self.lease_item(lease),
+            micros_per_hour: open.micros_per_hour,
+            from: open.from.plus(open.unpaid).max(tab.up_since),
+            until: tab.accrued.until,
+        };
+        self.credit_from(posted, stopped)
+    }
+
+    /// Returns the same for an attempt that may have run on an unreachable node, once all its ranks have reported their exit.
+    pub(in crate::machine) fn accrued_while_dead(&self, lease: &Lease, tab: &AttemptTab) -> Option<Entry> {
+        // A pause is not moved back into posted time, so it begins with the month.
+        let until = self.books.month_start(self.books.month()?);
+        if tab.gap != Some(until) || !tab.is_over() || !lease.runs_when_isolated() {
+            return None;
+        }
+        // After a power loss, the reported time may end before the node's last response.
+        let responses = tab
+            .ranks
+            .keys()
+            .filter_map(|node| self.fields_of(&Entity::Node(*node)).last_heard);
+        let posted = Unconfirmed {
+            item: self.lease_item(lease),
+            micros_per_hour: tab.micros_per_hour,
+            from: meter::failed_at(responses.filter(|heard| *heard < until).max()?, until),
+            until,
+        };
+        self.credit_from(posted, tab.started?.plus(tab.alive()))
+    }
+
+    fn credit_from(&self, posted: Unconfirmed, failed: Timestamp) -> Option<Entry> {
+        let (from, month) = (posted.from.max(failed), self.books.month()?);
+        let micros = amount_micros(posted.until.since(from), posted.micros_per_hour).filter(|micros| *micros > 0)?;
+        let entry = Entry::new(posted.item, month, Kind::SlaCredit, posted.until, 0, -signed(micros));
+        Some(Entry { from, ..entry })
     }
 }

@@ -86,10 +86,18 @@ impl Unsettled {
             .entry(self.node)
             .and_modify(|rank| rank.vanished = vanished && time.is_some());
         self.report(draft, time, true);
+        if let Ok(lease) = draft.lease(self.lease) {
+            fees::post(draft, draft.state().accrued_while_dead(&lease, &self.tab));
+        }
         if *exit == Exit::Stopped && self.is_spent(draft) {
             return settle::end(draft, self.lease, EndReason::Capped);
         }
-        let faulted = self.tab.faulted || self.tab.first_vanished().is_some() || self.launch_failed(draft.state());
+        let state = draft.state();
+        let running = state.leases.get(&self.lease).filter(|_| self.tab.stopped.is_none());
+        let faulted = self.tab.faulted
+            || self.tab.first_vanished().is_some()
+            || self.launch_failed(state)
+            || running.is_some_and(|lease| state.gpu_to_blame(lease).is_some());
         if vanished || (self.tab.is_over() && faulted) {
             self.credit_lost_work(draft);
         }
@@ -103,6 +111,19 @@ impl Unsettled {
             .filter(|placement| (placement.epoch, placement.attempt) == (self.epoch, self.tab.attempt))
             .flat_map(|placement| &placement.members)
             .any(|member| matches!(member.run, Run::Exited(Exit::LaunchFailed(_))))
+    }
+
+    /// Returns how long a fault had stalled this attempt when its timeout stopped it.
+    fn stalled_by_fault(&self, state: &State) -> Option<Span> {
+        let fields = state.lease_fields(self.lease);
+        let stall = fields
+            .stall
+            .as_ref()
+            .filter(|_| self.tab.faulted && fields.stall_ms.is_some())?;
+        let since = stall
+            .since
+            .filter(|_| (stall.epoch, stall.attempt) == (self.epoch, self.tab.attempt))?;
+        Some(self.tab.stopped?.since(since))
     }
 
     /// Whether its node stopped it, without an order, because its cap or its tenant's funds ran out.
@@ -143,12 +164,16 @@ impl Unsettled {
             .from
             .plus(open.unpaid)
             .plus(state.books.tab(self.lease).accrued.span);
-        let until = exited.max(before(UNNOTICED_MAX)).max(posted.plus(Span(1)));
+        let exited = exited.max(before(UNNOTICED_MAX));
+        let (until, credit) = (exited.max(posted.plus(Span(1))), state.accrued_after(&lease, exited));
         let (until, line) = state.cut(&lease, until.min(draft.at()));
         if let Some(line) = line.and_then(|line| state.within_funds(&lease, line, until)) {
             self.tab.billed.0 += meter::charged(&line).0;
             draft.emit(Event::LeaseCharged(line));
         }
+        // The credit for lost work must not return this time again.
+        self.tab.saved.0 += credit.as_ref().map_or(0, |credit| credit.until.since(credit.from).0);
+        fees::post(draft, credit);
     }
 
     fn report(&mut self, draft: &mut Draft, time: Option<RunTime>, exited: bool) {
@@ -323,7 +348,10 @@ impl Unsettled {
             true => unsaved,
             false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
         };
-        let lost = lost.max(self.billed_while_dead(state, lease));
+        let stalled = self.stalled_by_fault(state).unwrap_or_default();
+        let lost = Span(lost.0 + stalled.0)
+            .min(unsaved)
+            .max(self.billed_while_dead(state, lease));
         // No line follows, so the credit can share the rounding of the lease's total.
         let prior = if is_ending {
             signed(lease.meter.charged_micros)
