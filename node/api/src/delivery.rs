@@ -12,6 +12,7 @@
 
 pub(crate) mod advice;
 pub mod egress;
+pub(crate) mod fragment;
 pub mod lifecycle;
 pub mod outlet;
 #[doc(hidden)]

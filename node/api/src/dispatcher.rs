@@ -25,7 +25,7 @@ use crate::auth::Caller;
 use crate::backend::HistoryError;
 use crate::delivery::lifecycle::{Course, Step};
 use crate::delivery::sign::message_id;
-use crate::delivery::{Message, SigningSecret};
+use crate::delivery::{Message, SigningSecret, fragment};
 use crate::event::filter::Filter;
 use crate::source::before;
 use crate::{Api, Parts};
@@ -210,7 +210,7 @@ impl Round<'_> {
                 tenant: self.key.tenant.clone(),
                 project: None,
             };
-            Filter::of_subscription(caller, &logged.filter).for_webhook()
+            Filter::of_subscription(caller, &logged.filter).for_reader(fragment::version(&hook.url).unwrap_or_default())
         });
         filter.passes(state, record)
     }
@@ -238,7 +238,7 @@ impl Round<'_> {
         let redacted = crate::event::redact::redacted(record, None);
         let record = redacted.as_ref().unwrap_or(record);
         let source = source(cluster);
-        let shown = CloudEventRef::of(&source, record).strict(hook.url.ends_with(crate::event::STRICT_FRAGMENT));
+        let shown = CloudEventRef::of(&source, record).strict(fragment::is_strict(&hook.url));
         let body = serde_json::to_vec(&shown).map_err(|error| error.to_string())?;
         let (id, at_s) = (message_id(cluster, event), self.parts.clock.wall_ms() / 1_000);
         let message = Message {

@@ -40,9 +40,6 @@ const PAGE_MAX: usize = 1_000;
 /// Most events looked at for one page, so that a filter that lets nothing through still ends.
 const PAGE_SCAN_MAX: usize = 20_000;
 
-/// Ends the URL of a webhook whose receiver wants strict CloudEvents. HTTP never sends a fragment.
-pub(crate) const STRICT_FRAGMENT: &str = "#strict";
-
 /// An [`EventPage`] in either form.
 #[derive(Serialize)]
 struct Page<'a> {

@@ -25,8 +25,8 @@ use crate::Api;
 use crate::auth::Caller;
 use crate::body::{Named, Posted};
 use crate::command::{Done, issue};
-use crate::delivery::SigningSecret;
 use crate::delivery::lifecycle::{is_paused, next_try};
+use crate::delivery::{SigningSecret, fragment};
 use crate::dispatcher::{Hindrance, hindrance};
 use crate::event::durable::Owner;
 use crate::middleware::voters;
@@ -39,6 +39,8 @@ use crate::subscription::{Meant, Order, behind, ordered};
 /// Each request is one CloudEvent, signed per the Standard Webhooks specification. A 2xx response within 15 seconds
 /// acknowledges it; otherwise it is retried for a day, blocking later events, and then dead-lettered. `Retry-After` is
 /// honoured, and 410 pauses delivery until the webhook is tested or retried.
+///
+/// A URL that ends in `#version=N` gets the events that `GET /v1/events?version=N` returns.
 #[utoipa::path(post, path = "/v1/webhooks", tag = "events", request_body = WebhookOrder,
     params(("owner" = Option<String>, Query, description = "Owning tenant (for operators)")),
     responses((status = 201, description = "Webhook created", body = WebhookMade)))]
@@ -51,6 +53,7 @@ pub async fn create(
 ) -> Result<Response, Failure> {
     let parts = api.parts();
     parts.outlet.check(&order.url).map_err(Failure::bad_request)?;
+    fragment::version(&order.url).map_err(Failure::bad_request)?;
     let subscription = ordered(&api, &caller, &owner, order.subscription)?;
     let name = subscription.key.subscription.clone();
     let (salt, secret) = drawn(&api, &caller, request)?;

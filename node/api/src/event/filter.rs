@@ -63,7 +63,6 @@ pub struct Filter {
     tags: Option<BTreeSet<u16>>,
     /// Newer events are omitted unless named by type: the reader could not decode them.
     reader_version: u32,
-    is_webhook: bool,
     /// The reader wants JSON that conforms strictly to CloudEvents.
     pub(super) strict: bool,
 }
@@ -95,7 +94,6 @@ impl Filter {
             passed: BTreeSet::new(),
             tags: None,
             reader_version: version::READER_DEFAULT,
-            is_webhook: false,
             strict: false,
             caller,
         };
@@ -108,18 +106,9 @@ impl Filter {
         self.with_tags()
     }
 
-    /// The same for a webhook. It cannot state a version, so naming `health-warned` gets it every kind of warning.
-    pub(crate) fn for_webhook(self) -> Self {
-        Self {
-            is_webhook: true,
-            ..self
-        }
-    }
-
     /// Whether an event's content is too new for the reader, although its type is wanted.
     pub(super) fn is_too_new(&self, event: &Event) -> bool {
-        !(self.is_webhook && matches!(event, Event::HealthWarned(_)))
-            && event.reader_version() > self.reader_version.max(version::of_event_tag(event.tag()))
+        event.reader_version() > self.reader_version.max(version::of_event_tag(event.tag()))
     }
 
     fn with_tags(mut self) -> Self {
