@@ -41,7 +41,7 @@ def cluster():
 @pytest.fixture
 def delivered(cluster):
     with webhook_receiver() as (url, events):
-        cluster.ok("webhook", "add", "--name", "alerts", url, "--type", "health-warned")
+        cluster.ok("webhook", "add", "--name", "alerts", f"{url}#version=19", "--type", "health-warned")
         yield events
 
 
@@ -132,9 +132,6 @@ def test_goodput_matches_the_journal_through_a_failover_and_a_stall(cluster):
             float(at) - before
         )
         before = float(at)
-    # Each of the two checkpoints is dated when its plain files have rested for three seconds.
-    seconds["productive"] += 2 * 3
-    seconds["recomputation"] -= 2 * 3
     goodput = shown["goodput"]
     reported = {part: goodput[f"{part}_gpu_ms"] / 2_000 for part in seconds}
     print(seconds, reported, cluster.ok("show", lease), cluster.ok("utilization"), sep="\n")

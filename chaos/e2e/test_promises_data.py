@@ -20,10 +20,10 @@ def starts(journal):
 
 
 def promised(cluster, lease, journal, count):
-    """Returns the moment that `show` says a failover would go back to, once that follows this start's third save."""
+    """Returns the moment that `show` says a failover would go back to, once that follows this start's second save."""
     saves = [line["at"] for lines in starts(journal)[count - 1 :] for line in lines if line["event"] == "saved"]
     asked, lost_ms = time.time(), cluster.json("show", lease).get("failover", {}).get("would_lose_ms")
-    return lost_ms is not None and len(saves) > 2 and asked - lost_ms / 1000 > saves[2] and asked - lost_ms / 1000
+    return lost_ms is not None and len(saves) > 1 and asked - lost_ms / 1000 > saves[1] and asked - lost_ms / 1000
 
 
 def restart_and_judge(cluster, jobs, fault, draw):
@@ -44,8 +44,7 @@ def restart_and_judge(cluster, jobs, fault, draw):
     for lease, journal in jobs.items():
         after = wait(lambda at=lease: starts(jobs[at])[counts[at] :], "the restart")
         before, found = starts(journal)[counts[lease] - 1], after[0][0]["tree"]
-        # A checkpoint is dated when its files have rested, for up to 3 s.
-        oldest = max(index for index, line in enumerate(before) if line["at"] < moments[lease] - 3)
+        oldest = max(index for index, line in enumerate(before) if line["at"] < moments[lease])
         differences = [set(line["tree"].items()) ^ set(found.items()) for line in before[oldest:]]
         assert not min(differences, key=len), f"{journal.name} after {fault}"
 

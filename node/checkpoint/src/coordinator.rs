@@ -35,6 +35,8 @@ const OMIT_MS: u64 = 20_000;
 pub(crate) struct Coordinator {
     member: Arc<Member>,
     automatic: bool,
+    /// No checkpoint is dated before this.
+    requested_at: Timestamp,
     /// `None` only while it works on a blocking thread.
     planner: Option<Planner>,
     listings: Arc<Vec<Listing>>,
@@ -58,6 +60,7 @@ impl Coordinator {
         Self {
             member,
             automatic,
+            requested_at: lease.requested_at,
             planner: Some(Planner::new(automatic, lease.devices)),
             listings: Arc::new(vec![Listing::default(); ranks]),
             digests: vec![None; ranks],
@@ -128,8 +131,9 @@ impl Coordinator {
 
     async fn round(&mut self, round: Round) -> Result<()> {
         let context = self.member.context.clone();
-        let (began_ms, taken) = (context.clock.boot_ms(), Timestamp(context.clock.wall_ms()));
+        let (began_ms, wall_ms) = (context.clock.boot_ms(), context.clock.wall_ms());
         self.scan(round).await?;
+        let scan_ms = wall_ms..context.clock.wall_ms();
         if self.listings.iter().any(|listing| listing.end == Some(End::Vanished)) {
             return Ok(());
         }
@@ -142,7 +146,10 @@ impl Coordinator {
             .unwrap_or_default();
         let ((plan, mut warning), planner) = context
             .runtime
-            .blocking(move || (planner.plan(&listings, began_ms), planner))
+            .blocking(move || {
+                planner.dates.observe(&listings, scan_ms);
+                (planner.plan(&listings, began_ms), planner)
+            })
             .await;
         (self.planner, self.scan_ms) = (Some(planner), context.clock.boot_ms() - began_ms);
         match plan {
@@ -156,7 +163,7 @@ impl Coordinator {
                         .filter(|_| plan.superseded_bytes() > 0 || !plan.incomplete.is_empty());
                     self.older_error = error.map(|error| chain(error));
                 }
-                self.commit(round, &plan, captured?, taken).await?;
+                self.commit(round, &plan, captured?).await?;
                 self.planner.get_or_insert_default().is_partial = older == Older::Omitted;
             }
             None if self.outpaced && warning.text.is_empty() => return Ok(()),
@@ -241,8 +248,10 @@ impl Coordinator {
             .cloned()
     }
 
-    async fn commit(&mut self, round: Round, plan: &Plan, captured: Vec<Captured>, taken: Timestamp) -> Result<()> {
+    async fn commit(&mut self, round: Round, plan: &Plan, captured: Vec<Captured>) -> Result<()> {
         let (member, context, last) = (&self.member, &self.member.context, self.newest());
+        let dates = plan.saved.into_iter().chain(last.as_ref().map(|last| last.taken));
+        let taken = dates.fold(self.requested_at, Timestamp::max);
         let mut checkpoint = describe(plan, captured, taken, last.clone());
         let (mut contents, unshared) = sizes::measure(&checkpoint, last.as_ref(), plan, &self.listings, &self.unshared);
         contents.partial = self

@@ -3,6 +3,7 @@
 //! A checkpoint is the directory without its unfinished [`group`]s. It is taken when it has
 //! something new, unless it would lack a file of the last one that is being rewritten.
 
+mod dates;
 mod framework;
 mod group;
 mod remainder;
@@ -16,7 +17,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::checkpoint::INCOMPLETE_MAX;
+use holdfast_proto::time::Timestamp;
 
+use self::dates::Dates;
 use self::framework::{Proof, declares};
 use self::group::{Group, Item, Key};
 pub(crate) use self::remainder::Older;
@@ -44,6 +47,8 @@ pub(crate) enum Step {
 pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) step: Step,
+    /// When the job wrote its newest state, if that is not in the last checkpoint.
+    pub(crate) saved: Option<Timestamp>,
     pub(crate) files: Files,
     /// The directories that are set aside.
     pub(crate) incomplete: Vec<String>,
@@ -107,6 +112,7 @@ pub(crate) struct Planner {
     had_state: bool,
     warnings: Warnings,
     undecided: Undecided,
+    pub(crate) dates: Dates,
     /// The directories that the last checkpoint has set aside.
     pub(crate) incomplete: Vec<String>,
     /// Set once every node can store whole trees. Until then, a checkpoint has only files, and of a framework the newest step.
@@ -389,6 +395,7 @@ impl Planner {
         Some(Plan {
             name: newest.name().to_owned(),
             step,
+            saved: self.dates.of(&newest.key, &newest.group),
             files,
             incomplete: incomplete(all),
         })

@@ -1,5 +1,6 @@
 //! Real directories through the scanner and the planner, with a hand-driven clock.
 
+mod dates;
 mod undecided;
 mod whole_tree;
 
@@ -23,6 +24,7 @@ struct Job {
     end: Option<End>,
     warning: String,
     writes: u64,
+    saved: Option<Timestamp>,
 }
 
 impl Job {
@@ -39,6 +41,7 @@ impl Job {
             end: None,
             warning: String::new(),
             writes: 0,
+            saved: None,
         }
     }
 
@@ -88,10 +91,12 @@ impl Job {
                     .unwrap()
             };
             let listings: Vec<_> = self.scanners.iter_mut().enumerate().map(scan).collect();
+            self.planner.dates.observe(&listings, self.now_ms..self.now_ms);
             let (plan, warning) = self.planner.plan(&listings, self.now_ms);
             self.warning = warning.text;
             let Some(plan) = plan else { continue };
             committed.clear();
+            self.saved = plan.saved;
             self.planner.incomplete = plan.incomplete;
             for (rank, mut files) in plan.files {
                 // As a capture does.

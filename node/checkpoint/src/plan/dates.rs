@@ -1,0 +1,48 @@
+//! Dates a save by when the job wrote it, which is before its files have rested and may be long before the next scan.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use holdfast_proto::time::Timestamp;
+
+use super::group::{self, Group, Item, Key};
+use crate::names;
+use crate::scan::Listing;
+
+#[derive(Default)]
+pub(crate) struct Dates {
+    /// When each version of a file was written, by rank and stamp.
+    written_ms: BTreeMap<(u32, u64), u64>,
+    /// When the previous scan began.
+    scanned_ms: u64,
+}
+
+impl Dates {
+    /// Takes the listings of a scan, and its wall-clock time.
+    pub(crate) fn observe(&mut self, listings: &[Listing], scan_ms: Range<u64>) {
+        let date = |file: Item<'_>| {
+            let version = (file.rank, file.stat.stamp);
+            // A job can set any mtime, and a rank's clock can be wrong, but the change fell between two scans.
+            let modified_ms = (file.stat.modified_ns / 1_000_000).max(self.scanned_ms);
+            let known_ms = self.written_ms.get(&version).copied();
+            (version, known_ms.unwrap_or(modified_ms).min(scan_ms.end))
+        };
+        self.written_ms = group::items(listings).map(date).collect();
+        self.scanned_ms = scan_ms.start;
+    }
+
+    /// Returns when a group's new state was written; `None` if a step has only gained text, such as its evaluation.
+    pub(super) fn of(&self, key: &Key, group: &Group<'_>) -> Option<Timestamp> {
+        let is_state = |file: &Item<'_>| !names::is_text(file.path()) && !names::is_pointer(file.name());
+        let has_state = group
+            .files
+            .iter()
+            .any(|file| is_state(file) && (file.is_new() || key.step.is_some()));
+        let saved = group
+            .files
+            .iter()
+            .filter(|file| file.is_new() && (is_state(file) || !has_state));
+        let dates = saved.filter_map(|file| self.written_ms.get(&(file.rank, file.stat.stamp)));
+        dates.max().copied().map(Timestamp)
+    }
+}
