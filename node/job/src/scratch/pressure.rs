@@ -233,12 +233,19 @@ struct Meter {
 fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
     let (state, mut headroom) = ((parts.state)(), limit);
     for (tenant, usage) in tenants {
-        let quota = state.storage_quota(tenant).unwrap_or(u64::MAX);
         for (run, own) in &usage.runs {
             let directory = parts.directory(*run);
+            let shares_cache = directory.join(USED_LINKS[1]).is_symlink();
+            let quota = state.storage_quota(tenant).filter(|_| shares_cache).unwrap_or(u64::MAX);
+            // The quota may have been lowered to nothing since the start.
+            let cache = if usage.cache < storage::CACHE_BYTES_MIN {
+                0
+            } else {
+                usage.cache
+            };
             let limits = [
                 ("its files use", *own, "the scratch limit", limit),
-                ("its cache uses", usage.cache, "the tenant's storage quota", quota),
+                ("its cache uses", cache, "the tenant's storage quota", quota),
             ];
             for (what, used, name, most) in limits.into_iter().filter(|_| directory.join(SETUP_FILE).exists()) {
                 match most.checked_sub(used) {

@@ -10,6 +10,7 @@ use std::sync::Mutex;
 
 use holdfast_api::backend::JobError;
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
+use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::billing::account::Status;
 use holdfast_proto::id::{LeaseId, TenantId};
 
@@ -20,6 +21,9 @@ use crate::tree::Dir;
 
 /// A cache in use is measured this often.
 const REMEASURE_MS: u64 = 60_000;
+
+/// A smaller quota has no room for a shared cache: even empty directories take space.
+pub(super) const CACHE_BYTES_MIN: u64 = 1 << 20;
 
 /// The size of each cache and image, and when it was measured if a workload could still change it.
 static SIZES: Mutex<BTreeMap<PathBuf, (u64, Option<u64>)>> = Mutex::new(BTreeMap::new());
@@ -61,6 +65,13 @@ pub(crate) fn claim_cache(parts: &Parts, run: &Path, tenant: &TenantId, owner: O
     let (caches, name) = (parts.runs.join(CACHES_DIR), format!("{tenant}.{}", owner.unwrap_or(0)));
     let path = caches.join(&name);
     let quota = (parts.state)().storage_quota(tenant);
+    if quota.is_some_and(|quota| quota < CACHE_BYTES_MIN) {
+        // Programs write to a cache unasked, so the run gets its own, in its scratch space.
+        let layer = run.join(LAYER_DIR);
+        fs::create_dir_all(&layer)?;
+        Dir::open(&layer, owner)?.create(CACHES_DIR.as_ref())?;
+        return Ok(layer.join(CACHES_DIR));
+    }
     // A cache that got its last workload killed must not kill the next.
     if quota.is_some_and(|quota| quota < scratch::Disk::of(parts).total && settled_size(parts, &path) >= quota) {
         scratch::discard_unused(parts, &path);
