@@ -49,6 +49,11 @@ class Tenant:
             raise RuntimeError(f"{args} succeeded: {result.stdout!r}")
         return result.returncode, result.stderr.decode()
 
+    def balance(self) -> int:
+        """Its balance, in millionths."""
+        _, text = self.cluster.http("GET", f"/v1/tenants/{self.name}/account", token=self.token)
+        return int(json.loads(text)["balance_micros"])
+
     def run(self, script: str, *flags: Arg, gpus: str = "1xh100") -> str:
         """Runs a shell command that must succeed, and returns its stdout."""
         return self.ok(*run_args(script, *flags, gpus=gpus))
