@@ -1,6 +1,6 @@
 """Blame, on GPU hosts: no job runs where CUDA could not, none ends or pays for a host's fault, and no node is cordoned.
 
-A test's name ends in its seed and its fault. Twelve consecutive seeds cover all faults.
+A test's name ends in its seed and its fault. Seventeen consecutive seeds cover all faults.
 """
 
 import random
@@ -9,15 +9,22 @@ import time
 import pytest
 
 from cluster import Cluster, wait
+from cuda_host import ADAPTER
 from fake_toolkit import LIBRARIES, SOCKET
 from gpu_host import GpuHost
 from tenancy import Tenant, await_sandboxes
 from test_promises import SEEDS
 
 NUMBERS = "busybox stat -c %t:%T"
-# One line for each run: its GPU, and the numbers of the device nodes and the driver library that it got.
-JOURNAL = f"""echo $HOLDFAST_DEVICES $({NUMBERS} /dev/nvidia-uvm /dev/nvidia[0-9]) {LIBRARIES}/libcuda.so.*.* \\
-    >>/journal/$HOLDFAST_LEASE"""
+ADAPTERS = "$(ls -d /dev/infiniband/* 2>/dev/null)"
+# One line for each run: its placement and GPU, and the device nodes, driver library and NCCL transport that it got.
+JOURNAL = f"""echo $HOLDFAST_EPOCH $HOLDFAST_DEVICES $({NUMBERS} /dev/nvidia-uvm /dev/nvidia[0-9] {ADAPTERS}) \\
+    {LIBRARIES}/libcuda.so.*.* $NCCL_NET >>/journal/$HOLDFAST_LEASE"""
+VERBS_CLASS, VERBS_NODE = "/sys/class/infiniband_verbs/uverbs0", "/dev/infiniband/uverbs0"
+VERBS = f"""mkdir -p {VERBS_CLASS} /dev/infiniband; echo mlx5_0 >{VERBS_CLASS}/ibdev
+    [ -e {VERBS_NODE} ] || mknod -m 666 {VERBS_NODE} c 231 192"""
+# A millisecond costs a cent, so that rounding hides nothing.
+TARIFF = "gpus.h100.on_demand = 36000"
 UVM = "rm -f /dev/nvidia-uvm; mknod -m 666 /dev/nvidia-uvm c 509 0"
 
 
@@ -48,61 +55,85 @@ FAULTS = {
     "spec truncated": lambda host: host.install("/etc/cdi/nvidia.json", '{"cdiVersion":'),
     "NVLink down": lambda host: host.driver.inject("gpu nvlink0_state 0"),
     "driver mismatch": lambda host: host.driver.inject("driver fault !18"),
+    "cuInit fails": lambda host: host.driver.inject("driver cuda_init !802"),
+    "RDMA node absent": lambda host: host.sh(f"rm {VERBS_NODE}"),
+    "RDMA module unloaded": lambda host: host.sh(f"rm -r {VERBS_NODE} {VERBS_CLASS}"),
+    "RDMA renumbered": lambda host: host.sh(f"rm {VERBS_NODE}; mknod -m 666 {VERBS_NODE} c 231 200"),
+    # Billing has begun by then.
+    "hook fails late": lambda host: host.install("/usr/bin/nvidia-cdi-hook", "#!/bin/sh\nsleep 3; exit 1\n"),
 }
-# A workload cannot see these, so it must not run on their host at all.
-INVISIBLE = {"fabric manager down", "NVLink down", "driver mismatch"}
-# Sampling finds those, once a second.
+# Sampling finds these, once a second.
+SAMPLED = {"fabric manager down", "NVLink down", "driver mismatch"}
 SAMPLED_S = 3
+# The journal cannot show these, so a workload must not run on their host at all.
+INVISIBLE = {*SAMPLED, "cuInit fails"}
 
 
-def repair(host):
-    host.driver.inject("gpu fabric_state 3", "gpu fabric_status 0", "gpu nvlink0_state 1", "driver fault ok")
+def repair(host, rdma):
+    host.driver.inject("gpu fabric_state 3", "gpu fabric_status 0", "gpu nvlink0_state 1")
+    host.driver.inject("driver fault ok", "driver cuda_init ok")
+    if rdma:
+        host.sh(VERBS)
     host.sh(f"touch {SOCKET}; [ -e /dev/nvidia-uvm ] || {{ {UVM}; }}")
     host.install_toolkit()
     host.write_spec(host.generate())
 
 
-def sound_run(host, gpu):
+def sound_run(host, gpu, rdma):
     """What a run on this GPU must have journalled."""
-    nodes = f"/dev/nvidia-uvm /dev/nvidia{host.uuids.index(gpu)}"
-    return host.sh(f"{NUMBERS} {nodes}; echo {LIBRARIES}/libcuda.so.*.*").split()
+    nodes = f"/dev/nvidia-uvm /dev/nvidia{host.uuids.index(gpu)} {VERBS_NODE * rdma}"
+    return host.sh(f"{NUMBERS} {nodes}; echo {LIBRARIES}/libcuda.so.*.*").split() + ["IB"] * rdma
 
 
 @pytest.mark.parametrize(("seed", "fault"), [(seed, list(FAULTS)[seed % len(FAULTS)]) for seed in SEEDS])
 def test_blame_on_gpu_hosts(seed, fault, archive):
-    draw = random.Random(seed)
+    draw, rdma = random.Random(seed), "RDMA" in fault
     with Cluster() as cluster:
         (journal := cluster.root / "journal").mkdir()
         journal.chmod(0o777)
         config = cluster.root / "holdfast.toml"
         config.write_text(f'workloads.volumes = [{{ path = "{journal}", writable = true }}]')
-        sound, broken = hosts = [GpuHost(cluster, toolkit=draw.choice(["1.17", "1.20"])) for _ in range(2)]
+        sound, broken = hosts = [
+            GpuHost(cluster, toolkit=draw.choice(["1.17", "1.20"]), cuda="cuInit" in fault) for _ in range(2)
+        ]
         broken.write_spec(broken.generate())
         if "spec" in fault or "swapped" in fault or draw.random() < 0.5:
             # The toolkit rejects Holdfast's flags, so the node depends on the operator's spec.
             broken.sh('sed -i \'2i [ "$2 $3" = "generate " ] || exit 1\' /usr/bin/nvidia-ctk')
         for host in hosts:
+            if rdma:
+                host.sh(f"{ADAPTER}; {VERBS}")
             host.add("--config", config)
         await_sandboxes(cluster)
-        tenant, volume = Tenant(cluster, "blue"), f"--volume={journal}:/journal"
+        wait(lambda: all(node["devices_free"] == 2 for node in cluster.view().values()), "healthy GPUs")
+        wait(lambda: not rdma or all(node["host"].get("fabric") for node in cluster.view().values()), "the fabrics")
+        (tariff := cluster.root / "tariff.toml").write_text(TARIFF)
+        cluster.ok("tariff", "apply", tariff)
+        tenants, payers = [Tenant(cluster, name) for name in ("blue", "green", "red")], {}
+
+        def start(*flags):
+            tenant = tenants.pop()
+            lease = tenant.start(JOURNAL, f"--volume={journal}:/journal", *["--rdma"] * rdma, *flags)
+            payers[lease] = tenant
+            return lease
 
         def judge(lease, allowed):
             assert cluster.reaches(lease, "ended")["exit_code"] == 0, cluster.cli("logs", lease).stdout
-            [(gpu, *seen)] = [line.split() for line in (journal / lease).read_text().splitlines()]
-            assert [sound_run(host, gpu) for host in allowed if gpu in host.uuids] == [seen]
-            assert len({line["epoch"] for line in cluster.json("bill", lease)["lines"]}) <= 1
+            [(epoch, gpu, *seen)] = [line.split() for line in (journal / lease).read_text().splitlines()]
+            assert [sound_run(host, gpu, rdma) for host in allowed if gpu in host.uuids] == [seen]
+            ran = [line for line in cluster.json("bill", lease)["lines"] if line["epoch"] == int(epoch)]
+            assert -payers[lease].balance() == sum(line["amount_micros"] for line in ran)
 
         FAULTS[fault](broken)
-        time.sleep(SAMPLED_S * (fault in INVISIBLE))
-        pinned = tenant.start(JOURNAL, volume, "--zone=b", "--image", archive)
-        for lease in [
-            tenant.start(JOURNAL, volume, "--prefer=zone:b=100", *flags) for flags in ([], ["--image", archive])
-        ]:
+        time.sleep(SAMPLED_S * (fault in SAMPLED))
+        pinned = start("--zone=b", "--image", archive)
+        for lease in [start("--prefer=zone:b=100", *flags) for flags in ([], ["--image", archive])]:
             judge(lease, [sound] if fault in INVISIBLE else hosts)
 
         # A job that has no other node either runs soundly, or waits for the repair at no cost.
         wait(lambda: (shown := cluster.json("show", pinned))["status"] == "ended" or shown["waits_because"], "a reason")
         assert fault not in INVISIBLE or not (journal / pinned).exists()
-        repair(broken)
+        wait(lambda: (journal / pinned).exists() or payers[pinned].balance() == 0, "a balance of zero")
+        repair(broken, rdma)
         judge(pinned, [broken])
         assert [node.get("cordoned") for node in cluster.view().values()] == [None, None]
