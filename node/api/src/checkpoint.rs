@@ -52,14 +52,21 @@ fn view(state: &Machine, checkpoint: &ShardedCheckpoint) -> CheckpointView {
     }
 }
 
+/// When the running workload started. A new spot price begins another metered interval, but saves no work.
+fn running_since(lease: &Lease) -> Option<Timestamp> {
+    let open = lease.meter.open?;
+    let lines = lease.meter.lines.iter().filter(|line| line.epoch == open.epoch);
+    Some(lines.rfold(
+        open.from,
+        |from, line| if line.until == from { line.from } else { from },
+    ))
+}
+
 /// `None` if there is nothing to say, or if the lease's checkpoints predate cluster version 10 and so have no time.
 pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option<FailoverView> {
     let (set, fields) = (state.checkpoints_of(lease.id()), state.lease_fields(lease.id()));
     let newest = set.and_then(|set| state.restorable(set).ok().flatten());
-    let since = lease
-        .meter
-        .open
-        .map(|running| running.from.max(newest.map_or(Timestamp(0), |newest| newest.taken)));
+    let since = running_since(lease).map(|from| from.max(newest.map_or(Timestamp(0), |newest| newest.taken)));
     let failover = FailoverView {
         checkpoint: newest.map(|newest| newest.name.clone()),
         would_lose_ms: since.map(|since| now.since(since).0),

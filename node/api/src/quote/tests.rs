@@ -313,6 +313,23 @@ async fn floating_spot_is_quoted_up_to_the_list_price_or_the_ceiling() {
 }
 
 #[tokio::test]
+async fn a_new_spot_price_protects_no_work() {
+    let shop = Shop::open(json!({ "spot_floating": true, "spot_notice": 10_000 })).await;
+    let lease = shop.lease(&order(1, json!({ "plan": "spot" }))).await;
+    shop.world.run(lease);
+    shop.run_for(5);
+    shop.checkpoint(lease, 1, 1);
+    let (model, micros) = (name("h100"), 590_000);
+    shop.world.say(Action::AnnounceSpot { model, micros }.into());
+    shop.run_for(12);
+    shop.world.say(Action::Tick.into());
+    let state = shop.world.state();
+    let lease = state.leases.get(&lease).unwrap();
+    let failover = crate::checkpoint::failover(&state, lease, state.applied.stamp).unwrap();
+    assert_eq!((lease.meter.lines.len(), failover.would_lose_ms), (1, Some(12_000)));
+}
+
+#[tokio::test]
 async fn the_reserved_plan_claims_what_has_room_and_is_overage_beyond() {
     let shop = Shop::open(json!({})).await;
     let later = shop.world.state().applied.stamp.0 + HOUR_MS;
