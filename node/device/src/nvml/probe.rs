@@ -170,6 +170,7 @@ fn serve_gpu<'a>(scope: &'a Scope<'a, '_>, nvml: &'a Nvml, index: u32) {
         Ok(Status {
             links,
             uvm: uvm::state(),
+            node_problem: described.as_ref().and_then(|gpu| uvm::gpu_node_problem(gpu.minor?)),
             ..status
         })
     };

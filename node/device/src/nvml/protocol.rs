@@ -119,6 +119,8 @@ pub(crate) struct Status {
     pub(crate) fabric: Option<Fabric>,
     pub(crate) links: Links,
     pub(crate) uvm: Option<Result<(), String>>,
+    /// What is wrong with its `/dev/nvidiaN`.
+    pub(crate) node_problem: Option<String>,
     pub(crate) samples: Vec<(DeviceId, Sample)>,
     pub(crate) usage: Vec<(DeviceId, Usage)>,
 }

@@ -40,6 +40,7 @@ struct Entry {
     /// The most NVLinks that were active at once.
     active_max: u32,
     uvm: Option<Result<(), String>>,
+    node_problem: Option<String>,
     idle: BTreeSet<DeviceId>,
     /// Foreign use, and the time from which it counts.
     foreign: BTreeMap<DeviceId, (String, u64)>,
@@ -151,7 +152,8 @@ impl Tracker {
         match &entry.fault {
             Some(DeviceFault::Driver(error)) => Some(error.clone()),
             Some(DeviceFault::Lost) => Some("fallen off the bus".to_owned()),
-            _ => self.is_hung(entry, now_ms).then(|| "not responding".to_owned()),
+            _ if self.is_hung(entry, now_ms) => Some("not responding".to_owned()),
+            _ => entry.node_problem.clone(),
         }
     }
 
@@ -212,6 +214,7 @@ impl Tracker {
                     links: entry.links,
                     link_problem,
                     uvm: entry.uvm.clone(),
+                    minor: gpu.minor.filter(|_| entry.node_problem.is_none()),
                     clean: !entry.foreign.contains_key(&unit.id),
                     idle: entry.idle.contains(&unit.id),
                 };
@@ -229,6 +232,7 @@ impl Entry {
         self.fabric = status.fabric.as_ref().unwrap_or(&self.fabric).clone();
         (self.links, self.active_max) = (status.links, self.active_max.max(status.links.active));
         self.uvm.clone_from(&status.uvm);
+        self.node_problem.clone_from(&status.node_problem);
         let idle = status.usage.iter().filter(|(_, usage)| usage.idle);
         self.idle = idle.map(|(id, _)| *id).collect();
         // Use that is already there at discovery counts immediately.

@@ -1,4 +1,6 @@
-//! The unified memory module, which CUDA needs and NVML does not. The first CUDA process loads it on demand, unless it is in a container.
+//! The unified memory module and the device nodes, which CUDA needs and an open NVML does not.
+//!
+//! The first CUDA process loads the module on demand, unless it is in a container.
 
 use std::fs;
 use std::io;
@@ -11,6 +13,7 @@ use std::time::Duration;
 
 use rustix::fs::{CWD, FileType, Mode, major, makedev, mknodat};
 
+const CONTROL: &str = "/dev/nvidiactl";
 const DEVICE: &str = "/dev/nvidia-uvm";
 const RETRY: Duration = Duration::from_secs(5);
 /// How long discovery waits for the first attempt: well within its own deadline.
@@ -18,10 +21,20 @@ const FIRST_ATTEMPT: Duration = Duration::from_secs(2);
 
 /// Whether CUDA can use the module; `None` where the driver has no device nodes, as under WSL.
 pub(super) fn state() -> Option<Result<(), String>> {
-    Path::new("/dev/nvidiactl").exists().then(|| {
+    Path::new(CONTROL).exists().then(|| {
         let node = fs::metadata(DEVICE).ok().map(|node| major(node.rdev()));
         judge(node, &fs::read_to_string("/proc/devices").unwrap_or_default())
     })
+}
+
+/// Why a new process cannot open the GPU with this minor number, where the driver has device nodes.
+pub(super) fn gpu_node_problem(minor: u32) -> Option<String> {
+    let (major, path) = (major(fs::metadata(CONTROL).ok()?.rdev()), format!("/dev/nvidia{minor}"));
+    match fs::metadata(&path) {
+        Ok(node) if node.rdev() == makedev(major, minor) => None,
+        Ok(_) => Some(format!("{path} is not device {major}:{minor}")),
+        Err(_) => Some(format!("{path} is missing")),
+    }
 }
 
 /// Compares the device node's major number with `/proc/devices`, if that shows the driver at all.

@@ -40,6 +40,8 @@ pub struct Discovered {
     pub link_problem: Option<String>,
     /// The host's unified memory module; `None` if the driver has no device nodes.
     pub uvm: Option<Result<(), String>>,
+    /// Absent while its device node is unusable, so that CDI specs are verified without this GPU.
+    pub(crate) minor: Option<u32>,
     /// Its latest sample shows no foreign use. Unlike `condition`, this is not debounced.
     pub(crate) clean: bool,
     /// It has no CUDA context.
@@ -54,7 +56,7 @@ impl Discovered {
         details.pci_bus_id.clone_from(&self.gpu.pci);
         details.index = Some(self.gpu.index);
         details.mig_parent = self.gpu.mig.then_some(self.gpu.id);
-        (details.minor, details.mig_instance) = (self.gpu.minor, self.unit.mig_instance);
+        (details.minor, details.mig_instance) = (self.minor, self.unit.mig_instance);
         details.power_limit_mw = self.power_limit_mw;
         details.slowdown_c = self.gpu.slowdown_c;
         details.shutdown_c = self.gpu.shutdown_c;
