@@ -151,16 +151,22 @@ impl Node {
     }
 }
 
-/// A node's specs, the one that wins first.
-pub(crate) struct Specs(Vec<Spec>);
+/// A node's specs.
+pub(crate) struct Specs {
+    /// The one that wins comes first.
+    parsed: Vec<Spec>,
+    unreadable: Option<String>,
+}
 
 impl Specs {
     /// A file that cannot be parsed is skipped, so that one vendor's spec cannot disable another's.
     pub(crate) fn load(directories: &[PathBuf]) -> Self {
-        let read = |file: &Path| {
-            let parsed = std::fs::read(file).and_then(|text| serde_norway::from_slice(&text).map_err(io::Error::other));
+        let mut unreadable = None;
+        let read = |file: PathBuf| {
+            let parsed =
+                std::fs::read(&file).and_then(|text| serde_norway::from_slice(&text).map_err(io::Error::other));
             parsed
-                .inspect_err(|error| tracing::warn!(file = %file.display(), %error, "cannot read a CDI spec"))
+                .inspect_err(|error| unreadable = Some(format!("cannot read {}: {error}", file.display())))
                 .ok()
         };
         let in_directory = |directory: &PathBuf| {
@@ -175,20 +181,26 @@ impl Specs {
             files.sort_unstable();
             files
         };
-        Self(
-            directories
-                .iter()
-                .rev()
-                .flat_map(in_directory)
-                .filter_map(|file| read(&file))
-                .collect(),
-        )
+        let parsed = directories
+            .iter()
+            .rev()
+            .flat_map(in_directory)
+            .filter_map(read)
+            .collect();
+        Self { parsed, unreadable }
+    }
+
+    /// Why one of them is not applied, given the error from verifying the GPUs. Having no spec for GPUs is no fault.
+    pub(crate) fn ignored(&self, error: Option<&io::Error>) -> Option<String> {
+        let has_gpus = self.parsed.iter().any(|spec| spec.kind == "nvidia.com/gpu");
+        let stale = error.filter(|error| has_gpus || error.kind() != io::ErrorKind::NotFound);
+        stale.map(ToString::to_string).or_else(|| self.unreadable.clone())
     }
 
     /// Adds the edits of a device, named as `kind=name` or by its name alone. False if no spec has it.
     pub(crate) fn add(&self, name: &str, edits: &mut Edits) -> bool {
         let mut devices = self
-            .0
+            .parsed
             .iter()
             .flat_map(|spec| spec.devices.iter().map(move |device| (spec, device)));
         let found = devices

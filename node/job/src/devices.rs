@@ -29,7 +29,9 @@ const REGENERATE_MS: u64 = 15_000;
 
 type GpuEdits = BTreeMap<DeviceId, Edits>;
 
-/// The GPUs that the driver lists now. A drained node has none, so the toolkit never holds a driver that is being replaced.
+/// The GPUs that the driver lists now, apart from those without a usable device node, which are not offered.
+///
+/// A drained node has none, so the toolkit never holds a driver that is being replaced.
 pub(crate) fn listed(host: &HostReport) -> impl Iterator<Item = &GpuDetails> {
     host.gpus
         .iter()
@@ -78,6 +80,8 @@ struct Generation {
 pub(crate) struct Devices {
     host: watch::Receiver<HostReport>,
     generation: Mutex<Generation>,
+    /// Why an operator's spec is ignored, as last logged.
+    ignored: Mutex<Option<String>>,
 }
 
 impl Devices {
@@ -85,6 +89,7 @@ impl Devices {
         Self {
             host,
             generation: Mutex::default(),
+            ignored: Mutex::default(),
         }
     }
 
@@ -119,9 +124,18 @@ impl Devices {
         found
     }
 
+    fn log_ignored(&self, reason: Option<String>) {
+        let before = std::mem::replace(&mut *lock(&self.ignored), reason.clone());
+        if reason.is_some() && reason != before {
+            tracing::warn!(reason, "an installed CDI spec is ignored, with any custom edits in it");
+        }
+    }
+
     /// Returns the verified edits of some of this node's devices.
     fn edits(&self, parts: &Parts, host: &HostReport, specs: &Specs, devices: &[DeviceId]) -> io::Result<Edits> {
-        let gpus = verify(specs, host).or_else(|operators| {
+        let installed = verify(specs, host);
+        self.log_ignored(specs.ignored(installed.as_ref().err()));
+        let gpus = installed.or_else(|operators| {
             let own = self.refresh(parts, host);
             own.map_err(|own| explain(operators, own, lock(&self.generation).failure.as_deref()))
         })?;
@@ -133,7 +147,9 @@ impl Devices {
                 continue;
             }
             if state.gpu_details(*id).is_some() {
-                return Err(io::Error::other(format!("the driver no longer lists {id}")));
+                return Err(io::Error::other(format!(
+                    "{id} is gone, or its device node is unusable"
+                )));
             }
             // A simulated or declared device has a node only if the operator wrote a spec for it.
             let index = inventory
