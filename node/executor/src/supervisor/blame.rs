@@ -52,8 +52,8 @@ pub(super) fn launch_fault(spec: &Spec, folder: &Path, errno: i32) -> (String, O
     }
 }
 
-/// The same for a container, whose runtime has printed the details. An image can make any of runc's steps fail, so those count
-/// against the node only if the daemon then fails to start a trial container with the same devices.
+/// The same for a container, whose runtime has printed the details. An image can make any of runc's steps fail, so the daemon
+/// decides with a trial container and a second launch whether those count against the node.
 pub(super) fn container_fault(spec: &Spec, errno: i32) -> (String, Option<i32>) {
     match errno {
         nix::libc::ENOENT => (format!("command not found: {}", spec.argv[0]), Some(EXIT_NOT_FOUND)),

@@ -19,7 +19,7 @@ use nix::sys::stat::{Mode, SFlag, fchmod, fstat, umask};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, NOT_STARTED_FILE, STAGE};
+use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, NOT_STARTED_FILE, NOTICE_FILE, RUNTIME_FAILED_FILE, STAGE};
 use super::spec::Spec;
 use crate::cgroup::Group;
 
@@ -81,22 +81,34 @@ pub(crate) fn share_streams() -> io::Result<()> {
 pub(super) fn outcome(folder: &Path) -> Result<Pid, i32> {
     let bundle = folder.join(BUNDLE_DIR);
     let read = |name| fs::read_to_string(bundle.join(name)).unwrap_or_default();
-    read(PID_FILE)
-        .trim()
-        .parse()
-        .map(Pid::from_raw)
-        // Without the file, the daemon accepts the exit code.
-        .inspect_err(|_| drop(fs::write(folder.join(NOT_STARTED_FILE), "")))
-        .map_err(|_| match read(LOG_FILE) {
-            log if is_missing(&log) => libc::ENOENT,
-            log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
-            _ => libc::EACCES,
-        })
+    if let Ok(pid) = read(PID_FILE).trim().parse() {
+        return Ok(Pid::from_raw(pid));
+    }
+    // The daemon has killed it for exceeding a limit.
+    if folder.join(NOTICE_FILE).exists() {
+        return Err(libc::EACCES);
+    }
+    // Without the file, the daemon accepts the exit code.
+    drop(fs::write(folder.join(NOT_STARTED_FILE), ""));
+    Err(match read(LOG_FILE) {
+        log if is_missing(&log) => libc::ENOENT,
+        log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
+        log if log.is_empty() || is_about_program(&log) => libc::EACCES,
+        _ => {
+            drop(fs::write(folder.join(RUNTIME_FAILED_FILE), ""));
+            libc::EACCES
+        }
+    })
+}
+
+/// runc quotes the output of a failed hook, which may have missed a program of its own.
+fn is_about_program(log: &str) -> bool {
+    log.contains("exec: ") && !log.contains(" hook #")
 }
 
 /// Whether runc's log says that the program does not exist.
 pub(crate) fn is_missing(log: &str) -> bool {
-    log.contains("exec: ") && (log.contains("not found") || log.contains("no such file"))
+    is_about_program(log) && (log.contains("not found") || log.contains("no such file"))
 }
 
 /// Mounts the bundle in the run's directory, and at [`STAGE`], which becomes the current directory.
