@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use holdfast_api::delivery::egress::Reach;
@@ -11,6 +11,7 @@ use holdfast_checkpoint::Engine;
 use holdfast_checkpoint::platform::{Linux, Platform};
 use holdfast_consensus::Propose;
 use holdfast_executor::assignment::RunKey;
+use holdfast_executor::launch_config::Outfit;
 use holdfast_net::Transport;
 use holdfast_proto::command::Command;
 use holdfast_proto::command::by_node;
@@ -92,6 +93,21 @@ pub struct Parts {
     pub runs: PathBuf,
 }
 
+/// The subset of [`Parts`] that starts a container, which `holdfast doctor` has too.
+pub(crate) struct Host<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) clock: &'a dyn Clock,
+    pub(crate) entropy: &'a dyn Entropy,
+    pub(crate) program: &'a Path,
+    pub(crate) data: &'a Path,
+    pub(crate) runs: &'a Path,
+    /// The cgroup root of trial containers.
+    pub(crate) trial_root: String,
+    pub(crate) trial_timeout_ms: u64,
+}
+
+/// Ample for a container with an empty image.
+pub(crate) const TRIAL_TIMEOUT_MS: u64 = 30_000;
 /// Unpacked images, beside the runs.
 pub(crate) const IMAGES_DIR: &str = "images";
 /// In an image's directory: an empty file for each tenant that it counts for.
@@ -113,6 +129,19 @@ pub(crate) const PUBLIC_DIR: &str = "public";
 pub(crate) static EVICTION: Mutex<()> = Mutex::new(());
 
 impl Parts {
+    pub(crate) fn host(&self) -> Host<'_> {
+        Host {
+            config: &self.config,
+            clock: &*self.clock,
+            entropy: &*self.entropy,
+            program: &self.program,
+            data: &self.data,
+            runs: &self.runs,
+            trial_root: Outfit::trial_root_of(self.node),
+            trial_timeout_ms: TRIAL_TIMEOUT_MS,
+        }
+    }
+
     pub(crate) fn directory(&self, run: RunKey) -> PathBuf {
         self.runs.join(format!("lease-{run}"))
     }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use self::user::User;
 use crate::cdi::Edits;
-use crate::context::{PUBLIC_DIR, Parts, TMP_DIR};
+use crate::context::{Host, PUBLIC_DIR, TMP_DIR};
 use crate::network::{self, Network};
 use crate::tool;
 use crate::tree::Dir;
@@ -162,13 +162,13 @@ impl Plan {
     }
 
     /// Creates the run's files, and returns the container.
-    pub(crate) fn build(&self, parts: &Parts) -> io::Result<Container> {
+    pub(crate) fn build(&self, host: &Host<'_>) -> io::Result<Container> {
         let mut config = self.process();
-        config["mounts"] = json!(self.mounts(parts)?);
+        config["mounts"] = json!(self.mounts(host)?);
         let mut extras = Extras::default();
         (extras.ids, extras.idmapped, extras.owner) = (self.ids, self.idmapped, self.owner());
         (extras.has_workspace, extras.stop_signal) = (self.has_workspace(), self.stop_signal);
-        let table = format!("holdfast-{}-{:016x}", self.name, parts.entropy.random_u64());
+        let table = format!("holdfast-{}-{:016x}", self.name, host.entropy.random_u64());
         self.network.plan(&self.attempt, table, &mut extras)?;
         config[Container::EXTRAS] = json!(extras);
         let mut namespaces = vec![json!({ "type": "mount" }), json!({ "type": "ipc" })];
@@ -237,7 +237,7 @@ impl Plan {
         })
     }
 
-    fn mounts(&self, parts: &Parts) -> io::Result<Vec<Value>> {
+    fn mounts(&self, host: &Host<'_>) -> io::Result<Vec<Value>> {
         let (tmp, public) = (self.directory.join(TMP_DIR), self.directory.join(PUBLIC_DIR));
         let give = |path: &Path| chown(path, self.ids.map(|ids| ids.root), self.ids.map(|ids| ids.root));
         fs::create_dir_all(&tmp).and_then(|()| set_mode(&tmp, 0o1777))?;
@@ -258,7 +258,7 @@ impl Plan {
         };
         let mut mounts = Vec::new();
         if self.image.is_none() {
-            let (visible, hidden) = host::view(parts)?;
+            let (visible, hidden) = host::view(host)?;
             mounts.extend(visible.iter().map(Bind::to_oci));
             let empty = |path: &PathBuf| filesystem("tmpfs", &path.to_string_lossy(), "nosuid,nodev,mode=755,size=1m");
             mounts.extend(hidden.iter().chain([&"/run".into()]).map(empty));
@@ -272,10 +272,9 @@ impl Plan {
         ]);
         // A package upgrade may have replaced it since the daemon started.
         binds.extend(
-            parts
-                .program
+            host.program
                 .is_file()
-                .then(|| Bind::new(&parts.program, Path::new(PROGRAMS).join("holdfast"), false)),
+                .then(|| Bind::new(host.program, Path::new(PROGRAMS).join("holdfast"), false)),
         );
         for (name, text) in self.etc() {
             let file = self.directory.join(format!("etc-{name}"));

@@ -148,12 +148,12 @@ impl Trials {
 
     /// Returns the problem of sandboxes and that of images.
     fn containers(&mut self, parts: &Parts, edits: &Edits) -> (Option<String>, Option<String>) {
-        let start = |kind| move || trial::run(parts, kind, edits);
+        let start = |kind| move || trial::run(&parts.host(), kind, edits);
         let mut sandbox = self.check(parts, "sandbox", &["runc", "slirp4netns"], edits, start(Trial::Sandbox));
         let none = Edits::default();
         let mut images = self.check(parts, "image", &["runc", "skopeo", "umoci"], &none, || {
             if sandbox.is_some() || !trial::has_idmapped_mounts(parts) {
-                trial::run(parts, Trial::Image, &none)?;
+                trial::run(&parts.host(), Trial::Image, &none)?;
             }
             confine::trial(parts, Role::Download, "skopeo").and_then(|()| confine::trial(parts, Role::Unpack, "umoci"))
         });

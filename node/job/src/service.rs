@@ -98,8 +98,8 @@ impl Jobs {
         let order = order.clone();
         let prepare = move |parts: &Parts| {
             fpga::claim(parts, order.run, &order.work.allocation.devices)?;
-            crate::defaults::write(&(parts.state)(), &order)?;
-            wanted?.map_or(Ok(()), |wanted| wanted.prepare(parts))
+            wanted?.map_or(Ok(()), |wanted| wanted.prepare(parts))?;
+            crate::defaults::write(&(parts.state)(), &order)
         };
         let prepared = self.parts.blocking(prepare).await;
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
@@ -118,7 +118,7 @@ impl Jobs {
 
     /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs are saved.
     ///
-    /// The exit of a container that the node's own fault kept from starting becomes a failed launch.
+    /// The exit of a container that the node's own fault kept from starting becomes a failed launch or a restart.
     pub fn hold(&self, report: Command) -> BoxFuture<'static, Command> {
         let (mut report, fields) = match report {
             Command::Extended(extended) => (extended.base, extended.fields),
@@ -138,7 +138,7 @@ impl Jobs {
                 if matches!(exit, Exit::Code(1..) | Exit::Vanished | Exit::LaunchFailed(_))
                     && let Some(fault) = parts.blocking(move |parts| trial::node_fault(parts, run)).await
                 {
-                    *exit = Exit::LaunchFailed(fault);
+                    *exit = fault;
                 }
                 if matches!(exit, Exit::LaunchFailed(_)) {
                     launch_failed.notify_one();

@@ -10,24 +10,29 @@ use holdfast_executor::assignment::RunKey;
 use holdfast_executor::cgroup;
 use holdfast_executor::cgroup::spec::GroupChoice;
 use holdfast_executor::launch::Launcher;
-use holdfast_executor::launch_config::{CHECKPOINTS_DIR, Outfit};
+use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::output::read_output;
 use holdfast_executor::supervisor::record::{self, ExitRecord};
-use holdfast_executor::supervisor::setup::{IdMap, NOT_STARTED_FILE, SETUP_FILE, Setup};
+use holdfast_executor::supervisor::setup::{IdMap, NOT_STARTED_FILE, RUNTIME_FAILED_FILE, SETUP_FILE, Setup};
 use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
+use holdfast_proto::placement::Exit;
+use holdfast_proto::version::ACCOUNTING;
 
 use crate::cdi::Edits;
-use crate::context::{Parts, printable};
+use crate::context::{Host, Parts, printable};
 use crate::devices::EDITS_FILE;
 use crate::network::Network;
 use crate::oci::{self, Plan};
 use crate::{lock, scratch};
 
-/// In a run whose container did not start: what was wrong with the node, or null. Every report of the exit must agree.
+/// In a run whose container did not start: the exit to report instead, or null. Every report of the exit must agree.
 const FAULT_FILE: &str = "node-fault.json";
+/// In such a run: the trial passed, and the lease was launched again to find out whether the failure repeats.
+const RETRIED_FILE: &str = "retried";
 /// runc looks for the program last, so an empty image that gets this far has passed its mounts and hooks.
 const ABSENT_PROGRAM: &str = "/holdfast-trial";
-const TRIAL_MS: u64 = 30_000;
+/// Time for the supervisor to kill a trial that has timed out.
+const KILL_MS: u64 = 2_000;
 const RETRY_IDMAP_MS: u64 = 600_000;
 /// The ids before the first tenant's.
 const NOBODY: IdMap = IdMap {
@@ -56,7 +61,7 @@ pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
         let (mut tried_ms, now_ms) = (lock(&TRIED_MS), parts.clock.boot_ms());
         // A full disk fails the trial too.
         if !PASSED.load(Relaxed) && tried_ms.is_none_or(|then_ms| now_ms > then_ms + RETRY_IDMAP_MS) {
-            let outcome = run(parts, Trial::IdmappedImage, &Edits::default());
+            let outcome = run(&parts.host(), Trial::IdmappedImage, &Edits::default());
             let copies = |error: &io::Error| tracing::info!(%error, "no idmapped mounts; each sandboxed tenant gets copies of its images");
             PASSED.store(outcome.inspect_err(copies).is_ok(), Relaxed);
             *tried_ms = Some(now_ms);
@@ -65,8 +70,8 @@ pub(crate) fn has_idmapped_mounts(parts: &Parts) -> bool {
     PASSED.load(Relaxed)
 }
 
-/// If a run's container did not start, and a trial with its devices fails too, returns why. Blocks.
-pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<String> {
+/// If a run's container did not start, and that is or may be the node's fault, returns the exit to report. Blocks.
+pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<Exit> {
     static DECIDING: Mutex<()> = Mutex::new(());
     let directory = parts.directory(key);
     let _deciding = directory.join(NOT_STARTED_FILE).exists().then(|| lock(&DECIDING))?;
@@ -77,28 +82,49 @@ pub(crate) fn node_fault(parts: &Parts, key: RunKey) -> Option<String> {
     let devices = record::read(&directory, EDITS_FILE).ok()??;
     let sandboxed = container.extras().ok()?.ids.is_some();
     let kind = container.image.map_or(Trial::Sandbox, |_| Trial::Hooks { sandboxed });
-    let fault = run(parts, kind, &devices)
+    let fault = run(&parts.host(), kind, &devices)
         .err()
-        .map(|error| printable(&error.to_string()));
+        .map(|error| Exit::LaunchFailed(printable(&error.to_string())))
+        .or_else(|| retry(parts, key));
     // On a full disk, the next report repeats the trial.
     let _ = record::write_atomic(&directory, FAULT_FILE, &fault);
     fault
 }
 
+/// A fault may have passed before the trial. The tenant is blamed only if its container fails both before and after a good trial.
+fn retry(parts: &Parts, key: RunKey) -> Option<Exit> {
+    let (directory, state) = (parts.directory(key), (parts.state)());
+    let previous = parts
+        .runs_on_disk()
+        .into_iter()
+        .rfind(|run| run.lease == key.lease && *run < key);
+    let is_repeated = previous.is_some_and(|run| parts.directory(run).join(RETRIED_FILE).exists());
+    if is_repeated || !directory.join(RUNTIME_FAILED_FILE).exists() {
+        return None;
+    }
+    fs::write(directory.join(RETRIED_FILE), "").ok()?;
+    // A restart in place does not count against the node. But a slow container is already billed, and only a failed launch is credited.
+    let is_billed = state.leases.get(&key.lease)?.placement.as_ref()?.activated;
+    Some(match is_billed && state.cluster.level >= ACCOUNTING {
+        true => Exit::LaunchFailed("runc or a CDI hook failed; see the lease's logs".to_owned()),
+        false => Exit::NotStarted,
+    })
+}
+
 /// Starts a container as a lease would.
-pub(crate) fn run(parts: &Parts, kind: Trial, devices: &Edits) -> io::Result<()> {
+pub(crate) fn run(host: &Host<'_>, kind: Trial, devices: &Edits) -> io::Result<()> {
     // Trials share a cgroup, which each one clears.
     static RUNNING: Mutex<()> = Mutex::new(());
     let _running = lock(&RUNNING);
-    let launcher = Launcher::new(parts.program.clone(), &parts.runs.join("trials"))?;
-    let name = format!("{:016x}", parts.entropy.random_u64());
+    let launcher = Launcher::new(host.program.to_owned(), &host.runs.join("trials"))?;
+    let name = format!("{:016x}", host.entropy.random_u64());
     let directory = launcher.folder_of(&name);
-    let outcome = prepare(parts, &directory, kind, devices).and_then(|()| launch(parts, &launcher, &name, kind));
+    let outcome = prepare(host, &directory, kind, devices).and_then(|()| launch(host, &launcher, &name, kind));
     scratch::delete(&[directory]);
     outcome
 }
 
-fn prepare(parts: &Parts, directory: &Path, kind: Trial, devices: &Edits) -> io::Result<()> {
+fn prepare(host: &Host<'_>, directory: &Path, kind: Trial, devices: &Edits) -> io::Result<()> {
     for inner in [record::WORK_DIR, CHECKPOINTS_DIR] {
         fs::create_dir_all(directory.join(inner))?;
     }
@@ -125,7 +151,7 @@ fn prepare(parts: &Parts, directory: &Path, kind: Trial, devices: &Edits) -> io:
     } else {
         // An empty image, with the host's programs in it.
         fs::create_dir(plan.image.insert(directory.join("empty")))?;
-        plan.binds = oci::host::view(parts)?.0;
+        plan.binds = oci::host::view(host)?.0;
         plan.binds.retain(|bind| {
             ["/bin", "/lib", "/usr"]
                 .iter()
@@ -136,19 +162,19 @@ fn prepare(parts: &Parts, directory: &Path, kind: Trial, devices: &Edits) -> io:
         directory,
         SETUP_FILE,
         &Setup {
-            container: Some(plan.build(parts)?),
+            container: Some(plan.build(host)?),
             ..Setup::default()
         },
     )
 }
 
-fn launch(parts: &Parts, launcher: &Launcher, name: &str, kind: Trial) -> io::Result<()> {
+fn launch(host: &Host<'_>, launcher: &Launcher, name: &str, kind: Trial) -> io::Result<()> {
     let directory = launcher.folder_of(name);
     let (program, code) = match kind {
         Trial::Hooks { .. } => (ABSENT_PROGRAM, 127),
         _ => ("/bin/true", 0),
     };
-    let (root, deadline_ms) = (Outfit::trial_root_of(parts.node), parts.clock.boot_ms() + TRIAL_MS);
+    let (root, deadline_ms) = (host.trial_root.clone(), host.clock.boot_ms() + host.trial_timeout_ms);
     // A trial that was killed leaves its empty cgroup behind.
     cgroup::remove_all(GroupChoice::Auto, &root);
     let mut spec = Spec::new(name, root, vec![program.to_owned()], deadline_ms);
@@ -158,9 +184,9 @@ fn launch(parts: &Parts, launcher: &Launcher, name: &str, kind: Trial) -> io::Re
         .map_err(|error| crate::failed("the trial container did not start", &error))?;
     let exit = loop {
         match record::read::<ExitRecord>(&directory, record::EXIT_FILE)? {
-            Some(exit) => break exit,
-            None if parts.clock.boot_ms() < deadline_ms => std::thread::sleep(Duration::from_millis(10)),
-            None => return Err(io::Error::other("the trial container timed out")),
+            Some(exit) if host.clock.boot_ms() < deadline_ms => break exit,
+            None if host.clock.boot_ms() < deadline_ms + KILL_MS => std::thread::sleep(Duration::from_millis(10)),
+            _ => return Err(io::Error::other("the trial container timed out")),
         }
     };
     let output = String::from_utf8_lossy(&read_output(&directory, 0, 4_000)?.bytes).into_owned();

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::Bind;
-use crate::context::Parts;
+use crate::context::Host;
 
 /// Top-level directories that are private to the sandbox, or absent from it.
 const WITHHELD: [&str; 11] = [
@@ -35,8 +35,8 @@ fn directories() -> io::Result<Vec<Bind>> {
 }
 
 /// Returns the host's directories to mount, and the paths in them to cover with empty directories.
-pub(crate) fn view(parts: &Parts) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
-    let (mut visible, private) = (directories()?, private(parts));
+pub(crate) fn view(host: &Host<'_>) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
+    let (mut visible, private) = (directories()?, private(host));
     visible.retain(|bind| !private.iter().any(|path| bind.source.starts_with(path)));
     // A top-level symlink shows the same directory under a second name.
     let aliases = |path: &PathBuf| -> Vec<PathBuf> {
@@ -50,7 +50,7 @@ pub(crate) fn view(parts: &Parts) -> io::Result<(Vec<Bind>, Vec<PathBuf>)> {
 }
 
 /// The node's data, homes outside `/home`, and volumes.
-fn private(parts: &Parts) -> Vec<PathBuf> {
+fn private(host: &Host<'_>) -> Vec<PathBuf> {
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let homes = passwd
         .lines()
@@ -60,8 +60,8 @@ fn private(parts: &Parts) -> Vec<PathBuf> {
             }
             _ => None,
         });
-    let volumes = parts.config.volumes.iter().map(|shared| PathBuf::from(&shared.path));
-    let all = homes.chain(volumes).chain([parts.data.clone(), parts.runs.clone()]);
+    let volumes = host.config.volumes.iter().map(|shared| PathBuf::from(&shared.path));
+    let all = homes.chain(volumes).chain([host.data, host.runs].map(Path::to_owned));
     all.filter_map(|path| path.canonicalize().ok())
         .filter(|path| path.parent().is_some() && path.is_dir())
         .map(|path| outermost_closed(&path).to_owned())

@@ -155,7 +155,7 @@ impl Wanted {
             });
             setup.defaults.entry("USER".to_owned()).or_insert(name);
         }
-        setup.container = Some(plan.build(parts)?);
+        setup.container = Some(plan.build(&parts.host())?);
         Ok(())
     }
 
