@@ -112,6 +112,49 @@ def test_the_node_repairs_its_own_spec(cluster, host, image_archive):
     assert tenant.run(f"readlink {LIBRARIES}/libcuda.so.1", "--image", image_archive) == "libcuda.so.580.1.2\n"
 
 
+def test_an_operators_spec_that_is_ignored_is_reported(cluster, host):
+    def warnings():
+        lines = [line for log in cluster.root.glob("*-init.log") for line in log.read_text().splitlines()]
+        return [line for line in lines if "WARN" in line and "CDI spec" in line]
+
+    host.add()
+    tenant = Tenant(cluster, "blue")
+    tenant.run("true")
+    assert doctor(host, "cdi") == "ok" and not warnings()
+    by_index = host.sh("nvidia-ctk cdi generate --device-name-strategy=index")
+    specs = {SOCKET: json.dumps(host.generate()), "no CDI spec names": by_index, "/etc/cdi/nvidia.json": "{"}
+    host.sh(f"rm {SOCKET}")
+    for reason, spec in specs.items():
+        host.install("/etc/cdi/nvidia.json", spec)
+        for _ in range(2):
+            tenant.run("true")
+        assert doctor(host, "cdi") == "warning"
+        assert sum(reason in line for line in warnings()) == 1
+    host.write_spec(host.generate())
+    assert doctor(host, "cdi") == "ok"
+
+
+@pytest.mark.parametrize("fault", ["rm /dev/nvidia0", "rm /dev/nvidia0; mknod /dev/nvidia0 c 195 1"])
+@pytest.mark.parametrize("installed", [False, True])
+def test_a_broken_device_node_holds_back_only_its_gpu(cluster, host, image_archive, fault, installed):
+    if installed:
+        host.write_spec(host.generate())
+        host.sh(NO_TOOLKIT)
+    host.add()
+    tenant = Tenant(cluster, "blue")
+    tenant.run("true")
+    host.sh(fault)
+    for flags in ([], ["--image", image_archive]):
+        assert tenant.run("echo /dev/nvidia?", *flags) == "/dev/nvidia1\n"
+    reports(cluster, "GPU 0: /dev/nvidia0 is", "driver_problem")
+    assert [doctor(host, name) for name in ("driver", "cdi")] == ["warning", "ok"]
+    pinned = tenant.start("echo /dev/nvidia?", "--device", host.uuids[0])
+    tenant.run("true")
+    assert cluster.json("show", pinned)["status"] == "pending"
+    host.sh("rm -f /dev/nvidia0; mknod -m 666 /dev/nvidia0 c 195 0")
+    cluster.prints(pinned, "/dev/nvidia0\n")
+
+
 def test_no_spec_gives_a_job_another_gpu(cluster, host):
     swapped, common, renamed, empty = specs = [host.generate() for _ in range(4)]
     nodes_of(swapped, host.uuids[1])[0] = {"path": "/dev/nvidia0"}
@@ -182,7 +225,25 @@ def test_a_program_that_breaks_after_the_trial_is_the_nodes_fault(cluster, host,
     waits_for_repair(tenant, image, "it is broken", lambda: host.sh("rm /run/broken"))
 
 
-def test_an_image_that_breaks_a_hook_is_the_tenants_fault(cluster, host, image_archive, tmp_path):
+@pytest.mark.parametrize("failure", ["exit 1", "sleep 6; exit 1", "exec absent"])
+def test_a_hook_that_fails_once_does_not_end_the_job(cluster, host, image_archive, failure):
+    # Trial containers have no /marker.
+    host.sh("mkdir -m 777 /run/hook")
+    once = f"if [ -e $root/marker ] && mkdir /run/hook/failed; then {failure}; fi"
+    host.install("/usr/bin/nvidia-cdi-hook", HOOK + once)
+    host.add()
+    tenant = Tenant(cluster, "blue")
+    before = tenant.balance()
+    assert tenant.run("echo ran", "--image", image_archive) == "ran\n"
+    # Three seconds at $2.90/h.
+    assert before - tenant.balance() < 2_400
+    host.sh("test -e /run/hook/failed")
+
+
+@pytest.mark.parametrize("delay", [0, 2])
+def test_an_image_that_breaks_a_hook_is_the_tenants_fault(cluster, host, image_archive, tmp_path, delay):
+    slow = f"[ $1 != update-ldcache -o ! -e $root/marker ] || sleep {delay}\ncase"
+    host.install("/usr/bin/nvidia-cdi-hook", HOOK.replace("case", slow))
     host.add()
     tenant, layout = Tenant(cluster, "blue"), services.build_image(tmp_path, "odd")
     services.call("umoci", "insert", "--image", layout, __file__, "/etc/ld.so.conf.d")
@@ -202,6 +263,29 @@ def test_doctor_only_warns_on_a_node_that_never_ran_containers(cluster, host):
     reports(cluster, "nvidia-ctk is not installed")
     host.install(shutil.which("runc"), FAILING)
     assert [doctor(host, name) for name in ("cdi", "runc")] == ["warning"] * 2
+
+
+def test_doctor_runs_hooks_without_a_node(cluster, host):
+    assert doctor(host, "cdi-hooks") == "ok"
+    host.install("/usr/bin/nvidia-cdi-hook", f"{HOOK}grep -q 4294967295 /proc/self/uid_map")
+    assert doctor(host, "cdi-hooks") == "warning"
+    host.install("/usr/bin/nvidia-cdi-hook", "#!/bin/sh\nexec sleep 600")
+    assert "trial container timed out" in host.cli("doctor", "--timeout=5s", "--data", cluster.root / "n0").stdout
+
+
+def test_maintenance_stops_at_a_node_whose_hook_fails(cluster, host, image_archive):
+    host.install("/usr/bin/upgraded-hook", FAILING)
+    config = host.directory / "node.toml"
+    config.write_text("maintenance.command = 'cp /usr/bin/upgraded-hook /usr/bin/nvidia-cdi-hook'")
+    cluster.add("--simulate", "1xa100")
+    host.add("--config", config)
+    tenant = Tenant(cluster, "blue")
+    tenant.run("true", "--image", image_archive)
+    assert cluster.cli("maintenance", "start", "n1", timeout=120).returncode
+    assert "it is broken" in cluster.json("maintenance", "status")["reason"]
+    host.install("/usr/bin/upgraded-hook", HOOK)
+    assert cluster.cli("maintenance", "start", "--resume", timeout=120).returncode == 0
+    tenant.run("true", "--image", image_archive)
 
 
 def test_an_adapter_without_device_nodes_holds_back_only_rdma_leases(cluster, image_archive):

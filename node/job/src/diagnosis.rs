@@ -3,15 +3,17 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use holdfast_base::env::Clock;
+use holdfast_base::env::{Clock, OsEntropy};
+use holdfast_executor::cgroup::{self, spec::GroupChoice};
 use holdfast_executor::supervisor::record;
 use holdfast_proto::host::{Containers, HostReport};
 use serde::{Deserialize, Serialize};
 
-use crate::cdi::Specs;
 use crate::cdi::generate::generate;
-use crate::context::{Config, Parts};
+use crate::cdi::{Edits, Specs};
+use crate::context::{Config, Host, Parts, TRIAL_TIMEOUT_MS, printable};
 use crate::devices::{self, CDI_DIR};
+use crate::trial::{self, Trial};
 use crate::{failed, tool};
 
 const STATUS_FILE: &str = "containers.json";
@@ -22,6 +24,8 @@ const STATUS_FILE: &str = "containers.json";
 pub struct Status {
     /// The node has started a container with its GPUs, so tenants may depend on that.
     pub has_worked: bool,
+    /// The same for an image, which needs the hooks too.
+    pub has_run_images: bool,
     /// Why it cannot run sandboxes or images.
     pub problem: Option<String>,
     cdi_directories: Option<Vec<PathBuf>>,
@@ -37,8 +41,10 @@ impl Status {
 pub(crate) fn record(parts: &Parts, host: &HostReport, found: &Containers) {
     let before = Status::read(&parts.data);
     let works = found.sandbox_problem.is_none() || found.image_problem.is_none();
+    let has_gpus = devices::listed(host).next().is_some();
     let status = Status {
-        has_worked: before.has_worked || (works && devices::listed(host).next().is_some()),
+        has_worked: before.has_worked || (works && has_gpus),
+        has_run_images: before.has_run_images || (found.image_problem.is_none() && has_gpus),
         problem: found.sandbox_problem.clone().or(found.image_problem.clone()),
         cdi_directories: Some(parts.config.cdi_directories.clone()),
     };
@@ -60,26 +66,86 @@ pub fn runc(clock: &dyn Clock, timeout_ms: u64) -> io::Result<String> {
         .to_owned())
 }
 
+/// A CDI spec that matches the host.
+pub struct Cdi {
+    /// Says which spec it is.
+    pub summary: &'static str,
+    /// Why an operator's spec is not applied.
+    pub ignored: Option<String>,
+    edits: Edits,
+}
+
 /// Says which CDI spec the daemon would use for the host's GPUs.
-pub fn cdi(
-    config: &Config,
-    data: &Path,
-    host: &HostReport,
-    clock: &dyn Clock,
-    timeout_ms: u64,
-) -> io::Result<&'static str> {
+pub fn cdi(config: &Config, data: &Path, host: &HostReport, clock: &dyn Clock, timeout_ms: u64) -> io::Result<Cdi> {
     let verify = |directories: &[PathBuf]| devices::verify(&Specs::load(directories), host);
     // Maintenance runs `doctor` without the daemon's configuration file.
     let is_default = config.cdi_directories == Config::default().cdi_directories;
     let recorded = Status::read(data).cdi_directories.filter(|_| is_default);
-    let Err(operators) = verify(recorded.as_ref().unwrap_or(&config.cdi_directories)) else {
-        return Ok("the installed spec matches the driver");
+    let specs = Specs::load(recorded.as_ref().unwrap_or(&config.cdi_directories));
+    let installed = devices::verify(&specs, host);
+    let ignored = specs.ignored(installed.as_ref().err());
+    let (gpus, summary) = match (installed, verify(&[data.join(CDI_DIR)])) {
+        (Ok(gpus), _) => (gpus, "the installed spec matches the driver"),
+        (_, Ok(gpus)) => (gpus, "the node's own spec matches the driver"),
+        (Err(operators), Err(own)) => {
+            let scratch = tempfile::tempdir()?;
+            generate(scratch.path(), clock, timeout_ms)
+                .map_err(|failure| devices::explain(operators, own, Some(&failure.to_string())))?;
+            (
+                verify(&[scratch.path().to_owned()])?,
+                "the node will generate a spec with nvidia-ctk",
+            )
+        }
     };
-    let Err(own) = verify(&[data.join(CDI_DIR)]) else {
-        return Ok("the node's own spec matches the driver");
-    };
-    let scratch = tempfile::tempdir()?;
-    generate(scratch.path(), clock, timeout_ms)
-        .map_err(|failure| devices::explain(operators, own, Some(&failure.to_string())))?;
-    verify(&[scratch.path().to_owned()]).map(|_| "the node will generate a spec with nvidia-ctk")
+    let mut edits = Edits::default();
+    gpus.values().for_each(|more| edits.add(more));
+    Ok(Cdi {
+        summary,
+        ignored,
+        edits,
+    })
+}
+
+impl Cdi {
+    /// Whether it has hooks.
+    pub fn has_hooks(&self) -> bool {
+        !self.edits.hooks.is_empty()
+    }
+
+    /// Runs the hooks in trial containers, and returns their failure. An error means that no container starts even without the spec.
+    pub fn try_hooks(
+        &self,
+        config: &Config,
+        data: &Path,
+        clock: &dyn Clock,
+        timeout_ms: u64,
+    ) -> io::Result<Option<String>> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(io::Error::other("only root can start a container"));
+        }
+        // Not every file system can hold an overlay's writable layer, so that of the runs is preferred.
+        let scratch = tempfile::tempdir_in(data.join("executor")).or_else(|_| tempfile::tempdir())?;
+        let host = Host {
+            config,
+            clock,
+            entropy: &OsEntropy,
+            program: &std::env::current_exe()?,
+            data,
+            runs: scratch.path(),
+            trial_root: format!("holdfast-doctor-{}-trial", std::process::id()),
+            trial_timeout_ms: timeout_ms.min(TRIAL_TIMEOUT_MS),
+        };
+        let failure = |sandboxed| {
+            let start = |edits| trial::run(&host, Trial::Hooks { sandboxed }, edits);
+            let none = Edits::default();
+            match start(&self.edits) {
+                Ok(()) => Ok(None),
+                Err(error) => start(&none).map(|()| Some(printable(&error.to_string()))),
+            }
+        };
+        // A host without user namespaces still runs the images of trusted tenants.
+        let found = failure(false).map(|trusted| trusted.or_else(|| failure(true).ok()?));
+        cgroup::remove_all(GroupChoice::Auto, &host.trial_root);
+        found
+    }
 }

@@ -1,4 +1,4 @@
-//! runc, the CDI spec, and the daemon's trial containers.
+//! runc, the CDI spec and its hooks, and the daemon's trial containers.
 
 use std::io;
 
@@ -12,6 +12,8 @@ use crate::config::Config;
 
 const REPAIR_SPEC: &str = "install or repair the NVIDIA Container Toolkit and the driver, or put the output of \
     `nvidia-ctk cdi generate --device-name-strategy=uuid` into /etc/cdi/nvidia.yaml";
+const REPAIR_INSTALLED: &str = "containers lack any custom edits in it; correct it, delete it, or replace it with the output of \
+    `nvidia-ctk cdi generate --device-name-strategy=uuid`";
 
 pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn Clock, timeout_ms: u64) -> Vec<Check> {
     let status = Status::read(&config.data);
@@ -22,16 +24,25 @@ pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn
         Err(error) => Check::warning(name, error.to_string(), format!("for sandboxes and images, {fix}")),
     };
     let mut checks = vec![grade("runc", diagnosis::runc(clock, timeout_ms), "install runc")];
+    let mut is_explained = checks[0].fix.is_some();
     if !gpus.devices.is_empty() {
         let mut host = HostReport::default();
         gpus.fill(&mut host);
         let found = diagnosis::cdi(&config.workloads, &config.data, &host, clock, timeout_ms);
-        checks.push(grade("cdi", found.map(str::to_owned), REPAIR_SPEC));
+        let hooked = found.as_ref().ok().filter(|cdi| cdi.has_hooks() && !is_explained);
+        let tried = hooked.map(|cdi| cdi.try_hooks(&config.workloads, &config.data, clock, timeout_ms));
+        is_explained |= found.is_err() || matches!(tried, Some(Ok(Some(_))));
+        checks.push(match found.map(|cdi| (cdi.summary, cdi.ignored)) {
+            Ok((summary, Some(reason))) => Check::warning(
+                "cdi",
+                format!("an installed spec is ignored: {reason}; {summary}"),
+                REPAIR_INSTALLED,
+            ),
+            found => grade("cdi", found.map(|(summary, _)| summary.to_owned()), REPAIR_SPEC),
+        });
+        checks.extend(tried.map(|tried| hooks(tried, &status)));
     }
-    if let Some(problem) = status
-        .problem
-        .filter(|_| is_running && checks.iter().all(|check| check.fix.is_none()))
-    {
+    if let Some(problem) = status.problem.filter(|_| is_running && !is_explained) {
         checks.push(Check::warning(
             "containers",
             problem,
@@ -39,4 +50,18 @@ pub(crate) fn checks(config: &Config, gpus: &View, is_running: bool, clock: &dyn
         ));
     }
     checks
+}
+
+fn hooks(tried: io::Result<Option<String>>, status: &Status) -> Check {
+    let fix = "for images, repair the NVIDIA Container Toolkit or the hook in your CDI spec";
+    match tried {
+        Ok(None) => Check::ok("cdi-hooks", "they succeed in a trial container"),
+        Ok(Some(failure)) if status.has_run_images => Check::error("cdi-hooks", failure, fix),
+        Ok(Some(failure)) => Check::warning("cdi-hooks", failure, fix),
+        Err(error) => Check::warning(
+            "cdi-hooks",
+            format!("not tested: {error}"),
+            "for images, resolve this and run `holdfast doctor` as root",
+        ),
+    }
 }
