@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster import Cluster
+from fake_cuda import FakeCuda
 from lab import SWITCH, ip, lab
 from tenancy import run_args
 
@@ -57,3 +59,20 @@ def test_a_trusted_job_imports_the_packages_of_the_daemons_user(cluster):
     packages.mkdir(parents=True)
     (packages / "installed.py").write_text("print('found')")
     assert cluster.ok("lease", "1xh100", "--for=1m", "-y", "--", PYTHON, "-c", "import installed") == "found\n"
+
+    (editable := cluster.root / "editable").mkdir()
+    (editable / "linked.py").write_text("print('linked')")
+    (packages / "editable.pth").write_text(str(editable))
+    install = f"echo 'print(2)' >$({PYTHON} -m site --user-site)/installed.py"
+    use = f"{PYTHON} -c 'import installed, linked'"
+    assert cluster.ok(*run_args(f"{install}; {use}", "--no-upload")) == "2\nlinked\n"
+    assert cluster.ok(*run_args(use, "--no-upload")) == "found\nlinked\n"
+
+
+def test_a_plain_process_loads_the_daemons_libcuda():
+    with Cluster() as cluster:
+        FakeCuda(driver := cluster.root / "driver", 1)
+        cluster.add(env={"LD_LIBRARY_PATH": f"{cluster.root}:{driver}"})
+        load = f"""{PYTHON} -c 'import ctypes; ctypes.CDLL("libcuda.so.1")' && echo $LD_LIBRARY_PATH"""
+        assert cluster.run(load).stdout == f"{driver}\n"
+        assert cluster.run("echo $LD_LIBRARY_PATH", "-e", "LD_LIBRARY_PATH=/own").stdout == "/own\n"

@@ -1,8 +1,11 @@
-//! Default variables that depend on the host, which a tenant cannot know.
+//! Defaults that depend on the host, which a tenant cannot know.
+
+mod nccl;
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{env, io};
 
 use holdfast_executor::core::PrepareOrder;
@@ -12,8 +15,9 @@ use holdfast_proto::id::NodeId;
 use holdfast_storage::machine::State;
 
 use crate::network;
+use crate::tree::Dir;
 
-/// Writes a run's defaults into its directory. Blocks.
+/// Writes a run's defaults into its directory, once that is otherwise prepared. Blocks.
 pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
     let Some(lease) = state.leases.get(&order.run.lease) else {
         return Ok(());
@@ -26,13 +30,21 @@ pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
         let interface = interface(state, work.allocation.node, &work.members);
         defaults.extend(interface.map(|name| ("GLOO_SOCKET_IFNAME", name)));
     }
-    if fields.rdma == Some(true) && !is_set("NCCL_NET_PLUGIN") && !disables_verbs(&work.requested.workload.environment)
-    {
+    if fields.rdma == Some(true) && nccl::relies_on_verbs(state, order)? {
         // Without libibverbs or a usable adapter, NCCL would fall back to TCP and mention it only in its debug log.
         defaults.insert("NCCL_NET", "IB".to_owned());
     }
-    if !state.is_contained(state.needs_of(lease)) && !is_set("HOME") {
-        defaults.extend(python_user_base().map(|path| ("PYTHONUSERBASE", path)));
+    let is_plain = !state.is_contained(state.needs_of(lease));
+    if is_plain {
+        defaults.extend(driver_directory().map(|path| ("LD_LIBRARY_PATH", path)));
+    }
+    if is_plain
+        && !is_set("HOME")
+        && !is_set("PYTHONUSERBASE")
+        && let Err(error) = link_python_packages(&order.folder)
+    {
+        // The upload may have a file in the way, which is not the node's fault.
+        tracing::warn!(run = %order.run, %error, "cannot link the Python packages of the daemon's user");
     }
     match defaults.is_empty() {
         true => Ok(()),
@@ -40,22 +52,31 @@ pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
     }
 }
 
-fn disables_verbs(environment: &[(String, String)]) -> bool {
-    environment
-        .iter()
-        .rfind(|(name, _)| name == "NCCL_IB_DISABLE")
-        .is_some_and(|(_, value)| value != "0")
+/// The directory in the daemon's library path from which the kernel check loads CUDA, if there is one.
+fn driver_directory() -> Option<String> {
+    let found = env::split_paths(&env::var_os("LD_LIBRARY_PATH")?).find(|path| path.join("libcuda.so.1").exists())?;
+    Some(std::path::absolute(found).ok()?.to_str()?.to_owned())
 }
 
-/// Where `pip install --user` has put the packages of the daemon's user, if it has any.
-fn python_user_base() -> Option<String> {
-    let base = env::var("PYTHONUSERBASE")
-        .ok()
-        .or_else(|| Some(env::home_dir()?.join(".local").display().to_string()))?;
-    let mut versions = Path::new(&base).join("lib").read_dir().ok()?.flatten();
-    versions
-        .any(|version| version.path().join("site-packages").is_dir())
-        .then_some(base)
+/// Lets a run import what the daemon's user has installed with `pip install --user`. Its own installs stay in its home, and come first.
+fn link_python_packages(run: &Path) -> io::Result<()> {
+    let base = env::var_os("PYTHONUSERBASE").map(PathBuf::from);
+    let base = base.or_else(|| Some(env::home_dir()?.join(".local")));
+    let versions = base.and_then(|base| base.join("lib").read_dir().ok());
+    for version in versions.into_iter().flatten().flatten() {
+        let packages = version.path().join("site-packages");
+        if packages.is_dir() {
+            let own = Path::new(record::WORK_DIR).join(".local/lib").join(version.file_name());
+            let mut file = Dir::open(run, None)?.overwrite(&own.join("site-packages/holdfast-host.pth"))?;
+            // A bare path would miss editable installs, which are .pth files themselves.
+            writeln!(
+                file,
+                "import site; site.addsitedir({})",
+                serde_json::to_string(&packages)?
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// The interface with the node's advertised address. Behind NAT, or for a name that is loopback here, the one that leads to a peer.
