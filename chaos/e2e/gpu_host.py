@@ -49,18 +49,25 @@ esac
 
 
 class GpuHost:
-    """`toolkit` is 1.14, 1.17 or 1.20. With `cuda`, libcuda is chaos/fake-cuda instead of an empty file."""
+    """`toolkit` is 1.14, 1.17 or 1.20. With `cuda`, libcuda is chaos/fake-cuda instead of an empty file.
 
-    def __init__(self, cluster: Cluster, gpus: int = 2, toolkit: str = "1.17", cuda: bool = False) -> None:
+    It is on the network of the lab machine `on`, if given.
+    """
+
+    def __init__(
+        self, cluster: Cluster, gpus: int = 2, toolkit: str = "1.17", cuda: bool = False, on: Machine | None = None
+    ) -> None:
         self.cluster, self.toolkit = cluster, toolkit
         self.directory = cluster.root / f"host-{next(cluster.numbers)}"
         self.driver = (FakeCuda if cuda else FakeDriver)(self.directory, gpus)
         self.env = {"LD_LIBRARY_PATH": str(self.directory)}
         (self.directory / "layers").mkdir()
-        holder = cluster.spawn("--mount", "sh", "-ec", MOUNTS, self.directory, binary=Path("unshare"))
+        on = on or Machine()
+        program, *enter = *on.enter, "unshare"
+        holder = cluster.spawn(*enter, "--mount", "sh", "-ec", MOUNTS, self.directory, binary=Path(program))
         holder.expect("mounted\n")
         self.root = Path(f"/proc/{holder.process.pid}/root")
-        self.machine = Machine(enter=("nsenter", f"--target={holder.process.pid}", "--mount"))
+        self.machine = Machine(on.host, ("nsenter", f"--target={holder.process.pid}", "--mount", "--net"))
         self.uuids = [f"GPU-{uuid.uuid4()}" for _ in range(gpus)]
         self.driver.inject(*(f"gpu{index} uuid {name}" for index, name in enumerate(self.uuids)))
         self.describe({name: [f"/dev/nvidia{index}"] for index, name in enumerate(self.uuids)})
@@ -95,6 +102,14 @@ class GpuHost:
         hook = '[ "$1" != hook ] || { shift; exec /usr/bin/nvidia-cdi-hook "$@"; }'
         generate = f'exec {sys.executable} -S {fake_toolkit.__file__} {self.directory}/host.json "$@"'
         self.install("/usr/bin/nvidia-ctk", f"#!/bin/sh\n{hook}\n{generate}\n")
+
+    def add_adapter(self, link_layer: str) -> None:
+        """Gives the host one active RDMA port."""
+        self.sh(f"""mount -t tmpfs tmpfs /sys/class; cd /sys/class
+            mkdir -p infiniband/mlx5_0/ports/1 infiniband_verbs/uverbs0 /dev/infiniband
+            echo mlx5_0 >infiniband_verbs/uverbs0/ibdev; mknod /dev/infiniband/uverbs0 c 231 192
+            cd infiniband/mlx5_0/ports/1; echo 4: ACTIVE >state; echo 400 Gb/sec >rate
+            echo {link_layer} >link_layer""")
 
     def describe(self, gpus: dict[str, list[str]]) -> None:
         """Sets the device nodes that the toolkit lists for each UUID."""
