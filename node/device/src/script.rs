@@ -47,8 +47,11 @@ pub enum Action {
     Mend,
     /// `idle`: it runs no kernel, even while it is leased.
     Idle,
-    /// `stall`: while it is leased, it shows full utilization at flat, low power, as in a stuck collective.
-    Stall,
+}
+
+impl Action {
+    /// `stall`: full utilization at flat, low power. Callers match this enum exhaustively, so it is a throttle reason that NVML lacks.
+    pub(crate) const STALL: Self = Self::Throttle(1 << 63);
 }
 
 /// One action at one moment.
@@ -149,7 +152,7 @@ fn parse_action(action: &str, value: Option<&str>) -> Result<Action, String> {
         "remap-failed" => Some(Action::RemapFailed),
         "lose" => Some(Action::Lose),
         "idle" => Some(Action::Idle),
-        "stall" => Some(Action::Stall),
+        "stall" => Some(Action::STALL),
         "hang" => Some(Action::Hang),
         "mend" => Some(Action::Mend),
         _ => None,

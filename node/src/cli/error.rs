@@ -119,9 +119,6 @@ pub enum CliError {
         #[source]
         source: io::Error,
     },
-    /// A cleared GPU failed its kernel check.
-    #[error("the GPU stays out of service until it passes the kernel check, which failed: {0}")]
-    CheckFailed(String),
 }
 
 impl CliError {
@@ -139,12 +136,9 @@ impl CliError {
             Self::Client(ClientError::Refused { problem }) if problem.status == 402 => code::ACCOUNT_BLOCKED,
             Self::Client(ClientError::Refused { problem }) if problem.status == 503 => code::UNAVAILABLE,
             Self::Client(ClientError::Refused { .. }) => code::REFUSED,
-            Self::NodeUnknown(_)
-            | Self::LeaseUnknown(_)
-            | Self::Declined
-            | Self::Backup { .. }
-            | Self::NotTaken(_)
-            | Self::CheckFailed(_) => code::REFUSED,
+            Self::NodeUnknown(_) | Self::LeaseUnknown(_) | Self::Declined | Self::Backup { .. } | Self::NotTaken(_) => {
+                code::REFUSED
+            }
             Self::Client(ClientError::Unreachable { .. }) => code::UNAVAILABLE,
             Self::Client(ClientError::Stranger { .. }) => code::CONFIG,
             Self::Client(ClientError::Unknown { .. }) => code::UNKNOWN,
@@ -177,7 +171,6 @@ impl CliError {
             Self::Backup { .. } => "backup",
             Self::Declined => "declined",
             Self::NotTaken(_) => "not-taken",
-            Self::CheckFailed(_) => "check-failed",
             Self::Interrupted { .. } => "interrupted",
             Self::Unread { .. } => "output-unread",
             Self::Absent { .. } => "program-absent",

@@ -64,7 +64,10 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
             });
         };
         if kernel.outcome == CheckOutcome::Failed {
-            return Err(CliError::CheckFailed(kernel.detail.clone()));
+            return Err(CliError::NotTaken(format!(
+                "the GPU stays out of service until it passes the kernel check, which failed: {}",
+                kernel.detail
+            )));
         }
         if gpu.leased {
             return later("which runs when its lease has ended");

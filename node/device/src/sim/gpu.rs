@@ -93,6 +93,7 @@ impl Card {
             Action::RemapFailed => self.trouble.remap_failed = true,
             Action::PcieReplays(count) => self.pcie_replays += u64::from(count),
             Action::NvlinkErrors(count) => self.nvlink_errors += u64::from(count),
+            Action::STALL => self.trouble.stalled = true,
             Action::Throttle(mask) => self.trouble.throttle = mask,
             Action::Leak(mib) => self.trouble.leak_mib = mib,
             Action::Lose => {
@@ -100,7 +101,6 @@ impl Card {
                 return Some(XID_LOST);
             }
             Action::Idle => self.trouble.idle = true,
-            Action::Stall => self.trouble.stalled = true,
             Action::Hang => self.trouble.hung = true,
             Action::Mend => self.trouble = Trouble::default(),
         }
