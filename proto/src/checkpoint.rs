@@ -65,7 +65,7 @@ pub struct ShardedCheckpoint {
     pub step: u64,
     /// Its newest directory or file, such as `checkpoint-500`.
     pub name: String,
-    /// When it was found complete.
+    /// When the job finished writing it.
     pub taken: Timestamp,
     /// Digest of the workload's `manifest.json`, or else the first shard's root.
     pub manifest: Digest,
