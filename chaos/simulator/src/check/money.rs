@@ -172,6 +172,11 @@ impl Money {
                 let latest = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == set.lease());
                 latest.into_iter().for_each(|(_, run)| run.faulted = true);
             }
+            // A stall on a suspect GPU.
+            Event::HealthWarned(warning) if warning.device.is_some() => {
+                let latest = self.runs.iter_mut().rfind(|(key, _)| Some(key.lease) == warning.lease);
+                latest.into_iter().for_each(|(_, run)| run.faulted = true);
+            }
             Event::AttemptEnded { lease, .. } | Event::LeaseEnding { lease, .. } => {
                 for (_, run) in self.runs.iter_mut().filter(|(key, _)| key.lease == *lease) {
                     // A move from an unreachable node is a failover, so the time that the log did not observe is free.
@@ -194,7 +199,9 @@ impl Money {
                 }
             }
             Event::NodeRemoved { node } => drop(self.unreliable.insert(*node)),
-            Event::DeviceGraded { node, edge } if edge.grade.ends_work() => self.fail(*node, |_| true),
+            Event::DeviceGraded { node, edge } if edge.grade.ends_work() || edge.xid.is_some() => {
+                self.fail(*node, |_| true)
+            }
             // A gang waits for its unreachable rank, however long the others execute.
             Event::NodeUnreachable { node, .. } => self.fail(*node, |run| {
                 run.cut_off = true;

@@ -18,7 +18,7 @@ use holdfast_proto::check::{CheckOutcome, CheckResult, KERNEL};
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::Device;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::host::Containers;
+use holdfast_proto::host::HostReport;
 use holdfast_proto::id::{Incarnation, NodeId};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
@@ -72,9 +72,17 @@ async fn sample(mut cards: SimDevices, telemetry: SharedTelemetry, found: watch:
 }
 
 /// Reports that the node can sandbox. Until that commits, it gets no lease of a sandboxed tenant.
+///
+/// Every other restart breaks features that no simulated lease needs.
 async fn report_containers(node: NodeId, incarnation: Incarnation, live: Live, propose: Arc<dyn Propose>) {
+    let state = live.source.state();
+    let breaks = state.cluster.level >= version::ACCOUNTING && state.applied.index % 2 == 1;
+    drop(state);
+    let mut host = HostReport::default();
+    host.rdma_problem = breaks.then(|| "drawn".to_owned());
+    host.containers.get_or_insert_default().image_problem = host.rdma_problem.clone();
     let mut fields = Fields::default();
-    fields.host.get_or_insert_default().containers = Some(Containers::default());
+    fields.host = Some(Box::new(host.clone()));
     let labels = Vec::new();
     let report = Command::ReportLabels {
         node,
@@ -82,7 +90,7 @@ async fn report_containers(node: NodeId, incarnation: Incarnation, live: Live, p
         labels,
     }
     .with_fields(fields);
-    while live.source.state().host_of(node).is_none() {
+    while live.source.state().host_of(node) != Some(&host) {
         runtime::sleep(Duration::from_millis(500)).await;
         propose.propose(by_node(node, report.clone())).await;
     }
@@ -100,6 +108,7 @@ async fn report_checks(node: NodeId, live: Live, propose: Arc<dyn Propose>) {
         let is_due = |result: &CheckResult| result.is_kernel() && result.outcome != CheckOutcome::Passed;
         let (check, outcome) = match (state.applied.index + round) % 16 {
             _ if state.checks_of(device).any(is_due) => (KERNEL, CheckOutcome::Passed),
+            _ if state.checks_of(device).any(|result| result.retest) => ("burn", CheckOutcome::Passed),
             _ if round >= 6 => continue,
             0 | 1 => (KERNEL, CheckOutcome::Failed),
             2 | 3 => ("burn", CheckOutcome::Passed),

@@ -117,6 +117,10 @@ fn break_card(machine: &Machine, slot: u8, error: CardError) {
         CardError::Memory => Action::EccDouble(1),
     };
     machine.cards.act(machine.clock.boot_ms(), slot.into(), action);
+    // Some hot GPUs also lose a link, which makes them suspect at once.
+    if matches!(error, CardError::Hot) && !slot.is_multiple_of(2) {
+        machine.cards.act(machine.clock.boot_ms(), slot.into(), Action::Xid(74));
+    }
     // The driver contains half of the memory errors.
     if matches!(error, CardError::Memory) && slot.is_multiple_of(2) {
         let contained = Action::Xid(holdfast_proto::telemetry::XID_CONTAINED);
