@@ -173,8 +173,8 @@ fields! {
     checks: Vec<CheckResult> = version::ACCOUNTING;
     /// Lease: an operator created it, and its GPU time is free.
     unbilled: bool = version::ACCOUNTING;
-    /// Node: the features that have worked on it, and stopped working at least once.
-    lapsed_features: Vec<HostFeature> = version::ACCOUNTING;
+    /// Node: the log index at which each feature last stopped working.
+    lapsed_features: BTreeMap<HostFeature, u64> = version::ACCOUNTING;
 }
 
 impl Fields {

@@ -37,10 +37,13 @@ impl State {
     pub fn launch_backoff(&self, lease: &Lease) -> Option<Timestamp> {
         let doublings = lease.failed_attempts.saturating_sub(1).min(u16::BITS);
         let applies = self.cluster.level >= ACCOUNTING && lease.launch_failures().next().is_some();
-        // A launch that fails slowly holds its GPUs, unbilled, for at most half of the time.
-        let first = lease.placement.as_ref().filter(|placed| placed.attempt == Attempt(1));
+        // Launches that keep failing slowly must leave the GPUs to others. The first may only have waited out an outage.
+        let first = lease
+            .placement
+            .as_ref()
+            .filter(|placed| placed.attempt == Attempt(1) && lease.failed_attempts != 1);
         let held = first.map_or(Span(0), |placed| lease.since.since(placed.granted));
-        let backoff = Span((BACKOFF_MS << doublings).min(BACKOFF_MS_MAX)).max(held);
+        let backoff = Span((BACKOFF_MS << doublings).max(held.0).min(BACKOFF_MS_MAX));
         applies.then(|| lease.since.plus(backoff))
     }
 
@@ -71,11 +74,12 @@ impl State {
                     Unfit::Rdma(_) => HostFeature::Rdma,
                     _ => continue,
                 };
-                // Otherwise a tenant could stop the meter by asking for something that was never on offer.
-                let lapsed = self.fields_of(&Entity::Node(node)).lapsed_features.as_deref();
+                // Otherwise a tenant could stop the meter by asking for something that was not on offer when it reserved.
+                let lapsed = self.fields_of(&Entity::Node(node)).lapsed_features.as_ref();
+                let lapsed = lapsed.and_then(|lapsed| lapsed.get(&feature));
                 let is_essential =
                     feature == HostFeature::Sandboxes && self.sandbox_uid(&lease.requested.tenant).is_some();
-                unable.push((node, is_essential || lapsed.unwrap_or_default().contains(&feature)));
+                unable.push((node, is_essential || lapsed > Some(&reservation.0)));
             }
         }
         unable

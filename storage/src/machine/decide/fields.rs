@@ -207,12 +207,13 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
 /// Records what a node stops offering. That is a fault, unlike the lack of a feature that it never had.
 fn note_lapses(draft: &mut Draft, node: &Entity, host: &HostReport) {
     let stored = draft.state().fields_of(node);
-    let known = stored.lapsed_features.clone().unwrap_or_default();
+    let mut known = stored.lapsed_features.clone().unwrap_or_default();
     let mut lapsed = stored.host.as_deref().map(HostReport::features).unwrap_or_default();
-    lapsed.retain(|feature| !host.features().contains(feature) && !known.contains(feature));
+    lapsed.retain(|feature| !host.features().contains(feature));
     if draft.level() >= version::ACCOUNTING && !lapsed.is_empty() {
         let mut fields = Fields::default();
-        fields.lapsed_features = Some([known, lapsed].concat());
+        known.extend(lapsed.into_iter().map(|feature| (feature, draft.index())));
+        fields.lapsed_features = Some(known);
         set(draft, node.clone(), fields);
     }
 }

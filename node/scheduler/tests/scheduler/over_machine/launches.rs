@@ -78,13 +78,19 @@ fn a_reservation_leaves_a_node_that_cannot_launch_its_lease() {
 }
 
 #[test]
-fn a_slow_failure_backs_off_for_as_long_as_it_held_the_gpus() {
+fn a_repeated_slow_failure_backs_off_for_as_long_as_it_held_the_gpus() {
     let (mut cluster, mut scheduler) = (Cluster::at_level(&[(1, "a100")], ACCOUNTING), Scheduler::new());
     let lease = cluster.request(1, None);
     cluster.settle(&mut scheduler);
-    cluster.now_ms += 40_000;
-    cluster.fail_launch(lease);
-    assert_eq!(fail_for(&mut cluster, &mut scheduler, lease, 40), [39]);
+    for (held_ms, backoff_ms) in [(40_000, 1_000), (40_000, 40_000), (900_000, 300_000)] {
+        cluster.now_ms += held_ms;
+        cluster.fail_launch(lease);
+        for (wait_ms, status) in [(backoff_ms - 500, LeaseStatus::Migrating), (500, LeaseStatus::Placed)] {
+            cluster.now_ms += wait_ms;
+            cluster.settle(&mut scheduler);
+            assert_eq!(cluster.status(lease), status, "{backoff_ms}");
+        }
+    }
 }
 
 #[test]
