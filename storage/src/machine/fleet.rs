@@ -6,12 +6,16 @@ use holdfast_proto::fleet::{HealthPolicy, LONG_LEASE, Maintenance, MaintenanceSt
 use holdfast_proto::id::{DeviceId, LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
+use holdfast_proto::placement::Exit;
 use holdfast_proto::stall::{QuietRanks, WARN_AFTER};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
 use super::State;
 use super::state::{Lease, Run, Slot};
+
+/// A collective on a broken link fails at its timeout: ten minutes in PyTorch, and thirty in Transformers and DeepSpeed.
+const XID_TO_CRASH_MAX: Span = Span::seconds(35 * 60);
 
 impl State {
     /// Returns what the cluster does about risks and idle leases.
@@ -120,16 +124,15 @@ impl State {
     }
 
     /// Returns the GPU whose fault explains why a lease's attempt has crashed or reached its stall timeout.
-    pub(super) fn gpu_to_blame(&self, lease: &Lease) -> Option<&Slot> {
+    pub(super) fn gpu_to_blame(&self, lease: &Lease, at: Timestamp) -> Option<&Slot> {
         let placement = lease.placement.as_ref().filter(|_| self.cluster.level >= ACCOUNTING)?;
         let timed_out = self.stalled_since(lease).is_some() && self.lease_fields(lease.id()).stall_ms.is_some();
-        let crashed = placement
-            .members
-            .iter()
-            .any(|member| matches!(&member.run, Run::Exited(exit) if exit.needs_a_start() && !exit.is_success()));
+        let crashed = placement.members.iter().any(
+            |member| matches!(&member.run, Run::Exited(exit @ (Exit::Code(_) | Exit::Signal(_))) if !exit.is_success()),
+        );
         // A crash is usually the program's own, so it takes an Xid: heat or a slow driver kills no process.
         self.suspect_gpus(lease)
-            .find(|slot| timed_out || (crashed && slot.xid.is_some()))
+            .find(|slot| timed_out || (crashed && slot.xid.is_some() && at.since(slot.since) <= XID_TO_CRASH_MAX))
     }
 
     /// Returns the current or the last maintenance run.

@@ -97,7 +97,7 @@ impl Unsettled {
         let faulted = self.tab.faulted
             || self.tab.first_vanished().is_some()
             || self.launch_failed(state)
-            || running.is_some_and(|lease| state.gpu_to_blame(lease).is_some());
+            || running.is_some_and(|lease| state.gpu_to_blame(lease, draft.at()).is_some());
         if vanished || (self.tab.is_over() && faulted) {
             self.credit_lost_work(draft);
         }

@@ -172,7 +172,7 @@ pub(super) fn migrate(draft: &mut Draft, id: LeaseId, reason: &str) {
 
 /// Moves a lease whose attempt has failed because of a GPU, without using a retry. Returns whether that was the cause.
 pub(super) fn leave_faulty_gpu(draft: &mut Draft, lease: &Lease) -> bool {
-    let Some(slot) = draft.state().gpu_to_blame(lease) else {
+    let Some(slot) = draft.state().gpu_to_blame(lease, draft.at()) else {
         return false;
     };
     let reason = format!("{} is suspect: {}", slot.device.id, slot.reason);

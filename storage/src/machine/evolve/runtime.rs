@@ -55,7 +55,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         }
         Event::LeaseCharged(line) => charged(state, line),
         Event::AttemptEnded { lease, epoch, .. } => {
-            let faulted = has_fault(state, *lease);
+            let faulted = has_fault(state, *lease, at);
             change(state, (*lease, *epoch), |tab| {
                 tab.stopped.get_or_insert(at);
                 tab.faulted |= faulted;
@@ -279,7 +279,7 @@ fn saved(state: &mut State, id: LeaseId, taken: Timestamp, at: Timestamp) {
 }
 
 /// Whether a node or a GPU of a lease's placement has failed.
-fn has_fault(state: &State, lease: LeaseId) -> bool {
+fn has_fault(state: &State, lease: LeaseId, at: Timestamp) -> bool {
     let has_failed = |member: &Member| {
         let mut slots = member
             .allocation
@@ -293,7 +293,7 @@ fn has_fault(state: &State, lease: LeaseId) -> bool {
     };
     state.leases.get(&lease).is_some_and(|lease| {
         let mut members = lease.placement.iter().flat_map(|placement| &placement.members);
-        members.any(has_failed) || state.gpu_to_blame(lease).is_some()
+        members.any(has_failed) || state.gpu_to_blame(lease, at).is_some()
     })
 }
 
