@@ -133,9 +133,14 @@ def test_a_cleared_gpu_is_not_sold_before_its_failed_command_passes(cluster, dri
     assert "until it passes the diag check" in cluster.ok("node", "clear-gpu", gpus(cluster)[1]["id"])
     fails(3)
     assert cluster.json("show", lease)["epoch"] == 0
-    (cluster.root / "repaired").touch()
-    cluster.ok("node", "clear-gpu", gpus(cluster)[1]["id"])
+    faulty, sound = (gpu["id"] for gpu in gpus(cluster))
+    cluster.ok("node", "quarantine-gpu", faulty)
+    cluster.ok("node", "clear-gpu", sound)
     assert cluster.reaches(lease, "ended")["exit_code"] == 0
+    assert grades(cluster) == ["quarantined", "healthy"]
+    (cluster.root / "repaired").touch()
+    cluster.ok("node", "clear-gpu", faulty)
+    reaches(cluster, "diag", "passed", "passed")
     assert grades(cluster) == ["healthy"] * 2
 
 

@@ -1,4 +1,4 @@
-//! `holdfast node clear-gpu`: returns a GPU to service.
+//! `holdfast node quarantine-gpu` and `clear-gpu`: take a GPU out of service, and return it.
 
 use std::time::Duration;
 
@@ -29,13 +29,37 @@ pub struct ClearArgs {
     reason: String,
 }
 
+/// Arguments of `node quarantine-gpu`.
+#[derive(Debug, Args)]
+pub struct QuarantineArgs {
+    /// The GPU's UUID, as `holdfast gpus` lists it.
+    uuid: DeviceId,
+    /// The fault, which tenants can read.
+    #[arg(short = 'm', long, default_value = "quarantined by an operator")]
+    reason: String,
+}
+
+async fn set_grade(client: &Client, gpu: DeviceId, grade: Grade, reason: String) -> Result<Applied, CliError> {
+    let path = format!("/v1/gpus/{gpu}/grade");
+    Ok(client
+        .command(Method::POST, &path, &GradeOrder { grade, reason })
+        .await?
+        .body)
+}
+
+pub(super) async fn quarantine(
+    args: QuarantineArgs,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let done = set_grade(client, args.uuid, Grade::Quarantined, args.reason).await?;
+    console.show(&done, |_, _| {
+        "GPU quarantined; `holdfast node clear-gpu` returns it to service".to_owned()
+    })
+}
+
 pub(super) async fn clear(args: ClearArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
-    let path = format!("/v1/gpus/{}/grade", args.uuid);
-    let order = GradeOrder {
-        grade: Grade::Healthy,
-        reason: args.reason,
-    };
-    let done: Applied = client.command(Method::POST, &path, &order).await?.body;
+    let done = set_grade(client, args.uuid, Grade::Healthy, args.reason).await?;
     let message = verdict(args.uuid, client, console).await?;
     console.show(&done, |_, _| message)
 }
@@ -55,7 +79,11 @@ async fn verdict(device: DeviceId, client: &Client, console: &mut Console<'_>) -
             .zip(kernel)
             .filter(|(_, kernel)| kernel.outcome != CheckOutcome::Passed)
         else {
-            let retest = gpu.and_then(|gpu| gpu.checks.iter().find(|check| check.retest));
+            let retest = gpu.and_then(|gpu| {
+                gpu.checks
+                    .iter()
+                    .find(|check| check.retest || check.outcome == CheckOutcome::Failed)
+            });
             return Ok(match retest.map(|check| &check.name) {
                 Some(name) => format!(
                     "GPU cleared; it stays out of service until it passes the {name} check; see `holdfast check list`"

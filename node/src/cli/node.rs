@@ -59,6 +59,8 @@ pub enum NodeCommand {
     /// Remove a node permanently.
     #[command(name = "remove")]
     RemoveWith(RemoveArgs),
+    /// Take a GPU out of service until it is cleared; its leases move.
+    QuarantineGpu(super::gpu::QuarantineArgs),
 }
 
 /// Lists nodes.
@@ -223,6 +225,7 @@ pub async fn node(command: NodeCommand, client: &Client, console: &mut Console<'
     let args = match command {
         NodeCommand::Drain(args) => return drain::drain(args, client, console).await,
         NodeCommand::ClearGpu(args) => return super::gpu::clear(args, client, console).await,
+        NodeCommand::QuarantineGpu(args) => return super::gpu::quarantine(args, client, console).await,
         NodeCommand::Remove(NodeArgs { node }) => RemoveArgs {
             node,
             accept_data_loss: false,

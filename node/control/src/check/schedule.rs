@@ -134,7 +134,8 @@ impl Schedule {
             state
                 .devices
                 .get(device)
-                .is_some_and(|slot| slot.grade != Grade::Healthy)
+                .is_some_and(|slot| state.passive_grade(slot) != Grade::Healthy)
+                || state.checks_of(*device).any(|result| result.outcome == Failed)
         };
         for device in devices {
             let (outcome, detail) = match outcome {

@@ -29,7 +29,9 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
         result.at = Some(draft.at());
         let had_failed = old.as_ref().is_some_and(awaits_pass);
         let is_changed = |old: &CheckResult| old.revision != result.revision && result.outcome != CheckOutcome::Skipped;
-        result.retest = had_failed && !matches!(result.outcome, CheckOutcome::Passed | CheckOutcome::Failed);
+        result.retest = had_failed
+            && !is_excused(draft.state(), node, &result)
+            && !matches!(result.outcome, CheckOutcome::Passed | CheckOutcome::Failed);
         result.passed = match old {
             // A command's failure may be intermittent, so it stands until an operator clears the GPU or changes the command.
             Some(old) if had_failed && !old.retest && !is_changed(&old) => {
@@ -60,6 +62,14 @@ pub(super) fn report(draft: &mut Draft, node: NodeId, reported: &[CheckResult]) 
 /// Whether a GPU has failed a command, and not passed it since.
 fn awaits_pass(result: &CheckResult) -> bool {
     result.retest || (result.outcome == CheckOutcome::Failed && !result.is_kernel())
+}
+
+/// Whether a quarantined GPU of the same run explains why this one has not passed.
+fn is_excused(state: &State, node: NodeId, result: &CheckResult) -> bool {
+    let mut others = state.devices_of(node).filter(|slot| slot.device.id != result.device);
+    result.whole_node
+        && result.outcome == CheckOutcome::Inconclusive
+        && others.any(|slot| slot.grade == Grade::Quarantined)
 }
 
 /// Whether a command's failure is more likely its own fault than the GPU's.
