@@ -133,21 +133,33 @@ fn test(gpus: &mut [(DeviceId, Result<Context, Error>)], copies: bool) -> Report
         }
         report.gpus.push(gpu_report(*uuid, context.as_ref()));
     }
+    let mut corrupted = Vec::new();
     for (from, gpu) in report.gpus.iter_mut().enumerate().filter(|_| copies) {
-        let mut describe = |error: Error| {
-            gpu.corrupts |= error.is_corruption();
-            error.to_string()
-        };
         if let Ok(context) = &mut gpus[from].1 {
-            gpu.host = Some(context.copy_with_host().map_err(&mut describe));
+            let copy = context.copy_with_host();
+            gpu.corrupts = copy.as_ref().is_err_and(Error::is_corruption);
+            gpu.host = Some(copy.map_err(|error| error.to_string()));
         }
         for to in 0..gpus.len() {
             if let Ok([(_, Ok(context)), (uuid, Ok(peer))]) = gpus.get_disjoint_mut([from, to]) {
-                gpu.peers.push((*uuid, context.copy_to(peer).map_err(&mut describe)));
+                let copy = context.copy_to(peer);
+                corrupted.extend(copy.as_ref().is_err_and(Error::is_corruption).then_some([from, to]));
+                gpu.peers.push((*uuid, copy.map_err(|error| error.to_string())));
             }
         }
     }
+    blame_peers(&mut report.gpus, &corrupted);
     report
+}
+
+/// Blames one end of each corrupted copy, so that no two remaining GPUs corrupt each other's data.
+fn blame_peers(gpus: &mut [GpuReport], corrupted: &[[usize; 2]]) {
+    let failures = |gpu| corrupted.iter().filter(|pair| pair.contains(&gpu)).count();
+    for &[from, to] in corrupted {
+        if !gpus[from].corrupts && !gpus[to].corrupts {
+            gpus[if failures(to) > failures(from) { to } else { from }].corrupts = true;
+        }
+    }
 }
 
 fn gpu_report(uuid: DeviceId, context: Result<&Context, &Error>) -> GpuReport {
@@ -163,4 +175,22 @@ fn gpu_report(uuid: DeviceId, context: Result<&Context, &Error>) -> GpuReport {
 /// Returns whether the report was written.
 fn print(report: &Report) -> bool {
     serde_json::to_string(report).is_ok_and(|line| writeln!(io::stdout(), "{line}").is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gpu_that_corrupted_copies_have_in_common_is_blamed() {
+        for (corrupted, blamed) in [
+            (&[[1, 0], [1, 2]][..], [false, true, false]),
+            (&[[0, 1], [2, 1]], [false, true, false]),
+            (&[[0, 1], [0, 2], [1, 0], [1, 2], [2, 0], [2, 1]], [true, true, false]),
+        ] {
+            let mut gpus: [GpuReport; 3] = Default::default();
+            blame_peers(&mut gpus, corrupted);
+            assert_eq!(gpus.map(|gpu| gpu.corrupts), blamed);
+        }
+    }
 }

@@ -159,8 +159,10 @@ impl AllReduce<'_> {
 /// NCCL has no API that names its transport, so this reads its log.
 fn transport(result: &str, log: &str) -> Check {
     let networks: BTreeSet<_> = after(log, "NCCL INFO Using network ").collect();
-    // HPC-X's plugin is called IBext.
-    if let Some(other) = networks.iter().find(|network| !network.starts_with("IB")) {
+    // Plugins have their own names, such as IBext and gIB. Libfabric can also run over TCP, but not with GPUDirect.
+    let is_direct = after(log, " via NET/").any(|path| path.contains("/GDRDMA"));
+    let is_rdma = |network: &str| network.contains("IB") || (is_direct && network.contains("Libfabric"));
+    if let Some(other) = networks.iter().find(|network| !is_rdma(network)) {
         Check::error(
             "rdma-reduce",
             format!("{result}, but over {other} instead of RDMA"),
@@ -172,7 +174,7 @@ fn transport(result: &str, log: &str) -> Check {
             format!("{result}, but NCCL did not log its transport"),
             "unset NCCL_DEBUG_FILE in /etc/nccl.conf",
         )
-    } else if after(log, " via NET/").any(|path| path.contains("/GDRDMA")) {
+    } else if is_direct {
         Check::ok("rdma-reduce", format!("{result}, over GPUDirect RDMA"))
     } else {
         let fix = "see the gpudirect check on both nodes, and `nvidia-smi topo -m`";
@@ -192,6 +194,14 @@ mod tests {
             (&["IB", "IBext_v8"][..], "IB/0/GDRDMA", Status::Ok, "over GPUDirect"),
             (&["IB", "IB"], "IB/0", Status::Warning, "without GPUDirect"),
             (&["IB", "Socket"], "IB/0/GDRDMA", Status::Error, "over Socket"),
+            (&["gIB"], "gIB/0/GDRDMA", Status::Ok, "over GPUDirect"),
+            (
+                &["AWS Libfabric"],
+                "AWS Libfabric/0/GDRDMA",
+                Status::Ok,
+                "over GPUDirect",
+            ),
+            (&["Libfabric"], "Libfabric/0", Status::Error, "over Libfabric"),
             (&[], "IB/0", Status::Error, "did not log"),
         ] {
             let mut log = format!("a:7:9 [0] NCCL INFO Channel 00/0 : 0[0] -> 1[0] [send] via NET/{path}\n");
