@@ -63,10 +63,11 @@ def test_a_trusted_job_imports_the_packages_of_the_daemons_user(cluster):
     (editable := cluster.root / "editable").mkdir()
     (editable / "linked.py").write_text("print('linked')")
     (packages / "editable.pth").write_text(str(editable))
-    install = f"echo 'print(2)' >$({PYTHON} -m site --user-site)/installed.py"
+    install = f"ls -A; own=$({PYTHON} -m site --user-site); mkdir -p $own; echo 'print(2)' >$own/installed.py"
     use = f"{PYTHON} -c 'import installed, linked'"
     assert cluster.ok(*run_args(f"{install}; {use}", "--no-upload")) == "2\nlinked\n"
     assert cluster.ok(*run_args(use, "--no-upload")) == "found\nlinked\n"
+    assert cluster.ok(*run_args(f"PYTHONPATH=src {use}"), cwd=editable) == "found\nlinked\n"
 
 
 def test_a_plain_process_loads_the_daemons_libcuda():

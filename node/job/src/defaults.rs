@@ -1,11 +1,10 @@
 //! Defaults that depend on the host, which a tenant cannot know.
 
 mod nccl;
+mod python;
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
 use std::{env, io};
 
 use holdfast_executor::core::PrepareOrder;
@@ -15,7 +14,6 @@ use holdfast_proto::id::NodeId;
 use holdfast_storage::machine::State;
 
 use crate::network;
-use crate::tree::Dir;
 
 /// Writes a run's defaults into its directory, once that is otherwise prepared. Blocks.
 pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
@@ -38,13 +36,14 @@ pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
     if is_plain {
         defaults.extend(driver_directory().map(|path| ("LD_LIBRARY_PATH", path)));
     }
-    if is_plain
-        && !is_set("HOME")
-        && !is_set("PYTHONUSERBASE")
-        && let Err(error) = link_python_packages(&order.folder)
-    {
-        // The upload may have a file in the way, which is not the node's fault.
-        tracing::warn!(run = %order.run, %error, "cannot link the Python packages of the daemon's user");
+    if is_plain && !is_set("HOME") && !is_set("PYTHONUSERBASE") {
+        match python::link_packages(&order.folder) {
+            Ok(path) => defaults.extend(path.map(|path| ("PYTHONPATH", path))),
+            // The upload may have a file in the way, which is not the node's fault.
+            Err(error) => {
+                tracing::warn!(run = %order.run, %error, "cannot link the Python packages of the daemon's user")
+            }
+        }
     }
     match defaults.is_empty() {
         true => Ok(()),
@@ -52,31 +51,16 @@ pub(crate) fn write(state: &State, order: &PrepareOrder) -> io::Result<()> {
     }
 }
 
-/// The directory in the daemon's library path from which the kernel check loads CUDA, if there is one.
+/// The directory in the daemon's library path from which the kernel check loads CUDA, unless the linker finds it unaided.
+///
+/// Its other libraries would take precedence over those that a job brings.
 fn driver_directory() -> Option<String> {
-    let found = env::split_paths(&env::var_os("LD_LIBRARY_PATH")?).find(|path| path.join("libcuda.so.1").exists())?;
-    Some(std::path::absolute(found).ok()?.to_str()?.to_owned())
-}
-
-/// Lets a run import what the daemon's user has installed with `pip install --user`. Its own installs stay in its home, and come first.
-fn link_python_packages(run: &Path) -> io::Result<()> {
-    let base = env::var_os("PYTHONUSERBASE").map(PathBuf::from);
-    let base = base.or_else(|| Some(env::home_dir()?.join(".local")));
-    let versions = base.and_then(|base| base.join("lib").read_dir().ok());
-    for version in versions.into_iter().flatten().flatten() {
-        let packages = version.path().join("site-packages");
-        if packages.is_dir() {
-            let own = Path::new(record::WORK_DIR).join(".local/lib").join(version.file_name());
-            let mut file = Dir::open(run, None)?.overwrite(&own.join("site-packages/holdfast-host.pth"))?;
-            // A bare path would miss editable installs, which are .pth files themselves.
-            writeln!(
-                file,
-                "import site; site.addsitedir({})",
-                serde_json::to_string(&packages)?
-            )?;
-        }
+    const LIBCUDA: &str = "libcuda.so.1";
+    let found = env::split_paths(&env::var_os("LD_LIBRARY_PATH")?).find(|path| path.join(LIBCUDA).exists())?;
+    if String::from_utf8_lossy(&std::fs::read("/etc/ld.so.cache").unwrap_or_default()).contains(LIBCUDA) {
+        return None;
     }
-    Ok(())
+    Some(std::path::absolute(found).ok()?.to_str()?.to_owned())
 }
 
 /// The interface with the node's advertised address. Behind NAT, or for a name that is loopback here, the one that leads to a peer.
