@@ -107,8 +107,8 @@ impl Member {
     /// `None` if the attempt is over, or is a plain process without results.
     pub(crate) fn start(parts: &Arc<Parts>, state: &State, run: RunKey) -> Option<Arc<Self>> {
         let lease = state.leases.get(&run.lease)?;
-        let fence = lease
-            .checkpoint_fence()
+        let fence = state
+            .output_fence(run.lease, parts.node)
             .filter(|fence| (fence.epoch, fence.attempt) == (run.epoch, run.attempt))?;
         let job = state
             .job_of(run.lease)
@@ -142,11 +142,7 @@ impl Member {
     }
 
     pub(crate) fn is_current(&self, state: &State) -> bool {
-        state
-            .leases
-            .get(&self.run.lease)
-            .and_then(|lease| lease.checkpoint_fence())
-            == Some(self.fence)
+        state.output_fence(self.run.lease, self.parts.node) == Some(self.fence)
     }
 
     /// Shows a container the record, which lies outside its mounts.

@@ -97,3 +97,20 @@ impl Lease {
         })
     }
 }
+
+impl State {
+    /// Returns the attempt whose outputs a node may save. Outputs are not restored, so a rank that will restart in place still may.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn output_fence(&self, lease: LeaseId, node: NodeId) -> Option<Fence> {
+        let lease = self.leases.get(&lease)?;
+        let placement = lease.placement.as_ref()?;
+        let is_stopping = self.cluster.level >= holdfast_proto::version::ACCOUNTING
+            && placement.member(node).is_some_and(|member| member.may_run());
+        lease.checkpoint_fence().or(is_stopping.then_some(Fence {
+            token: placement.token,
+            epoch: placement.epoch,
+            attempt: placement.attempt,
+        }))
+    }
+}

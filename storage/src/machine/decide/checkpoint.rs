@@ -53,11 +53,11 @@ pub(super) fn decide(
             Ok(())
         }
         (CheckpointChange::Output { fence, shard }, Principal::Node(node)) => {
-            check_writer(draft, *node, lease, *fence)?;
+            check_fence(draft, *node, lease, *fence, draft.state().output_fence(lease, *node))?;
             save_output(draft, lease, *fence, shard.rank, Some(shard))
         }
         (CheckpointChange::KeepOutput { fence, rank }, Principal::Node(node)) => {
-            check_writer(draft, *node, lease, *fence)?;
+            check_fence(draft, *node, lease, *fence, draft.state().output_fence(lease, *node))?;
             save_output(draft, lease, *fence, *rank, None)
         }
         (CheckpointChange::Evacuate { fence }, Principal::Node(node)) => evacuate(draft, *node, lease, *fence),
@@ -206,8 +206,18 @@ fn store(draft: &mut Draft, lease: LeaseId, set: CheckpointSet) {
 
 /// A released member passes: rank 0 coordinates until the last rank has stopped.
 fn check_writer(draft: &Draft, node: NodeId, lease: LeaseId, fence: Fence) -> Result<(), Rejection> {
+    check_fence(draft, node, lease, fence, draft.lease(lease)?.checkpoint_fence())
+}
+
+fn check_fence(
+    draft: &Draft,
+    node: NodeId,
+    lease: LeaseId,
+    fence: Fence,
+    valid: Option<Fence>,
+) -> Result<(), Rejection> {
     let found = draft.lease(lease)?;
-    if found.checkpoint_fence() != Some(fence) || fence.token.era != draft.state().cluster.era {
+    if valid != Some(fence) || fence.token.era != draft.state().cluster.era {
         return Err(Rejection::CheckpointSuperseded { lease });
     }
     match found.placement.as_ref().and_then(|placement| placement.member(node)) {
