@@ -173,6 +173,8 @@ fields! {
     checks: Vec<CheckResult> = version::ACCOUNTING;
     /// Lease: an operator created it, and its GPU time is free.
     unbilled: bool = version::ACCOUNTING;
+    /// Lease: how often it has moved after a crash or a stall on a suspect GPU.
+    gpu_moves: u32 = version::ACCOUNTING;
     /// Node: the log index at which each feature last stopped working.
     lapsed_features: BTreeMap<HostFeature, u64> = version::ACCOUNTING;
 }

@@ -78,6 +78,8 @@ pub struct Rollup {
     pub optical_rx_centidbm: Option<i32>,
 }
 
+/// Marks the stored reason of a fault of the driver, the fabric or a link. Unlike heat, those kill processes.
+pub const DRIVER_FAULT: &str = "driver: ";
 /// The Xid of an uncorrectable ECC error.
 pub const XID_UNCORRECTABLE: u32 = 48;
 /// The Xid with which the driver reports that an error affected only one process.

@@ -3,7 +3,7 @@
 use holdfast_proto::device::Grade;
 
 /// Prefixes of the stored reasons. A restarted daemon recognizes by them the grades that it may lift.
-const DRIVER: &str = "driver: ";
+const DRIVER: &str = holdfast_proto::telemetry::DRIVER_FAULT;
 const IN_USE: &str = "in use outside a lease: ";
 
 /// Each ends as soon as it is no longer observed, except `Reset`, which an operator clears.

@@ -8,6 +8,7 @@ use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::stall::{QuietRanks, WARN_AFTER};
+use holdfast_proto::telemetry::DRIVER_FAULT;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
 
@@ -15,7 +16,9 @@ use super::State;
 use super::state::{Lease, Run, Slot};
 
 /// A collective on a broken link fails at its timeout: ten minutes in PyTorch, and thirty in Transformers and DeepSpeed.
-const XID_TO_CRASH_MAX: Span = Span::seconds(35 * 60);
+const FAULT_TO_CRASH_MAX: Span = Span::seconds(35 * 60);
+/// A fault without an Xid ends by itself, so a program that causes it would be rerun for ever.
+const GPU_MOVES_MAX: u32 = 3;
 
 impl State {
     /// Returns what the cluster does about risks and idle leases.
@@ -130,9 +133,10 @@ impl State {
         let crashed = placement.members.iter().any(
             |member| matches!(&member.run, Run::Exited(exit @ (Exit::Code(_) | Exit::Signal(_))) if !exit.is_success()),
         );
-        // A crash is usually the program's own, so it takes an Xid: heat or a slow driver kills no process.
+        let is_credible = self.lease_fields(lease.id()).gpu_moves < Some(GPU_MOVES_MAX);
+        let kills = |slot: &Slot| slot.xid.is_some() || (is_credible && slot.reason.starts_with(DRIVER_FAULT));
         self.suspect_gpus(lease)
-            .find(|slot| timed_out || (crashed && slot.xid.is_some() && at.since(slot.since) <= XID_TO_CRASH_MAX))
+            .find(|slot| timed_out || (crashed && kills(slot) && at.since(slot.since) <= FAULT_TO_CRASH_MAX))
     }
 
     /// Returns the current or the last maintenance run.

@@ -58,6 +58,7 @@ fn of_node_or_lease(fields: &Fields, node: Option<String>) -> String {
         _ if fields.lapsed_features.is_some() => {
             format!("{} stopped offering a container feature", node.unwrap_or_default())
         }
+        _ if fields.gpu_moves.is_some() => "a GPU was at fault, so no retry is used".to_owned(),
         _ if fields.checks.is_some() => format!("the check results of {} changed", node.unwrap_or_default()),
         _ if let Some(quiet) = &fields.quiet_ranks => {
             format!(

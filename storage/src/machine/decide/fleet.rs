@@ -12,7 +12,7 @@ use holdfast_proto::version;
 
 use super::super::draft::Draft;
 use super::attempt::{in_epoch, wrong_state};
-use super::settle::{end, migrate};
+use super::settle::{abandon, end};
 use super::{fields, maintenance, shape, stall};
 
 /// Far more than one node runs.
@@ -31,12 +31,7 @@ pub(super) fn decide(draft: &mut Draft, action: &FleetAction) -> Result<(), Reje
                 .state()
                 .evacuates(&lease)
                 .ok_or_else(|| wrong_state(&lease, "it need not leave its GPUs"))?;
-            draft.emit(Event::PlacementAbandoned {
-                lease: *id,
-                epoch: *epoch,
-                avoid: Vec::new(),
-            });
-            migrate(draft, *id, &format!("{device} is at risk of failing"));
+            abandon(draft, &lease, &format!("{device} is at risk of failing"));
             Ok(())
         }
         FleetAction::ReleaseIdle(id) => {

@@ -338,19 +338,16 @@ impl Unsettled {
         // A workload that may run twice has no state to lose.
         let has_state = !lease.runs_when_isolated() && !state.is_instance(lease);
         let earns = has_state && !was_finished && lease.requested.terms.plan != Plan::Spot;
-        let unsaved = Span(
-            self.tab
-                .billed_by(lease, self.epoch, draft.at())
-                .0
-                .saturating_sub(self.tab.saved.0),
-        );
+        let billed = self.tab.billed_by(lease, self.epoch, draft.at());
+        let unsaved = Span(billed.0.saturating_sub(self.tab.saved.0));
         let lost = match self.launch_failed(state) {
             true => unsaved,
             false => unsaved.min(policy.lost_work_max.filter(|_| earns).unwrap_or_default()),
         };
-        let stalled = self.stalled_by_fault(state).unwrap_or_default();
+        // A save on SIGTERM keeps the work, but the stalled time is lost all the same.
+        let stalled = self.stalled_by_fault(state).unwrap_or_default().min(billed);
         let lost = Span(lost.0 + stalled.0)
-            .min(unsaved)
+            .min(unsaved.max(stalled))
             .max(self.billed_while_dead(state, lease));
         // No line follows, so the credit can share the rounding of the lease's total.
         let prior = if is_ending {

@@ -4,6 +4,7 @@
 //! matter which of several changes came last.
 
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::limits::LEASE_ATTEMPTS_MAX;
@@ -13,8 +14,8 @@ use holdfast_proto::version::ACCOUNTING;
 use super::super::draft::Draft;
 use super::super::meter;
 use super::super::state::{Lease, Member, Placement};
-use super::fees;
 use super::runtime::Unsettled;
+use super::{fees, fields};
 
 /// Lets everything follow that the members' states allow now.
 pub(super) fn settle(draft: &mut Draft, id: LeaseId) {
@@ -176,13 +177,19 @@ pub(super) fn leave_faulty_gpu(draft: &mut Draft, lease: &Lease) -> bool {
         return false;
     };
     let reason = format!("{} is suspect: {}", slot.device.id, slot.reason);
+    abandon(draft, lease, &reason);
+    let mut changed = Fields::default();
+    changed.gpu_moves = Some(draft.state().lease_fields(lease.id()).gpu_moves.unwrap_or(0) + 1);
+    fields::set(draft, Entity::Lease(lease.id()), changed);
+    true
+}
+
+/// Stops a running attempt and places its lease again. Unlike a restart in place, this keeps what the ranks save on SIGTERM.
+pub(super) fn abandon(draft: &mut Draft, lease: &Lease, reason: &str) {
     draft.emit(Event::PlacementAbandoned {
         lease: lease.id(),
         epoch: lease.epoch,
         avoid: Vec::new(),
     });
-    if end_attempt(draft, lease.id()) {
-        migrate(draft, lease.id(), &reason);
-    }
-    true
+    migrate(draft, lease.id(), reason);
 }

@@ -14,7 +14,7 @@ use holdfast_proto::version;
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
 use super::node::is_present;
-use super::settle::{end, end_attempt, leave_faulty_gpu, settle};
+use super::settle::{abandon, end, leave_faulty_gpu};
 use super::{fields, shape};
 
 pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Result<(), Rejection> {
@@ -80,10 +80,9 @@ fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
     if !stops || leave_faulty_gpu(draft, lease) {
         return;
     }
-    if !fields::take_retry(draft, id) {
-        end(draft, id, EndReason::Failed);
-    } else if end_attempt(draft, id) {
-        settle(draft, id);
+    match fields::take_retry(draft, id) {
+        true => abandon(draft, lease, "it stalled"),
+        false => end(draft, id, EndReason::Failed),
     }
 }
 
