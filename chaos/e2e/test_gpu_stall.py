@@ -11,6 +11,7 @@ import pytest
 from cluster import Cluster, wait
 from fake_driver import FakeDriver
 from scenario import config_flags, webhook_receiver
+from tenancy import run_args
 
 # Each step takes half a second. It saves after steps 6 and 30, and hangs once after step 44.
 TRAINER = """cd "$HOLDFAST_CHECKPOINT_DIR"; n=$(ls | sed -n 's/^step-//p' | sort -n | tail -1); n=${n:-0}
@@ -71,7 +72,7 @@ def test_a_stuck_gang_restarts_and_then_fails_while_working_jobs_continue(cluste
     assert "it will be restarted" in result.stderr and "it has no retries left" in result.stderr
     lease, again = stalls(cluster)
     shown = cluster.json("show", lease)
-    assert (again, shown["end_reason"], shown["attempt"]) == (lease, "failed", 2)
+    assert (again, shown["end_reason"], shown["epoch"]) == (lease, "failed", 2)
     assert "stalled" in cluster.ok("show", lease) and cluster.ok("why", lease).count("the job has stalled") == 2
     assert cluster.json("bill", lease)["is_final"] and cluster.checkpoints(lease)
     cluster.ok("cp", f"{lease}:out", "copy")
@@ -87,6 +88,20 @@ def test_a_stuck_gang_restarts_and_then_fails_while_working_jobs_continue(cluste
     for flags in [("--stall", "0s"), (*limit, "--kind", "session"), (*limit, "--kind", "service")]:
         rejected = cluster.run("true", *flags)
         assert rejected.returncode == 65 and "stall timeout" in rejected.stderr
+
+
+@pytest.mark.parametrize(("fault", "saved"), [("true", 2), ("[ $NODE_RANK = 1 ] || exit 1", 1)])
+def test_a_retry_keeps_every_ranks_outputs_and_a_stalled_jobs_last_save(cluster, fault, saved):
+    script = f"""mkdir -p out; state=$HOLDFAST_CHECKPOINT_DIR/step$NODE_RANK
+        [ -e $state ] && exec cp $state out/second$NODE_RANK
+        echo 1 | tee $state >out/first$NODE_RANK; trap 'echo 2 >$state; exit 0' TERM
+        sleep 6; {fault}; sleep 600 & wait"""
+    flags = ["--no-upload", "--nodes=2", "--checkpoints", "--output=out", "--stall=9s", "--retries=1"]
+    cluster.ok(*run_args(script, *flags, gpus="2xh100"))
+    (lease,) = cluster.json("leases", "--ended")["leases"]
+    cluster.ok("cp", f"{lease['id']}:out", "copy")
+    found = {file.name: int(file.read_text()) for file in (cluster.root / "copy").iterdir()}
+    assert found == {"first0": 1, "first1": 1, "second0": saved, "second1": saved}
 
 
 def test_neither_a_freeze_nor_a_daemon_restart_is_a_stall(cluster):

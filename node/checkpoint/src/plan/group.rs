@@ -190,6 +190,19 @@ fn enclosing(path: &str, marked: &BTreeSet<&str>, runs: &BTreeSet<&str>) -> (Opt
     (None, false)
 }
 
+/// Directories whose files are numbered by the ranks that write them, as in `step0` and `step1`, and not by steps.
+fn numbered_by_rank<'a>(items: &[Item<'a>]) -> BTreeSet<&'a str> {
+    let mut found: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for item in items.iter().filter(|item| item.stat.kind == Kind::File) {
+        let (parent, name) = names::split(item.path());
+        if let Some(number) = names::step(name, true) {
+            found.entry(parent).or_default().insert((number, u64::from(item.rank)));
+        }
+    }
+    found.retain(|_, files| files.len() > 1 && files.iter().all(|(number, rank)| number == rank));
+    found.into_keys().collect()
+}
+
 pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
     let (pointers, others): (Vec<_>, Vec<_>) = distinct(listings)
         .into_iter()
@@ -203,6 +216,7 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
         .collect();
     let (mut groups, mut directories) = (BTreeMap::<Key, Group<'_>>::new(), BTreeMap::new());
     let runs = runs(&others);
+    let by_rank = numbered_by_rank(if listings.len() > 1 { &others } else { &[] });
     for item in others.into_iter().chain(pointers.clone()) {
         let (parent, name) = names::split(item.path());
         let (inside, in_temporary) = directories
@@ -223,7 +237,7 @@ pub(super) fn groups(listings: &[Listing]) -> BTreeMap<Key, Group<'_>> {
             groups.keys().find(named).cloned()
         };
         let numbered = || {
-            let step = Some(names::step(name, listings.len() > 1)?);
+            let step = Some(names::step(name, listings.len() > 1).filter(|_| !by_rank.contains(parent))?);
             Some(Key {
                 series: format!("{parent}*"),
                 epoch: names::number_after(name, "epoch"),

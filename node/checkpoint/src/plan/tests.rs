@@ -211,6 +211,16 @@ fn a_rank_that_has_written_is_awaited_and_one_that_never_has_is_not() {
 }
 
 #[test]
+fn files_that_are_numbered_by_rank_are_no_steps() {
+    let mut job = Job::new(2);
+    for _ in 0..3 {
+        job.write("0/step0");
+        job.write("1/step1");
+        assert_eq!(job.after(5), "0/step0 1/step1");
+    }
+}
+
+#[test]
 fn plain_files_commit_together_once_closed_and_at_rest() {
     let mut job = Job::new(1);
     job.write("0/model.pt 0/optimizer.pt 0/train.log");
