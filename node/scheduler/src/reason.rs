@@ -134,7 +134,7 @@ pub enum Reason {
     },
     /// It needs one RDMA fabric: the obstacle on the largest, if there is any fabric.
     Fabric(Option<Box<Reason>>),
-    /// Nodes with matching devices cannot run its container.
+    /// Nodes with matching devices cannot run its container, or those devices are out of service.
     Unfit {
         /// The first of them, and why.
         first: String,
@@ -283,7 +283,17 @@ pub(crate) fn why(picture: &Picture, ask: &Demand<'_>) -> Reason {
         .iter()
         .filter(|(node, _)| picture.nodes.get(*node).is_some_and(matches));
     let rest = why_on_fit_nodes(picture, ask);
+    let devices = nodes(picture, ask).flat_map(|(_, node)| &node.devices);
+    let out = count(devices.filter(|device| device.hold == Hold::Out && ask.models.contains(&device.model)));
     match unfit.next() {
+        // For a lease only: callers of the planner match `NeverFits`.
+        None if ask.avoiding.is_some() && matches!(rest, Reason::NeverFits { asked, most } if most + out >= asked) => {
+            Reason::Unfit {
+                first: format!("{out} more out of service, see `holdfast gpus`"),
+                more: 0,
+                rest: Some(Box::new(rest)),
+            }
+        }
         None => rest,
         Some((_, first)) => Reason::Unfit {
             first: first.clone(),
