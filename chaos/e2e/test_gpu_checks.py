@@ -116,6 +116,47 @@ def test_a_job_that_crashes_or_stalls_after_a_gpu_fault_moves(cluster, driver, x
     assert f"xid {xid}" in cluster.ok("why", lease).lower()
 
 
+def test_a_stall_on_a_faulty_gpu_is_credited_although_the_job_saves_on_sigterm(cluster, driver):
+    driver.inject("gpu utilization 100", "gpu power_mw 120000")
+    start(cluster, "", env=driver.env)
+    (tariff := cluster.root / "tariff.toml").write_text("gpus.h100.on_demand = 3600")
+    cluster.ok("tariff", "apply", tariff)
+    script = f"""cd $HOLDFAST_CHECKPOINT_DIR; [ -e model.pt ] && exit; trap 'echo >model.pt; exit 0' TERM
+        sleep 1; echo gpu$CUDA_VISIBLE_DEVICES xid 74 >>{driver.state}; sleep 600 & wait"""
+    ended = cluster.reaches(cluster.lease(script, "--stall=15s", "--checkpoints"), "ended")
+    (account,) = cluster.json("balance")["accounts"]
+    assert ended["exit_code"] == 0 and 0 < -account["balance_micros"] < ended["charged_micros"] / 2
+
+
+def test_a_crash_during_a_fabric_fault_is_excused_three_times(cluster, driver):
+    start(cluster, "", env=driver.env)
+    lease = cluster.lease(f"echo gpu fabric_state 2 >>{driver.state}; sleep 6; false")
+    for epoch in (1, 2, 3):
+        wait(lambda: "out of service" in (cluster.json("show", lease)["waits_because"] or ""), "the move")
+        driver.inject("gpu fabric_state 3")
+        assert cluster.reaches(lease, "active")["epoch"] == epoch + 1
+    assert cluster.reaches(lease, "ended")["exit_code"] == 1
+
+
+def test_maintenance_awaits_its_command_and_stops_at_a_failed_check(cluster, driver):
+    cluster.add(gpus=False)
+    config = """maintenance.command = 'mkdir began || exit 0; sleep 10; exit 3'
+        checks.diag = { command = '! test -e broken', after = ['maintenance'] }"""
+    node = start(cluster, config, env=driver.env)
+    reaches(cluster, "diag", "passed", "passed")
+    run = cluster.spawn("maintenance", "start", "n1")
+    wait((cluster.root / "began").exists, "the command")
+    node.stop(signal.SIGKILL)
+    node.start()
+    assert run.process.wait(60) == 65 and "exit status: 3" in run.output()
+    (cluster.root / "broken").touch()
+    assert cluster.cli("maintenance", "start", "--resume").returncode == 65
+    assert "diag check failed" in cluster.json("maintenance", "status")["reason"] and cluster.view()["n1"]["cordoned"]
+    (cluster.root / "broken").unlink()
+    cluster.ok("maintenance", "start", "--resume")
+    assert cluster.run("true", gpus="2xh100").returncode == 0
+
+
 def test_a_cleared_gpu_is_not_sold_before_its_failed_command_passes(cluster, driver):
     config = "checks.diag = {{ command = 'sleep 2; echo >>runs; {} -e repaired', every = '1d' }}"
     node = start(cluster, config.format("ls --mistyped"), env=driver.env)
@@ -208,8 +249,8 @@ def test_clearing_and_maintenance_need_a_pass(cluster, driver):
     assert "back in service" in cluster.ok("node", "clear-gpu", gpu)
     driver.inject("driver cuda_init ok")
     cluster.ok("maintenance", "start", "--resume")
+    wait(lambda: grades(cluster) == ["healthy"] * 2, "the kernel check")
     has_run(3)
-    assert grades(cluster) == ["healthy"] * 2
 
 
 def test_a_failure_outlasts_a_restart_and_a_missing_command_grades_nothing(cluster, driver):

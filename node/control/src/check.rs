@@ -4,6 +4,7 @@
 //! node stops the check before it launches the workload.
 
 mod config;
+mod maintenance;
 mod process;
 mod schedule;
 
@@ -15,9 +16,9 @@ use std::time::Duration;
 use holdfast_consensus::Outcome;
 use holdfast_device::condition::Condition;
 use holdfast_device::monitor::Gpus;
-use holdfast_proto::check::CheckOutcome::{Failed, Inconclusive, Passed, Pending, Skipped};
+use holdfast_proto::check::CheckOutcome::{Failed, Inconclusive, Pending, Skipped};
 use holdfast_proto::command::{Command, by_node};
-use holdfast_proto::device::{Device, DeviceKind, Grade};
+use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::{DeviceId, LeaseId};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
@@ -35,7 +36,6 @@ use crate::context::Shared;
 const TICK: Duration = Duration::from_millis(250);
 /// Longest wait for a check to stop. The driver takes seconds to free a large context.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-const MAINTENANCE_RETRY: Duration = Duration::from_secs(2);
 
 type Finished = (Check, Vec<DeviceId>, Option<Verdict>);
 
@@ -50,8 +50,8 @@ pub struct Checks {
     /// The GPUs on which a check's process may exist.
     busy: watch::Sender<BTreeSet<DeviceId>>,
     orphans_killed: Arc<OnceCell<()>>,
-    /// Kernel checks that failed before a launch, until the schedule takes them.
-    failed: watch::Sender<Vec<Finished>>,
+    /// Runs before a launch or during maintenance, until the schedule takes them.
+    unscheduled: watch::Sender<Vec<Finished>>,
 }
 
 impl Checks {
@@ -65,7 +65,7 @@ impl Checks {
             logs,
             busy: watch::Sender::default(),
             orphans_killed: Arc::default(),
-            failed: watch::Sender::default(),
+            unscheduled: watch::Sender::default(),
         }
     }
 
@@ -114,54 +114,11 @@ impl Checks {
             if let Some(verdict) = verdict.filter(fails) {
                 self.log(kernel, &[device], &verdict).await;
                 result = Err(format!("{device} failed the kernel check: {}", verdict.detail));
-                self.failed
-                    .send_modify(|failed| failed.push((kernel.clone(), vec![device], Some(verdict))));
+                self.unscheduled
+                    .send_modify(|runs| runs.push((kernel.clone(), vec![device], Some(verdict))));
             }
         }
         result
-    }
-
-    /// Runs the kernel check on a drained node. It retries until the check's timeout, as the fabric manager may be starting.
-    pub(crate) async fn after_maintenance(&self) -> Result<(), String> {
-        let (state, node) = ((self.shared.state)(), self.shared.me);
-        let gpus = state
-            .devices_of(node)
-            .filter(|slot| slot.device.kind == DeviceKind::Gpu && slot.grade != Grade::Missing);
-        // A GPU that was out of service before says nothing about the maintenance.
-        let (faulty, sound): (Vec<_>, Vec<_>) = gpus.partition(|slot| {
-            slot.grade == Grade::Quarantined || state.checks_of(slot.device.id).any(|result| result.outcome == Failed)
-        });
-        let Some(kernel) = self.checks.iter().find(|check| check.is_kernel() && !sound.is_empty()) else {
-            return Ok(());
-        };
-        // GPUs are named only to leave faulty ones out: the maintenance may have changed the MIG layout.
-        let uuids = sound
-            .iter()
-            .filter_map(|slot| Some(state.gpu_details(slot.device.id)?.uuid()));
-        if faulty.is_empty() {
-            return self.until_passed(kernel, BTreeMap::new()).await;
-        }
-        // A process sees only one MIG instance.
-        for uuid in uuids.collect::<Vec<_>>() {
-            self.until_passed(kernel, [("CUDA_VISIBLE_DEVICES".to_owned(), uuid)].into())
-                .await?;
-        }
-        Ok(())
-    }
-
-    async fn until_passed(&self, kernel: &Check, env: BTreeMap<String, String>) -> Result<(), String> {
-        let (node, deadline) = (self.shared.me, self.now() + kernel.timeout);
-        loop {
-            let uncordoned = self.until(|state| !state.drains.contains_key(&node));
-            match process::run(kernel, env.clone(), uncordoned).await.0 {
-                Some(Verdict { outcome: Passed, .. }) | None => return Ok(()),
-                Some(Verdict { outcome: Skipped, .. }) if !had_cuda(&(self.shared.state)(), node) => return Ok(()),
-                Some(Verdict { detail, .. }) if self.now() >= deadline => {
-                    return Err(format!("kernel check failed: {detail}"));
-                }
-                Some(_) => sleep(MAINTENANCE_RETRY).await,
-            }
-        }
     }
 
     /// Kills what the previous daemon's commands left behind, once.
@@ -212,7 +169,7 @@ impl Checks {
                 .into_iter()
                 .chain(std::iter::from_fn(|| runs.try_join_next()))
                 .flatten()
-                .chain(self.failed.send_replace(Vec::new()))
+                .chain(self.unscheduled.send_replace(Vec::new()))
             {
                 schedule.finish(&at, &check, &devices, verdict);
             }

@@ -1,4 +1,4 @@
-//! This node's part of rolling maintenance: its command, its reboot, the kernel check and `holdfast doctor`.
+//! This node's part of rolling maintenance: its command, its reboot, the active checks and `holdfast doctor`.
 //!
 //! A durable marker records each stage before it begins, so that neither the command nor the reboot is repeated after a restart.
 
@@ -56,7 +56,7 @@ impl Task {
         self.run_with(None).await;
     }
 
-    /// As [`Self::run`], and a node must also pass the kernel check of `checks`.
+    /// As [`Self::run`], and a node must also pass `checks`.
     #[doc(hidden)]
     pub async fn run_with(self, checks: Option<Checks>) {
         let checks = checks.as_ref();
@@ -72,7 +72,7 @@ impl Task {
                 .and_then(|bytes| serde_json::from_slice::<(u64, Stage)>(&bytes).ok());
             let result = match marked.filter(|(number, _)| *number == run) {
                 None => self.perform(run, limit, checks).await,
-                Some((_, Stage::Begun)) => self.check(limit, checks).await,
+                Some((_, Stage::Begun)) => self.resume(limit, checks).await,
                 Some((_, Stage::Finished(problem))) => problem.map_or(Ok(()), Err),
             };
             let problem = result.err().map(|why| {
@@ -109,13 +109,18 @@ impl Task {
 
     async fn perform(&self, run: u64, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
         let command = self.config.command.as_ref().ok_or("it has no maintenance command")?;
+        drop(std::fs::remove_file(self.exit_file()));
         self.mark(run, &Stage::Begun)?;
         for (name, script) in [("command", command)]
             .into_iter()
             .chain(self.config.reboot.iter().map(|script| ("reboot", script)))
         {
             tracing::info!(script, "maintenance: running");
-            let (failure, output) = script::run(script::shell(script), limit).await;
+            let shell = match name {
+                "command" => script::recorded(script, &self.exit_file()),
+                _ => script::shell(script),
+            };
+            let (failure, output) = script::run(shell, limit).await;
             tracing::info!(?failure, output, "maintenance: {name} ended");
             // A shutdown ends the command with a signal, and this process a moment later.
             if failure.as_ref().is_some_and(|why| why.starts_with("signal")) {
@@ -136,9 +141,23 @@ impl Task {
         self.check(limit, checks).await
     }
 
+    fn exit_file(&self) -> PathBuf {
+        self.marker.with_extension("exit")
+    }
+
+    /// Continues after a restart of the daemon, which the command may have outlived.
+    async fn resume(&self, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
+        match tokio::time::timeout(limit, script::recorded_exit(&self.exit_file())).await {
+            Err(_) => Err("the command is still running".to_owned()),
+            // Higher codes are signals, as in a shutdown.
+            Ok(Some(code @ 1..128)) => Err(format!("the command failed (exit status: {code})")),
+            Ok(_) => self.check(limit, checks).await,
+        }
+    }
+
     async fn check(&self, limit: Duration, checks: Option<&Checks>) -> Result<(), String> {
         if let Some(checks) = checks {
-            checks.after_maintenance().await?;
+            checks.after_maintenance(limit).await?;
         }
         let mut doctor = Command::new(&self.doctor.0);
         doctor.args(&self.doctor.1);

@@ -1,6 +1,7 @@
 //! Runs a program with a time limit.
 
 use std::io::{Read, Seek};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -9,6 +10,10 @@ use tokio::process::Command;
 
 /// The end of the output that is kept.
 const OUTPUT_BYTES_MAX: i64 = 64 << 10;
+
+/// Runs `$1` and writes its exit code to `$0`. If a shutdown has killed it, this shell dies likewise.
+const RECORDER: &str =
+    r#"sh -c "$1"; code=$?; echo $code >"$0"; case $code in 137|143) kill -$((code - 128)) $$; esac; exit $code"#;
 
 /// Kills a process group unless it has been told that its leader was reaped.
 struct Group(Option<Pid>);
@@ -23,6 +28,25 @@ pub(crate) fn shell(script: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", script]);
     command
+}
+
+/// As [`shell`], for a script whose result a later daemon may need.
+pub(crate) fn recorded(script: &str, exit_file: &Path) -> Command {
+    let mut command = shell(RECORDER);
+    command.arg(exit_file).arg(script);
+    command
+}
+
+/// Waits for a [`recorded`] script, and returns its exit code unless it was killed together with its shell.
+pub(crate) async fn recorded_exit(exit_file: &Path) -> Option<u8> {
+    let arguments = format!("sh\0-c\0{RECORDER}\0{}\0", exit_file.display());
+    let is_it = |process: std::fs::DirEntry| {
+        std::fs::read(process.path().join("cmdline")).is_ok_and(|line| line.starts_with(arguments.as_bytes()))
+    };
+    while std::fs::read_dir("/proc").ok()?.flatten().any(is_it) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    std::fs::read_to_string(exit_file).ok()?.trim().parse().ok()
 }
 
 /// Returns the failure, if any, and stdout with stderr. The output goes to a file, which a daemon that the program starts may keep open.

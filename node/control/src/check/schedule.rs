@@ -201,7 +201,7 @@ impl Schedule {
             }
         }
         let mut steps = state.maintenance().into_iter().flat_map(|run| &run.steps);
-        let maintained = steps.find(|step| step.node == self.node && step.phase == StepPhase::Done);
+        let maintained = steps.find(|step| step.node == self.node && step.phase == StepPhase::Running);
         for slot in state.devices_of(self.node) {
             let device = slot.device.id;
             self.holders
