@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -102,6 +103,14 @@ def test_a_retry_keeps_every_ranks_outputs_and_a_stalled_jobs_last_save(cluster,
     cluster.ok("cp", f"{lease['id']}:out", "copy")
     found = {file.name: int(file.read_text()) for file in (cluster.root / "copy").iterdir()}
     assert found == {"first0": 1, "first1": 1, "second0": saved, "second1": saved}
+    assert re.findall(r'"outages": ?(\d+)', cluster.ok("--json", "sla", lease["id"])) == ["0"]
+
+
+def test_a_job_without_checkpoints_restarts_in_place(cluster):
+    script = "mkdir out; touch out/$HOLDFAST_ATTEMPT; [ $HOLDFAST_ATTEMPT = 2 ] || sleep 600"
+    cluster.ok(*run_args(script, "--no-upload", "--output=out", "--stall=5s", "--retries=1"))
+    cluster.ok("cp", f"{stalls(cluster)[0]}:out", "copy")
+    assert sorted(os.listdir(cluster.root / "copy")) == ["1", "2"]
 
 
 def test_neither_a_freeze_nor_a_daemon_restart_is_a_stall(cluster):

@@ -114,6 +114,11 @@ impl State {
             .filter(|_| (stall.epoch, stall.attempt) == (placement.epoch, placement.attempt))
     }
 
+    /// Whether a job's latest attempt has reached the stall timeout that it set.
+    pub(super) fn has_timed_out(&self, lease: &Lease) -> bool {
+        self.stalled_since(lease).is_some() && self.lease_fields(lease.id()).stall_ms.is_some()
+    }
+
     /// Returns a lease's GPUs that have become suspect under it.
     pub(super) fn suspect_gpus(&self, lease: &Lease) -> impl Iterator<Item = &Slot> {
         let members = lease.placement.iter().flat_map(|placement| &placement.members);
@@ -129,7 +134,7 @@ impl State {
     /// Returns the GPU whose fault explains why a lease's attempt has crashed or reached its stall timeout.
     pub(super) fn gpu_to_blame(&self, lease: &Lease, at: Timestamp) -> Option<&Slot> {
         let placement = lease.placement.as_ref().filter(|_| self.cluster.level >= ACCOUNTING)?;
-        let timed_out = self.stalled_since(lease).is_some() && self.lease_fields(lease.id()).stall_ms.is_some();
+        let timed_out = self.has_timed_out(lease);
         let crashed = placement.members.iter().any(
             |member| matches!(&member.run, Run::Exited(exit @ (Exit::Code(_) | Exit::Signal(_))) if !exit.is_success()),
         );

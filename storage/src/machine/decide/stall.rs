@@ -14,7 +14,7 @@ use holdfast_proto::version;
 use super::super::draft::Draft;
 use super::super::state::{Lease, State};
 use super::node::is_present;
-use super::settle::{abandon, end, leave_faulty_gpu};
+use super::settle::{abandon, end, end_attempt, leave_faulty_gpu, settle};
 use super::{fields, shape};
 
 pub(super) fn report(draft: &mut Draft, node: NodeId, quiet: &QuietRanks) -> Result<(), Rejection> {
@@ -80,9 +80,14 @@ fn declare(draft: &mut Draft, lease: &Lease, node: NodeId, since: Timestamp) {
     if !stops || leave_faulty_gpu(draft, lease) {
         return;
     }
-    match fields::take_retry(draft, id) {
-        true => abandon(draft, lease, "it stalled"),
-        false => end(draft, id, EndReason::Failed),
+    if !fields::take_retry(draft, id) {
+        end(draft, id, EndReason::Failed);
+    } else if lease.requested.workload.checkpoints
+        || draft.state().checkpoints_of(id).is_some_and(|set| !set.list.is_empty())
+    {
+        abandon(draft, lease, "it stalled");
+    } else if end_attempt(draft, id) {
+        settle(draft, id);
     }
 }
 

@@ -70,11 +70,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
 }
 
 fn ending(state: &mut State, id: LeaseId, reason: EndReason, record: &EventRecord) {
-    let is_stalled = state
-        .leases
-        .get(&id)
-        .is_some_and(|lease| state.stalled_since(lease).is_some());
-    let timed_out = is_stalled && reason == EndReason::Failed && state.lease_fields(id).stall_ms.is_some();
+    let timed_out =
+        reason == EndReason::Failed && state.leases.get(&id).is_some_and(|lease| state.has_timed_out(lease));
     state.change_lease(id, |lease| {
         lease.enter(LeaseStatus::Ending(reason), record.at);
         lease.reason = None;

@@ -39,7 +39,11 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
                 .leases
                 .get(lease)
                 .is_some_and(|lease| state.notice_of(lease).is_some());
-            if warned || !avoid.is_empty() {
+            let is_own_stall = state
+                .leases
+                .get(lease)
+                .is_some_and(|lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none());
+            if warned || is_own_stall || !avoid.is_empty() {
                 excuse(state, *lease);
             }
         }
