@@ -99,6 +99,14 @@ def test_a_kernel_driver_without_libcuda_is_a_fault(cluster):
     assert "cannot load CUDA" in gpus(cluster)[0]["reason"]
 
 
+def test_a_tenant_sees_the_check_before_its_launch(cluster, driver):
+    start(cluster, "", env=driver.env)
+    cluster.lease("sleep 600")
+    time.sleep(65)
+    submitted_ms, lease = time.time() * 1000, cluster.lease("sleep 600")
+    wait(lambda: cluster.reaches(lease, "active")["gpus_checked_ms"] > submitted_ms - 2000, "the pass")
+
+
 def test_a_failed_lease_has_its_gpu_checked(cluster, driver):
     start(cluster, "", env=driver.env)
     assert cluster.run(f"echo gpu cuda_kernel wrong >>{driver.state}; sleep 1; false").returncode == 1

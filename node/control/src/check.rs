@@ -21,6 +21,7 @@ use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::device::{Device, DeviceKind};
 use holdfast_proto::id::{DeviceId, LeaseId};
 use holdfast_proto::setting::Setting;
+use holdfast_proto::time::Span;
 use holdfast_proto::version;
 use holdfast_storage::machine::State;
 use tokio::sync::{OnceCell, watch};
@@ -36,6 +37,8 @@ use crate::context::Shared;
 const TICK: Duration = Duration::from_millis(250);
 /// Longest wait for a check to stop. The driver takes seconds to free a large context.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Passes before launches are recorded at most this often, so that short jobs do not fill the log.
+const PASS_RECORDED_EVERY: Span = Span::seconds(60);
 
 type Finished = (Check, Vec<DeviceId>, Option<Verdict>);
 
@@ -107,16 +110,24 @@ impl Checks {
             }
         }
         let needs_cuda = had_cuda(&state, self.shared.me);
+        let is_recent = |device| {
+            state
+                .checks_passed([device])
+                .is_some_and(|at| state.applied.stamp.since(at) < PASS_RECORDED_EVERY)
+        };
+        let recent: Vec<_> = devices.iter().copied().filter(|device| is_recent(*device)).collect();
         drop(state);
         let mut result = Ok(());
         for (device, verdict) in runs.join_all().await {
-            let fails = |verdict: &Verdict| verdict.outcome == Failed || (verdict.outcome == Skipped && needs_cuda);
-            if let Some(verdict) = verdict.filter(fails) {
-                self.log(kernel, &[device], &verdict).await;
+            let Some(verdict) = verdict else { continue };
+            if verdict.outcome == Failed || (verdict.outcome == Skipped && needs_cuda) {
                 result = Err(format!("{device} failed the kernel check: {}", verdict.detail));
-                self.unscheduled
-                    .send_modify(|runs| runs.push((kernel.clone(), vec![device], Some(verdict))));
+            } else if verdict.outcome == Skipped || recent.contains(&device) {
+                continue;
             }
+            self.log(kernel, &[device], &verdict).await;
+            self.unscheduled
+                .send_modify(|runs| runs.push((kernel.clone(), vec![device], Some(verdict))));
         }
         result
     }
