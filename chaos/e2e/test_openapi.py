@@ -54,6 +54,7 @@ RELATIONAL = re.compile(
     "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
     "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
     "|^(time zone|first invoice number|SLA (tier|credit) in parts per million) is "
+    "|^stall timeout .* for a session or a service$|on-demand for an unbilled lease$|^an unbilled lease has no price"
 )
 
 
