@@ -110,7 +110,7 @@ def test_a_job_without_checkpoints_restarts_in_place(cluster):
     script = "mkdir out; touch out/$HOLDFAST_ATTEMPT; [ $HOLDFAST_ATTEMPT = 2 ] || sleep 600"
     cluster.ok(*run_args(script, "--no-upload", "--output=out", "--stall=5s", "--retries=1"))
     cluster.ok("cp", f"{stalls(cluster)[0]}:out", "copy")
-    assert sorted(os.listdir(cluster.root / "copy")) == ["1", "2"]
+    assert sorted(file.name for file in (cluster.root / "copy").iterdir()) == ["1", "2"]
 
 
 def test_neither_a_freeze_nor_a_daemon_restart_is_a_stall(cluster):
