@@ -34,16 +34,10 @@ pub(super) fn fold(state: &mut State, record: &EventRecord, month: Month) {
         Event::SilenceEnded { since } => silence(state, *since, at, month_end),
         Event::LeasePreempted { lease, .. } | Event::LeaseDisplaced { lease, .. } => excuse(state, *lease),
         Event::PlacementAbandoned { lease, avoid, .. } => {
-            // Otherwise a lost checkpoint caused it, and not a request or a price ceiling.
-            let warned = state
-                .leases
-                .get(lease)
-                .is_some_and(|lease| state.notice_of(lease).is_some());
-            let is_own_stall = state
-                .leases
-                .get(lease)
-                .is_some_and(|lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none());
-            if warned || is_own_stall || !avoid.is_empty() {
+            // Otherwise a lost checkpoint or a GPU caused it, and not a request, a price ceiling or the job's own stall.
+            let is_own = |lease| state.has_timed_out(lease) && state.gpu_to_blame(lease, at).is_none();
+            let found = state.leases.get(lease);
+            if !avoid.is_empty() || found.is_some_and(|lease| state.notice_of(lease).is_some() || is_own(lease)) {
                 excuse(state, *lease);
             }
         }
