@@ -157,11 +157,12 @@ impl AttemptTab {
 
     /// Compares a complete set of reports with the `billed` time.
     pub(in crate::machine) fn unbilled(&self, lease: &Lease, billed: Span, at: Timestamp) -> Unbilled {
+        // Subtract first: cluster time may have stood still during a freeze.
         let ran = self
             .alive()
-            .min(at.since(self.accepted))
             .0
-            .saturating_sub(self.frozen.0);
+            .saturating_sub(self.frozen.0)
+            .min(at.since(self.accepted).0);
         let stop = [self.stopped, lease.expires]
             .into_iter()
             .flatten()
