@@ -13,7 +13,7 @@ use holdfast_executor::launch::Launcher;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::output::read_output;
 use holdfast_executor::supervisor::record::{self, ExitRecord};
-use holdfast_executor::supervisor::setup::{IdMap, NOT_STARTED_FILE, RUNTIME_FAILED_FILE, SETUP_FILE, Setup};
+use holdfast_executor::supervisor::setup::{HOOK_FAILED_FILE, IdMap, NOT_STARTED_FILE, SETUP_FILE, Setup};
 use holdfast_executor::supervisor::spec::{DeadlinePolicy, Spec};
 use holdfast_proto::placement::Exit;
 use holdfast_proto::version::ACCOUNTING;
@@ -99,14 +99,14 @@ fn retry(parts: &Parts, key: RunKey) -> Option<Exit> {
         .into_iter()
         .rfind(|run| run.lease == key.lease && *run < key);
     let is_repeated = previous.is_some_and(|run| parts.directory(run).join(RETRIED_FILE).exists());
-    if is_repeated || !directory.join(RUNTIME_FAILED_FILE).exists() {
+    if is_repeated || !directory.join(HOOK_FAILED_FILE).exists() {
         return None;
     }
     fs::write(directory.join(RETRIED_FILE), "").ok()?;
     // A restart in place does not count against the node. But a slow container is already billed, and only a failed launch is credited.
     let is_billed = state.leases.get(&key.lease)?.placement.as_ref()?.activated;
     Some(match is_billed && state.cluster.level >= ACCOUNTING {
-        true => Exit::LaunchFailed("runc or a CDI hook failed; see the lease's logs".to_owned()),
+        true => Exit::LaunchFailed("a CDI hook failed; see the lease's logs".to_owned()),
         false => Exit::NotStarted,
     })
 }

@@ -19,7 +19,7 @@ use nix::sys::stat::{Mode, SFlag, fchmod, fstat, umask};
 use nix::unistd::Pid;
 use serde_json::json;
 
-use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, NOT_STARTED_FILE, NOTICE_FILE, RUNTIME_FAILED_FILE, STAGE};
+use super::setup::{BUNDLE_DIR, CONTAINER_NAME, Container, HOOK_FAILED_FILE, NOT_STARTED_FILE, NOTICE_FILE, STAGE};
 use super::spec::Spec;
 use crate::cgroup::Group;
 
@@ -93,22 +93,22 @@ pub(super) fn outcome(folder: &Path) -> Result<Pid, i32> {
     Err(match read(LOG_FILE) {
         log if is_missing(&log) => libc::ENOENT,
         log if log.is_empty() && !bundle.join(FULL_FILE).exists() => libc::EIO,
-        log if log.is_empty() || is_about_program(&log) => libc::EACCES,
+        log if !is_about_hook(&log) => libc::EACCES,
         _ => {
-            drop(fs::write(folder.join(RUNTIME_FAILED_FILE), ""));
+            drop(fs::write(folder.join(HOOK_FAILED_FILE), ""));
             libc::EACCES
         }
     })
 }
 
 /// runc quotes the output of a failed hook, which may have missed a program of its own.
-fn is_about_program(log: &str) -> bool {
-    log.contains("exec: ") && !log.contains(" hook #")
+fn is_about_hook(log: &str) -> bool {
+    log.contains(" hook #")
 }
 
 /// Whether runc's log says that the program does not exist.
 pub(crate) fn is_missing(log: &str) -> bool {
-    is_about_program(log) && (log.contains("not found") || log.contains("no such file"))
+    !is_about_hook(log) && log.contains("exec: ") && (log.contains("not found") || log.contains("no such file"))
 }
 
 /// Mounts the bundle in the run's directory, and at [`STAGE`], which becomes the current directory.

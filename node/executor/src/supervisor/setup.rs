@@ -25,9 +25,9 @@ pub const NOTICE_FILE: &str = "notice";
 /// Exists if the container did not start.
 #[doc(hidden)]
 pub const NOT_STARTED_FILE: &str = "not-started";
-/// Exists too if runc or a hook failed before the program was looked up.
+/// Exists too if a hook failed.
 #[doc(hidden)]
-pub const RUNTIME_FAILED_FILE: &str = "runtime-failed";
+pub const HOOK_FAILED_FILE: &str = "hook-failed";
 /// A symlink to the pipe of standard input. Whoever opens it removes it, and closing it is then the end of input.
 pub const STDIN_LINK: &str = "stdin";
 /// Directories of the separately recorded streams.
