@@ -17,6 +17,7 @@ use nvml_wrapper::{Device, EventSet, Nvml};
 use super::protocol::{Driver, Fabric, Gpu, Links, Message, Status, Unit};
 use super::{read, uvm};
 use crate::DeviceFault;
+use crate::telemetry::SAMPLE_PERIOD_MS;
 
 const LIBRARY: &str = "libnvidia-ml.so.1";
 const EVENT_WAIT_MS: u32 = 1000;
@@ -138,7 +139,7 @@ fn file_versions(library: &Path) -> [Option<(u64, i64)>; 2] {
 fn serve_gpu<'a>(scope: &'a Scope<'a, '_>, nvml: &'a Nvml, index: u32) {
     let mut described: Option<Gpu> = None;
     let (mut links, mut links_due_ms, mut active_max) = (Links::default(), 0, 0);
-    let mut fabric: Option<Fabric> = None;
+    let (mut fabric, mut previous_ms) = (None::<Fabric>, 0);
     let mut sample = |now_ms: u64| -> Result<Status, NvmlError> {
         let device = nvml.device_by_index(index)?;
         let handles = read::units(&device)?;
@@ -158,7 +159,9 @@ fn serve_gpu<'a>(scope: &'a Scope<'a, '_>, nvml: &'a Nvml, index: u32) {
             }
         }
         let status = read::status(&device, &handles)?;
-        if now_ms >= links_due_ms || status.fabric != fabric {
+        // A request between two regular ones is for a launch or a crash, which needs the links as they are now.
+        let is_extra = now_ms < std::mem::replace(&mut previous_ms, now_ms) + SAMPLE_PERIOD_MS;
+        if is_extra || now_ms >= links_due_ms || status.fabric != fabric {
             (links, links_due_ms, fabric) = (read::links(&device), now_ms + LINKS_PERIOD_MS, status.fabric.clone());
         }
         // Links that the fabric manager trains after discovery change the NVLink groups.
