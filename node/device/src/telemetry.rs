@@ -29,7 +29,7 @@ use crate::sensors::Ambient;
 use crate::{DeviceEvent, DeviceFault, DeviceSample, Sample};
 
 /// Time between samples.
-pub const SAMPLE_PERIOD_MS: u64 = 1000;
+pub const SAMPLE_PERIOD_MS: u64 = crate::nvml::protocol::REQUEST_PERIOD_MS;
 /// Time that one rollup covers.
 pub const ROLLUP_PERIOD_MS: u64 = 60_000;
 /// A round of samples that is this late did not come. Longer than a period, because a busy machine is not a fault.

@@ -14,10 +14,9 @@ use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::protocol::{Driver, Fabric, Gpu, Links, Message, Status, Unit};
+use super::protocol::{Driver, Fabric, Gpu, Links, Message, REQUEST_PERIOD_MS, Status, Unit};
 use super::{read, uvm};
 use crate::DeviceFault;
-use crate::telemetry::SAMPLE_PERIOD_MS;
 
 const LIBRARY: &str = "libnvidia-ml.so.1";
 const EVENT_WAIT_MS: u32 = 1000;
@@ -160,7 +159,7 @@ fn serve_gpu<'a>(scope: &'a Scope<'a, '_>, nvml: &'a Nvml, index: u32) {
         }
         let status = read::status(&device, &handles)?;
         // A request between two regular ones is for a launch or a crash, which needs the links as they are now.
-        let is_extra = now_ms < std::mem::replace(&mut previous_ms, now_ms) + SAMPLE_PERIOD_MS;
+        let is_extra = now_ms < std::mem::replace(&mut previous_ms, now_ms) + REQUEST_PERIOD_MS;
         if is_extra || now_ms >= links_due_ms || status.fabric != fabric {
             (links, links_due_ms, fabric) = (read::links(&device), now_ms + LINKS_PERIOD_MS, status.fabric.clone());
         }

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{DeviceFault, Sample};
 
+/// Time between the daemon's regular requests for samples.
+pub(crate) const REQUEST_PERIOD_MS: u64 = 1000;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     Opened {
