@@ -12,7 +12,7 @@ use super::Spec;
 use crate::{failed, tool};
 
 pub(crate) const TOOLKIT: &str = "nvidia-ctk";
-/// Toolkit 1.14 names GPUs only by index unless it is told otherwise.
+/// Toolkit 1.14 names GPUs only by index by default.
 const ARGUMENTS: [&str; 4] = ["cdi", "generate", "--format=json", "--device-name-strategy=uuid"];
 
 /// Replaces the spec in `directory`. A failure leaves the previous one.
