@@ -98,6 +98,9 @@ pub struct Contents {
     /// Its older steps did not fit, and are left out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
+    /// For a volume's snapshot, the one that `shared_bytes` refers to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<u64>,
 }
 
 impl ShardedCheckpoint {

@@ -20,11 +20,14 @@ use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
+use crate::link::{Port, Template};
 use crate::setting::Sealed;
+use crate::ssh::SshKey;
 use crate::stall::{QuietRanks, Stall};
 use crate::subscription::SubscriptionKey;
 use crate::time::{Span, Timestamp};
 use crate::version;
+use crate::volume::{Mount, Volume, VolumeName, VolumeStatus};
 use crate::webhook::RetiredSecret;
 
 /// Declares [`Fields`]: each member with the cluster version that introduced it.
@@ -177,6 +180,20 @@ fields! {
     gpu_moves: u32 = version::ACCOUNTING;
     /// Node: the log index at which each feature last stopped working.
     lapsed_features: BTreeMap<HostFeature, u64> = version::ACCOUNTING;
+    /// Lease: its workspace or saved image, and its named volumes.
+    mounts: Vec<Mount> = version::WORKSPACES;
+    /// Volume: its definition.
+    volume: Box<Volume> = version::WORKSPACES;
+    /// Volume: its working copies and its current snapshot.
+    volume_status: Box<VolumeStatus> = version::WORKSPACES;
+    /// Checkpoints: they are the snapshots of this volume.
+    snapshots_of: Box<VolumeName> = version::WORKSPACES;
+    /// Lease: its ports that have links, with their templates.
+    ports: Vec<Port> = version::WORKSPACES;
+    /// Template: its definition.
+    template: Box<Template> = version::WORKSPACES;
+    /// SSH key: the key, and who added it.
+    ssh_key: Box<SshKey> = version::WORKSPACES;
 }
 
 impl Fields {
@@ -185,10 +202,12 @@ impl Fields {
         let versions = self.present().map(|(_, version)| version);
         let network = self.host.iter().flat_map(|host| &host.network_problem);
         let rdma = self.host.iter().flat_map(|host| &host.rdma_problem);
+        let ssh = self.host.iter().flat_map(|host| &host.ssh);
         versions
             .chain(self.job.as_deref().map(Job::level))
             .chain(network.map(|_| version::TENANCY))
             .chain(rdma.map(|_| version::ACCOUNTING))
+            .chain(ssh.map(|_| version::WORKSPACES))
             .fold(version::FIELDS, u32::max)
     }
 }
@@ -219,6 +238,12 @@ pub enum Entity {
     Reservation(ReservationId),
     /// The cluster.
     Cluster,
+    /// A volume, workspace or saved image.
+    Volume(VolumeName),
+    /// An operator's template.
+    Template(Name),
+    /// A tenant's SSH key.
+    SshKey(TenantId, Name),
 }
 
 /// Fields of an entity were set. Those not named keep their values.
@@ -236,6 +261,7 @@ impl FieldsSet {
     #[must_use]
     pub fn lease(&self) -> Option<LeaseId> {
         match self.entity {
+            _ if self.fields.snapshots_of.is_some() => None,
             Entity::Lease(lease) | Entity::Checkpoints(lease) => Some(lease),
             _ => None,
         }

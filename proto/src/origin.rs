@@ -9,6 +9,7 @@ use crate::id::{NodeId, TenantId};
 use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Principal, Role};
+use crate::volume::VolumeAction;
 
 /// Who may issue a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,8 +122,11 @@ fn of_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
 
 fn of_setting(setting: &Setting) -> Allowed<'_> {
     match setting {
-        Setting::Secret { tenant, .. } => Allowed::TenantOf(tenant),
-        Setting::Image { .. } => Allowed::Operator,
+        Setting::Secret { tenant, .. } | Setting::SshKey(tenant, ..) => Allowed::TenantOf(tenant),
+        Setting::Image { .. } | Setting::Template(..) => Allowed::Operator,
+        Setting::Volume(_, action) if let VolumeAction::Report(copy, _) = &**action => Allowed::Node(copy.node),
+        Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
+        Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
         Setting::Progress { .. } => Allowed::LeaseOwner,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
         Setting::Downloads(node, _) | Setting::Checks(node, _) | Setting::Fleet(FleetAction::ReportQuiet(node, _)) => {

@@ -16,6 +16,7 @@ use crate::id::{
 };
 use crate::lease::LeaseStatus;
 use crate::time::{Span, Timestamp};
+use crate::volume::{VolumeName, VolumeProblem};
 
 /// Why a command was refused.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -528,6 +529,20 @@ pub enum Rejection {
         others: u32,
         /// Whether another node can take a copy, so that a retry may succeed.
         copying: bool,
+    },
+    /// The tenant has no volume, workspace or saved image of this name.
+    #[error("there is no {volume}; see `holdfast {} list`", volume.kind)]
+    VolumeUnknown {
+        /// Its name.
+        volume: Box<VolumeName>,
+    },
+    /// The state of a volume, workspace or saved image does not allow the command.
+    #[error("{volume} {problem}")]
+    VolumeConflict {
+        /// Its name.
+        volume: Box<VolumeName>,
+        /// Why.
+        problem: Box<VolumeProblem>,
     },
 }
 

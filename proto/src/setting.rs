@@ -10,8 +10,10 @@ use crate::fleet::FleetAction;
 use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
 use crate::json_archive::{self, archive_as_json};
+use crate::link::Template;
 use crate::tenant::AccessToken;
 use crate::time::Span;
+use crate::volume::{VolumeAction, VolumeName};
 
 /// Largest secret. It must fit in one environment variable, which Linux limits to 128 KiB.
 pub const SECRET_BYTES_MAX: usize = 32 << 10;
@@ -92,6 +94,12 @@ pub enum Setting {
     Downloads(NodeId, BTreeMap<String, u64>),
     /// A node reports new results of its active checks.
     Checks(NodeId, Vec<CheckResult>),
+    /// A command about a volume, workspace or saved image.
+    Volume(VolumeName, Box<VolumeAction>),
+    /// Sets or removes an operator's template.
+    Template(Name, Option<Box<Template>>),
+    /// Adds or removes a tenant's SSH key, given as [`crate::ssh::SshKey::line`].
+    SshKey(TenantId, Name, Option<String>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

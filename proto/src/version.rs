@@ -41,8 +41,10 @@ pub const FLEET_HEALTH: u32 = 17;
 pub const TENANCY: u32 = 18;
 /// Billing for every process that holds GPUs, commitments through outages, invoice settings and confirmed clock jumps.
 pub const ACCOUNTING: u32 = 19;
+/// Workspaces, volumes, saved images, leases without GPUs, SSH keys and links.
+pub const WORKSPACES: u32 = 20;
 /// The newest version that this build supports.
-pub const LATEST: u32 = ACCOUNTING;
+pub const LATEST: u32 = WORKSPACES;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;
@@ -58,7 +60,8 @@ pub fn of_event_tag(tag: u16) -> u32 {
         103 => SIGN_IN,
         104..=110 => SERVICES,
         111 => FLEET_HEALTH,
-        112.. => u32::MAX,
+        112 => WORKSPACES,
+        113.. => u32::MAX,
     }
 }
 

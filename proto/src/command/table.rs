@@ -10,6 +10,7 @@ use crate::service::ServiceAction;
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
 use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN, TENANCY};
+use crate::volume::{VolumeAction, VolumeName};
 
 macro_rules! command_table {
     ($($variant:ident $tag:literal $name:literal $version:ident;)*) => {
@@ -158,6 +159,7 @@ impl Command {
             Self::Set { setting } => match &**setting {
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
+                Setting::SshKey(..) | Setting::Template(..) | Setting::Volume(..) => Some(crate::version::WORKSPACES),
                 Setting::Downloads(..) | Setting::Checks(..) => Some(crate::version::ACCOUNTING),
                 Setting::Fleet(FleetAction::ReportQuiet(..)) => Some(crate::version::ACCOUNTING),
                 Setting::Fleet(_) => Some(FLEET_HEALTH),
@@ -174,6 +176,15 @@ impl From<FleetAction> for Command {
     fn from(action: FleetAction) -> Self {
         let setting = Box::new(Setting::Fleet(action));
         Self::Set { setting }
+    }
+}
+
+impl VolumeAction {
+    /// Returns the command that applies it to a volume.
+    #[must_use]
+    pub fn on(self, volume: VolumeName) -> Command {
+        let setting = Box::new(Setting::Volume(volume, Box::new(self)));
+        Command::Set { setting }
     }
 }
 

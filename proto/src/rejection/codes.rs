@@ -1,7 +1,7 @@
 //! Each rejection's stable code. Append only: the position decides the cluster version.
 
 use super::Rejection;
-use crate::version::{ACCOUNTING, BILLING, FIELDS, READER_DEFAULT, SERVICES, SHARDS};
+use crate::version::{ACCOUNTING, BILLING, FIELDS, READER_DEFAULT, SERVICES, SHARDS, WORKSPACES};
 
 macro_rules! rejection_table {
     ($($variant:ident $code:literal;)*) => {
@@ -82,6 +82,8 @@ rejection_table! {
     ServiceUnknown "service-unknown";
     ServiceExists "service-exists";
     ReplicasNeeded "replicas-needed";
+    VolumeUnknown "volume-unknown";
+    VolumeConflict "volume-conflict";
 }
 
 /// Returns the version that a reader needs to decode a rejection.
@@ -93,6 +95,7 @@ pub(crate) fn reader_version(code: &str) -> u32 {
         Some(58..60) => BILLING,
         Some(60..62) => SERVICES,
         Some(62) => ACCOUNTING,
-        Some(63..) | None => u32::MAX,
+        Some(63..65) => WORKSPACES,
+        Some(65..) | None => u32::MAX,
     }
 }

@@ -50,6 +50,8 @@ pub fn all() -> Vec<Event> {
         lease: None,
         text: "corrected ECC errors are rising".to_owned(),
     })));
+    let notice = r#"{"volume":{"tenant":"blue","kind":"workspace","name":"dev"},"stage":"last-warning","deadline":9}"#;
+    all.push(Event::VolumeUnpaid(serde_json::from_str(notice).unwrap()));
     all.sort_by_key(Event::tag);
     all
 }

@@ -19,6 +19,7 @@ use holdfast_proto::service::{
     ServiceName, ServiceScaled, ServiceStatusChanged,
 };
 use holdfast_proto::setting::Setting;
+use holdfast_proto::volume::{UnpaidNotice, VolumeName, VolumeProblem};
 use serde_json::Value;
 
 use crate::probe::Coverage;
@@ -35,7 +36,7 @@ macro_rules! with_type {
             $name, $type => $body;
             Account Action CheckpointChange Entity Fields FieldsSet HealthWarning InstanceChanged Policy Service ServiceAction
             ServiceConfigured ServiceDeleted ServiceKeyChanged ServiceMetered ServiceName ServiceScaled ServiceStatusChanged
-            Setting TariffChange
+            Setting TariffChange UnpaidNotice VolumeName VolumeProblem
         )
     };
     ($name:expr, $type:ident => $body:expr; $($known:ident)*) => {

@@ -1,0 +1,259 @@
+//! Durable directories that outlive leases: volumes, workspaces and saved images.
+//!
+//! All three are a [`Volume`]. Its snapshots are a checkpoint set under the lease ID of its creation's log index, which no lease
+//! has. So they are replicated, repaired, collected and metered as checkpoints are.
+//!
+//! Stored as optional fields (see [`crate::fields`]): append members only, and skip them while unset.
+
+mod action;
+mod unpaid;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::action::{NewSnapshot, SaveReport, VolumeAction, VolumeProblem, VolumeSource};
+pub use self::unpaid::{KEEP_UNPAID, Unpaid, UnpaidNotice, UnpaidStage};
+use crate::id::{Fence, LeaseId, Name, NodeId, ProjectId, TenantId};
+use crate::image::Image;
+use crate::json_archive::{self, archive_as_json};
+use crate::time::Timestamp;
+
+/// Most volumes, workspaces and saved images of one tenant; every node keeps them in memory.
+pub const VOLUMES_MAX: usize = 500;
+/// Most snapshots of one volume, with those that leases read. Each commit logs them all.
+pub const SNAPSHOTS_MAX: usize = 64;
+/// Longest [`Volume::request`].
+pub const REQUEST_BYTES_MAX: usize = 128 << 10;
+
+/// Names a snapshot that was taken while its writer ran.
+pub const PERIODIC: &str = "periodic";
+/// Names a snapshot that was taken after its writer had stopped.
+pub const FINAL: &str = "stop";
+/// Names a snapshot that a fork, an upload or a bucket supplied.
+pub const COPIED: &str = "copy";
+/// Names the snapshot of a superseded working copy. It becomes current only if the tenant restores it.
+pub const RECOVERED: &str = "recovered";
+
+/// What a durable directory is for.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum VolumeKind {
+    /// Leases mount it at a path.
+    Volume,
+    /// It holds everything that is written on top of an image.
+    Workspace,
+    /// An immutable copy of a workspace.
+    Image,
+}
+
+impl fmt::Display for VolumeKind {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Volume => "volume",
+            Self::Workspace => "workspace",
+            Self::Image => "image",
+        })
+    }
+}
+
+/// Identifies a volume, workspace or saved image.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct VolumeName {
+    /// The owner.
+    pub tenant: TenantId,
+    /// What it is.
+    pub kind: VolumeKind,
+    /// A tenant's volumes and workspaces share one namespace.
+    pub name: Name,
+}
+
+impl VolumeName {
+    /// Builds one from borrowed parts.
+    #[must_use]
+    pub fn new(tenant: &TenantId, kind: VolumeKind, name: &Name) -> Self {
+        let (tenant, name) = (tenant.clone(), name.clone());
+        Self { tenant, kind, name }
+    }
+}
+
+impl fmt::Display for VolumeName {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} {}", self.kind, self.name)
+    }
+}
+
+archive_as_json!(VolumeName, json_archive::exact);
+
+/// The definition of a volume, workspace or saved image.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = StoredVolume))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Volume {
+    /// The log index of its creation.
+    pub index: u64,
+    /// When it was created.
+    pub created: Timestamp,
+    /// The project that pays for its storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectId>,
+    /// The pinned image below its files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<Image>,
+    /// The defaults for a workspace's next start, as JSON that only the API reads.
+    pub request: String,
+    /// The `s3://` prefix that gets a copy of its current snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<String>,
+    /// Set only in the event that removes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deleted: bool,
+}
+
+impl Volume {
+    /// The ID under which its snapshots are stored and billed.
+    #[must_use]
+    pub fn id(&self) -> LeaseId {
+        LeaseId::from_index(self.index)
+    }
+}
+
+/// The directory in which one attempt of a lease writes or wrote a volume.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkingCopy {
+    /// Where it is.
+    pub node: NodeId,
+    /// The writer.
+    pub lease: LeaseId,
+    /// Its attempt.
+    pub fence: Fence,
+}
+
+/// A volume went back to its last snapshot, because its working copy was lost.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = VolumeRollback))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    /// The node of the working copy.
+    pub node: NodeId,
+    /// When it was given up.
+    pub at: Timestamp,
+    /// The files are as they were at this time.
+    pub files_from: Timestamp,
+}
+
+/// Where a volume's files are, and how recent its snapshot is.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = StoredVolumeStatus))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeStatus {
+    /// The current snapshot; unset while the volume has never had files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<u64>,
+    /// The current snapshot has everything that was written before this time.
+    pub saved: Timestamp,
+    /// The same, as a log index.
+    pub saved_index: u64,
+    /// The log index of the last request for a snapshot.
+    pub requested_index: u64,
+    /// The last lease that was allowed to write.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<LeaseId>,
+    /// The working copy that may be newer than the current snapshot. Only it can replace that snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dirty: Option<WorkingCopy>,
+    /// The node whose directory equals the current snapshot, unless it has been evicted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clean_on: Option<NodeId>,
+    /// Dirty working copies that were given up. Their nodes save them as extra snapshots when they can.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub superseded: Vec<WorkingCopy>,
+    /// The last rollback, until a later lease writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<Rollback>,
+    /// Why the last attempt to save the dirty working copy failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// What the current snapshot lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+    /// While the tenant is over its storage quota, the size above which the writer is stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_max: Option<u64>,
+    /// When it will be deleted unless its tenant pays.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unpaid: Option<Unpaid>,
+    /// Why the last start of a workspace was preempted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preempted: Option<String>,
+    /// What its mirror has; unset until the first attempt ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirrored: Option<MirrorStatus>,
+    /// The failure is the tenant's to fix: its files exceed a limit of snapshots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub over_limit: bool,
+}
+
+/// The state of a volume's copy in a bucket.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MirrorStatus {
+    /// The last snapshot that was copied completely.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<u64>,
+    /// When that copy was completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Timestamp>,
+    /// Why the last attempt failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// A lease's use of a volume, workspace or saved image of its tenant.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = VolumeMount))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Mount {
+    /// A workspace or an image is the root of the workload.
+    pub kind: VolumeKind,
+    /// Its name.
+    pub name: Name,
+    /// Where a volume appears in the container.
+    pub target: String,
+    /// The lease is its one writer. Otherwise the lease reads a volume, or gets a private copy of a root.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub writable: bool,
+    /// What a reader gets at every start. The state machine sets it to the snapshot that is current at the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<u64>,
+}
+
+impl Mount {
+    /// Builds a request for one. `target` is empty for a root.
+    #[must_use]
+    pub fn new(kind: VolumeKind, name: Name, target: String, writable: bool) -> Self {
+        Self {
+            kind,
+            name,
+            target,
+            writable,
+            snapshot: None,
+        }
+    }
+
+    /// Whether it supplies the workload's image layer, home and working directory.
+    #[must_use]
+    pub fn is_root(&self) -> bool {
+        self.kind != VolumeKind::Volume
+    }
+
+    /// The full name of what it mounts.
+    #[must_use]
+    pub fn of(&self, tenant: &TenantId) -> VolumeName {
+        VolumeName::new(tenant, self.kind, &self.name)
+    }
+}

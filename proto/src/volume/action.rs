@@ -1,0 +1,146 @@
+//! Commands about a volume, and the reasons for rejecting them.
+
+use serde::{Deserialize, Serialize};
+
+use super::{VolumeKind, WorkingCopy};
+use crate::checkpoint::Shard;
+use crate::id::{LeaseId, Name, NodeId};
+use crate::image::Image;
+use crate::json_archive::{self, archive_as_json};
+use crate::time::Timestamp;
+
+/// A change to a volume, workspace or saved image. A start is a lease with a [`super::Mount`], and a stop is its release.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeAction {
+    /// Creates it.
+    Create {
+        /// A workspace's pinned image. A copy has that of its source.
+        image: Option<Image>,
+        /// See [`super::Volume::request`].
+        request: String,
+        /// What it begins as a copy of.
+        source: Option<VolumeSource>,
+    },
+    /// Replaces [`super::Volume::request`].
+    SetRequest(String),
+    /// Sets or removes its mirror.
+    SetMirror(Option<String>),
+    /// Deletes it with its snapshots, unless a lease or a service uses it.
+    Delete,
+    /// Deletes one earlier snapshot, or all that no lease reads.
+    DeleteSnapshots(Option<u64>),
+    /// Makes a snapshot current, unless a lease writes.
+    Restore(u64),
+    /// Asks the writer for a snapshot now.
+    RequestSnapshot,
+    /// Adds a current snapshot that the API has built, unless a lease writes or its parent is no longer current.
+    Import(LeaseId, NewSnapshot),
+    /// A node reports on its working copy.
+    Report(WorkingCopy, SaveReport),
+    /// A holder reports the snapshot that it has copied to this URL, or why it could not.
+    ReportMirror(NodeId, String, Result<u64, String>),
+    /// Names the holders of its image archive, which a mirror has supplied again.
+    RestoreArchive(Shard),
+}
+
+/// A snapshot of another volume of the same tenant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeSource {
+    /// What that is.
+    pub kind: VolumeKind,
+    /// Its name.
+    pub name: Name,
+    /// The current one if unset.
+    pub snapshot: Option<u64>,
+}
+
+/// A snapshot that its holders have stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewSnapshot {
+    /// Its files.
+    pub shard: Shard,
+    /// The snapshot that it was compared with.
+    pub parent: Option<u64>,
+    /// How much of its data the parent has too.
+    pub shared_bytes: u64,
+}
+
+/// The outcome of saving a working copy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SaveReport {
+    /// It was saved.
+    Saved {
+        /// The log index at which the scan began.
+        since: u64,
+        /// The time at which it began.
+        taken: Timestamp,
+        /// The workload had ended by then, and its attempt cannot continue.
+        is_final: bool,
+        /// Unset if the current snapshot has the same files.
+        snapshot: Option<NewSnapshot>,
+        /// What it lacks.
+        warning: Option<String>,
+    },
+    /// It could not be saved, and why. The node keeps it and tries again.
+    Failed(String),
+    /// The same, because its files exceed a limit of snapshots.
+    OverLimit(String),
+    /// It is missing, or its host crashed before its files were on disk.
+    Lost,
+}
+
+/// Why a command about a volume was rejected. The text follows the volume's kind and name.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum VolumeProblem {
+    /// The name is taken.
+    #[error("already exists")]
+    Exists,
+    /// A workspace has a lease.
+    #[error("is already started as {0}; stop it first")]
+    Started(LeaseId),
+    /// A volume has a writer.
+    #[error("is in use: {0} writes to it, and until that ends other leases can mount it only with :ro")]
+    Written(LeaseId),
+    /// Its writer is ending.
+    #[error("is in use: {0} is still stopping; try again in a moment")]
+    Stopping(LeaseId),
+    /// A lease reads it.
+    #[error("is in use: {0} reads it; release that lease or wait for its end")]
+    Read(LeaseId),
+    /// A service's instances mount it.
+    #[error("is in use: service {0} mounts it")]
+    Served(Name),
+    /// This node has files that no snapshot has.
+    #[error("has unsaved changes on node {0}; try again once they are saved")]
+    Unsaved(Name),
+    /// Its files exceed a limit of snapshots, so they count against no quota.
+    #[error(
+        "cannot be saved, which blocks the tenant's other workspaces and volumes; start it and remove files, or delete it"
+    )]
+    OverLimit,
+    /// It has no such snapshot.
+    #[error("has no snapshot {0}")]
+    SnapshotUnknown(u64),
+    /// This snapshot is the current one.
+    #[error("needs snapshot {0}, which holds its current files")]
+    SnapshotCurrent(u64),
+    /// No node has this snapshot.
+    #[error("has lost every replica of snapshot {0}; restore another snapshot, or its mirror")]
+    SnapshotLost(u64),
+    /// Another writer came first.
+    #[error("was changed by another writer meanwhile")]
+    Superseded,
+    /// Bytes that the tenant would store, and its quota.
+    #[error(
+        "does not fit the storage quota: {} of {} MiB; delete snapshots or volumes, or delete files in a lease with --no-gpu",
+        .0.div_ceil(1 << 20), .1 >> 20
+    )]
+    Quota(u64, u64),
+}
+
+archive_as_json!(VolumeProblem, json_archive::exact);
