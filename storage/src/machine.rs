@@ -9,6 +9,7 @@ pub mod calendar;
 mod check;
 mod checkpoints;
 mod claim;
+mod cpu_only;
 mod decide;
 pub mod download;
 mod draft;
@@ -29,11 +30,13 @@ mod restore;
 mod right;
 pub mod service;
 mod share;
+mod ssh;
 pub mod state;
 pub mod subscribed;
 pub mod tenancy;
 mod token;
 pub mod view;
+pub mod volume;
 
 use std::sync::Arc;
 

@@ -18,6 +18,7 @@ mod rewind;
 mod runtime;
 mod service;
 mod subscription;
+mod volume;
 mod webhook;
 
 use std::sync::Arc;
@@ -39,6 +40,7 @@ impl State {
         billing::fold(self, record);
         self.evolve(record);
         runtime::fold(self, record);
+        volume::fold(self, record);
         coverage::fold(self, record);
     }
 
@@ -136,6 +138,7 @@ impl State {
             Event::RollupReported { .. }
             | Event::Annotated { .. }
             | Event::HealthWarned(_)
+            | Event::VolumeUnpaid(_)
             | Event::CheckpointPassedOver { .. }
             | Event::RequestUnchanged { .. }
             | Event::RequestRefused { .. } => {}
@@ -144,10 +147,13 @@ impl State {
 
     pub(super) fn set_fields(&mut self, set: &FieldsSet) {
         let checkpoints = set.fields.checkpoints.as_ref();
-        let removed = set.fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty());
+        let removed = set.fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty())
+            || set.fields.ssh_key.as_ref().is_some_and(|key| key.line.is_empty())
+            || set.fields.template.as_ref().is_some_and(|app| app.command.is_empty())
+            || set.fields.volume.as_ref().is_some_and(|volume| volume.deleted);
         if removed || checkpoints.is_some_and(|kept| kept.is_empty() && kept.expires.is_some()) {
             self.fields.remove(&set.entity);
-        } else if self.has_entity(&set.entity) {
+        } else if self.has_entity(&set.entity) || set.fields.snapshots_of.is_some() {
             let mut fields = self.fields_of(&set.entity).clone();
             fields.merge(&set.fields);
             self.fields.insert(set.entity.clone(), Arc::new(fields));

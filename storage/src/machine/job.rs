@@ -7,7 +7,9 @@ use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::image::{Variant, Version, parse_version};
 use holdfast_proto::job::Job;
 use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::link::Template;
 use holdfast_proto::setting::Sealed;
+use holdfast_proto::volume::VolumeName;
 
 use super::State;
 use super::state::Lease;
@@ -52,6 +54,8 @@ pub enum Unfit {
     Rdma(String),
     /// It has no InfiniBand, which a sandbox needs for RDMA on part of a node.
     NoInfiniband,
+    /// Another node has changes to this volume that no snapshot has.
+    Unsaved(VolumeName),
 }
 
 impl fmt::Display for Unfit {
@@ -75,6 +79,7 @@ impl fmt::Display for Unfit {
                 out,
                 "has no InfiniBand, which a sandbox needs for RDMA on part of a node"
             ),
+            Self::Unsaved(volume) => write!(out, "lacks the unsaved changes of {volume}"),
             Self::Uncached => write!(out, "lacks the image, whose registry is unreachable"),
         }
     }
@@ -124,6 +129,14 @@ impl State {
         })
     }
 
+    /// Returns the templates that operators have added.
+    pub fn templates(&self) -> impl Iterator<Item = (&Name, &Template)> {
+        self.fields.iter().filter_map(|(entity, fields)| match entity {
+            Entity::Template(name) => Some((name, fields.template.as_deref()?)),
+            _ => None,
+        })
+    }
+
     /// Returns what a lease needs of its nodes.
     #[must_use]
     pub fn needs_of<'a>(&'a self, lease: &'a Lease) -> HostNeeds<'a> {
@@ -139,6 +152,7 @@ impl State {
     #[must_use]
     pub fn is_contained(&self, needs: HostNeeds<'_>) -> bool {
         self.sandbox_uid(needs.tenant).is_some()
+            || needs.fields.mounts.iter().flatten().any(|mount| !mount.is_root())
             || needs
                 .job
                 .is_some_and(|job| job.image.is_some() || !job.volumes.is_empty())
@@ -167,6 +181,13 @@ impl State {
     /// Returns why a node cannot run a lease, if it cannot.
     #[must_use]
     pub fn unfit(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
+        if let Some(volume) = self.unsaved_elsewhere(node, needs.tenant, needs.fields) {
+            return Some(Unfit::Unsaved(volume.clone()));
+        }
+        self.unfit_for_container(node, needs)
+    }
+
+    fn unfit_for_container(&self, node: NodeId, needs: HostNeeds<'_>) -> Option<Unfit> {
         if !self.is_contained(needs) {
             return None;
         }
@@ -215,6 +236,9 @@ impl State {
         {
             return Some(Unfit::Uncached);
         }
+        if request.is_cpu_only() {
+            return None;
+        }
         let supported = host.cuda_version.as_deref().and_then(parse_version);
         if let Some(required) = fields
             .cuda_min
@@ -238,7 +262,7 @@ impl State {
     /// Returns the nodes that cannot run a lease, in ID order.
     #[must_use]
     pub fn unfit_nodes(&self, needs: HostNeeds<'_>) -> Vec<(NodeId, Unfit)> {
-        if !self.is_contained(needs) {
+        if !self.is_contained(needs) && needs.fields.mounts.is_none() {
             return Vec::new();
         }
         let nodes = self.present_nodes().map(|node| node.spec.node);

@@ -15,11 +15,11 @@ impl State {
     }
 
     /// An unreachable node counts: it either returns or becomes lost.
-    fn can_copy(&self, node: NodeId) -> bool {
+    pub(super) fn can_copy(&self, node: NodeId) -> bool {
         matches!(self.status_of(node), NodeStatus::Ready | NodeStatus::Unreachable)
     }
 
-    /// Returns the leases with a shard on `node` that no other node in service has.
+    /// Returns the leases and volumes with data on `node` that no other node in service has.
     pub fn replicas_needed_on(&self, node: NodeId) -> impl Iterator<Item = LeaseId> {
         let is_lost = !self.can_copy(node);
         // Any readable copy is better than that of a lost node.
@@ -28,8 +28,14 @@ impl State {
             false => *other != node && self.is_in_service(*other),
         };
         let is_needed = move |shard: &Shard| shard.holders.contains(&node) && !shard.holders.iter().any(replaces);
+        let is_unsaved = move |id| {
+            !is_lost
+                && self
+                    .volume_by_id(id)
+                    .is_some_and(|volume| volume.unsaved_on(node).is_some())
+        };
         self.checkpoint_sets()
-            .filter_map(move |(lease, set)| set.shards().any(is_needed).then_some(lease))
+            .filter_map(move |(lease, set)| (set.shards().any(is_needed) || is_unsaved(lease)).then_some(lease))
     }
 
     /// Whether `node` is up, and another node that stays in service could take its replicas.
@@ -55,6 +61,15 @@ impl State {
             others: u32::try_from(leases.count()).unwrap_or(u32::MAX),
             copying: self.can_hand_over(node),
         })
+    }
+
+    /// Whether the last replica of a shard may be freed. That of a volume's snapshot never may.
+    #[must_use]
+    pub fn is_spare(&self, lease: LeaseId, root: Chunk) -> bool {
+        self.volume_by_id(lease).is_none()
+            && self
+                .checkpoints_of(lease)
+                .is_some_and(|set| self.is_fallback(set, root))
     }
 
     /// Whether a shard serves only as a fallback of a live lease whose newest checkpoint is readable.

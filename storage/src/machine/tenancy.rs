@@ -23,6 +23,8 @@ pub struct Stored {
     pub outputs: u64,
     /// Checkpoints.
     pub checkpoints: u64,
+    /// Volumes, workspaces and saved images, with their snapshots. A fork counts in full.
+    pub volumes: u64,
 }
 
 impl Stored {
@@ -32,6 +34,7 @@ impl Stored {
         self.uploads
             .saturating_add(self.outputs)
             .saturating_add(self.checkpoints)
+            .saturating_add(self.volumes)
     }
 }
 
@@ -61,11 +64,15 @@ impl State {
     #[must_use]
     pub fn stored(&self, of: &dyn Fn(&TenantId) -> bool) -> BTreeMap<&TenantId, Stored> {
         let (mut stored, mut seen) = (BTreeMap::<_, Stored>::new(), BTreeSet::new());
-        for (_, set) in self.checkpoint_sets().filter(|(_, set)| of(&set.tenant)) {
+        for (id, set) in self.checkpoint_sets().filter(|(_, set)| of(&set.tenant)) {
             let own = stored.entry(&set.tenant).or_default();
             for (bytes, shards) in [(&mut own.uploads, &set.uploads), (&mut own.outputs, &set.outputs)] {
                 let new = shards.iter().filter(|shard| seen.insert((&set.tenant, shard.root)));
                 *bytes = new.fold(*bytes, |sum, shard| sum.saturating_add(shard.bytes));
+            }
+            if self.volume_by_id(id).is_some() {
+                own.volumes = own.volumes.saturating_add(self.snapshot_bytes(set));
+                continue;
             }
             let checkpoints = set.checkpoint_bytes(|shard| seen.insert((&set.tenant, shard.root)));
             own.checkpoints = own.checkpoints.saturating_add(checkpoints);

@@ -1,0 +1,135 @@
+//! Which snapshots of a volume are kept, and how much they take together.
+//!
+//! Snapshots form a tree, because a restore makes an older one the parent of the next.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::checkpoint::ShardedCheckpoint;
+use holdfast_proto::volume::{PERIODIC, RECOVERED};
+
+/// Snapshots that each rule of [`retained`] keeps.
+const KEPT_PER_RULE: usize = 3;
+/// The first snapshot of an hour and of a day are kept longer.
+const PERIODS_MS: [u64; 2] = [3_600_000, 86_400_000];
+
+fn parent_of(snapshot: &ShardedCheckpoint) -> Option<(u64, u64)> {
+    let contents = snapshot.contents.as_ref()?;
+    Some((contents.parent?, contents.shared_bytes))
+}
+
+pub(in crate::machine) fn bytes<'a>(list: impl Iterator<Item = &'a ShardedCheckpoint>) -> u64 {
+    let mut counted = BTreeSet::new();
+    list.fold(0, |sum, snapshot| {
+        let shared = parent_of(snapshot).filter(|(parent, _)| counted.contains(parent));
+        counted.insert(snapshot.id);
+        sum.saturating_add(
+            snapshot
+                .total_bytes()
+                .saturating_sub(shared.map_or(0, |(_, bytes)| bytes)),
+        )
+    })
+}
+
+/// Returns the newest snapshots, the newest stops, the newest recovered ones, and the first of the newest hours and days.
+pub(in crate::machine) fn retained(list: &[ShardedCheckpoint]) -> BTreeSet<u64> {
+    let (recovered, ordinary): (Vec<_>, Vec<_>) = list.iter().partition(|snapshot| snapshot.name == RECOVERED);
+    let stops = ordinary
+        .iter()
+        .copied()
+        .filter(|snapshot| snapshot.name != PERIODIC)
+        .collect();
+    let firsts = PERIODS_MS.map(|ms| {
+        let periods = ordinary.chunk_by(|a, b| a.taken.0 / ms == b.taken.0 / ms);
+        periods.map(|period| period[0]).collect()
+    });
+    let rules = [ordinary, stops, recovered].into_iter().chain(firsts);
+    rules
+        .flat_map(|chosen| chosen.into_iter().rev().take(KEPT_PER_RULE))
+        .map(|snapshot| snapshot.id)
+        .collect()
+}
+
+/// Removes snapshots. Each child gets the closest relative as its parent, and is assumed to share as much as it possibly can.
+pub(in crate::machine) fn prune(list: &mut Vec<ShardedCheckpoint>, is_kept: impl Fn(u64) -> bool) {
+    while let Some(at) = list.iter().position(|snapshot| !is_kept(snapshot.id)) {
+        let removed = list.remove(at);
+        let mut successor = None;
+        for child in &mut list[at..] {
+            let Some(contents) = child
+                .contents
+                .as_mut()
+                .filter(|contents| contents.parent == Some(removed.id))
+            else {
+                continue;
+            };
+            let parent = [parent_of(&removed), successor]
+                .into_iter()
+                .flatten()
+                .max_by_key(|(_, shared)| *shared);
+            successor = successor
+                .filter(|(_, most)| *most >= contents.shared_bytes)
+                .or(Some((child.id, contents.shared_bytes)));
+            contents.parent = parent.map(|(id, _)| id);
+            contents.shared_bytes = contents.shared_bytes.min(parent.map_or(0, |(_, shared)| shared));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::checkpoint::Contents;
+    use holdfast_proto::id::Digest;
+    use holdfast_proto::time::Timestamp;
+    use holdfast_proto::volume::FINAL;
+
+    use super::*;
+
+    /// The ID is also the minute at which it was taken.
+    fn snapshot(id: u64, name: &str, (parent, shared_bytes, total_bytes): (u64, u64, u64)) -> ShardedCheckpoint {
+        let mut contents = Contents::default();
+        (contents.parent, contents.shared_bytes, contents.total_bytes) = (Some(parent), shared_bytes, total_bytes);
+        ShardedCheckpoint {
+            id,
+            step: id,
+            name: name.to_owned(),
+            taken: Timestamp(id * 60_000),
+            manifest: Digest::default(),
+            bytes: total_bytes,
+            shards: Vec::new(),
+            contents: Some(Box::new(contents)),
+        }
+    }
+
+    #[test]
+    fn a_week_of_snapshots_is_thinned() {
+        let mut list = Vec::new();
+        for minute in 1..=10_000 {
+            let name = match minute {
+                7 => RECOVERED,
+                10 | 20 | 30 | 40 => FINAL,
+                _ => PERIODIC,
+            };
+            list.push(snapshot(minute, name, (minute - 1, 99, 100)));
+            let kept = retained(&list);
+            prune(&mut list, |id| kept.contains(&id));
+        }
+        let kept: Vec<_> = list.iter().map(|snapshot| snapshot.id).collect();
+        assert_eq!(
+            kept,
+            [
+                7, 20, 30, 40, 5_760, 7_200, 8_640, 9_840, 9_900, 9_960, 9_998, 9_999, 10_000
+            ]
+        );
+        assert_eq!(bytes(list.iter()), 112);
+    }
+
+    #[test]
+    fn files_that_were_deleted_and_restored_count_once() {
+        for (removed, expected) in [(0, 111), (1, 111), (2, 110), (3, 111), (4, 106)] {
+            let sizes = [(0, 0, 100), (1, 0, 1), (1, 100, 105), (3, 105, 110)];
+            let mut list: Vec<_> = (1..).zip(sizes).map(|(id, sizes)| snapshot(id, FINAL, sizes)).collect();
+            prune(&mut list, |id| id != removed);
+            assert_eq!(bytes(list.iter()), expected, "without {removed}");
+        }
+    }
+}
