@@ -20,6 +20,7 @@ mod fleet;
 mod gang;
 mod job;
 mod lease;
+mod link;
 mod maintenance;
 mod node;
 mod placement;
@@ -31,11 +32,13 @@ mod runtime;
 mod service;
 mod settle;
 mod shape;
+mod ssh;
 mod stall;
 mod subscription;
 mod tariff;
 mod tenant;
 mod token;
+mod volume;
 mod webhook;
 
 use holdfast_proto::command::{Command, Envelope};
@@ -104,6 +107,9 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
         Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),
         Command::Set { setting } if let Setting::Fleet(action) = &**setting => fleet::decide(draft, action),
+        Command::Set { setting } if let Setting::Volume(name, action) = &**setting => {
+            volume::decide(draft, project, name, action)
+        }
         Command::Set { setting } => job::set(draft, who, setting),
         Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {

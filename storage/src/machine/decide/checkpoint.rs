@@ -106,8 +106,11 @@ fn expire(draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
     }
 }
 
-/// Deletes the checkpoints, uploads and outputs of an ended lease.
+/// Deletes the checkpoints, uploads and outputs of an ended lease, or a volume that no lease uses.
 pub(super) fn remove_all(draft: &mut Draft, lease: LeaseId) {
+    if let Some(name) = draft.state().volume_by_id(lease).map(|volume| volume.name.clone()) {
+        return super::volume::remove(draft, &name);
+    }
     if let Ok(mut set) = set_of(draft, lease) {
         (set.list, set.uploads, set.outputs) = Default::default();
         store(draft, lease, set);
@@ -200,7 +203,13 @@ fn save_output(
 
 fn store(draft: &mut Draft, lease: LeaseId, set: CheckpointSet) {
     if draft.state().checkpoints_of(lease) != Some(&set) {
-        draft.emit(Event::FieldsSet(Box::new(update(lease, set))));
+        let mut changed = update(lease, set);
+        // Readers that know no volumes would take the ID for a lease's.
+        changed
+            .fields
+            .snapshots_of
+            .clone_from(&draft.state().fields_of(&changed.entity).snapshots_of);
+        draft.emit(Event::FieldsSet(Box::new(changed)));
     }
 }
 
@@ -358,7 +367,7 @@ fn release(
     let other = verified.filter(|other| *other != node && state.is_in_service(*other));
     let is_covered = |shard: &Shard| other.is_some_and(|other| shard.holders.contains(&other));
     let is_own = |shard: &&Shard| shard.root == root && shard.holders.contains(&node);
-    if !set.shards().filter(is_own).all(is_covered) && !state.is_fallback(&set, root) {
+    if !set.shards().filter(is_own).all(is_covered) && !state.is_spare(lease, root) {
         return Err(Rejection::ReplicasNeeded {
             node,
             lease,
@@ -449,7 +458,7 @@ pub(super) fn inheritance(draft: &Draft, tenant: &TenantId, source: LeaseId) -> 
     let set = set_of(draft, source)?;
     let present = |node| draft.state().status_of(node) != NodeStatus::Removed;
     match set.list.into_iter().rfind(|checkpoint| checkpoint.is_held(present)) {
-        Some(newest) if set.tenant == *tenant => Ok(CheckpointSet {
+        Some(newest) if set.tenant == *tenant && draft.state().volume_by_id(source).is_none() => Ok(CheckpointSet {
             committed: set.committed,
             list: vec![newest],
             ..CheckpointSet::new(set.tenant)

@@ -18,6 +18,7 @@ use holdfast_proto::{stall, version};
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
+use super::volume::mount;
 use super::{checkpoint, job, shape};
 
 /// More than a cgroup has controllers.
@@ -47,6 +48,8 @@ const LEASE_FIELDS: &[&str] = &[
     "image_nodes",
     "unbilled",
     "stall_ms",
+    "mounts",
+    "ports",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -126,10 +129,12 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         job::check(draft, create, job)?;
     }
     job::check_entrypoint(create, fields)?;
+    mount::check(draft, create, fields)?;
+    super::link::check_ports(fields.ports.as_deref().unwrap_or_default())?;
     if fields.rdma == Some(true) {
         draft.state().check_fabric(request, conditions)?;
     }
-    match fields.nodes {
+    match fields.nodes.filter(|_| !request.is_cpu_only()) {
         // A request that fits in no shape is left to the base rule, which names the model or the size.
         Some(nodes) if draft.state().most_that_fits(request, conditions) >= request.devices_min => {
             draft.state().check_node_count(request, conditions, nodes)
@@ -155,6 +160,9 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
     shape::text("gateway", host.gateway.as_deref().unwrap_or_default())?;
     shape::text("network", host.network_problem.as_deref().unwrap_or_default())?;
     shape::text("rdma", host.rdma_problem.as_deref().unwrap_or_default())?;
+    for text in host.ssh.iter().flat_map(|ssh| ssh.address.iter().chain(&ssh.host_key)) {
+        shape::text("ssh", text)?;
+    }
     if let Some(fabric) = &host.fabric {
         shape::within("ports", fabric.ports.len(), 1..=RDMA_PORTS_MAX)?;
         let ports = fabric.ports.iter().flat_map(|port| [&port.device, &port.link_layer]);
@@ -186,6 +194,7 @@ fn check_host(host: &HostReport) -> Result<(), Rejection> {
 
 /// Stores the fields of an accepted command.
 pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
+    let lease = LeaseId::from_index(draft.index());
     if let Some((entity, _)) = target(draft, command) {
         let mut fields = fields.clone();
         if fields.sandboxed == Some(true) && draft.state().fields_of(&entity).uid.is_none() {
@@ -194,7 +203,13 @@ pub(super) fn store(draft: &mut Draft, command: &Command, fields: &Fields) {
         if let Some(host) = &fields.host {
             note_lapses(draft, &entity, host);
         }
+        if let Some((mounts, lease)) = fields.mounts.as_mut().zip(draft.state().leases.get(&lease)) {
+            mount::resolve(draft.state(), &lease.requested.tenant, mounts);
+        }
         set(draft, entity, fields);
+    }
+    if fields.mounts.is_some() {
+        mount::requested(draft, lease);
     }
     if let Some(source) = fields.resume_from {
         checkpoint::inherit(draft, source);

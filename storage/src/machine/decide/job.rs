@@ -166,11 +166,13 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
             changed.downloads = Some(cached.clone());
             Entity::Node(*node)
         }
+        Setting::Template(name, template) => return super::link::set_template(draft, name, template.as_deref()),
+        Setting::SshKey(tenant, name, line) => return super::ssh::set_key(draft, who, tenant, name, line.as_deref()),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
         Setting::OwnToken(asked) => return token::create_own(draft, who, asked),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
-        Setting::Fleet(_) => unreachable!("decide.rs routes these to fleet.rs"),
+        Setting::Fleet(_) | Setting::Volume(..) => unreachable!("decide.rs routes these to their own rules"),
     };
     fields::set(draft, entity, changed);
     Ok(())

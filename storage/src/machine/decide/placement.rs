@@ -86,6 +86,7 @@ fn commit(draft: &mut Draft, id: LeaseId, epoch: Epoch, allocations: &[Allocatio
     roll_back(draft, id);
     if let Some(first) = allocations.first() {
         assign_master_port(draft, id, first.node);
+        super::volume::mount::placed(draft, id, first.node);
     }
     assign_network(draft, &lease, allocations.len());
     forget_image_nodes(draft, id);
@@ -156,6 +157,13 @@ fn fabric(draft: &Draft, lease: &Lease, allocations: &[Allocation]) -> Result<()
 /// Returns the CPU and memory of a node that the lease can have for as long as it may last.
 fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
     let (state, now, id) = (draft.state(), draft.at(), lease.id());
+    let window = Window {
+        from: now,
+        until: lease.lasts_until(now),
+    };
+    if lease.requested.request.is_cpu_only() {
+        return state.cpu_left(node, &lease.requested.tenant, id, window);
+    }
     if state.reservations.is_empty() {
         return state.machine_left(node, Some(id));
     }
@@ -163,10 +171,6 @@ fn machine_left(draft: &Draft, lease: &Lease, node: &Node) -> MachineLeft {
     if let Some(reserved) = claimed {
         return state.left_of(reserved, node.spec.node, id);
     }
-    let window = Window {
-        from: now,
-        until: lease.lasts_until(now),
-    };
     state.left_within(node, Some(id), window, now)
 }
 
@@ -300,6 +304,9 @@ fn rate(draft: &Draft, lease: &Lease, slots: &[Arc<Slot>], allocations: &[Alloca
 /// from nothing because a store is away for a while: it waits, unless the store is gone for good.
 fn restore_point(draft: &Draft, lease: &Lease) -> Result<Option<Checkpoint>, Rejection> {
     let unreachable = || conflict(lease, "no node that holds a saved state of it can be heard");
+    if draft.state().awaited_snapshot(lease.id()).is_some() {
+        return Err(conflict(lease, "no holder of its volume is reachable"));
+    }
     if let Some(set) = draft.state().checkpoints_of(lease.id()) {
         let found = draft.state().restorable(set).map_err(|_| unreachable())?;
         return Ok(found.map(ShardedCheckpoint::summary));

@@ -5,7 +5,7 @@
 
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::{Entity, Fields};
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::id::{Fence, LeaseId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::limits::LEASE_ATTEMPTS_MAX;
 use holdfast_proto::node::NodeStatus;
@@ -94,11 +94,15 @@ fn accept(draft: &mut Draft, id: LeaseId) {
         heard && !member.may_run() && member.lost.is_none()
     };
     if lease.earlier.is_empty() && placement.members.iter().all(ready) {
+        let (token, epoch, attempt) = (placement.token, placement.epoch, placement.attempt.next());
         draft.emit(Event::StartAccepted {
             lease: id,
-            epoch: placement.epoch,
-            attempt: placement.attempt.next(),
+            epoch,
+            attempt,
         });
+        if let Some(node) = lease.nodes().next() {
+            super::volume::mount::accepted(draft, id, node, Fence { token, epoch, attempt });
+        }
     }
 }
 
@@ -169,6 +173,15 @@ pub(super) fn migrate(draft: &mut Draft, id: LeaseId, reason: &str) {
         });
     }
     settle(draft, id);
+}
+
+/// Requeues a lease that has lost its right to its GPUs. A workspace stops instead: it would be billed again while nobody uses it.
+pub(super) fn preempt(draft: &mut Draft, id: LeaseId, reason: &str) {
+    if draft.state().workspace_of(id).is_none() {
+        return migrate(draft, id, reason);
+    }
+    super::volume::mount::preempted(draft, id, reason);
+    end(draft, id, EndReason::Released);
 }
 
 /// Moves a lease whose attempt has failed because of a GPU, without using a retry. Returns whether that was the cause.

@@ -1,0 +1,328 @@
+//! Decides tenants' commands about volumes, workspaces and saved images.
+
+mod mirror;
+pub(super) mod mount;
+mod snapshot;
+pub(super) mod unpaid;
+
+use holdfast_proto::billing::account::Cause;
+use holdfast_proto::checkpoint::{CheckpointSet, Shard};
+use holdfast_proto::fields::{Entity, Fields};
+use holdfast_proto::id::{LeaseId, ProjectId};
+use holdfast_proto::image::Image;
+use holdfast_proto::job::split_url;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version;
+use holdfast_proto::volume::{
+    COPIED, NewSnapshot, REQUEST_BYTES_MAX, VOLUMES_MAX, Volume, VolumeAction, VolumeKind, VolumeName, VolumeProblem,
+    VolumeSource, VolumeStatus,
+};
+
+use super::super::State;
+use super::super::draft::Draft;
+use super::super::volume::{VolumeRef, history};
+use super::{checkpoint, fields, shape};
+
+/// A volume that a rule is changing.
+struct Change {
+    name: VolumeName,
+    record: Volume,
+    status: VolumeStatus,
+    files: CheckpointSet,
+}
+
+impl Change {
+    fn of(volume: VolumeRef<'_>) -> Self {
+        Self {
+            name: volume.name.clone(),
+            record: volume.record.clone(),
+            status: volume.status.clone(),
+            files: volume.files.clone(),
+        }
+    }
+
+    /// Emits an event for each part that differs.
+    fn emit(self, draft: &mut Draft) {
+        let (id, [mut record, mut files, mut status]) = (self.record.id(), <[Fields; 3]>::default());
+        record.volume = Some(Box::new(self.record));
+        (files.checkpoints, files.snapshots_of) = (Some(Box::new(self.files)), Some(Box::new(self.name.clone())));
+        status.volume_status = Some(Box::new(self.status));
+        fields::set(draft, Entity::Volume(self.name.clone()), record);
+        fields::set(draft, Entity::Checkpoints(id), files);
+        fields::set(draft, Entity::Volume(self.name), status);
+    }
+}
+
+pub(super) fn decide(
+    draft: &mut Draft,
+    project: Option<&ProjectId>,
+    name: &VolumeName,
+    action: &VolumeAction,
+) -> Result<(), Rejection> {
+    shape::level(draft.level(), version::WORKSPACES, "workspaces and volumes")?;
+    if let VolumeAction::Create { image, request, source } = action {
+        return create(draft, project, name, image.as_ref(), request, source.as_ref());
+    }
+    let (state, volume) = (draft.state(), draft.state().volume(name)?);
+    let mut change = Change::of(volume);
+    match action {
+        VolumeAction::Create { .. } => unreachable!("decided above"),
+        VolumeAction::Report(copy, report) => return snapshot::report(draft, name, *copy, report),
+        VolumeAction::Delete => {
+            check_unused(state, volume)?;
+            remove(draft, name);
+            return Ok(());
+        }
+        VolumeAction::SetRequest(request) => change.record.request = checked_request(request)?,
+        VolumeAction::SetMirror(mirror) => {
+            shape::text("mirror", mirror.as_deref().unwrap_or_default())?;
+            if let Some(url) = mirror.as_ref().filter(|url| split_url(url).is_none()) {
+                return Err(shape::out_of_range("mirror", url, "s3://BUCKET/PREFIX"));
+            }
+            change.record.mirror.clone_from(mirror);
+            // Setting the same URL again has the bucket compared and repaired.
+            change.status.mirrored = None;
+        }
+        VolumeAction::ReportMirror(node, url, outcome) => {
+            change.status.mirrored = Some(mirror::report(draft, volume, *node, url, outcome)?)
+        }
+        VolumeAction::RestoreArchive(shard) => change.files.uploads = vec![mirror::archive(draft, volume, shard)?],
+        VolumeAction::DeleteSnapshots(only) => {
+            only.map_or(Ok(()), |id| check_unused_snapshot(state, volume, id))?;
+            let needed = change.needed(state);
+            change.status.superseded.retain(|_| only.is_some());
+            history::prune(&mut change.files.list, |id| {
+                needed.contains(&id) || only.is_some_and(|only| only != id)
+            });
+        }
+        VolumeAction::Restore(id) => {
+            check_no_writer(state, volume)?;
+            stored(state, volume, *id)?;
+            // It could never become a recovered snapshot.
+            if std::mem::take(&mut change.status.over_limit) {
+                (change.status.dirty, change.status.failure) = (None, None);
+            }
+            change.supersede(draft);
+            change.replace_head(draft, *id);
+        }
+        VolumeAction::RequestSnapshot if volume.status.dirty.is_some() => change.status.requested_index = draft.index(),
+        VolumeAction::RequestSnapshot => {}
+        VolumeAction::Import(id, snapshot) => {
+            check_import(draft, volume, *id, snapshot)?;
+            change.supersede(draft);
+            change.replace_head(draft, draft.index());
+            change.add(draft, snapshot, COPIED, draft.at());
+        }
+    }
+    change.emit(draft);
+    Ok(())
+}
+
+fn checked_request(request: &str) -> Result<String, Rejection> {
+    shape::within("bytes of the request", request.len(), 0..=REQUEST_BYTES_MAX).map(|()| request.to_owned())
+}
+
+fn create(
+    draft: &mut Draft,
+    project: Option<&ProjectId>,
+    name: &VolumeName,
+    image: Option<&Image>,
+    request: &str,
+    source: Option<&VolumeSource>,
+) -> Result<(), Rejection> {
+    check_name(draft, name)?;
+    project.map_or(Ok(()), |project| shape::name(draft.level(), "project", project))?;
+    let (state, mut record, mut status) = (draft.state(), Volume::default(), VolumeStatus::default());
+    (record.index, record.created, record.project) = (draft.index(), draft.at(), project.cloned());
+    (record.image, record.request, status.saved) = (image.cloned(), checked_request(request)?, draft.at());
+    if let Some(image) = image {
+        shape::text("image", &image.name)?;
+        if name.kind == VolumeKind::Volume || source.is_some() || image.pinned.is_some() == image.archive.is_some() {
+            return Err(shape::out_of_range(
+                "image",
+                &image.name,
+                "pinned or uploaded, and absent for a volume or a copy",
+            ));
+        }
+        image
+            .archive
+            .iter()
+            .try_for_each(|shard| checkpoint::check_holders(draft, shard))?;
+    }
+    let mut copied = None;
+    if let Some(source) = source {
+        let original = state.volume(&VolumeName::new(&name.tenant, source.kind, &source.name))?;
+        if (source.kind == VolumeKind::Volume) != (name.kind == VolumeKind::Volume) {
+            return Err(shape::out_of_range(
+                "source",
+                original.name,
+                "a volume only if the copy is one",
+            ));
+        }
+        record.image = original.image();
+        copied = source
+            .snapshot
+            .or(original.status.head)
+            .map(|id| stored(state, original, id))
+            .transpose()?;
+    }
+    check_growth(state, name, project, copied.map_or(0, |shard| shard.bytes))?;
+    let mut files = CheckpointSet::new(name.tenant.clone());
+    files
+        .uploads
+        .extend(record.image.iter().flat_map(|image| image.archive.clone()));
+    let mut change = Change {
+        name: name.clone(),
+        record,
+        status,
+        files,
+    };
+    if let Some(shard) = copied.cloned() {
+        change.replace_head(draft, draft.index());
+        change.add(
+            draft,
+            &NewSnapshot {
+                shard,
+                parent: None,
+                shared_bytes: 0,
+            },
+            COPIED,
+            draft.at(),
+        );
+    }
+    change.emit(draft);
+    Ok(())
+}
+
+fn check_name(draft: &Draft, name: &VolumeName) -> Result<(), Rejection> {
+    draft.tenant(&name.tenant)?;
+    shape::name(draft.level(), "name", &name.name)?;
+    // Commands take either in the same place.
+    if name.name.as_str().parse::<LeaseId>().is_ok() {
+        return Err(shape::out_of_range(
+            "name",
+            &name.name,
+            "something other than a lease ID",
+        ));
+    }
+    let own = || {
+        draft
+            .state()
+            .volumes()
+            .filter(|volume| volume.name.tenant == name.tenant)
+    };
+    let collides = |other: &VolumeName| {
+        other.name == name.name && (other.kind == VolumeKind::Image) == (name.kind == VolumeKind::Image)
+    };
+    match own().find(|volume| collides(volume.name)) {
+        Some(existing) => Err(existing.conflict(VolumeProblem::Exists)),
+        None => shape::within(
+            "number of volumes, workspaces and saved images",
+            own().count() + 1,
+            0..=VOLUMES_MAX,
+        ),
+    }
+}
+
+/// Returns the files of a snapshot that a node still has.
+fn stored<'a>(state: &State, volume: VolumeRef<'a>, id: u64) -> Result<&'a Shard, Rejection> {
+    match volume.shard(id) {
+        Some(shard) if state.is_stored(shard) => Ok(shard),
+        None if volume.status.head != Some(id) => Err(volume.conflict(VolumeProblem::SnapshotUnknown(id))),
+        _ => Err(volume.conflict(VolumeProblem::SnapshotLost(id))),
+    }
+}
+
+fn check_quota(state: &State, name: &VolumeName, added_bytes: u64) -> Result<(), Rejection> {
+    let Some(quota) = state.storage_quota(&name.tenant) else {
+        return Ok(());
+    };
+    let needed = state.stored_by(&name.tenant).total().saturating_add(added_bytes);
+    let (volume, problem) = (Box::new(name.clone()), Box::new(VolumeProblem::Quota(needed, quota)));
+    (needed <= quota)
+        .then_some(())
+        .ok_or(Rejection::VolumeConflict { volume, problem })
+}
+
+/// Checks that a tenant may store more, and can pay for it.
+fn check_growth(state: &State, name: &VolumeName, project: Option<&ProjectId>, bytes: u64) -> Result<(), Rejection> {
+    let is_free = state.current_policy().storage_micros_per_gb_month == 0;
+    let blocked = |cause: Cause| {
+        Err(Rejection::AccountBlocked {
+            tenant: name.tenant.clone(),
+            cause,
+        })
+    };
+    state
+        .blocked(&name.tenant, project, is_free)
+        .map_or_else(|| check_quota(state, name, bytes), blocked)
+}
+
+fn check_import(draft: &Draft, volume: VolumeRef<'_>, id: LeaseId, snapshot: &NewSnapshot) -> Result<(), Rejection> {
+    let state = draft.state();
+    check_no_writer(state, volume)?;
+    if let Some(node) = state.unsaved_node(volume) {
+        return Err(volume.conflict(VolumeProblem::Unsaved(draft.node(node)?.spec.label.clone())));
+    }
+    if (id, snapshot.parent) != (volume.id(), volume.status.head) {
+        return Err(volume.conflict(VolumeProblem::Superseded));
+    }
+    checkpoint::check_holders(draft, &snapshot.shard)?;
+    let added = snapshot.shard.bytes.saturating_sub(snapshot.shared_bytes);
+    check_growth(state, volume.name, volume.record.project.as_ref(), added)
+}
+
+fn check_no_writer(state: &State, volume: VolumeRef<'_>) -> Result<(), Rejection> {
+    let Some(writer) = state.writer_of(volume) else {
+        return Ok(());
+    };
+    Err(volume.conflict(match (writer.end_reason(), volume.name.kind) {
+        (Some(_), _) => VolumeProblem::Stopping(writer.id()),
+        (None, VolumeKind::Volume) => VolumeProblem::Written(writer.id()),
+        (None, _) => VolumeProblem::Started(writer.id()),
+    }))
+}
+
+pub(super) fn check_unused(state: &State, volume: VolumeRef<'_>) -> Result<(), Rejection> {
+    check_no_writer(state, volume)?;
+    let tenant = &volume.name.tenant;
+    // A service that is scaled to zero has no lease.
+    for (name, service) in state.services_of(tenant) {
+        let is_active = |number| number == service.status.revision || Some(number) == service.status.stable;
+        let revisions = service.revisions.iter().filter(|revision| is_active(revision.number));
+        let mut mounts = revisions
+            .flat_map(|revision| &revision.template.fields.mounts)
+            .flatten();
+        if mounts.any(|mount| mount.of(tenant) == *volume.name) {
+            return Err(volume.conflict(VolumeProblem::Served(name.name.clone())));
+        }
+    }
+    let reader = state.readers_of(volume.name).next();
+    reader.map_or(Ok(()), |(lease, _)| Err(volume.conflict(VolumeProblem::Read(lease))))
+}
+
+fn check_unused_snapshot(state: &State, volume: VolumeRef<'_>, id: u64) -> Result<(), Rejection> {
+    let problem = match state.readers_of(volume.name).find(|(_, read)| *read == Some(id)) {
+        _ if volume.snapshot(id).is_none() => VolumeProblem::SnapshotUnknown(id),
+        _ if volume.status.head == Some(id) => VolumeProblem::SnapshotCurrent(id),
+        Some((lease, _)) => VolumeProblem::Read(lease),
+        None => return Ok(()),
+    };
+    Err(volume.conflict(problem))
+}
+
+/// Deletes a volume with its snapshots.
+pub(super) fn remove(draft: &mut Draft, name: &VolumeName) {
+    let Ok(volume) = draft.state().volume(name) else { return };
+    assert!(
+        draft.state().writer_of(volume).is_none(),
+        "{name} is deleted under its writer"
+    );
+    let (mut change, mut record, mut removal) = (Change::of(volume), Volume::default(), Fields::default());
+    (record.index, record.created, record.deleted) = (change.record.index, change.record.created, true);
+    removal.volume = Some(Box::new(record));
+    change.files = CheckpointSet::new(name.tenant.clone());
+    change.files.expires = Some(draft.at());
+    change.emit(draft);
+    fields::set(draft, Entity::Volume(name.clone()), removal);
+}

@@ -1,0 +1,176 @@
+//! Decides which working copy may replace a volume's current snapshot.
+//!
+//! That right begins when an attempt is accepted, and outlasts the lease: it ends with the final snapshot, or when another
+//! writer takes over. So a failed save, a reboot or a lost node that returns in time loses nothing.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::billing::account::Cause;
+use holdfast_proto::checkpoint::{Contents, ShardedCheckpoint};
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::{
+    FINAL, NewSnapshot, PERIODIC, RECOVERED, Rollback, SaveReport, VolumeName, VolumeProblem, WorkingCopy,
+};
+
+use super::{Change, check_quota};
+use crate::machine::State;
+use crate::machine::decide::{checkpoint, fees, settle, shape};
+use crate::machine::draft::Draft;
+use crate::machine::volume::history;
+
+/// How much a volume may grow while its tenant is over the quota: enough to log in and delete files.
+const OVER_QUOTA_BYTES: u64 = 64 << 20;
+
+impl Change {
+    /// The current snapshot, and those that leases read.
+    pub(super) fn needed(&self, state: &State) -> BTreeSet<u64> {
+        let read = state.readers_of(&self.name).filter_map(|(_, snapshot)| snapshot);
+        read.chain(self.status.head).collect()
+    }
+
+    /// Adds a snapshot under this entry's index, and drops those that are no longer kept.
+    pub(super) fn add(&mut self, draft: &Draft, new: &NewSnapshot, name: &str, taken: Timestamp) {
+        let (id, bytes, mut contents) = (draft.index(), new.shard.bytes, Contents::default());
+        (contents.total_bytes, contents.shared_bytes, contents.parent) =
+            (bytes, new.shared_bytes.min(bytes), new.parent);
+        contents.added_bytes = vec![bytes - contents.shared_bytes];
+        self.files.committed = id;
+        self.files.list.push(ShardedCheckpoint {
+            id,
+            step: id,
+            name: name.to_owned(),
+            taken,
+            manifest: new.shard.root.digest,
+            bytes,
+            shards: vec![new.shard.clone()],
+            contents: Some(Box::new(contents)),
+        });
+        let kept = &history::retained(&self.files.list) | &self.needed(draft.state());
+        history::prune(&mut self.files.list, |id| kept.contains(&id));
+    }
+
+    /// Makes a snapshot current that no working copy has.
+    pub(super) fn replace_head(&mut self, draft: &Draft, id: u64) {
+        assert!(self.status.dirty.is_none(), "{} would have two writers", self.name);
+        self.mark_final();
+        let status = &mut self.status;
+        (status.head, status.saved, status.saved_index) = (Some(id), draft.at(), draft.index());
+        (status.clean_on, status.warning) = (None, None);
+        status
+            .rollback
+            .take_if(|rollback| id < draft.index() || rollback.at < draft.at());
+    }
+
+    /// Has the current snapshot kept as long as that of a stop.
+    fn mark_final(&mut self) {
+        let head = self
+            .files
+            .list
+            .iter_mut()
+            .find(|snapshot| Some(snapshot.id) == self.status.head);
+        if let Some(head) = head.filter(|head| head.name == PERIODIC) {
+            FINAL.clone_into(&mut head.name);
+        }
+    }
+
+    /// Fences the dirty working copy, if there is one.
+    pub(super) fn supersede(&mut self, draft: &Draft) {
+        let status = &mut self.status;
+        let Some(copy) = status.dirty.take() else { return };
+        status.superseded.push(copy);
+        status
+            .superseded
+            .retain(|copy| draft.state().status_of(copy.node) != NodeStatus::Removed);
+        status.rollback = Some(Rollback {
+            node: copy.node,
+            at: draft.at(),
+            files_from: status.saved,
+        });
+        (status.failure, status.over_limit) = (None, false);
+    }
+}
+
+pub(super) fn report(
+    draft: &mut Draft,
+    name: &VolumeName,
+    copy: WorkingCopy,
+    report: &SaveReport,
+) -> Result<(), Rejection> {
+    let volume = draft.state().volume(name)?;
+    let (mut change, is_current) = (Change::of(volume), volume.status.dirty == Some(copy));
+    let fenced = Err(volume.conflict(VolumeProblem::Superseded));
+    if volume.unsaved_on(copy.node) != Some(copy) {
+        return fenced;
+    }
+    change.status.superseded.retain(|other| *other != copy);
+    match report {
+        SaveReport::Failed(why) | SaveReport::OverLimit(why) if is_current => {
+            shape::text("failure", why)?;
+            change.status.failure = Some(why.clone());
+            change.status.over_limit = matches!(report, SaveReport::OverLimit(_));
+        }
+        SaveReport::Lost if is_current => {
+            change.supersede(draft);
+            change.status.superseded.retain(|other| *other != copy);
+        }
+        SaveReport::Lost => {}
+        SaveReport::Saved {
+            since,
+            taken,
+            is_final,
+            snapshot,
+            warning,
+        } => {
+            // A proposal can be applied twice, or after a later one.
+            if (is_current && *since <= volume.status.saved_index) || (!is_current && !is_final) {
+                return fenced;
+            }
+            shape::text("warning", warning.as_deref().unwrap_or_default())?;
+            snapshot
+                .iter()
+                .try_for_each(|new| checkpoint::check_holders(draft, &new.shard))?;
+            let (status, taken) = (&mut change.status, draft.at().min(*taken));
+            if is_current {
+                (status.saved, status.saved_index) = (taken, draft.index().min(*since));
+                (status.failure, status.over_limit, status.warning) = (None, false, warning.clone());
+                status.head = snapshot.as_ref().map(|_| draft.index()).or(status.head);
+            }
+            if let Some(new) = snapshot {
+                change.add(draft, new, if is_current { PERIODIC } else { RECOVERED }, taken);
+            }
+            if is_current && *is_final {
+                (change.status.dirty, change.status.clean_on) = (None, Some(copy.node));
+                change.mark_final();
+            }
+        }
+        SaveReport::Failed(_) | SaveReport::OverLimit(_) => return fenced,
+    }
+    change.emit(draft);
+    enforce_quota(draft, name);
+    Ok(())
+}
+
+/// A snapshot is never rejected for its size. Instead, a writer is stopped if it goes on adding to a full quota.
+fn enforce_quota(draft: &mut Draft, name: &VolumeName) {
+    let state = draft.state();
+    let Ok(volume) = state.volume(name) else { return };
+    let (mut change, bytes) = (Change::of(volume), volume.head().map_or(0, |shard| shard.bytes));
+    let bytes_max = volume
+        .status
+        .bytes_max
+        .unwrap_or(bytes.saturating_add(OVER_QUOTA_BYTES));
+    change.status.bytes_max = check_quota(state, name, 0).is_err().then_some(bytes_max);
+    let is_over = change.status.bytes_max.is_some_and(|most| bytes > most) && volume.status.dirty.is_some();
+    let stopped = state
+        .writer_of(volume)
+        .filter(|lease| is_over && lease.end_reason().is_none())
+        .cloned();
+    change.emit(draft);
+    if let Some(lease) = stopped {
+        fees::warn(draft, &lease, Cause::Storage, draft.at());
+        settle::end(draft, lease.id(), EndReason::Capped);
+    }
+}
