@@ -39,10 +39,10 @@ const RETURN_MS: u64 = 10_000;
 
 /// Adds file contents to a tenant's store. All calls block.
 pub struct Writer {
-    context: Arc<Context>,
+    pub(crate) context: Arc<Context>,
     tenant: TenantId,
     store: Arc<Store>,
-    pin: Pin,
+    pub(crate) pin: Pin,
     pack: PackWriter,
     pack_bytes: u64,
     /// The store is a [`Cache`], which is never collected and for which nothing is evicted.
@@ -76,7 +76,19 @@ impl Writer {
         }
     }
 
-    fn put(&mut self, chunk: Chunk, data: &[u8]) -> Result<()> {
+    /// Stores one chunk of at most 1 MiB.
+    pub fn add_chunk(&mut self, data: &[u8]) -> Result<Chunk> {
+        assert!(data.len() <= CHUNK_BYTES);
+        let chunk = chunk_of(data);
+        self.put(chunk, data).map(|()| chunk)
+    }
+
+    /// Protects a stored chunk from collection. False if it has to be added.
+    pub fn keep(&self, chunk: Chunk) -> bool {
+        self.store.pin_present(&self.pin, chunk)
+    }
+
+    pub(crate) fn put(&mut self, chunk: Chunk, data: &[u8]) -> Result<()> {
         if self.store.needs(&self.pin, chunk) {
             if !self.is_cache {
                 self.context
@@ -91,7 +103,8 @@ impl Writer {
         Ok(())
     }
 
-    fn flush(&mut self) -> Result<()> {
+    /// Makes what has been added durable, and visible to [`Self::keep`].
+    pub fn flush(&mut self) -> Result<()> {
         self.pack_bytes = 0;
         std::mem::replace(&mut self.pack, PackWriter::new(&self.store)).seal()
     }
@@ -231,7 +244,7 @@ impl Reader {
 }
 
 /// A busy holder can miss a few heartbeats, which must not restart a long transfer.
-async fn read_patiently(fetcher: &Fetcher, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
+pub(crate) async fn read_patiently(fetcher: &Fetcher, holders: &[NodeId], chunks: Vec<Chunk>) -> Result<Bytes> {
     if let Ok(data) = fetcher.data(holders, chunks.clone()).await {
         return Ok(data);
     }
@@ -277,13 +290,16 @@ impl Engine {
             .min(uploaded)
     }
 
-    /// Deletes those uploads soon. False while the tenant runs a lease with outputs, which are held alike until their commit. Blocks.
+    /// Deletes those uploads soon. False while the tenant writes outputs or volumes, which are held alike until their commit. Blocks.
     pub fn release_uploads(&self, tenant: &TenantId) -> bool {
         let state = self.context.state();
         let mut placed = state
             .live_leases()
             .filter(|lease| lease.requested.tenant == *tenant && lease.placement.is_some());
-        if placed.any(|lease| state.job_of(lease.id()).is_some_and(|job| !job.outputs.is_empty())) {
+        let writes_volume = state
+            .volumes()
+            .any(|volume| volume.name.tenant == *tenant && volume.status.dirty.is_some());
+        if writes_volume || placed.any(|lease| state.job_of(lease.id()).is_some_and(|job| !job.outputs.is_empty())) {
             return self.unused_upload_bytes(tenant) == 0;
         }
         let store = self.context.open_store(tenant);

@@ -23,6 +23,9 @@ pub enum Error {
     /// A file was restored without its data, and that is gone.
     #[error("no kept checkpoint has it any more")]
     Expired,
+    /// A volume, and its snapshot that no node has.
+    #[error("every replica of snapshot {1} of {0} is lost; restore another snapshot, or its mirror")]
+    SnapshotLost(String, u64),
     /// Data does not match its address.
     #[error("chunk {0} has the wrong size or digest")]
     Corrupt(Digest),

@@ -178,6 +178,14 @@ impl Store {
         first && !self.has(&[chunk])
     }
 
+    /// Pins a chunk if it is present. No sweep can come in between.
+    pub(crate) fn pin_present(&self, pin: &Pin, chunk: Chunk) -> bool {
+        let index = lock(&self.index);
+        let is_present = index.chunks.contains_key(&chunk);
+        lock(pin).extend(is_present.then_some(chunk.digest));
+        is_present
+    }
+
     pub(crate) fn has(&self, chunks: &[Chunk]) -> bool {
         let index = lock(&self.index);
         chunks.iter().all(|chunk| index.chunks.contains_key(chunk))

@@ -1,0 +1,333 @@
+//! The snapshots of volumes: complete directory trees, kept in the same stores as checkpoints. This is a stored format.
+//!
+//! A snapshot is a shard whose files `rows/N` are segments of the list of [`Row`]s, in rkyv, and whose file `data` has each
+//! distinct chunk of those rows. So replication, repair and collection need not tell it from a checkpoint.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use holdfast_proto::checkpoint::{Chunk, Shard};
+use holdfast_proto::frame;
+use holdfast_proto::id::{LeaseId, TenantId};
+
+use crate::bundle::{Writer, read_patiently};
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+use crate::fetch::{Fetcher, READS_AT_ONCE};
+use crate::rdma::READ_BYTES;
+use crate::replicate;
+use crate::store::{Pin, batches, chunk_of, total};
+use crate::tree::{self, CHUNK_BYTES_MAX, File};
+
+/// Most entries of a snapshot, and most bytes of their rows. A save holds them all in memory.
+pub const ROWS_MAX: usize = 4_000_000;
+/// See [`ROWS_MAX`].
+pub const ROW_BYTES_MAX: u64 = 1 << 30;
+/// Most components of a path. A scan keeps each open.
+pub const DEPTH_MAX: usize = 256;
+/// A longer list counts towards the snapshot's size, so that names and attributes are no free storage.
+const FREE_ROW_BYTES: u64 = 16 << 20;
+const ROWS: &str = "rows/";
+const DATA: &str = "data";
+
+/// One entry of a tree. In a list, paths ascend by component, so a directory precedes its contents.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct Row {
+    /// Relative, and in any encoding.
+    pub path: Vec<u8>,
+    /// Its type and content.
+    pub content: Content,
+    /// Permission, set-ID and sticky bits.
+    pub mode: u32,
+    /// Its owner, as the workload sees it.
+    pub uid: u32,
+    /// Its group, as the workload sees it.
+    pub gid: u32,
+    /// Modification time: seconds since 1970, and nanoseconds.
+    pub modified: (i64, u32),
+    /// Extended attributes.
+    pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// What a [`Row`] is.
+#[derive(Debug, Clone, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub enum Content {
+    /// A regular file's size, and its chunks with their offsets. The rest is holes.
+    File(u64, Vec<(u64, Chunk)>),
+    /// A directory.
+    Directory,
+    /// A symlink's target.
+    Symlink(Vec<u8>),
+    /// Another name for the earlier row with this path.
+    HardLink(Vec<u8>),
+    /// A named pipe.
+    Fifo,
+    /// The image's entry at this path is deleted.
+    Whiteout,
+}
+
+impl Row {
+    /// An entry of root's, without a time or attributes.
+    pub fn new(path: impl Into<Vec<u8>>, content: Content, mode: u32) -> Self {
+        Self {
+            path: path.into(),
+            content,
+            mode,
+            uid: 0,
+            gid: 0,
+            modified: (0, 0),
+            attributes: Vec::new(),
+        }
+    }
+
+    /// The chunks of a regular file, with their offsets.
+    pub fn extents(&self) -> &[(u64, Chunk)] {
+        match &self.content {
+            Content::File(_, extents) => extents,
+            _ => &[],
+        }
+    }
+}
+
+/// Splits a path. Lists are sorted by this.
+pub fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+    path.split(|byte| *byte == b'/')
+}
+
+/// Finds a path in a sorted list.
+pub fn find<'a>(rows: &'a [Row], path: &[u8]) -> Option<&'a Row> {
+    rows.get(
+        rows.binary_search_by(|row| components(&row.path).cmp(components(path)))
+            .ok()?,
+    )
+}
+
+/// Checks that rows form a tree, in which no path leads through a symlink or out of the root. A bucket may have supplied them.
+pub fn validate(rows: &[Row]) -> Result<()> {
+    let mut directories: Vec<&[u8]> = Vec::new();
+    for (at, row) in rows.iter().enumerate() {
+        let mut ends = row.path.rsplitn(2, |byte| *byte == b'/');
+        let (name, parent) = (ends.next().unwrap_or_default(), ends.next());
+        while directories.pop_if(|last| Some(*last) != parent).is_some() {}
+        let is_placed = directories.last().copied() == parent
+            && directories.len() < DEPTH_MAX
+            && rows[..at]
+                .last()
+                .is_none_or(|last| components(&last.path).lt(components(&row.path)));
+        let is_whole = match &row.content {
+            Content::File(bytes, extents) => {
+                let end = extents.iter().try_fold(0, |end, (offset, chunk)| {
+                    offset
+                        .checked_add(chunk.bytes.into())
+                        .filter(|_| *offset >= end && (1..=CHUNK_BYTES_MAX).contains(&chunk.bytes))
+                });
+                end.is_some_and(|end| end <= *bytes)
+            }
+            Content::HardLink(original) => {
+                find(&rows[..at], original).is_some_and(|row| matches!(row.content, Content::File(..)))
+            }
+            _ => true,
+        };
+        if !is_placed || !is_whole || matches!(name, b"" | b"." | b"..") || name.contains(&0) || at >= ROWS_MAX {
+            return Err(Error::Tree(format!(
+                "entry {:.200} is malformed or misplaced",
+                row.path.escape_ascii().to_string()
+            )));
+        }
+        directories.extend((row.content == Content::Directory).then_some(&row.path[..]));
+    }
+    Ok(())
+}
+
+/// Cuts a list into segments of about 256 rows and encodes them. The cuts depend on paths alone, so most survive a change.
+pub fn encode(rows: &[Row]) -> impl Iterator<Item = Result<Vec<u8>>> {
+    rows.split_inclusive(|row| chunk_of(&row.path).digest.0[0] == 0)
+        .map(|segment| {
+            let encoded = rkyv::to_bytes::<rkyv::rancor::Error>(&segment.to_vec());
+            Ok(encoded.map_err(|error| Error::Tree(error.to_string()))?.into_vec())
+        })
+}
+
+/// Decodes one segment. The whole list still needs [`validate`].
+pub fn decode(segment: &[u8]) -> Result<Vec<Row>> {
+    frame::decode_payload(segment).map_err(|error| Error::Tree(error.to_string()))
+}
+
+/// Groups items, each with a chunk of this size, so that a group is one [`Snapshot::read`].
+pub fn read_batches<T>(items: impl IntoIterator<Item = T>, bytes: impl Fn(&T) -> u32) -> Vec<Vec<T>> {
+    batches(items, READ_BYTES, bytes)
+}
+
+/// A snapshot in the local store, which keeps it for as long as this lives.
+pub struct Written {
+    /// Its root and size. Equal chunks count once.
+    pub shard: Shard,
+    chunks: BTreeSet<Chunk>,
+    _pin: Pin,
+}
+
+impl Writer {
+    /// Stores a list whose chunks this writer has added or kept, or that the store has.
+    pub fn finish_snapshot(mut self, rows: &[Row]) -> Result<Written> {
+        validate(rows)?;
+        let file = |path: String, chunks| File {
+            path,
+            modified_ns: 0,
+            chunks,
+        };
+        let mut files = Vec::new();
+        for (number, segment) in encode(rows).enumerate() {
+            files.push(file(format!("{ROWS}{number}"), self.add(&segment?[..])?));
+        }
+        let row_bytes = row_bytes(&files)?;
+        let mut chunks = BTreeSet::new();
+        let all = rows.iter().flat_map(Row::extents).map(|(_, chunk)| *chunk);
+        let data: Vec<_> = all.filter(|chunk| chunks.insert(*chunk)).collect();
+        let bytes = total(&data) + row_bytes.saturating_sub(FREE_ROW_BYTES);
+        files.push(file(DATA.to_owned(), data));
+        let root = tree::encode(&files, |chunk, data| self.put(chunk, data))?;
+        self.flush()?;
+        if let Some(missing) = chunks.iter().find(|chunk| !self.keep(**chunk)) {
+            return Err(Error::Missing(missing.digest));
+        }
+        let shard = Shard {
+            rank: 0,
+            root,
+            bytes,
+            holders: vec![self.context.node],
+        };
+        Ok(Written {
+            shard,
+            chunks,
+            _pin: self.pin,
+        })
+    }
+}
+
+fn row_bytes(segments: &[File]) -> Result<u64> {
+    Some(segments.iter().map(|file| total(&file.chunks)).sum())
+        .filter(|bytes| *bytes <= ROW_BYTES_MAX)
+        .ok_or_else(|| Error::Tree(format!("more than {} MiB of names and attributes", ROW_BYTES_MAX >> 20)))
+}
+
+/// A snapshot that is being read from its holders.
+pub struct Snapshot {
+    fetcher: Fetcher,
+    /// Its root, size and holders.
+    pub shard: Shard,
+    /// Its entries, validated.
+    pub rows: Vec<Row>,
+}
+
+impl Snapshot {
+    /// Returns the verified data of one of [`read_batches`], back to back.
+    pub async fn read(&self, chunks: Vec<Chunk>) -> Result<Bytes> {
+        read_patiently(&self.fetcher, &self.shard.holders, chunks).await
+    }
+
+    /// Marks the transfer as complete. Otherwise it is listed as cancelled.
+    pub fn finish(&self) {
+        drop(self.fetcher.finish(Ok(())));
+    }
+}
+
+impl Engine {
+    /// Reads the list of a snapshot. The transfer is listed under `lease`.
+    pub async fn read_snapshot(&self, lease: LeaseId, tenant: &TenantId, shard: Shard) -> Result<Arc<Snapshot>> {
+        let fetcher = Fetcher::new(&self.context, lease, tenant, "restore").await?;
+        fetcher.report(|transfer| transfer.total_bytes = shard.bytes);
+        let (mut segments, ..) = fetcher.tree(&shard).await?;
+        segments.retain(|file| file.path.starts_with(ROWS));
+        row_bytes(&segments)?;
+        let chunks: Vec<_> = segments.iter().flat_map(|file| &file.chunks).copied().collect();
+        let mut reads = Vec::new();
+        for batch in read_batches(chunks, |chunk| chunk.bytes) {
+            reads.push(fetcher.read(&shard.holders, batch));
+        }
+        let data: Vec<Bytes> = stream::iter(reads)
+            .buffered(READS_AT_ONCE)
+            .boxed()
+            .try_collect()
+            .await?;
+        let decoded = self.context.runtime.blocking(move || {
+            let (mut data, mut rows) = (Bytes::from(data.concat()), Vec::new());
+            for segment in segments {
+                rows.extend(decode(&data.split_to(total(&segment.chunks) as usize))?);
+            }
+            validate(&rows).map(|()| rows)
+        });
+        Ok(Arc::new(Snapshot {
+            rows: decoded.await?,
+            fetcher,
+            shard,
+        }))
+    }
+
+    /// Copies a snapshot into the local store, which keeps it for ten minutes, so that another can be built on it.
+    pub async fn fetch_snapshot(&self, volume: LeaseId, tenant: &TenantId, shard: &Shard) -> Result<()> {
+        replicate::hold(&self.context, volume, tenant, shard).await
+    }
+
+    /// Returns how much of a new snapshot its parent has too.
+    pub async fn shared_bytes(&self, volume: LeaseId, tenant: &TenantId, new: &Written, parent: &Shard) -> Result<u64> {
+        let fetcher = Fetcher::new(&self.context, volume, tenant, "replicate")
+            .await?
+            .unlisted();
+        let (mut files, ..) = fetcher.tree(parent).await?;
+        let mut data = files.pop().map(|data| data.chunks).unwrap_or_default();
+        let new_data: u64 = new.chunks.iter().map(|chunk| u64::from(chunk.bytes)).sum();
+        let rows = parent
+            .bytes
+            .saturating_sub(total(&data))
+            .min(new.shard.bytes - new_data);
+        data.retain(|chunk| new.chunks.contains(chunk));
+        Ok(total(&data) + rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rows(list: &str) -> Vec<Row> {
+        let row = |word: &str| match (word.strip_suffix('/'), word.split_once('>'), word.split_once('=')) {
+            (Some(path), ..) => Row::new(path, Content::Directory, 0o755),
+            (_, Some((path, target)), _) => Row::new(path, Content::Symlink(target.into()), 0o777),
+            (.., Some((path, original))) => Row::new(path, Content::HardLink(original.into()), 0o644),
+            _ => Row::new(word, Content::File(9, vec![(4, chunk_of(b"data"))]), 0o4755),
+        };
+        list.split(' ').map(row).collect()
+    }
+
+    #[test]
+    fn only_a_tree_is_valid() {
+        validate(&rows("a/ a/b/ a/b/c a/b-c a/d=a/b/c a.b>/etc")).unwrap();
+        for list in [
+            "a/b",
+            "/a",
+            "../",
+            "a/ a/../",
+            "a>/etc a/passwd",
+            "a>/etc a/",
+            "b a",
+            "a=/etc/shadow",
+            "a>x b=a",
+            "a\0",
+        ] {
+            assert!(validate(&rows(list)).is_err(), "{list}");
+        }
+    }
+
+    #[test]
+    fn the_stored_format_does_not_change() {
+        let mut list = rows("a/ a/b a/c=a/b a/d>b");
+        list.extend([Row::new("e", Content::Fifo, 0o600), Row::new("f", Content::Whiteout, 0)]);
+        (list[1].uid, list[1].gid, list[1].modified) = (1, 2, (-3, 4));
+        list[1].attributes.push(("user.a".into(), "b".into()));
+        let segment = encode(&list).next().unwrap().unwrap();
+        assert_eq!(decode(&segment).unwrap(), list);
+        assert_eq!(chunk_of(&segment).digest.to_string(), "PIN");
+    }
+}
