@@ -313,6 +313,11 @@ impl Context {
             lease,
             change: Box::new(change),
         };
+        self.submit(lease, command).await
+    }
+
+    /// As [`Self::change`], for any command about a lease or a volume.
+    pub(crate) async fn submit(&self, lease: LeaseId, command: Command) -> bool {
         let (index, accepted) = loop {
             match self.propose.propose(by_node(self.node, command.clone())).await {
                 Outcome::Applied { index, .. } => break (index, true),

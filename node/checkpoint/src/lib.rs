@@ -7,6 +7,8 @@
 //! A shard is a hash `tree` whose root is in the log, so every byte is verified against the log wherever it is read. [`Engine`] is
 //! the entry point. `holdfast-transfer` serves clusters and checkpoints from before cluster version 10.
 //!
+//! A [`volume`] keeps each [`snapshot`] in the same stores.
+//!
 //! The public items serve sibling crates and may change.
 
 #[doc(hidden)]
@@ -41,11 +43,13 @@ mod replicate;
 mod restore;
 pub mod runtime;
 mod scan;
+pub mod snapshot;
 mod stage;
 mod store;
 #[cfg(test)]
 mod tests;
 mod tree;
+pub mod volume;
 mod window;
 pub mod wire;
 

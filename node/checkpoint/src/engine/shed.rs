@@ -74,9 +74,7 @@ impl Engine {
         let mut own =
             Vec::from_iter(held(&state, context.node).filter(|(lease, _, shard)| seen.insert((*lease, shard.root))));
         own.sort_by_cached_key(|(lease, _, shard)| {
-            let is_fallback = state
-                .checkpoints_of(*lease)
-                .is_some_and(|set| state.is_fallback(set, shard.root));
+            let is_fallback = state.is_spare(*lease, shard.root);
             // The next capture of a lease that runs here would store its chunks again.
             (!is_fallback, running.contains(lease), Reverse(shard.bytes))
         });
@@ -107,7 +105,7 @@ async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pr
     let stays = |node: &NodeId| *node != context.node && state.is_in_service(*node);
     let others: Vec<_> = shard.holders.iter().copied().filter(stays).collect();
     let verified = match (level, &others[..]) {
-        (Pressure::Release, _) if state.is_fallback(set, root) => None,
+        (Pressure::Release, _) if state.is_spare(lease, root) => None,
         (Pressure::Release, []) => return Ok(false),
         (Pressure::Release, [other]) | (_, [other, _, ..]) => Some(*other),
         _ => {
