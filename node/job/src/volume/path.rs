@@ -1,0 +1,69 @@
+//! Which paths belong to a volume, and how to reach them without following a symlink or exceeding `PATH_MAX`.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use holdfast_checkpoint::snapshot::components;
+use rustix::fs::{self, Mode, OFlags};
+
+/// The trees that a snapshot holds, in its order, with their initial modes. The overlay's work directories lie beside the first.
+pub(super) const TOPS: [(&str, u32); 3] = [("layer/upper", 0o755), ("tmp", 0o1777), ("work", 0o755)];
+
+pub(super) fn open_directory(parent: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
+    fs::openat(
+        parent,
+        name,
+        OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+}
+
+/// A path as its workload sees it, or relative to the working directory or the volume.
+pub(super) fn shown(path: &[u8]) -> String {
+    let path = String::from_utf8_lossy(path);
+    let inside = path.strip_prefix("work/").or(path.strip_prefix(TOPS[0].0));
+    inside.map_or_else(|| format!("/{path:.200}"), |inside| format!("{inside:.200}"))
+}
+
+pub(super) fn at<E: Into<io::Error>>(path: &[u8]) -> impl Fn(E) -> io::Error {
+    move |error| {
+        let error = error.into();
+        io::Error::new(error.kind(), format!("{}: {error}", shown(path)))
+    }
+}
+
+/// Keeps the directories of the last path open, so that paths in list order take one step each.
+pub(super) struct Cursor<'a> {
+    root: BorrowedFd<'a>,
+    open: Vec<(Vec<u8>, OwnedFd)>,
+}
+
+impl<'a> Cursor<'a> {
+    pub(super) fn new(root: &'a impl AsFd) -> Self {
+        Self {
+            root: root.as_fd(),
+            open: Vec::new(),
+        }
+    }
+
+    fn last(&self) -> BorrowedFd<'_> {
+        self.open.last().map_or(self.root, |(_, directory)| directory.as_fd())
+    }
+
+    /// Returns the directory that holds a path, and its name there.
+    pub(super) fn parent<'p>(&mut self, path: &'p [u8]) -> rustix::io::Result<(BorrowedFd<'_>, &'p [u8])> {
+        let mut names: Vec<_> = components(path).collect();
+        let name = names.pop().unwrap_or_default();
+        let common = self
+            .open
+            .iter()
+            .zip(&names)
+            .take_while(|((open, _), name)| open == *name)
+            .count();
+        self.open.truncate(common);
+        for name in &names[common..] {
+            self.open.push((name.to_vec(), open_directory(self.last(), name)?));
+        }
+        Ok((self.last(), name))
+    }
+}
