@@ -97,7 +97,8 @@ fn bind(source: &Path, target: &Path, restrictions: u64, users: Option<&File>) -
 fn overlay(lower: &str, upper: &str, work: &str, target: &str) -> io::Result<()> {
     fs::create_dir_all(work).and_then(|()| fs::create_dir_all(target))?;
     // Outputs are read from the upper layer, which must have whole files under their own paths, whatever the kernel's defaults.
-    let options = format!("lowerdir={lower},upperdir={upper},workdir={work},redirect_dir=off,metacopy=off");
+    // An index would tie a workspace's layer to one unpacked copy of its image.
+    let options = format!("lowerdir={lower},upperdir={upper},workdir={work},redirect_dir=off,metacopy=off,index=off");
     Ok(mount(
         Some("overlay"),
         target,
@@ -122,6 +123,10 @@ pub(super) fn root(image: Option<&Path>, folder: &Path, extras: &Extras) -> io::
     // These cover whatever the image has there: runc would follow a symlink such as one to /proc/1/root.
     for name in ["", "dev", "holdfast", "proc", "sys", "workspace"] {
         let path = Path::new(&upper).join(name);
+        // The layer may come from a tenant's snapshot.
+        if path.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
+            fs::remove_file(&path)?;
+        }
         fs::create_dir_all(&path).and_then(|()| chown(path, owner, owner))?;
     }
     // The layer's top is the container's `/`, which some images let their own user write.

@@ -1,0 +1,226 @@
+//! The directories of volumes on this node: working copies, and read-only copies that a tenant's leases share.
+//!
+//! Each has the layout of a run's directory, so a run links to a workspace's, and gets a private copy restored into its own.
+
+mod capture;
+mod index;
+mod owners;
+mod path;
+mod restore;
+mod scan;
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+
+use futures_util::future::BoxFuture;
+use holdfast_checkpoint::Error;
+use holdfast_checkpoint::bundle::Writer;
+use holdfast_checkpoint::snapshot::{Row, Snapshot};
+use holdfast_checkpoint::volume::{Capture, Captured, Directories, VOLUMES_DIR};
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::supervisor::record;
+use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
+use holdfast_executor::{enter, procfs};
+use holdfast_proto::id::TenantId;
+use holdfast_storage::machine::volume::VolumeRef;
+
+use self::owners::Owners;
+use crate::context::{Parts, size};
+use crate::preparation::Preparation;
+use crate::scratch::volumes::OWNERS_FILE;
+use crate::{lock, scratch};
+
+/// Names the boot in which the files were restored, until they are on disk.
+const VOLATILE_FILE: &str = "volatile";
+/// A directory entry takes about this much of the disk.
+const ENTRY_BYTES: u64 = 4 << 10;
+
+/// A lock for each read-only copy that a run is restoring or waiting for.
+static RESTORING: Mutex<BTreeMap<PathBuf, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
+
+/// The node's file system.
+pub(crate) struct Local(pub(crate) Weak<Parts>);
+
+fn owners_of(directory: &Path) -> io::Result<Owners> {
+    record::read(directory, OWNERS_FILE)?.ok_or(io::ErrorKind::NotFound.into())
+}
+
+/// An IO error proves nothing, and must not get a directory discarded.
+fn is_intact(directory: &Path) -> bool {
+    directory.join(OWNERS_FILE).try_exists().unwrap_or(true)
+        && !fs::read(directory.join(VOLATILE_FILE)).is_ok_and(|boot| boot != procfs::boot_id().as_bytes())
+}
+
+impl Directories for Local {
+    fn is_running(&self, run: RunKey) -> bool {
+        self.0
+            .upgrade()
+            .is_none_or(|parts| enter::is_running(&parts.directory(run)))
+    }
+
+    fn never_ran(&self, run: RunKey) -> bool {
+        let setup = self
+            .0
+            .upgrade()
+            .and_then(|parts| record::read::<Setup>(&parts.directory(run), SETUP_FILE).ok()?);
+        setup.is_some_and(|setup| setup.failure.is_some())
+    }
+
+    fn is_intact(&self, directory: &Path) -> bool {
+        is_intact(directory)
+    }
+
+    fn has_owners(&self, directory: &Path, tenant: &TenantId) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|parts| owners_of(directory).ok() == Some(Owners::of(&parts, tenant)))
+    }
+
+    fn capture(&self, capture: &Capture, writer: Writer) -> Result<Captured, Error> {
+        let run = || {
+            let volatile = capture.directory.join(VOLATILE_FILE);
+            if volatile.exists() {
+                let directory = File::open(&capture.directory)?;
+                rustix::fs::syncfs(&directory)?;
+                fs::remove_file(volatile).and_then(|()| directory.sync_all())?;
+            }
+            capture::run(capture, owners_of(&capture.directory)?, writer)
+        };
+        run().map_err(|error| error.downcast().unwrap_or_else(Error::Read))
+    }
+
+    fn restore(
+        &self,
+        run: RunKey,
+        directory: PathBuf,
+        snapshot: Option<Arc<Snapshot>>,
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        let restore = move |parts: &Parts| {
+            let tenant = (parts.state)()
+                .leases
+                .get(&run.lease)
+                .ok_or(Error::Fenced)?
+                .requested
+                .tenant
+                .clone();
+            // Its first save copies whatever the local store lacks.
+            let shard = snapshot.as_ref().map(|snapshot| &snapshot.shard);
+            let unstored = shard
+                .filter(|shard| !shard.holders.contains(&parts.node))
+                .map_or(0, |shard| shard.bytes);
+            replace(
+                &Preparation::new(parts, &tenant, run, 0),
+                &directory,
+                snapshot.clone(),
+                unstored,
+            )
+            .map_err(Error::Read)?;
+            let rows = snapshot.map(|snapshot| snapshot.rows.clone()).unwrap_or_default();
+            index::save(&directory, &(rows, Vec::new()), None).map_err(Error::Read)?;
+            scratch::volumes::set_stored(&directory, if unstored > 0 { 0 } else { scratch::usage(&directory) });
+            Ok(())
+        };
+        Box::pin(async move { self.0.upgrade().ok_or(Error::Fenced)?.blocking(restore).await })
+    }
+}
+
+fn replace(
+    preparation: &Preparation<'_>,
+    directory: &Path,
+    snapshot: Option<Arc<Snapshot>>,
+    extra_bytes: u64,
+) -> io::Result<()> {
+    let parts = preparation.parts;
+    scratch::discard(parts, directory);
+    // Only the daemon may reach a tenant's set-user-ID programs.
+    DirBuilder::new().mode(0o700).create(directory)?;
+    fs::write(directory.join(VOLATILE_FILE), procfs::boot_id())?;
+    // Otherwise a crash could bring the stale directory back, which the log would then take for the newest.
+    [directory, &parts.runs.join(VOLUMES_DIR)]
+        .iter()
+        .try_for_each(|path| File::open(path)?.sync_all())?;
+    fill(preparation, directory, snapshot, extra_bytes)?;
+    record::write_atomic(directory, OWNERS_FILE, &Owners::of(parts, preparation.tenant))
+}
+
+/// Writes a snapshot into a directory that has none of its entries, if the disk has room for `extra_bytes` too. Blocks.
+pub(crate) fn fill(
+    preparation: &Preparation<'_>,
+    directory: &Path,
+    snapshot: Option<Arc<Snapshot>>,
+    extra_bytes: u64,
+) -> io::Result<()> {
+    let (parts, tenant) = (preparation.parts, preparation.tenant);
+    let (rows, owners) = (
+        snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.rows),
+        Owners::of(parts, tenant),
+    );
+    let bytes: u64 = rows
+        .iter()
+        .flat_map(Row::extents)
+        .map(|(_, chunk)| u64::from(chunk.bytes))
+        .sum();
+    let needed = bytes + extra_bytes + rows.len() as u64 * ENTRY_BYTES;
+    scratch::admit_stored(parts, tenant, needed)
+        .map_err(|error| io::Error::other(format!("its files need {}, and {error}", size(needed))))?;
+    if let Some(snapshot) = &snapshot {
+        let progress = |done: u64| {
+            if parts.clock.boot_ms() > preparation.began_ms + 1_000 {
+                preparation.progress(|| format!("Restoring files: {} of {}", size(done), size(bytes)));
+            }
+            // A restore that makes progress has no time limit.
+            Preparation::new(parts, tenant, preparation.run, 0).check(0)
+        };
+        restore::run(&parts.runtime, snapshot, directory, owners, &progress)?;
+        if preparation.has_reported() {
+            parts.report(preparation.run, "");
+        }
+    }
+    restore::complete(directory, owners)
+}
+
+/// Opens a snapshot that a run reads. Blocks.
+pub(crate) fn open(
+    preparation: &Preparation<'_>,
+    volume: VolumeRef<'_>,
+    snapshot: Option<u64>,
+) -> io::Result<Option<Arc<Snapshot>>> {
+    let parts = preparation.parts;
+    parts
+        .runtime
+        .block_on(parts.volumes().read(preparation.run.lease, volume, snapshot))
+        .map_err(into_io)
+}
+
+/// Returns the read-only copy of a snapshot, which `link` protects from eviction. Blocks.
+pub(crate) fn shared_copy(
+    preparation: &Preparation<'_>,
+    volume: VolumeRef<'_>,
+    snapshot: Option<u64>,
+    link: &Path,
+) -> io::Result<PathBuf> {
+    let directory = scratch::volumes::shared_directory(preparation.parts, volume, snapshot);
+    scratch::claim(&directory, link)?;
+    let mut restoring = lock(&RESTORING);
+    restoring.retain(|_, turn| Arc::strong_count(turn) > 1);
+    let turn = restoring.entry(directory.clone()).or_default().clone();
+    drop(restoring);
+    let _turn = lock(&turn);
+    if !is_intact(&directory) {
+        replace(preparation, &directory, open(preparation, volume, snapshot)?, 0)?;
+    }
+    Ok(directory)
+}
+
+pub(crate) fn into_io(error: Error) -> io::Error {
+    match error {
+        Error::Read(error) => error,
+        Error::Missing(_) => io::Error::other(error),
+        Error::Tree(_) => io::Error::new(io::ErrorKind::FileTooLarge, error.to_string()),
+        error => io::Error::other(holdfast_base::error::chain(&error)),
+    }
+}

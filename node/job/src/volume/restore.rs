@@ -1,0 +1,215 @@
+//! Writes a snapshot into a directory. The daemon is root and the snapshot is the tenant's, so no symlink is ever followed.
+
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileExt, PermissionsExt, chown};
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use holdfast_checkpoint::snapshot::{Content, Row, Snapshot, read_batches};
+use holdfast_executor::supervisor::setup::LAYER_DIR;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use tokio::runtime::Handle;
+
+use super::into_io;
+use super::owners::Owners;
+use super::path::{Cursor, TOPS, at, open_directory};
+
+/// Batches that are fetched and written at once.
+const BATCHES_AT_ONCE: usize = 16;
+
+/// The positions of a row and of one of its extents.
+type Piece = (usize, usize);
+
+struct Target {
+    snapshot: Arc<Snapshot>,
+    root: File,
+    owners: Owners,
+}
+
+/// The daemon trusts the paths of the tops, and keeps its own files beside them.
+fn belongs(row: &Row) -> bool {
+    TOPS.iter().any(|(top, _)| match row.path.strip_prefix(top.as_bytes()) {
+        Some([]) => row.content == Content::Directory,
+        rest => rest.is_some_and(|rest| rest.starts_with(b"/")),
+    })
+}
+
+/// Blocks. `progress` gets the bytes written so far, and may cancel.
+pub(super) fn run(
+    runtime: &Handle,
+    snapshot: &Arc<Snapshot>,
+    directory: &Path,
+    owners: Owners,
+    progress: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let rows = &snapshot.rows;
+    if let Some(row) = rows
+        .iter()
+        .find(|row| !belongs(row) && (row.path != LAYER_DIR.as_bytes() || row.content != Content::Directory))
+    {
+        return Err(at(&row.path)(io::Error::other(
+            "the snapshot has an entry outside its volume",
+        )));
+    }
+    let target = Arc::new(Target {
+        snapshot: snapshot.clone(),
+        root: File::open(directory)?,
+        owners,
+    });
+    let (mut cursor, directories) = (
+        Cursor::new(&target.root),
+        rows.iter().filter(|row| row.content == Content::Directory),
+    );
+    for row in directories.clone() {
+        let made = cursor
+            .parent(&row.path)
+            .and_then(|(parent, name)| fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)));
+        made.map_err(at(&row.path))?;
+    }
+    let pieces = rows
+        .iter()
+        .enumerate()
+        .flat_map(|(at, row)| (0..row.extents().len()).map(move |extent| (at, extent)));
+    let batches = read_batches(pieces, |(row, extent)| rows[*row].extents()[*extent].1.bytes);
+    let tasks = stream::iter(spread(batches)).map(|pieces| runtime.spawn(target.clone().fetch(pieces)));
+    let (mut tasks, mut done) = (tasks.buffer_unordered(BATCHES_AT_ONCE), 0);
+    while let Some(bytes) = runtime.block_on(tasks.next()) {
+        done += bytes??;
+        progress(done)?;
+    }
+    // Directories come last and children first, because writing into one changes its time, and it may be read-only.
+    let others = rows
+        .iter()
+        .filter(|row| row.content != Content::Directory && row.extents().len() != 1);
+    for row in others.chain(directories.rev().filter(|row| belongs(row))) {
+        target.finish(&mut cursor, row).map_err(at(&row.path))?;
+    }
+    snapshot.finish();
+    Ok(())
+}
+
+/// Interleaves distant batches. Neighbours would wait for each other's lock on one file or directory.
+fn spread(batches: Vec<Vec<Piece>>) -> impl Iterator<Item = Vec<Piece>> {
+    let lane = batches.len().div_ceil(BATCHES_AT_ONCE);
+    let mut numbered: Vec<_> = batches.into_iter().enumerate().collect();
+    numbered.sort_by_key(|(at, _)| at % lane);
+    numbered.into_iter().map(|(_, batch)| batch)
+}
+
+/// Creates the tops that a snapshot lacks.
+pub(super) fn complete(directory: &Path, owners: Owners) -> io::Result<()> {
+    for (path, mode) in TOPS
+        .map(|(top, mode)| (directory.join(top), mode))
+        .iter()
+        .filter(|(path, _)| !path.exists())
+    {
+        std::fs::create_dir_all(path)?;
+        chown(path, owners.on_host(0), owners.on_host(0))?;
+        std::fs::set_permissions(path, Permissions::from_mode(*mode))?;
+    }
+    Ok(())
+}
+
+fn create(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<File> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+fn times(row: &Row) -> Timestamps {
+    let time = Timespec {
+        tv_sec: row.modified.0,
+        tv_nsec: row.modified.1.min(999_999_999).into(),
+    };
+    Timestamps {
+        last_access: time,
+        last_modification: time,
+    }
+}
+
+impl Target {
+    async fn fetch(self: Arc<Self>, pieces: Vec<Piece>) -> io::Result<u64> {
+        let chunks = pieces
+            .iter()
+            .map(|(row, extent)| self.snapshot.rows[*row].extents()[*extent].1)
+            .collect();
+        let data = self.snapshot.read(chunks).await.map_err(into_io)?;
+        let write = move || {
+            let (mut cursor, mut rest) = (Cursor::new(&self.root), data.clone());
+            for (row, extent) in pieces {
+                let row = &self.snapshot.rows[row];
+                let (offset, chunk) = row.extents()[extent];
+                self.write(&mut cursor, row, offset, &rest.split_to(chunk.bytes as usize))
+                    .map_err(at(&row.path))?;
+            }
+            Ok(data.len() as u64)
+        };
+        tokio::task::spawn_blocking(write).await?
+    }
+
+    /// Also finishes a file that has no other extent.
+    fn write(&self, cursor: &mut Cursor<'_>, row: &Row, offset: u64, data: &[u8]) -> io::Result<()> {
+        let (parent, name) = cursor.parent(&row.path)?;
+        let file = create(parent, name)?;
+        file.write_all_at(data, offset)?;
+        if row.extents().len() == 1 {
+            self.describe(&file, row)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn finish(&self, cursor: &mut Cursor<'_>, row: &Row) -> io::Result<()> {
+        let ((parent, name), mode) = (cursor.parent(&row.path)?, Mode::from_raw_mode(row.mode & 0o777));
+        match &row.content {
+            Content::File(..) => return self.describe(create(parent, name)?, row),
+            Content::Directory => return self.describe(open_directory(parent, name)?, row),
+            Content::HardLink(original) => {
+                let mut other = Cursor::new(&self.root);
+                let (directory, original) = other.parent(original)?;
+                return Ok(fs::linkat(directory, original, parent, name, AtFlags::empty())?);
+            }
+            Content::Symlink(target) => fs::symlinkat(&target[..], parent, name)?,
+            Content::Whiteout => fs::mknodat(parent, name, FileType::CharacterDevice, Mode::empty(), 0)?,
+            Content::Fifo => {
+                fs::mknodat(parent, name, FileType::Fifo, mode, 0)?;
+                fs::chmodat(parent, name, mode, AtFlags::empty())?;
+            }
+        }
+        let (uid, gid) = self.owner(row);
+        fs::chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
+        Ok(fs::utimensat(parent, name, &times(row), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    fn owner(&self, row: &Row) -> (Option<Uid>, Option<Gid>) {
+        (
+            self.owners.on_host(row.uid).map(Uid::from_raw),
+            self.owners.on_host(row.gid).map(Gid::from_raw),
+        )
+    }
+
+    /// The owner comes first, because changing it clears set-ID bits and capabilities.
+    fn describe(&self, file: impl AsFd, row: &Row) -> io::Result<()> {
+        let ((uid, gid), end) = (
+            self.owner(row),
+            row.extents()
+                .last()
+                .map_or(0, |(at, chunk)| at + u64::from(chunk.bytes)),
+        );
+        if let Content::File(bytes, _) = row.content
+            && bytes > end
+        {
+            fs::ftruncate(&file, bytes)?;
+        }
+        fs::fchown(&file, uid, gid)?;
+        for (name, value) in &row.attributes {
+            if let Some(value) = self.owners.attribute_on_host(name, value) {
+                fs::fsetxattr(&file, &name[..], &value, XattrFlags::empty())?;
+            }
+        }
+        fs::fchmod(&file, Mode::from_raw_mode(row.mode & 0o7777))?;
+        Ok(fs::futimens(&file, &times(row))?)
+    }
+}
