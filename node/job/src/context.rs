@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use holdfast_api::delivery::egress::Reach;
 use holdfast_base::env::{Clock, Entropy};
 use holdfast_checkpoint::Engine;
 use holdfast_checkpoint::platform::{Linux, Platform};
+use holdfast_checkpoint::volume::Volumes;
 use holdfast_consensus::Propose;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::launch_config::Outfit;
@@ -41,6 +42,8 @@ pub struct Config {
     pub idmapped_mounts: bool,
     /// The allow-list for `--volume`.
     pub volumes: Vec<SharedDirectory>,
+    /// Time between two snapshots of a workspace or a volume that is in use.
+    pub snapshot_interval_ms: u64,
 }
 
 impl Default for Config {
@@ -53,6 +56,7 @@ impl Default for Config {
             registry_mirrors: BTreeMap::new(),
             idmapped_mounts: true,
             volumes: Vec::new(),
+            snapshot_interval_ms: 60_000,
         }
     }
 }
@@ -77,6 +81,8 @@ pub struct Parts {
     pub transport: Arc<dyn Transport>,
     /// Stores uploads and outputs.
     pub engine: Arc<Engine>,
+    /// Keeps the working copies of volumes. [`crate::Jobs::start`] sets it.
+    pub working_copies: OnceLock<Arc<Volumes>>,
     /// Where tenants' URLs may lead.
     pub egress: Arc<Reach>,
     /// The clocks.
@@ -120,6 +126,8 @@ pub(crate) const CACHES_DIR: &str = "caches";
 pub(crate) const DOWNLOADS_DIR: &str = "downloads";
 /// In a run: symlinks to the image and the cache that it uses, which protect them from eviction.
 pub(crate) const USED_LINKS: [&str; 2] = ["image", "cache"];
+/// In a run: the same for the directories of its volumes.
+pub(crate) const MOUNTS_DIR: &str = "mounts";
 /// In a run: its `/tmp`.
 pub(crate) const TMP_DIR: &str = "tmp";
 /// In a run: the read-only `/holdfast` of its container.
@@ -140,6 +148,10 @@ impl Parts {
             trial_root: Outfit::trial_root_of(self.node),
             trial_timeout_ms: TRIAL_TIMEOUT_MS,
         }
+    }
+
+    pub(crate) fn volumes(&self) -> &Arc<Volumes> {
+        self.working_copies.wait()
     }
 
     pub(crate) fn directory(&self, run: RunKey) -> PathBuf {

@@ -8,12 +8,13 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
 use holdfast_executor::supervisor::record::{self, CLAIM_FILE, WORK_DIR};
 use holdfast_executor::supervisor::setup::{
-    Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_MOUNT,
+    Container, LAYER_DIR, ROOT_MOUNT, STAGE, Setup, UPPER_DIR, WORKSPACE_MOUNT, WORKSPACE_PATH,
 };
 use holdfast_executor::supervisor::spec::Spec;
 use holdfast_proto::id::LeaseId;
@@ -24,7 +25,7 @@ use crate::oci;
 use crate::tree::{self, Dir, Entry, Visit, normal};
 
 /// Most symlinks in one path, as in Linux.
-const LINKS_MAX: usize = 40;
+pub(crate) const LINKS_MAX: usize = 40;
 
 /// The last run of a lease that was launched on this node.
 pub(crate) fn last_run(parts: &Parts, lease: LeaseId) -> io::Result<RunKey> {
@@ -78,8 +79,13 @@ fn roots_of(parts: &Parts, directory: &Path, container: &Container, layers: Laye
         if let Ok(input) = source.strip_prefix(&work) {
             return Some((work, input.to_owned()));
         }
-        // Not volumes: root would ignore their permissions.
-        let is_own = source.starts_with(directory) || source.starts_with(parts.runs.join(CACHES_DIR));
+        // Not the host's directories or read-only volumes: root would ignore their permissions.
+        let volume = source
+            .parent()
+            .filter(|volume| volume.starts_with(parts.runs.join(VOLUMES_DIR)));
+        let is_own = source.starts_with(directory)
+            || source.starts_with(parts.runs.join(CACHES_DIR))
+            || volume.is_some_and(|volume| volume.extension().is_none());
         (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then(|| whole(source))
     };
     let path = |value: &serde_json::Value| PathBuf::from(value.as_str().unwrap_or_default());
@@ -112,7 +118,7 @@ fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
         None => {
             let (state, work) = ((parts.state)(), directory.join(WORK_DIR));
             let cwd = spec.cwd.clone().unwrap_or_else(|| work.clone());
-            let mut roots = vec![(work.clone(), work)];
+            let mut roots = vec![(WORKSPACE_PATH.into(), work.clone()), (work.clone(), work)];
             // A trusted workload could read and write all of this itself.
             if state
                 .leases
@@ -193,7 +199,7 @@ impl View {
                 wanted.display(),
                 [oci::WORKSPACE, "/tmp", oci::CHECKPOINTS, oci::CACHE].join(", "),
             );
-            let text = format!("{path}: only paths in {copied} and an image can be copied");
+            let text = format!("{path}: only paths in {copied}, a writable named volume and an image can be copied");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         };
         let evicted = |_| {

@@ -1,7 +1,9 @@
 //! Fills a run's directory before its launch, and writes its [`Setup`]. The lease is not billed meanwhile.
 
 mod container;
+mod mounts;
 mod seed;
+mod template;
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -26,7 +28,7 @@ use crate::context::{Parts, printable};
 use crate::devices::Devices;
 use crate::oci::{self, Plan};
 use crate::preparation::Preparation;
-use crate::scratch::{self, quota, storage};
+use crate::scratch::{quota, storage};
 use crate::secret::Values;
 use crate::tool::NODE_LACKS;
 use crate::tree::Dir;
@@ -62,7 +64,12 @@ impl Wanted {
             state.is_contained(state.needs_of(lease)),
         );
         let has_models = models(&lease.requested.workload).next().is_some();
-        let is_needed = contained || has_models || fields.job.is_some() || lease.requested.kind == LeaseKind::Session;
+        let is_needed = contained
+            || fields.ports.is_some()
+            || has_models
+            || fields.job.is_some()
+            || fields.mounts.is_some()
+            || lease.requested.kind == LeaseKind::Session;
         Ok(is_needed.then(|| Self {
             order: order.clone(),
             job: fields.job.as_deref().cloned().unwrap_or_default(),
@@ -88,9 +95,13 @@ impl Wanted {
 
     /// Blocks. Whatever a tenant's request can cause goes into the setup; an error is the node's, and moves the lease.
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
+        let unrestored = self.restore_written(parts)?;
         let preparation = Preparation::new(parts, self.tenant(), self.order.run, self.order.work.allocation.rank);
         let mut tries = 0;
         let filled = loop {
+            if let Some(error) = unrestored {
+                break Err(error);
+            }
             tries += 1;
             let filled = self.fill(&preparation);
             let patient = if self.first {
@@ -137,7 +148,12 @@ impl Wanted {
     fn fill(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
         let (parts, directory) = (preparation.parts, &self.order.folder);
         let mut setup = Setup::default();
-        if !self.contained && self.job == Job::default() && models(&self.order.work.requested.workload).next().is_none()
+        let has_models = models(&self.order.work.requested.workload).next().is_some();
+        if !self.contained
+            && self.fields.mounts.is_none()
+            && self.fields.ports.is_none()
+            && self.job == Job::default()
+            && !has_models
         {
             return Ok(setup);
         }
@@ -157,11 +173,14 @@ impl Wanted {
         let image = image.transpose()?;
         let plan = self.contained.then(|| self.plan(parts, image.as_ref())).transpose();
         let mut plan = plan.inspect_err(|_| preparation.is_final.set(true))?;
-        if let Some(plan) = &mut plan {
-            plan.idmapped = shift.is_none();
-        }
         let owner = plan.as_ref().and_then(Plan::owner);
-        self.fill_workspace(preparation, &secrets, owner)?;
+        let volumes = self.mount(preparation, owner)?;
+        if let Some(plan) = &mut plan {
+            (plan.idmapped, plan.binds) = (shift.is_none(), volumes);
+        }
+        if self.root_mount().is_none_or(|root| !root.writable) {
+            self.fill_workspace(preparation, &secrets, owner)?;
+        }
         self.seed_checkpoints(parts, plan.as_ref())?;
         let cache = storage::claim_cache(parts, directory, self.tenant(), owner)?;
         self.prefetch_models(
@@ -176,13 +195,18 @@ impl Wanted {
         } else {
             cache.display().to_string()
         };
+        let templates = self.template_wrapper(parts, plan.as_mut())?;
         if let Some(plan) = plan {
             self.contain(parts, plan, image.as_ref(), cache, &mut setup)?;
             quota::limit_run(parts, directory)?;
         }
         self.add_program(parts, &mut setup);
-        // Hugging Face, PyTorch and pip all keep their downloads below this.
-        setup.defaults.insert("XDG_CACHE_HOME".to_owned(), seen_cache.clone());
+        setup.wrapper.splice(..0, templates);
+        self.set_home(&mut setup)?;
+        // Hugging Face, PyTorch and pip all keep their downloads below this. A workspace's belong to its own files.
+        if self.root_mount().is_none() || has_models {
+            setup.defaults.insert("XDG_CACHE_HOME".to_owned(), seen_cache.clone());
+        }
         setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), seen_cache);
         let shown: Values = secrets
             .into_iter()
@@ -235,8 +259,6 @@ impl Wanted {
 
     fn fill_workspace(&self, preparation: &Preparation<'_>, secrets: &Values, owner: Option<u32>) -> io::Result<()> {
         let (parts, directory) = (preparation.parts, &self.order.folder);
-        // An earlier try may have left some of it.
-        scratch::discard(parts, &directory.join(WORK_DIR));
         let run = Dir::open(directory, owner)?;
         let work = run.create(WORK_DIR.as_ref())?;
         let restored_for = directory.join(CHECKPOINTS_DIR).metadata().ok().map(|found| found.uid());

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_api::backend::{self, Archive, FromNodes, JobError, JobFuture, Pinned};
+use holdfast_api::backend::{self, Archive, FromNodes, JobError, JobFuture, MirrorCopy, Pinned, VolumePath};
 use holdfast_api::merge::Selection;
+use holdfast_checkpoint::volume::Volumes;
 use holdfast_client::wire::job::{Frame, UploadStatus};
 use holdfast_client::wire::storage::{NodeFiles, NodeStorage};
 use holdfast_executor::assignment::RunKey;
@@ -20,6 +21,7 @@ use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::placement::Exit;
 use holdfast_proto::setting::Sealed;
+use holdfast_proto::volume::{NewSnapshot, VolumeName};
 use holdfast_storage::machine::State;
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::sync::{Notify, watch};
@@ -32,7 +34,7 @@ use crate::prepare::Wanted;
 use crate::scratch::{self, storage};
 use crate::upload::{self, Uploads};
 use crate::voter::{self, Request, Server};
-use crate::{files, fpga, lock, probe, trial};
+use crate::{files, fpga, lock, mirror, probe, trial, volume, volume_files};
 
 /// The exit code of a workload that succeeded but whose outputs could not be saved: `EX_IOERR`.
 const EXIT_OUTPUTS_LOST: i32 = 74;
@@ -51,8 +53,16 @@ pub struct Jobs {
 impl Jobs {
     /// Starts the background work. `server` answers other nodes from now on, and `host` gets the node's support for containers.
     pub fn start(parts: Parts, server: &Server, host: watch::Sender<HostReport>) -> io::Result<Arc<Self>> {
+        if !(100..=86_400_000).contains(&parts.config.snapshot_interval_ms) {
+            return Err(io::Error::other(
+                "workloads.snapshot_interval_ms must be from 100 to 86400000",
+            ));
+        }
         scratch::open(&parts)?;
         let parts = server.0.get_or_init(|| Arc::new(parts)).clone();
+        let (local, interval_ms) = (volume::Local(Arc::downgrade(&parts)), parts.config.snapshot_interval_ms);
+        let volumes = || Volumes::start(parts.engine.clone(), Arc::new(local), interval_ms);
+        parts.working_copies.get_or_init(volumes);
         for (name, task) in [
             ("scratch-collect", scratch::collect as fn(&_)),
             ("scratch-watch", scratch::watch),
@@ -65,6 +75,7 @@ impl Jobs {
                 .spawn(move || task(&parts))?;
         }
         crate::download_cache::start(&parts)?;
+        parts.runtime.spawn(mirror::run(Arc::downgrade(&parts)));
         let owner = Arc::downgrade(&parts);
         parts.engine.on_shortage(move |tenant, bytes| {
             // The engine looks at the disk again, and reports what it finds.
@@ -105,8 +116,22 @@ impl Jobs {
         prepared.map_err(|error| format!("cannot prepare the workload: {error}"))
     }
 
+    /// Runs blocking work whose error is for the tenant.
+    fn serve<T: Send + 'static>(
+        self: Arc<Self>,
+        work: impl FnOnce(&Parts) -> io::Result<T> + Send + 'static,
+    ) -> JobFuture<T> {
+        Box::pin(async move {
+            self.parts
+                .blocking(work)
+                .await
+                .map_err(|error| JobError::Invalid(error.to_string()))
+        })
+    }
+
     /// Follows the runs that exist on this node.
     pub fn follow(&self, state: &State, runs: &[RunKey]) {
+        self.parts.volumes().follow(state);
         let mut members = lock(&self.members);
         members.retain(|_, member| member.is_current(state));
         for run in runs {
@@ -116,7 +141,7 @@ impl Jobs {
         }
     }
 
-    /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs are saved.
+    /// Returns the executor's report once it may be proposed: for an exit, after the run's outputs and volumes are saved.
     ///
     /// The exit of a container that the node's own fault kept from starting becomes a failed launch or a restart.
     pub fn hold(&self, report: Command) -> BoxFuture<'static, Command> {
@@ -147,6 +172,9 @@ impl Jobs {
                     && !member.finish().await
                     && exit.is_success()
                 {
+                    *exit = Exit::Code(EXIT_OUTPUTS_LOST);
+                }
+                if !parts.volumes().finish(run).await && exit.is_success() {
                     *exit = Exit::Code(EXIT_OUTPUTS_LOST);
                 }
             }
@@ -211,6 +239,39 @@ impl backend::Jobs for Jobs {
             let served = access::connect(&self.parts, &self.commands, lease, input, output).await;
             served.map_err(|error| JobError::Invalid(error.to_string()))
         })
+    }
+
+    fn read_volume(self: Arc<Self>, path: VolumePath) -> JobFuture<Archive> {
+        Box::pin(files::download::streamed(self.parts.clone(), move |parts, out| {
+            volume_files::download::write(parts, &path, out)
+        }))
+    }
+
+    fn write_volume(
+        self: Arc<Self>,
+        volume: LeaseId,
+        bytes: u64,
+        input: Receiver<Frame>,
+        output: Sender<Frame>,
+    ) -> JobFuture<()> {
+        self.serve(move |parts| volume_files::upload::run(parts, volume, bytes, input, &output))
+    }
+
+    fn check_mirror(self: Arc<Self>, volume: VolumeName, url: String) -> JobFuture<()> {
+        self.serve(move |parts| mirror::check(parts, &volume, &url))
+    }
+
+    fn describe_mirror(self: Arc<Self>, tenant: TenantId, url: String) -> JobFuture<MirrorCopy> {
+        self.serve(move |parts| mirror::restore::describe(parts, &tenant, &url))
+    }
+
+    fn fetch_mirror(
+        self: Arc<Self>,
+        volume: VolumeName,
+        url: String,
+        progress: Sender<Frame>,
+    ) -> JobFuture<(NewSnapshot, Option<Shard>)> {
+        self.serve(move |parts| mirror::restore::fetch(parts, &volume, &url, &progress))
     }
 
     fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive> {

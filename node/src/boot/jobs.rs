@@ -39,6 +39,7 @@ pub(super) fn start(
         propose: shared.propose.clone(),
         transport: shared.transport.clone(),
         engine,
+        working_copies: std::sync::OnceLock::new(),
         egress: Arc::new(Reach {
             networks: beginning.config.webhooks.networks.clone(),
         }),

@@ -1,4 +1,4 @@
-//! Moves leases with checkpoints off a host that is shutting down, while the daemon can still replicate what they save last.
+//! Moves leases with checkpoints or volumes off a host that is shutting down, while the daemon can still replicate what they save last.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -34,7 +34,11 @@ pub(super) async fn evacuate(shared: &Shared) {
     let state = (shared.state)();
     let attempts: Vec<_> = state
         .live_leases()
-        .filter(|lease| lease.requested.workload.checkpoints || !lease.checkpoints.is_empty())
+        .filter(|lease| {
+            lease.requested.workload.checkpoints
+                || !lease.checkpoints.is_empty()
+                || state.mounts_of(lease.id()).iter().any(|mount| mount.writable)
+        })
         .filter(|lease| lease.nodes().any(|node| node == shared.me))
         .filter_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)))
         .collect();

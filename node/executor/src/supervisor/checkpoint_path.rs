@@ -11,6 +11,8 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use super::process;
+use super::record::WORK_DIR;
+use super::setup::WORKSPACE_PATH;
 use super::spec::Spec;
 
 /// The workload variable that carries the path.
@@ -43,6 +45,14 @@ pub(super) fn attach(spec: &Spec, folder: &Path, mut output: impl Write) -> io::
             // Counts as the tenant's mistake, so that a bad path cordons no node.
             Err(nix::errno::Errno::EACCES.into())
         }
+    }
+}
+
+/// Shows a workspace at its fixed path, in the same way. Runs in the guard.
+pub(super) fn attach_workspace(spec: &Spec, folder: &Path) -> io::Result<()> {
+    match spec.cwd.is_none() && process::work_dir(spec, folder) == Path::new(WORKSPACE_PATH) {
+        true => bind(&folder.join(WORK_DIR), WORKSPACE_PATH.as_ref(), folder).map(drop),
+        false => Ok(()),
     }
 }
 

@@ -19,6 +19,7 @@ use nix::unistd::{ForkResult, Pid, fork, getgid, getppid, getuid, pipe2, setsid}
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::record::{Namespace, WORK_DIR};
+use super::setup::{WORKSPACE_PATH, WORKSPACE_VARIABLE};
 use super::spec::{NamespaceChoice, Spec};
 
 /// A close-on-exec pipe; both ends as files.
@@ -99,7 +100,19 @@ pub(crate) fn try_in_child(step: impl FnOnce() -> io::Result<()>) -> io::Result<
 
 /// Where the work starts.
 pub(crate) fn work_dir(spec: &Spec, folder: &Path) -> PathBuf {
-    spec.cwd.clone().unwrap_or_else(|| folder.join(WORK_DIR))
+    let workspace = spec.env.get(WORKSPACE_VARIABLE).filter(|path| *path == WORKSPACE_PATH);
+    spec.cwd
+        .clone()
+        .or(workspace.map(PathBuf::from))
+        .unwrap_or_else(|| folder.join(WORK_DIR))
+}
+
+/// For a lease without GPUs, makes this process and its children the first that the kernel kills when the host runs out of memory.
+pub(crate) fn yield_memory(spec: &Spec) {
+    if spec.is_cpu_only() {
+        // Raising the score needs no privilege. Without it, the workload is still within its memory limit.
+        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    }
 }
 
 /// Turns the forked child into the work: its own session, inside its cgroup, dying with its guard.

@@ -1,0 +1,164 @@
+//! Gives a run its workspace or a copy of one, and its named volumes.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{chown, symlink};
+use std::path::{Path, PathBuf};
+
+use holdfast_checkpoint::Error;
+use holdfast_executor::supervisor::record::WORK_DIR;
+use holdfast_executor::supervisor::setup::{LAYER_DIR, Setup, UPPER_DIR, WORKSPACE_PATH, WORKSPACE_VARIABLE};
+use holdfast_proto::volume::Mount;
+use rustix::thread::CapabilitySet;
+
+use super::Wanted;
+use crate::context::{MOUNTS_DIR, Parts, TMP_DIR};
+use crate::oci::{Bind, Plan};
+use crate::preparation::Preparation;
+use crate::tool::NODE_LACKS;
+use crate::tree::Dir;
+use crate::{failed, scratch, volume};
+
+/// In a workspace's layer, where the workload cannot see it: the paths at which the last start mounted driver files.
+const DRIVER_LIST: &str = "holdfast/driver-files.json";
+const DRIVER_LIST_BYTES_MAX: u64 = 1 << 20;
+
+impl Wanted {
+    /// Its workspace or saved image.
+    pub(super) fn root_mount(&self) -> Option<&Mount> {
+        self.fields.mounts.iter().flatten().find(|mount| mount.is_root())
+    }
+
+    /// Restores the volumes that it writes. Returns the failure if the lease must end for it; an error moves the lease.
+    pub(super) fn restore_written(&self, parts: &Parts) -> io::Result<Option<io::Error>> {
+        let Err(error) = parts.runtime.block_on(parts.volumes().prepare(self.order.run)) else {
+            return Ok(None);
+        };
+        let (is_lost, state) = (matches!(error, Error::SnapshotLost(..)), (parts.state)());
+        let error = self.blame(parts, &volume::into_io(error));
+        if error.kind() == NODE_LACKS && !is_lost {
+            return Err(error);
+        }
+        // The failed attempt is accepted like any other, so whatever directory is here would be saved as the newest.
+        for (_, volume) in state
+            .mounted_by(self.order.run.lease)
+            .filter(|(mount, _)| mount.writable)
+        {
+            let is_dirty_here = volume.status.dirty.is_some_and(|copy| copy.node == parts.node);
+            if !is_dirty_here && !scratch::volumes::discard_for(parts, volume.id(), self.order.run) {
+                return Err(error);
+            }
+        }
+        Ok(Some(error))
+    }
+
+    /// A failed restore moves the lease. A first start ends once it is sent back to a node that has failed it.
+    fn blame(&self, parts: &Parts, error: &io::Error) -> io::Error {
+        let has_failed = (parts.state)()
+            .leases
+            .get(&self.order.run.lease)
+            .is_some_and(|lease| lease.failed_on.contains(&parts.node));
+        let kind = if self.first && has_failed {
+            io::ErrorKind::Other
+        } else {
+            NODE_LACKS
+        };
+        io::Error::new(kind, failed("cannot restore its files", error))
+    }
+
+    /// Puts the root in place, and returns the mounts of the volumes.
+    pub(super) fn mount(&self, preparation: &Preparation<'_>, owner: Option<u32>) -> io::Result<Vec<Bind>> {
+        let (parts, run) = (preparation.parts, &self.order.folder);
+        // An earlier try may have left some of it.
+        [WORK_DIR, LAYER_DIR, TMP_DIR]
+            .iter()
+            .for_each(|name| scratch::discard(parts, &run.join(name)));
+        let mounted = self.fields.mounts.iter().flatten().map(|mount| {
+            fs::create_dir_all(run.join(MOUNTS_DIR))
+                .and_then(|()| self.mount_one(preparation, mount, owner))
+                .map_err(|error| self.blame(parts, &error))
+        });
+        mounted.filter_map(Result::transpose).collect()
+    }
+
+    fn mount_one(&self, preparation: &Preparation<'_>, mount: &Mount, owner: Option<u32>) -> io::Result<Option<Bind>> {
+        let (parts, run, state) = (preparation.parts, &self.order.folder, (preparation.parts.state)());
+        let volume = state.volume(&mount.of(self.tenant())).map_err(io::Error::other)?;
+        let link = run.join(MOUNTS_DIR).join(volume.record.index.to_string());
+        let directory = match (mount.writable, mount.is_root()) {
+            (true, _) => parts.volumes().directory(volume.id()),
+            (false, false) => volume::shared_copy(preparation, volume, mount.snapshot, &link)?,
+            (false, true) => {
+                return volume::fill(preparation, run, volume::open(preparation, volume, mount.snapshot)?, 0)
+                    .map(|()| None);
+            }
+        };
+        scratch::claim(&directory, &link)?;
+        let work = directory.join(WORK_DIR);
+        // An image's USER must be able to write a new volume.
+        if mount.writable && owner.is_some() && work.read_dir()?.next().is_none() {
+            chown(&work, owner, owner)?;
+        }
+        if mount.is_root() {
+            [WORK_DIR, LAYER_DIR, TMP_DIR]
+                .iter()
+                .try_for_each(|name| symlink(directory.join(name), run.join(name)))?;
+        }
+        Ok((!mount.is_root()).then(|| Bind::new(work, &mount.target, mount.writable)))
+    }
+
+    /// Gives a plain process the same path on every node and in every fork, because virtual environments record it.
+    pub(super) fn set_home(&self, setup: &mut Setup) -> io::Result<()> {
+        if self.contained || self.root_mount().is_none() {
+            return Ok(());
+        }
+        let mut home = self.order.folder.join(WORK_DIR).canonicalize()?.display().to_string();
+        if rustix::thread::capabilities(None)?
+            .effective
+            .contains(CapabilitySet::SYS_ADMIN)
+        {
+            WORKSPACE_PATH.clone_into(&mut home);
+            setup.overrides.insert(WORKSPACE_VARIABLE.to_owned(), home.clone());
+        }
+        setup
+            .overrides
+            .extend(self.variable("HOME").is_none().then(|| ("HOME".to_owned(), home)));
+        Ok(())
+    }
+
+    /// Removes the empty files on which the last start mounted its driver. They would pass for a broken one on another node.
+    pub(super) fn replace_driver_files(&self, plan: &Plan) -> io::Result<()> {
+        let Some(image) = plan.image.as_ref().filter(|_| self.root_mount().is_some()) else {
+            return Ok(());
+        };
+        let (upper, image) = (
+            Dir::open(&self.order.folder.join(LAYER_DIR).join(UPPER_DIR), None)?,
+            Dir::open(image, None)?,
+        );
+        let listed = upper
+            .read(DRIVER_LIST.as_ref())
+            .and_then(|list| io::read_to_string(io::Read::take(list, DRIVER_LIST_BYTES_MAX)));
+        let earlier: Vec<PathBuf> = serde_json::from_str(&listed.unwrap_or_default()).unwrap_or_default();
+        let current: Vec<_> = plan
+            .devices
+            .mounts
+            .iter()
+            .map(|mount| image.resolve_links(&mount.container_path))
+            .collect();
+        if earlier == current {
+            return Ok(());
+        }
+        let is_empty = |path: &&Path| {
+            upper
+                .read(path)
+                .and_then(|file| file.metadata())
+                .is_ok_and(|found| found.len() == 0)
+        };
+        earlier
+            .iter()
+            .filter_map(|path| path.strip_prefix("/").ok())
+            .filter(is_empty)
+            .try_for_each(|path| upper.remove(path))?;
+        Ok(serde_json::to_writer(upper.overwrite(DRIVER_LIST.as_ref())?, &current)?)
+    }
+}
