@@ -5,6 +5,7 @@
 mod pressure;
 pub(crate) mod quota;
 pub(crate) mod storage;
+pub(crate) mod volumes;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -17,6 +18,7 @@ use std::sync::Weak;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_checkpoint::volume::VOLUMES_DIR;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
@@ -26,7 +28,7 @@ use holdfast_executor::supervisor::setup::{LAYER_DIR, SECRETS_FILE, STDERR_DIR, 
 use holdfast_proto::id::{LeaseId, TenantId};
 
 pub(crate) use self::pressure::watch;
-use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, Parts, TMP_DIR, USED_LINKS, size};
+use crate::context::{CACHES_DIR, DOWNLOADS_DIR, EVICTION, IMAGES_DIR, MOUNTS_DIR, Parts, TMP_DIR, USED_LINKS, size};
 use crate::lock;
 
 /// Time between two looks at the free space while workloads run, and otherwise.
@@ -148,6 +150,9 @@ pub(crate) fn discard(parts: &Parts, path: &Path) {
     let name = format!("{:016x}", parts.entropy.random_u64());
     // A full disk may have no room for the new name.
     if fs::rename(path, parts.runs.join(TRASH_DIR).join(name)).is_err() && path.exists() {
+        if path.parent() == Some(&parts.runs.join(VOLUMES_DIR)) {
+            drop(fs::remove_file(path.join(volumes::OWNERS_FILE)));
+        }
         delete(&[path.to_owned()]);
     }
 }
@@ -200,7 +205,7 @@ pub(crate) fn is_staging(path: &Path) -> bool {
 
 /// Creates the shared directories, and discards what an earlier daemon was pulling.
 pub(crate) fn open(parts: &Parts) -> io::Result<()> {
-    [TRASH_DIR, IMAGES_DIR, CACHES_DIR]
+    [TRASH_DIR, IMAGES_DIR, CACHES_DIR, VOLUMES_DIR]
         .iter()
         .try_for_each(|name| fs::create_dir_all(parts.runs.join(name)))?;
     children(&parts.runs.join(IMAGES_DIR))
@@ -260,6 +265,10 @@ fn tidy(parts: &Parts) {
                 .sum::<u64>();
         }
     }
+    evictable += volumes::tidy(parts)
+        .iter()
+        .map(|path| storage::size_of(parts, path))
+        .sum::<u64>();
     EVICTABLE.store(evictable, Ordering::Relaxed);
     empty_trash(parts);
 }
@@ -320,20 +329,21 @@ pub(crate) fn evict_caches(parts: &Parts, is_enough: &dyn Fn(u64) -> bool) {
     let Some(claims) = claims(parts) else { return };
     let mut unused = images_and_caches(parts);
     unused.retain(|path| claims.iter().all(|(_, claimed)| claimed != path));
+    unused.splice(..0, volumes::tidy(parts));
     let unused_bytes: u64 = unused.iter().map(|path| storage::size_of(parts, path)).sum();
     if !is_enough(unused_bytes + crate::download_cache::bytes(parts)) {
         return;
     }
     let downloads = oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)));
     for path in downloads.iter().chain(&unused).take_while(|_| !is_enough(0)) {
-        if discard_unused(parts, path) {
+        if volumes::discard_saved(parts, path) {
             tracing::info!(path = %path.display(), "evicted to make room for replicas");
             empty_trash(parts);
         }
     }
 }
 
-/// Deletes until the pressure is gone and `bytes` fit: downloads, ended runs' files, then unused images and caches, then ended runs' logs; oldest first.
+/// Deletes until the pressure is gone and `bytes` fit: downloads, ended runs' files, saved volumes, unused images and caches, then ended runs' logs; oldest first.
 fn evict(parts: &Parts, bytes: u64) {
     empty_trash(parts);
     let Some((_, ended)) = runs(parts) else { return };
@@ -355,6 +365,7 @@ fn evict(parts: &Parts, bytes: u64) {
     for path in oldest_first(children(&parts.runs.join(DOWNLOADS_DIR)))
         .into_iter()
         .chain(files)
+        .chain(volumes::directories(parts))
         .chain(images_and_caches(parts))
         .chain(logs)
         .filter(|path| path.exists())
@@ -362,19 +373,22 @@ fn evict(parts: &Parts, bytes: u64) {
         if !Disk::of(parts).is_under_pressure() && parts.check_room(bytes).is_ok() {
             return;
         }
-        if discard_unused(parts, &path) {
+        if volumes::discard_saved(parts, &path) {
             tracing::info!(path = %path.display(), "evicted to free disk space");
             empty_trash(parts);
         }
     }
 }
 
-/// The images and caches of live runs, each with the run. `None` while the state may be too old to tell.
+/// The images, caches and volumes of live runs, each with the run. `None` while the state may be too old to tell.
 pub(crate) fn claims(parts: &Parts) -> Option<Vec<(RunKey, PathBuf)>> {
-    let links = runs(parts)?
-        .0
-        .into_iter()
-        .flat_map(|run| USED_LINKS.map(|name| (run, parts.directory(run).join(name))));
+    let links = runs(parts)?.0.into_iter().flat_map(|run| {
+        let directory = parts.directory(run);
+        let links = children(&directory.join(MOUNTS_DIR))
+            .into_iter()
+            .chain(USED_LINKS.map(|name| directory.join(name)));
+        links.map(move |link| (run, link))
+    });
     Some(
         links
             .filter_map(|(run, link)| Some((run, link.read_link().ok()?)))

@@ -1,7 +1,7 @@
 //! Stops workloads for the disk's sake: at their own limits, and under pressure those of the tenant that is furthest over its share.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -10,9 +10,11 @@ use std::sync::{Arc, Mutex, Weak};
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter;
 use holdfast_executor::supervisor::setup::SETUP_FILE;
+use holdfast_proto::billing::account::Cause;
 use holdfast_proto::id::TenantId;
 use holdfast_storage::machine::State;
 
+use super::volumes::{self, Mounted};
 use super::{BUSY_TICK, Disk, IDLE_TICK, children, storage};
 use crate::context::{Parts, USED_LINKS, size};
 use crate::lock;
@@ -23,6 +25,8 @@ const MEASURE_EVERY_MS: u64 = 60_000;
 const EVICTION_MS: u64 = 15_000;
 /// How long a request for room waits for a killed workload to end.
 const END_WAIT_MS: u64 = 5_000;
+/// How much a run may add to its volumes between two snapshots while its tenant is over the quota.
+const OVER_QUOTA_BYTES: u64 = 128 << 20;
 /// A share of a node's GPUs is counted in this many parts.
 const WHOLE: u64 = 1_000_000;
 
@@ -32,8 +36,9 @@ static STOPPED: Mutex<Option<(TenantId, u64)>> = Mutex::new(None);
 /// What one tenant's running workloads have on this node.
 #[derive(Debug, Default)]
 struct Usage {
-    /// Each run's own files.
+    /// Each run's own files, with its volumes.
     runs: BTreeMap<RunKey, u64>,
+    volumes: BTreeMap<RunKey, Mounted>,
     cache: u64,
     images: u64,
     /// Its part of the node's GPUs, of [`WHOLE`].
@@ -64,12 +69,18 @@ type Tenants = BTreeMap<TenantId, Usage>;
 
 fn share_of(state: &State, parts: &Parts, run: RunKey) -> Option<u64> {
     let member = state.leases.get(&run.lease)?.placement.as_ref()?.member(parts.node)?;
+    if member.allocation.devices.is_empty() {
+        // Without GPUs, it is its share of the node's memory.
+        let all_mib = state.nodes.get(&parts.node)?.inventory.as_ref()?.memory_mib;
+        return (u64::from(member.allocation.memory_mib) * WHOLE).checked_div(all_mib.into());
+    }
     let milli = member.allocation.devices.len() as u64 * u64::from(state.milli_of(run.lease));
     (milli * WHOLE / 1_000).checked_div(state.nodes.get(&parts.node)?.devices.len() as u64)
 }
 
 fn measure(parts: &Parts, disk: Disk) -> Tenants {
     let (state, mut tenants, mut shared) = ((parts.state)(), Tenants::new(), Vec::new());
+    let mut counted = BTreeSet::new();
     for run in parts.runs_on_disk() {
         let directory = parts.directory(run);
         let Some(lease) = state.leases.get(&run.lease).filter(|_| enter::is_running(&directory)) else {
@@ -77,7 +88,11 @@ fn measure(parts: &Parts, disk: Disk) -> Tenants {
         };
         let tenant = &lease.requested.tenant;
         let usage = tenants.entry(tenant.clone()).or_default();
-        usage.runs.insert(run, disk.usage(&directory) + unlinked(&directory));
+        let mounted = volumes::measure(parts, disk, run, |volume| counted.insert(volume.to_owned()));
+        usage
+            .runs
+            .insert(run, disk.usage(&directory) + unlinked(&directory) + mounted.bytes);
+        usage.volumes.insert(run, mounted);
         usage.share += share_of(&state, parts, run).unwrap_or(0);
         let [image, cache] = USED_LINKS.map(|name| {
             let path = directory
@@ -219,6 +234,8 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
 struct Meter {
     /// Each run's usage, with its tenant's cache, when the disk was last above its margin.
     baseline: BTreeMap<RunKey, u64>,
+    /// The least that each run's volumes have had.
+    volume_bytes: BTreeMap<RunKey, u64>,
     /// What could still be written before any limit, at the last measurement.
     headroom: u64,
     /// No run can be over its limit while more than this is free.
@@ -244,7 +261,12 @@ fn enforce_limits(parts: &Parts, tenants: &Tenants, limit: u64) -> u64 {
                 usage.cache
             };
             let limits = [
-                ("its files use", *own, "the scratch limit", limit),
+                (
+                    "its files use",
+                    own - usage.volumes[run].bytes,
+                    "the scratch limit",
+                    limit,
+                ),
                 ("its cache uses", cache, "the tenant's storage quota", quota),
             ];
             for (what, used, name, most) in limits.into_iter().filter(|_| directory.join(SETUP_FILE).exists()) {
@@ -269,11 +291,11 @@ impl Meter {
         self.safe_above = self.safe_above.max(disk.free.saturating_sub(self.headroom));
         self.critical_since_ms.take_if(|_| disk.free >= disk.floor() / 4);
         let is_known = |run: &RunKey| self.baseline.keys().any(|known| known.lease == run.lease);
-        if disk.free > self.safe_above && now_ms < self.next_ms && !has_newcomer(parts, is_known) {
+        if disk.free > self.safe_above && now_ms < self.next_ms && !has_newcomer(parts, is_known, &self.volume_bytes) {
             return;
         }
         let (limit, tenants) = (disk.limit(parts), measure(parts, disk));
-        let headroom = enforce_limits(parts, &tenants, limit);
+        let headroom = enforce_limits(parts, &tenants, limit).min(self.reserve_snapshots(parts, disk, &tenants));
         if disk.free < disk.floor() / 4 {
             self.critical_since_ms.get_or_insert(now_ms);
         }
@@ -290,11 +312,7 @@ impl Meter {
             culprits.extend(self.culprit(parts, disk, &tenants, &measured));
         }
         for (run, why) in &culprits {
-            let (run, reason) = (*run, assign_blame(parts, disk, &tenants, *run, why));
-            // Also through the log, because the disk may have no room for the workload's output. The kill must not wait for it.
-            let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
-            parts.runtime.spawn_blocking(move || reporter.report(run, &text));
-            kill(run, &parts.directory(run), &reason);
+            kill_and_report(parts, *run, &assign_blame(parts, disk, &tenants, *run, why));
             self.critical_since_ms = None;
         }
         if let Some(cache) = culprits
@@ -311,6 +329,49 @@ impl Meter {
             .min(disk.free.saturating_sub(disk.margin()) / 2)
             .max(disk.floor().min(limit) / 32);
         (self.safe_above, self.next_ms) = (disk.free.saturating_sub(self.headroom), now_ms + MEASURE_EVERY_MS);
+    }
+
+    /// Stops a writer while its volumes can still be saved: an unsaved one can be neither moved nor evicted. Returns how much
+    /// may be written before the next look.
+    fn reserve_snapshots(&mut self, parts: &Arc<Parts>, disk: Disk, tenants: &Tenants) -> u64 {
+        let all = tenants.values().flat_map(|usage| &usage.volumes);
+        let least =
+            |(run, now): (&RunKey, &Mounted)| (*run, now.bytes.min(*self.volume_bytes.get(run).unwrap_or(&u64::MAX)));
+        self.volume_bytes = all.clone().map(least).collect();
+        if all.clone().all(|(_, now)| now.bytes == 0) {
+            return u64::MAX;
+        }
+        let needed = all.clone().map(|(_, now)| now.unstored).sum::<u64>() + 2 * disk.margin();
+        let available = disk.free.saturating_add(super::EVICTABLE.load(Ordering::Relaxed));
+        // A run that only deletes files is left alone.
+        let growth = |(run, now): (&RunKey, &Mounted)| (now.unstored.min(now.bytes - self.volume_bytes[run]), *run);
+        if let Some((_, run)) = all
+            .map(growth)
+            .max()
+            .filter(|(bytes, _)| needed > available && *bytes > disk.floor() / 2)
+        {
+            kill_and_report(
+                parts,
+                run,
+                "killed: the node's disk has no room to save more of its workspace or volumes; the files are kept",
+            );
+        }
+        let (state, mut headroom) = ((parts.state)(), available.saturating_sub(needed) / 4);
+        // The state machine would notice only at the next snapshot.
+        let over_quota = tenants
+            .iter()
+            .filter(|(tenant, _)| state.holds_of(tenant).contains(&Cause::Storage));
+        for (bytes, run) in over_quota.flat_map(|(_, usage)| &usage.volumes).map(growth) {
+            headroom = headroom.min(OVER_QUOTA_BYTES);
+            if bytes > OVER_QUOTA_BYTES {
+                kill_and_report(
+                    parts,
+                    run,
+                    "killed: its volumes are growing, and the storage quota is used up; the files are kept",
+                );
+            }
+        }
+        headroom
     }
 
     /// The runs that have grown since the baseline, the one that has grown most first.
@@ -423,8 +484,8 @@ fn written(directory: &Path) -> u64 {
     enter::pids(directory).into_iter().filter_map(of).sum()
 }
 
-/// Whether a workload runs that has not been measured, and whose tenant's quota may be the nearest limit.
-fn has_newcomer(parts: &Parts, is_known: impl Fn(&RunKey) -> bool) -> bool {
+/// Whether a workload runs that has not been measured, and whose volumes or tenant's quota may be the nearest limit.
+fn has_newcomer(parts: &Parts, is_known: impl Fn(&RunKey) -> bool, volumes: &BTreeMap<RunKey, u64>) -> bool {
     let (state, limit) = ((parts.state)(), Disk::of(parts).limit(parts));
     state.assignments(parts.node).iter().any(|assigned| {
         let (lease, epoch, attempt) = (
@@ -436,8 +497,17 @@ fn has_newcomer(parts: &Parts, is_known: impl Fn(&RunKey) -> bool) -> bool {
             RunKey { lease, epoch, attempt },
             state.storage_quota(&assigned.lease.requested.tenant),
         );
-        quota.is_some_and(|quota| quota < limit) && !is_known(&run) && enter::is_running(&parts.directory(run))
+        let has_volumes = !state.mounts_of(lease).is_empty() && !volumes.contains_key(&run);
+        (has_volumes || (quota.is_some_and(|quota| quota < limit) && !is_known(&run)))
+            && enter::is_running(&parts.directory(run))
     })
+}
+
+/// Also reports through the log, because the disk may have no room for the workload's output. The kill does not wait for that.
+fn kill_and_report(parts: &Arc<Parts>, run: RunKey, reason: &str) {
+    let (reporter, text) = (parts.clone(), format!("The workload was {reason}"));
+    parts.runtime.spawn_blocking(move || reporter.report(run, &text));
+    kill(run, &parts.directory(run), reason);
 }
 
 fn kill(run: RunKey, directory: &Path, reason: &str) {

@@ -81,6 +81,8 @@ pub(crate) fn limit_run(parts: &Parts, run: &Path) -> io::Result<()> {
     };
     [WORK_DIR, TMP_DIR, LAYER_DIR, CHECKPOINTS_DIR]
         .iter()
+        // A workspace has its own limits.
+        .filter(|name| !run.join(name).is_symlink())
         .try_for_each(|name| {
             fs::create_dir_all(run.join(name))?;
             Dir::open(&run.join(name), None)?.for_each(&|fd| assign(fd, project))

@@ -1,0 +1,120 @@
+//! The disk space of volumes' directories: which of them may go, and how much room their next snapshots need.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use holdfast_checkpoint::volume::VOLUMES_DIR;
+use holdfast_executor::assignment::RunKey;
+use holdfast_proto::id::LeaseId;
+use holdfast_storage::machine::volume::VolumeRef;
+
+use super::{Disk, children, claims, discard, discard_unused, oldest_first, storage};
+use crate::context::{MOUNTS_DIR, Parts};
+use crate::lock;
+
+/// The ids that a directory's files have. A restore writes it last, and a deletion removes it first.
+pub(crate) const OWNERS_FILE: &str = "owners.json";
+
+/// How much of each working copy the chunk store has.
+static STORED: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
+
+pub(crate) fn set_stored(directory: &Path, bytes: u64) {
+    lock(&STORED).insert(directory.to_owned(), bytes);
+    storage::changed(directory);
+}
+
+/// Where the read-only copy of a snapshot is.
+pub(crate) fn shared_directory(parts: &Parts, volume: VolumeRef<'_>, snapshot: Option<u64>) -> PathBuf {
+    let uid = (parts.state)().sandbox_uid(&volume.name.tenant).unwrap_or(0);
+    let root = snapshot
+        .and_then(|id| volume.shard(id))
+        .map(|shard| shard.root.digest)
+        .unwrap_or_default();
+    parts
+        .volumes()
+        .directory(volume.id())
+        .with_extension(format!("{uid}-{root}"))
+}
+
+/// The volumes of a run.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Mounted {
+    pub(super) bytes: u64,
+    /// What their next snapshots will add to the store.
+    pub(super) unstored: u64,
+}
+
+pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl FnMut(&Path) -> bool) -> Mounted {
+    let (links, mut mounted) = (children(&parts.directory(run).join(MOUNTS_DIR)), Mounted::default());
+    for directory in links
+        .iter()
+        .filter_map(|link| link.read_link().ok())
+        .filter(|directory| is_first(directory))
+    {
+        let bytes = if directory.extension().is_some() {
+            storage::size_of(parts, &directory)
+        } else {
+            disk.usage(&directory)
+        };
+        mounted.bytes += bytes;
+        mounted.unstored += lock(&STORED)
+            .get(&directory)
+            .map_or(0, |stored| bytes.saturating_sub(*stored));
+    }
+    mounted
+}
+
+/// Oldest first.
+pub(super) fn directories(parts: &Parts) -> Vec<PathBuf> {
+    oldest_first(children(&parts.runs.join(VOLUMES_DIR)))
+}
+
+fn volume_of(directory: &Path) -> Option<LeaseId> {
+    Some(LeaseId::from_index(directory.file_stem()?.to_str()?.parse().ok()?))
+}
+
+/// Discards a directory of any kind, unless it is in use or has unsaved changes.
+pub(super) fn discard_saved(parts: &Parts, path: &Path) -> bool {
+    if !path.starts_with(parts.runs.join(VOLUMES_DIR)) || path.extension().is_some() {
+        return discard_unused(parts, path);
+    }
+    let exclusive = volume_of(path).and_then(|id| parts.volumes().lock_unused(id));
+    exclusive.is_some_and(|_held| {
+        discard(parts, path);
+        lock(&STORED).remove(path);
+        true
+    })
+}
+
+/// Discards the saved directory of a volume that a run is being prepared for. False if that is not safe.
+pub(crate) fn discard_for(parts: &Parts, volume: LeaseId, run: RunKey) -> bool {
+    let exclusive = parts.runtime.block_on(parts.volumes().lock_saved(volume, run));
+    exclusive
+        .map(|_held| discard(parts, &parts.volumes().directory(volume)))
+        .is_some()
+}
+
+/// Discards the directories that no start can use any more, and returns the others that may be evicted.
+pub(super) fn tidy(parts: &Parts) -> Vec<PathBuf> {
+    let mut unused = directories(parts);
+    let Some(claims) = unused.first().and_then(|_| claims(parts)) else {
+        return Vec::new();
+    };
+    let state = (parts.state)();
+    let is_current = |directory: &PathBuf| {
+        let id = volume_of(directory).filter(|_| claims.iter().all(|(_, claimed)| claimed != directory))?;
+        if directory.extension().is_none() {
+            return Some(parts.volumes().lock_unused(id)?.1);
+        }
+        Some(
+            state
+                .volume_by_id(id)
+                .is_some_and(|volume| shared_directory(parts, volume, volume.status.head) == *directory),
+        )
+    };
+    unused.retain(|directory| {
+        is_current(directory).is_some_and(|is_current| is_current || !discard_saved(parts, directory))
+    });
+    unused
+}
