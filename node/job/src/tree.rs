@@ -16,6 +16,8 @@ use rustix::io::Errno;
 
 /// Bounds the recursion and the open directories of a walk.
 const DEPTH_MAX: usize = 128;
+/// The unit in which zeros become holes.
+const HOLE_BYTES: usize = 64 << 10;
 
 /// A file, directory or symlink.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,7 +111,7 @@ impl Dir {
             .try_fold(self.child(".".as_ref())?, |dir, name| dir.child(name))
     }
 
-    /// Opens a directory below this one, creating what is missing. The owner gets each directory on the way.
+    /// Opens a directory below this one, creating what is missing. The owner gets each of root's directories on the way.
     pub fn create(&self, path: &Path) -> io::Result<Self> {
         names(path)?
             .into_iter()
@@ -119,7 +121,10 @@ impl Dir {
                     Err(errno) => return Err(errno.into()),
                 }
                 let child = dir.child(name)?;
-                child.give(&child.fd).map(|()| child)
+                match fs::fstat(&child.fd)?.st_uid {
+                    0 => child.give(&child.fd).map(|()| child),
+                    _ => Ok(child),
+                }
             })
     }
 
@@ -185,6 +190,15 @@ impl Dir {
 
     /// Creates an entry. A file replaces an existing one only once it is complete.
     pub fn write(&self, entry: &Entry, content: &mut dyn Read) -> io::Result<()> {
+        self.write_with(entry, content, |from, to| io::copy(from, to).map(drop))
+    }
+
+    fn write_with(
+        &self,
+        entry: &Entry,
+        content: &mut dyn Read,
+        copy: fn(&mut dyn Read, &mut File) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mode = Mode::from_raw_mode(entry.mode & 0o777);
         let written = match &entry.kind {
             Kind::Directory if entry.path.file_name().is_none() => names(&entry.path).map(drop),
@@ -195,7 +209,7 @@ impl Dir {
                 let mut file = parent.create_file(name, mode)?;
                 // The umask has removed some of it.
                 fs::fchmod(&file, mode)?;
-                io::copy(&mut Exact(content.take(*bytes)), &mut file)?;
+                copy(&mut Exact(content.take(*bytes)), &mut file)?;
                 let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.modified_s));
                 file.set_modified(modified.unwrap_or(UNIX_EPOCH))
             }),
@@ -344,31 +358,88 @@ impl Dir {
     ) -> io::Result<()> {
         crate::archive::members(archive, |member| {
             let mut member = member?;
-            let (header, mut path) = (member.header(), member.path()?.into_owned());
-            names(&path).map_err(at(&path))?;
-            let kind = match header.entry_type() {
-                tar::EntryType::Regular => Kind::File(member.size()),
-                tar::EntryType::Directory => Kind::Directory,
-                tar::EntryType::Symlink => Kind::Link(member.link_name()?.unwrap_or_default().into_owned()),
-                _ => {
-                    return Err(at(&path)(io::Error::other(
-                        "only files, directories and symlinks can be copied",
-                    )));
-                }
-            };
-            if let Some(top) = top {
-                path = top.components().chain(path.components().skip(1)).collect();
-            }
-            let entry = Entry {
-                path,
-                mode: header.mode()?,
-                modified_s: header.mtime()?,
-                kind,
-            };
+            let entry = entry_of(&member, top)?;
             admit(&entry)?;
             self.write(&entry, &mut member)
         })
     }
+
+    /// As [`Self::unpack`] for a snapshot's archive: hard links are restored, and runs of zeros become holes.
+    pub fn unpack_snapshot(&self, archive: impl Read, top: &Path) -> io::Result<()> {
+        crate::archive::members(archive, |member| {
+            let mut member = member?;
+            if !member.header().entry_type().is_hard_link() {
+                return self.write_with(&entry_of(&member, Some(top))?, &mut member, copy_sparse);
+            }
+            let (path, original) = (
+                renamed(&member.path()?, Some(top))?,
+                renamed(&member.link_name()?.unwrap_or_default(), Some(top))?,
+            );
+            let linked = self.replace(&path, |parent, name| {
+                let from = self.descend(original.parent().unwrap_or(&original))?;
+                // Not every file system has hard links.
+                fs::linkat(
+                    &from.fd,
+                    original.file_name().unwrap_or_default(),
+                    &parent.fd,
+                    name,
+                    AtFlags::empty(),
+                )
+                .or_else(|_| {
+                    let mode = Mode::from_raw_mode(member.header().mode()? & 0o777);
+                    copy_sparse(&mut self.read(&original)?, &mut parent.create_file(name, mode)?)
+                })
+            });
+            linked.map_err(at(&path))
+        })
+    }
+}
+
+/// Checks a path of an archive, and gives its top-level entry another name.
+fn renamed(path: &Path, top: Option<&Path>) -> io::Result<PathBuf> {
+    names(path).map_err(at(path))?;
+    Ok(top.map_or_else(
+        || path.to_owned(),
+        |top| top.components().chain(path.components().skip(1)).collect(),
+    ))
+}
+
+/// Describes a member of a tar archive, with the top-level entry renamed to `top` if given.
+pub(crate) fn entry_of(member: &tar::Entry<'_, impl Read>, top: Option<&Path>) -> io::Result<Entry> {
+    let (header, path) = (member.header(), renamed(&member.path()?, top)?);
+    let kind = match header.entry_type() {
+        tar::EntryType::Regular => Kind::File(member.size()),
+        tar::EntryType::Directory => Kind::Directory,
+        tar::EntryType::Symlink => Kind::Link(member.link_name()?.unwrap_or_default().into_owned()),
+        _ => {
+            return Err(at(&member.path()?)(io::Error::other(
+                "only files, directories and symlinks can be copied",
+            )));
+        }
+    };
+    Ok(Entry {
+        path,
+        mode: header.mode()?,
+        modified_s: header.mtime()?,
+        kind,
+    })
+}
+
+/// Whether data is all zeros.
+pub(crate) fn is_hole(data: &[u8]) -> bool {
+    data.first() == Some(&0) && data[1..] == data[..data.len() - 1]
+}
+
+fn copy_sparse(from: &mut dyn Read, to: &mut File) -> io::Result<()> {
+    let (mut data, mut offset) = (Vec::with_capacity(HOLE_BYTES), 0);
+    while from.take(HOLE_BYTES as u64).read_to_end(&mut data)? > 0 {
+        if !is_hole(&data) {
+            std::os::unix::fs::FileExt::write_all_at(to, &data, offset)?;
+        }
+        offset += data.len() as u64;
+        data.clear();
+    }
+    to.set_len(offset)
 }
 
 /// Resolves `.` and `..` in an absolute path without looking at any disk.
