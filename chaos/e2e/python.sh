@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The Python client, installed from its wheel, against a three-node cluster.
 
-need_venv python pytest==9.2.0 flit_core==4.2.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13.0.2
+need_venv python pytest==9.2.0 flit_core==4.2.0 httpx==0.29.0 blake3==1.0.12 wcmatch==13.0.2 wsproto==1.3.2
 tools_ready
 built=$(mktemp -d)
 trap 'rm -r "$built"' EXIT

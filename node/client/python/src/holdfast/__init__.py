@@ -17,11 +17,13 @@ from ._errors import (
     TransferError,
     UnavailableError,
     WaitTimeoutError,
+    WorkspaceError,
 )
 from ._events import EventStream
-from ._models import Event, Lease, LogLine, Offer, Quote, Usage, UsageRow
-from ._order import Options
+from ._models import Event, Lease, LogLine, Offer, Quote, Snapshot, Usage, UsageRow, Volume, Workspace
+from ._order import Options, StartOptions
 from ._transport import new_request_id
+from ._volumes import SavedImages, Volumes, Workspaces
 
 __all__ = [
     "AuthenticationError",
@@ -44,10 +46,18 @@ __all__ = [
     "ProblemError",
     "Quote",
     "RejectedError",
+    "SavedImages",
+    "Snapshot",
+    "StartOptions",
     "TransferError",
     "UnavailableError",
     "Usage",
     "UsageRow",
+    "Volume",
+    "Volumes",
     "WaitTimeoutError",
+    "Workspace",
+    "WorkspaceError",
+    "Workspaces",
     "new_request_id",
 ]

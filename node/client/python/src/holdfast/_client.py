@@ -12,22 +12,18 @@ from typing import TYPE_CHECKING, Literal
 
 import httpx
 
-from . import _credentials, _download, _order, _units, _upload
-from ._errors import RejectedError, UnavailableError, WaitTimeoutError
+from . import _credentials, _download, _order, _upload
+from ._errors import RejectedError, WaitTimeoutError
 from ._events import EventStream
-from ._models import Lease, LogLine, Quote, Usage
+from ._models import Lease, LogLine, Quote, Usage, Volume, Workspace
 from ._order import Command, Options, strings
-from ._transport import PAUSE, Params, Transport, new_request_id
+from ._transport import PAUSE, Params, Transport, checked_request_id
 from ._units import Duration
+from ._volumes import SavedImages, Volumes, Workspaces
+from ._wait import polls, seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
-
-# Seconds.
-POLL_MAX = 2.0
-# Seconds. The serving node may be waiting for a lost peer to time out.
-DOWNLOAD_STALL = 120.0
-DOWNLOAD_ATTEMPTS = 3
 
 
 def _id(lease: str | Lease) -> str:
@@ -35,12 +31,6 @@ def _id(lease: str | Lease) -> str:
     if not re.fullmatch(r"(lease-)?([0-9]+\.)?[0-9]+", text):
         raise ValueError(f"invalid lease ID {text!r}; expected one such as 'lease-12'")
     return text
-
-
-def _request_id(given: str | None) -> str:
-    if given is not None and not re.fullmatch(r"[0-9]+-[0-9a-f]{16}", given):
-        raise ValueError("invalid request_id; use one from holdfast.new_request_id()")
-    return given or new_request_id()
 
 
 class Client:
@@ -61,6 +51,9 @@ class Client:
         retry_for: float = 30.0,
     ) -> None:
         self._transport = Transport(_credentials.find(token, address, ca, context), retry_for)
+        self.workspaces = Workspaces(self._transport, "workspaces", Workspace.from_json)
+        self.volumes = Volumes(self._transport, "volumes", Volume.from_json)
+        self.saved_images = SavedImages(self._transport, "saved-images", Volume.from_json)
 
     def __repr__(self) -> str:
         return f"<holdfast.Client {','.join(self._transport.addresses)}>"
@@ -98,7 +91,7 @@ class Client:
         order = _order.build(gpus, duration, command, options)
         if directory is not None:
             order["job"]["upload"] = _upload.upload(self._transport, directory, options.get("tenant"))
-        accepted = self._transport.call("POST", "/v1/leases", body=order, request_id=_request_id(request_id))
+        accepted = self._transport.call("POST", "/v1/leases", body=order, request_id=checked_request_id(request_id))
         return str(accepted["lease"])
 
     def lease(self, lease: str | Lease) -> Lease:
@@ -107,20 +100,15 @@ class Client:
 
     def wait(self, lease: str | Lease, timeout: float | Duration | None = None) -> Lease:
         """Returns the lease once it has ended, for whatever reason. A number as `timeout` is in seconds."""
-        if timeout is not None and not isinstance(timeout, int | float):
-            timeout = _units.duration_ms(timeout) / 1_000
-        deadline, pause = time.monotonic() + (float("inf") if timeout is None else timeout), PAUSE
-        while (current := self.lease(lease)).status != "ended":
-            if (left := deadline - time.monotonic()) <= 0:
-                raise WaitTimeoutError(f"{current.id} is still {current.status} after {timeout:g} s, and continues")
-            time.sleep(min(pause, left))
-            pause = min(pause * 1.2, POLL_MAX)
-        return current
+        for _ in polls(limit := seconds(timeout)):
+            if (current := self.lease(lease)).status == "ended":
+                return current
+        raise WaitTimeoutError(f"{current.id} is still {current.status} after {limit:g} s, and continues")
 
     def release(self, lease: str | Lease, *, request_id: str | None = None) -> None:
         """Ends a lease and stops its workload. Does nothing if the lease is already ending or has ended."""
         try:
-            self._transport.call("DELETE", f"/v1/leases/{_id(lease)}", request_id=_request_id(request_id))
+            self._transport.call("DELETE", f"/v1/leases/{_id(lease)}", request_id=checked_request_id(request_id))
         except RejectedError as error:
             if error.code != "lease-state" or self.lease(lease).status not in ("ending", "ended"):
                 raise
@@ -158,19 +146,8 @@ class Client:
         Existing files are replaced, but only after the whole download has arrived. Without `rank`, the files of all
         ranks are merged.
         """
-        url, top = f"/v1/leases/{_id(lease)}/files", _download.top_name(path)
-        params: Params = {"path": path, "merge": "true"} if rank is None else {"path": path, "rank": rank}
-        root = Path(to).expanduser().resolve()
-        for _ in range(DOWNLOAD_ATTEMPTS):
-            response = self._transport.send(
-                "GET", url, params, media_type="application/x-tar", timeout=DOWNLOAD_STALL, stream=True
-            )
-            with suppress(httpx.RequestError), closing(response):
-                root.mkdir(parents=True, exist_ok=True)
-                _download.unpack(response.iter_bytes(), root, top)
-                return root / top
-            self._transport.demote(response)
-        raise UnavailableError(f"the download was cut short {DOWNLOAD_ATTEMPTS} times; no file was changed")
+        params: Params = {"merge": "true"} if rank is None else {"rank": rank}
+        return _download.fetch(self._transport, f"/v1/leases/{_id(lease)}/files", params, path, to)
 
     def usage(
         self,

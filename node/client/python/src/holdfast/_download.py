@@ -1,4 +1,4 @@
-"""Unpacks a workload's tar archive, which is untrusted.
+"""Downloads and unpacks a workload's tar archive, which is untrusted.
 
 Members are staged under numbers, so their names reach the file system only after the whole archive has been checked.
 """
@@ -11,13 +11,19 @@ import tarfile
 import tempfile
 import warnings
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import dropwhile
 from pathlib import Path, PurePath
 from typing import Any
 
-from ._errors import TransferError
+import httpx
 
+from ._errors import TransferError, UnavailableError
+from ._transport import Params, Transport
+
+# Seconds. The serving node may be waiting for a lost peer to time out.
+STALL = 120.0
+ATTEMPTS = 3
 # More than the longest report after an archive.
 TRAILER_BYTES_MAX = 32 << 20
 
@@ -148,7 +154,20 @@ def unpack(chunks: Iterator[bytes], root: Path, top: str) -> None:
         notes = _check_ranks(trailer)
         _commit(root, directories, files)
     for note in notes:
-        warnings.warn(note, stacklevel=3)
+        warnings.warn(note, stacklevel=4)
     if skipped:
         reason = "that lead outside the target or cannot be created"
-        warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=3)
+        warnings.warn(f"skipped {len(skipped)} symlink(s) {reason}, such as {skipped[0]!r}", stacklevel=4)
+
+
+def fetch(transport: Transport, url: str, params: Params, path: str, to: str | os.PathLike[str]) -> Path:
+    """Copies `path` into the directory `to`, and returns its local path."""
+    root, top, params = Path(to).expanduser().resolve(), top_name(path), {"path": path, **params}
+    for _ in range(ATTEMPTS):
+        response = transport.send("GET", url, params, media_type="application/x-tar", timeout=STALL, stream=True)
+        with suppress(httpx.RequestError), closing(response):
+            root.mkdir(parents=True, exist_ok=True)
+            unpack(response.iter_bytes(), root, top)
+            return root / top
+        transport.demote(response)
+    raise UnavailableError(f"the download was cut short {ATTEMPTS} times; no file was changed")

@@ -39,7 +39,11 @@ class CompactedError(HoldfastError):
 
 
 class WaitTimeoutError(HoldfastError, TimeoutError):
-    """The lease did not end in time. It continues, and is billed."""
+    """The lease did not end, or the workspace did not start or stop, in time. It continues, and may be billed."""
+
+
+class WorkspaceError(HoldfastError):
+    """A workspace stopped while it was starting, or a stop did not leave it stopped and saved."""
 
 
 class TransferError(HoldfastError):

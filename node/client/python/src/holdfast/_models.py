@@ -87,6 +87,84 @@ class Lease:
 
 
 @dataclass(frozen=True)
+class Snapshot:
+    """The files of a workspace or a volume at one time."""
+
+    id: int
+    kind: str
+    """`periodic`, `stop`, `copy` or `recovered`."""
+    taken: datetime
+    size: int
+    """In bytes."""
+    is_current: bool
+    zones: list[str]
+    """The zones of its reachable replicas."""
+
+    @classmethod
+    def from_json(cls, raw: Json) -> "Snapshot":
+        return cls(raw["id"], raw["kind"], _time(raw["taken_ms"]), raw["bytes"], raw["current"], raw["zones"])
+
+
+@dataclass(frozen=True)
+class Volume:
+    """A volume or a saved image at the time it was read."""
+
+    name: str
+    tenant: str
+    state: str
+    """`available`, `in-use`, `saving` or `unsaved`."""
+    size: int
+    """Bytes in its current snapshot."""
+    billed_size: int
+    """Bytes in all its snapshots."""
+    saved: datetime
+    """Its current snapshot has everything that was written before this time."""
+    snapshot: Snapshot | None
+    warnings: list[str]
+    """What needs attention, such as a rollback after the loss of a node."""
+    lease: Lease | None = field(repr=False)
+    """The last lease that could write it: for a workspace, its last start."""
+    raw: Json = field(repr=False)
+
+    @classmethod
+    def from_json(cls, raw: Json) -> "Volume":
+        return cls(
+            name=raw["name"],
+            tenant=raw["tenant"],
+            state=raw["state"],
+            size=raw["bytes"],
+            billed_size=raw["billed_bytes"],
+            saved=_time(raw["saved_ms"]),
+            snapshot=raw["snapshot"] and Snapshot.from_json(raw["snapshot"]),
+            warnings=raw["warnings"],
+            lease=raw["lease"] and Lease.from_json(raw["lease"]),
+            raw=raw,
+        )
+
+
+@dataclass(frozen=True)
+class Workspace(Volume):
+    """A workspace at the time it was read.
+
+    Its `state` is `queued`, `starting`, `running`, `frozen`, `stopping`, `saving`, `stopped` or `unsaved`.
+    """
+
+    image: str | None
+    gpus: str | None
+    """The GPUs that it has, or else those of its next start, such as `8xh100` or `none`."""
+    stopped_because: str | None
+    ssh: str | None
+    """Its SSH command, which needs a stored public key."""
+    links: dict[int, str | None]
+    """The URL of each linked port; `None` if the cluster has no link domain."""
+
+    @classmethod
+    def from_json(cls, raw: Json) -> "Workspace":
+        own = {name: raw[name] for name in ("image", "gpus", "stopped_because", "ssh")}
+        return cls(**vars(Volume.from_json(raw)), **own, links={link["port"]: link["url"] for link in raw["links"]})
+
+
+@dataclass(frozen=True)
 class LogLine:
     """A line of output with its line end, or a `note` from the cluster with empty `text`."""
 

@@ -1,8 +1,8 @@
-"""Builds the body of `POST /v1/leases` from the arguments of `run` and `quote`."""
+"""Builds a lease request from the arguments of `run`, `quote` or a workspace's start."""
 
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypedDict
 
 from . import _units
@@ -11,22 +11,16 @@ from ._units import Amount, Duration
 Command = str | Sequence[str | os.PathLike[str]]
 
 
-class Options(TypedDict, total=False):
-    """Keyword arguments of `run` and `quote`, named after the flags of `holdfast run`. `None` means the default."""
+class StartOptions(TypedDict, total=False):
+    """Keyword arguments of a workspace's `create` and `start`. `None` means the default."""
 
-    name: str | None
     tenant: str | None
-    image: str | None
     entrypoint: str | None
     args: bool | None
     env: Mapping[str, str] | None
     secrets: Sequence[str] | None
     inputs: Sequence[str] | None
     outputs: Sequence[str] | None
-    checkpoints: bool | None
-    checkpoint_dir: str | None
-    keep_checkpoints: Duration | None
-    resume_from: str | None
     retries: int | None
     stall: Duration | None
     grace: Duration | None
@@ -35,13 +29,29 @@ class Options(TypedDict, total=False):
     cap: Amount | None
     reservation: str | None
     priority: int | None
-    nodes: int | None
     zones: Sequence[str] | None
     labels: Sequence[str] | None
     rdma: bool | None
     cpu: Amount | None
     memory: str | None
     gpu_memory: str | None
+    volumes: Sequence[str] | None
+    templates: Sequence[str] | None
+    ports: Sequence[int] | None
+    public_ports: Sequence[int] | None
+
+
+class Options(StartOptions, total=False):
+    """Keyword arguments of `run` and `quote`, named after the flags of `holdfast run`. `None` means the default."""
+
+    name: str | None
+    image: str | None
+    checkpoints: bool | None
+    checkpoint_dir: str | None
+    keep_checkpoints: Duration | None
+    resume_from: str | None
+    nodes: int | None
+    from_workspace: str | None
 
 
 def strings(value: str | Sequence[str]) -> list[str]:
@@ -62,6 +72,13 @@ def _output(text: str) -> dict[str, str]:
     if "://" in path:
         raise ValueError(f"invalid output {text!r}; expected PATH or PATH:s3://BUCKET/KEY")
     return {"path": path, "url": f"s3://{rest}"} if separator else {"path": path}
+
+
+def _volume(text: str) -> dict[str, object]:
+    match = re.fullmatch(r"([^:]+)(?::(/[^:]*))?(?::(ro|rw))?", text)
+    if not match or not (target := match[2] or match[1]).startswith("/"):
+        raise ValueError(f"invalid volume {text!r}; expected NAME:/PATH or /HOST/PATH:/PATH, with an optional :ro")
+    return {"source": match[1], "target": target} | ({"writable": match[3] == "rw"} if match[3] else {})
 
 
 def _secret(name: str) -> str:
@@ -85,6 +102,11 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "secrets": ("job.secrets", lambda names: list(map(_secret, strings(names)))),
     "inputs": ("job.inputs", lambda texts: list(map(_input, strings(texts)))),
     "outputs": ("job.outputs", lambda texts: list(map(_output, strings(texts)))),
+    "from_workspace": ("from_workspace", _same),
+    "volumes": ("job.volumes", lambda texts: list(map(_volume, strings(texts)))),
+    "templates": ("templates", strings),
+    "ports": ("ports", list),
+    "public_ports": ("public_ports", list),
     "checkpoints": ("checkpoints", _same),
     "checkpoint_dir": ("checkpoint_dir", _same),
     "keep_checkpoints": ("keep_checkpoints_ms", _units.duration_ms),
@@ -108,26 +130,44 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
 }
 
 
+def _words(command: Command) -> list[str]:
+    return [os.fspath(word) for word in (["sh", "-c", command] if command and isinstance(command, str) else command)]
+
+
+def _apply(order: dict[str, Any], options: Mapping[str, object], known: Collection[str]) -> None:
+    for option, value in options.items():
+        if option not in known:
+            raise TypeError(f"unknown option {option!r}; expected one of {', '.join(known)}")
+        if value is not None:
+            member, convert = MEMBERS[option]
+            (order["job"] if member.startswith("job.") else order)[member.removeprefix("job.")] = convert(value)
+    if "spot_ceiling_micros" in order and not options.get("spot"):
+        raise ValueError("max_price applies only to spot leases; add spot=True")
+
+
+def start(gpus: str | None, duration: Duration | None, command: Command, options: StartOptions) -> dict[str, Any]:
+    """Builds a workspace's start. It has only what was given, because the rest repeats the last start."""
+    order: dict[str, Any] = {"job": {}}
+    order |= {} if gpus is None else _units.gpus(gpus)
+    order |= {} if duration is None else {"duration_ms": _units.duration_ms(duration)}
+    order |= {"command": _words(command)} if command else {}
+    # The tenant is a query parameter.
+    _apply(order, {**options, "tenant": None}, StartOptions.__annotations__)
+    return order
+
+
 def build(gpus: str, duration: Duration, command: Command, options: Options) -> dict[str, Any]:
     order = _units.gpus(gpus)
     order |= {"duration_ms": _units.duration_ms(duration), "job": {"split_output": True}}
     if not command and not options.get("image"):
         raise ValueError("a command is required")
-    words = ["sh", "-c", command] if command and isinstance(command, str) else command
-    order["command"] = [os.fspath(word) for word in words]
-    for option, value in options.items():
-        if option not in MEMBERS:
-            raise TypeError(f"unknown option {option!r}; expected one of {', '.join(MEMBERS)}")
-        if value is not None:
-            member, convert = MEMBERS[option]
-            (order["job"] if member.startswith("job.") else order)[member.removeprefix("job.")] = convert(value)
+    order["command"] = _words(command)
+    _apply(order, options, MEMBERS)
     has_program = order["command"] and not order["command"][0].startswith("-")
     if options.get("image") and (not has_program or order.keys() & {"entrypoint", "image_args"}):
         # The working directory is the image's.
         named = [text for text in strings(options.get("outputs") or []) if text.startswith("/workspace/")]
         order |= {"workspace_outputs": [_output(text)["path"] for text in named]} if named else {}
-    if "spot_ceiling_micros" in order and not options.get("spot"):
-        raise ValueError("max_price applies only to spot leases; add spot=True")
     # One node needs no even split, so it also suits an elastic lease.
     if order.get("nodes") == 1:
         order["single_node"] = bool(order.pop("nodes"))

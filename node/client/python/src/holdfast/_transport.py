@@ -1,5 +1,6 @@
 """Sends a request to one node after another until one serves it. A write keeps its request ID throughout."""
 
+import base64
 import json
 import re
 import secrets
@@ -32,6 +33,17 @@ UNCERTAIN = {"outcome-unknown", "timed-out", ""}
 def new_request_id() -> str:
     """Returns an ID under which a write takes effect at most once."""
     return f"{time.time_ns() // 1_000_000}-{secrets.token_hex(8)}"
+
+
+def checked_request_id(given: str | None) -> str:
+    if given is not None and not re.fullmatch(r"[0-9]+-[0-9a-f]{16}", given):
+        raise ValueError("invalid request_id; use one from holdfast.new_request_id()")
+    return given or new_request_id()
+
+
+def _upgrade_headers() -> dict[str, str]:
+    key = base64.b64encode(secrets.token_bytes(16)).decode()
+    return {"connection": "upgrade", "upgrade": "websocket", "sec-websocket-version": "13", "sec-websocket-key": key}
 
 
 def _problem(response: httpx.Response) -> ProblemError:
@@ -90,7 +102,14 @@ class Transport:
     ) -> Any:
         """Exchanges JSON. A write must have a `request_id`."""
         content = None if body is None else json.dumps(body).encode()
-        return self.send(method, path, params, content, request_id=request_id).json()
+        while True:
+            try:
+                return self.send(method, path, params, content, request_id=request_id).json()
+            except ProblemError as error:
+                # A snapshot takes as long as its files need, so `retry_for` does not limit this.
+                if error.code != "snapshot-pending":
+                    raise
+            time.sleep(PAUSE)
 
     def send(
         self,
@@ -103,11 +122,13 @@ class Transport:
         media_type: str = "application/json",
         timeout: float | None = None,
         stream: bool = False,
+        websocket: bool = False,
     ) -> httpx.Response:
         """Returns a successful response. With `stream`, the caller reads and closes it."""
         query = {name: value for name, value in (params or {}).items() if value is not None}
         headers = {"accept" if content is None else "content-type": media_type}
         headers |= {"holdfast-request-id": request_id} if request_id else {}
+        headers |= _upgrade_headers() if websocket else {}
         deadline = time.monotonic() + self.retry_for
         limit = timeout or (FIRST_TIMEOUT if len(self.addresses) > 1 else TIMEOUT)
         uncertain = False
@@ -141,7 +162,7 @@ class Transport:
     def _attempt(self, address: str, request: httpx.Request, stream: bool) -> httpx.Response:
         response = self._http.send(request, stream=stream)
         self._has_connected = True
-        if not response.is_success:
+        if not response.is_success and response.status_code != httpx.codes.SWITCHING_PROTOCOLS:
             with closing(response):
                 response.read()
             raise _problem(response)

@@ -86,6 +86,8 @@ def _split_count(text: str) -> tuple[str, str]:
 
 
 def _gpus(text: str) -> dict[str, Any]:
+    if text == "none":
+        return {"devices": 0}
     count, rest = _split_count(text)
     counts = [int(number) for number in count.split("-")] if re.fullmatch(r"[0-9]+(-[0-9]+)?", count) else [0]
     if not 1 <= counts[0] <= counts[-1] <= GPUS_MAX or len(set(counts)) < len(counts):

@@ -1,0 +1,94 @@
+"""Copies a local file or directory to the cluster, as a tar archive over a WebSocket."""
+
+import io
+import json
+import tarfile
+import time
+import warnings
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import httpcore
+from wsproto.connection import CLIENT, Connection
+from wsproto.events import BytesMessage, CloseConnection, TextMessage
+
+from ._errors import TransferError
+from ._transport import TIMEOUT, Params, Transport
+
+# A node takes messages of up to 1 MiB.
+MESSAGE_BYTES = 256 << 10
+# Seconds. A node reads nothing while the copy waits behind the tenant's other copies.
+WRITE_TIMEOUT = 600.0
+# Seconds between two checks for an early error, after which a node discards what it gets.
+CHECK_EVERY = 0.5
+STDIN = b"\0"
+
+
+class _Socket(io.RawIOBase):
+    """A file over stream 0 of a connection."""
+
+    def __init__(self, stream: httpcore.NetworkStream) -> None:
+        self._stream, self._protocol = stream, Connection(CLIENT)
+        self._text, self._checked = "", time.monotonic()
+        self.is_done = False
+
+    def control(self, **message: object) -> None:
+        self._stream.write(self._protocol.send(TextMessage(json.dumps(message))), WRITE_TIMEOUT)
+
+    def write(self, data: Any) -> int:
+        self._stream.write(self._protocol.send(BytesMessage(STDIN + data)), WRITE_TIMEOUT)
+        if time.monotonic() > self._checked + CHECK_EVERY:
+            self._checked = time.monotonic()
+            with suppress(httpcore.ReadTimeout):
+                self.receive(0.001)
+        return len(data)
+
+    def receive(self, timeout: float) -> None:
+        self._protocol.receive_data(self._stream.read(1 << 16, timeout) or None)
+        for event in self._protocol.events():
+            if isinstance(event, CloseConnection) and not self.is_done:
+                raise httpcore.ReadError("closed by the node")
+            if isinstance(event, TextMessage):
+                self._text += event.data
+                if event.message_finished:
+                    outcome, self._text = json.loads(self._text), ""
+                    if outcome != {"exit": 0}:
+                        raise TransferError(outcome.get("error", f"the copy ended with {outcome}"))
+                    self.is_done = True
+
+
+def _pack(source: Path, top: str, socket: _Socket) -> None:
+    def plain(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        if member.isdev():
+            warnings.warn(f"skipped {member.name!r}, which is not a file, directory or symlink", stacklevel=1)
+            return None
+        if member.islnk():
+            member.type, member.linkname = tarfile.REGTYPE, ""
+            member.size = (source / Path(member.name).relative_to(top)).stat().st_size
+        member.mtime = max(int(member.mtime), 0)
+        return member
+
+    with tarfile.open(fileobj=socket, mode="w|", bufsize=MESSAGE_BYTES, format=tarfile.GNU_FORMAT) as archive:
+        archive.add(source, top, filter=plain)
+
+
+def put(transport: Transport, url: str, params: Params, local: str, to: str, *, commit: bool) -> None:
+    """Copies `local` into the directory `to`. An import changes nothing until its `commit`."""
+    source = Path(local).expanduser()
+    is_contents = local.replace("\\", "/").rstrip("/").rpartition("/")[2] in ("", ".", "..")
+    source, top = source.resolve(strict=True), "." if is_contents else source.name
+    with closing(transport.send("GET", url, params, timeout=TIMEOUT, stream=True, websocket=True)) as response:
+        socket = _Socket(response.extensions["network_stream"])
+        try:
+            socket.control(put=f"{to or '.'}/")
+            _pack(source, top, socket)
+            socket.write(b"")
+            if commit:
+                socket.control(exit=0)
+            # The node pings while it replicates.
+            while not socket.is_done:
+                socket.receive(TIMEOUT)
+        except (httpcore.NetworkError, httpcore.TimeoutException) as error:
+            transport.demote(response)
+            raise TransferError(f"lost the connection before the copy was confirmed ({error}); repeat it") from error
