@@ -1,0 +1,193 @@
+//! Leases without GPUs: what they may ask for, what they cost, and how much of a node they can have.
+//!
+//! They share a small pool of each GPU node. GPU leases and reservations are placed as if that pool were empty, so a lease
+//! without GPUs never delays one. What those reserve beyond their GPUs' share of the rest shrinks the pool.
+
+use holdfast_proto::billing::cpu::LEASES_DEFAULT;
+use holdfast_proto::condition::{self, Condition};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::label::has_all;
+use holdfast_proto::lease::{Plan, ResourceRequest};
+use holdfast_proto::limits::DEVICE_MILLI;
+use holdfast_proto::node::NodeRole;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::reservation::Window;
+
+use super::state::{Node, State};
+use super::view::MachineLeft;
+
+/// The pool is one part in this many. That much memory fits into the reserve that a node keeps from tenants by default.
+const POOL_PARTS: u32 = 8;
+/// A small node's pool still holds two leases of the default size, but is never more than half of the node.
+const POOL_MIN: (u32, u32) = (2_000, 4_096);
+/// The least CPU and memory in which a container starts. A limit of zero would be no limit.
+const REQUEST_MIN: (u32, u32) = (100, 64);
+
+fn out_of_range(field: &str, given: &str, allowed: &str) -> Rejection {
+    Rejection::OutOfRange {
+        field: field.to_owned(),
+        given: given.to_owned(),
+        allowed: allowed.to_owned(),
+    }
+}
+
+fn size(cpu_milli: u32, memory_mib: u32) -> String {
+    format!("{cpu_milli}m CPU and {memory_mib} MiB")
+}
+
+/// Returns an option that has no meaning without GPUs.
+fn gpu_option(request: &ResourceRequest, conditions: &[Condition], fields: &Fields) -> Option<&'static str> {
+    let prefers_models = condition::preferred(conditions).is_some_and(|prefer| !prefer.models.is_empty());
+    let options = [
+        (request.devices_max > 0, "a maximum GPU count"),
+        (!request.models.is_empty() || prefers_models, "a GPU model"),
+        (condition::milli(conditions) != DEVICE_MILLI, "a GPU fraction"),
+        (condition::only(conditions).is_some(), "a constraint on GPUs"),
+        (condition::claimed(conditions).is_some(), "a reservation"),
+        (fields.nodes.is_some(), "a node count"),
+        (fields.rdma == Some(true), "RDMA"),
+        (fields.stall_ms.is_some(), "a stall timeout"),
+    ];
+    options.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
+}
+
+impl MachineLeft {
+    /// Whether it is enough for a request without GPUs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn holds(self, request: &ResourceRequest) -> bool {
+        self.cpu_milli >= request.cpu_milli_per_device && self.memory_mib >= request.memory_mib_per_device
+    }
+}
+
+impl State {
+    /// Returns the hourly price of a request without GPUs, before the tenant's discount; `None` if the tariff has none.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cpu_price(&self, tariff: u32, request: &ResourceRequest) -> Option<u64> {
+        let (cpu_milli, memory_mib) = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        let terms = self.policy(tariff).cpu;
+        terms.rate(self.currency(tariff), cpu_milli, memory_mib)
+    }
+
+    /// Returns what leases without GPUs can have of an idle node together; `None` if it runs none for this tenant.
+    fn cpu_pool(&self, node: &Node, tenant: &TenantId) -> Option<MachineLeft> {
+        let (id, whole) = (node.spec.node, MachineLeft::whole(node));
+        let mut unenforced = self.host_of(id).into_iter().flat_map(|host| &host.unenforced_limits);
+        // Operators keep GPUs out of control-plane nodes in order to keep strangers away from the cluster's keys.
+        let needs_trust =
+            (node.devices.is_empty() && self.may_vote(id)) || unenforced.any(|name| name == "cpu" || name == "memory");
+        if node.spec.role == NodeRole::Witness || (needs_trust && self.sandbox_uid(tenant).is_some()) {
+            return None;
+        }
+        if node.devices.is_empty() && !self.cluster.voters.contains(&id) {
+            return Some(whole);
+        }
+        let part = |all: u32, least: u32| (all / POOL_PARTS).max(least.min(all / 2));
+        Some(MachineLeft {
+            cpu_milli: part(whole.cpu_milli, POOL_MIN.0),
+            memory_mib: part(whole.memory_mib, POOL_MIN.1),
+        })
+    }
+
+    /// Returns what a tenant's lease without GPUs can have of a node during a window. What it holds already counts as free.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cpu_left(&self, node: &Node, tenant: &TenantId, lease: LeaseId, window: Window) -> MachineLeft {
+        let Some(pool) = self.cpu_pool(node, tenant) else {
+            let (cpu_milli, memory_mib) = (0, 0);
+            return MachineLeft { cpu_milli, memory_mib };
+        };
+        let (id, whole, mut left) = (node.spec.node, MachineLeft::whole(node), pool);
+        // What a reservation's leases hold is part of what it holds.
+        let others = self.leases_on(id).into_iter();
+        let others = others.filter(|other| *other != lease && self.claim_of(*other).is_none());
+        let leased = others.filter_map(|other| {
+            let members = self.leases.get(&other)?.placements().filter_map(|one| one.member(id));
+            let held = members.filter(|one| !one.released).map(|one| &one.allocation);
+            Some((held.max_by_key(|part| part.devices.len())?, self.milli_of(other)))
+        });
+        let reserved = self.reserved_on(id, window);
+        let reserved = reserved.filter_map(|one| Some((one.on(id)?, DEVICE_MILLI)));
+        let all_milli = node.devices.len().max(1) as u64 * u64::from(DEVICE_MILLI);
+        for (part, milli) in leased.chain(reserved) {
+            let excess = |held: u32, for_gpus: u32| {
+                let share = u64::from(for_gpus) * part.devices.len() as u64 * u64::from(milli) / all_milli;
+                held.saturating_sub(u32::try_from(share).unwrap_or(u32::MAX))
+            };
+            left.take((
+                excess(part.cpu_milli, whole.cpu_milli - pool.cpu_milli),
+                excess(part.memory_mib, whole.memory_mib - pool.memory_mib),
+            ));
+        }
+        left
+    }
+
+    /// Checks a new request without GPUs, and returns its hourly price before the tenant's discount.
+    ///
+    /// # Errors
+    /// When it sets an option of GPU leases, the tariff does not offer it, or no idle node could hold it.
+    #[doc(hidden)]
+    pub fn check_cpu_only(
+        &self,
+        tenant: &TenantId,
+        (request, conditions): (&ResourceRequest, &[Condition]),
+        plan: Plan,
+        fields: &Fields,
+    ) -> Result<u64, Rejection> {
+        if let Some(option) = gpu_option(request, conditions, fields) {
+            return Err(out_of_range(option, "set", "absent for a lease without GPUs"));
+        }
+        if plan != Plan::OnDemand {
+            let given = if plan == Plan::Spot { "spot" } else { "reserved" };
+            return Err(out_of_range("plan", given, "on-demand for a lease without GPUs"));
+        }
+        let needs_gpus = |why: &str| out_of_range("the GPU count", "0", &format!("at least 1, because {why}"));
+        if self.current_policy().cpu.leases_max == Some(0) {
+            return Err(needs_gpus("the tariff allows no leases without GPUs"));
+        }
+        let price = self.cpu_price(self.cluster.tariff, request);
+        let price = price.ok_or_else(|| needs_gpus("the tariff has no [cpu] prices"))?;
+        let (cpu_milli, memory_mib) = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        let wrong_size =
+            |allowed: String| out_of_range("the size without GPUs", &size(cpu_milli, memory_mib), &allowed);
+        if cpu_milli < REQUEST_MIN.0 || memory_mib < REQUEST_MIN.1 {
+            return Err(wrong_size(format!("at least {}", size(REQUEST_MIN.0, REQUEST_MIN.1))));
+        }
+        let pools = self
+            .present_nodes()
+            .filter(|node| request.zones.is_empty() || request.zones.contains(&node.spec.zone))
+            .filter(|node| has_all(self.labels_of(node.spec.node), condition::labels(conditions)))
+            .filter_map(|node| self.cpu_pool(node, tenant));
+        match pools.max_by_key(|pool| (pool.holds(request), pool.memory_mib, pool.cpu_milli)) {
+            Some(pool) if pool.holds(request) => Ok(price),
+            Some(pool) => Err(wrong_size(format!(
+                "at most {}, which the largest matching node can spare",
+                size(pool.cpu_milli, pool.memory_mib)
+            ))),
+            None => Err(out_of_range(
+                "the number of matching nodes that run leases without GPUs",
+                "0",
+                "at least 1; check the zones and labels with `holdfast nodes`",
+            )),
+        }
+    }
+
+    /// Checks that a tenant may hold one more lease without GPUs.
+    pub(super) fn check_cpu_quota(&self, tenant: &TenantId) -> Result<(), Rejection> {
+        let most = self.current_policy().cpu.leases_max.unwrap_or(LEASES_DEFAULT);
+        let held = self
+            .live_leases()
+            .filter(|lease| lease.requested.request.is_cpu_only() && lease.requested.tenant == *tenant)
+            .count();
+        if held < most as usize {
+            return Ok(());
+        }
+        Err(out_of_range(
+            "the number of leases without GPUs",
+            &(held + 1).to_string(),
+            &format!("at most {most} per tenant; release one, or stop a workspace"),
+        ))
+    }
+}
