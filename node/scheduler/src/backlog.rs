@@ -176,8 +176,9 @@ fn equivalence_class<'a>(state: &'a State, lease: &'a Lease) -> Option<Class<'a>
         .collect();
     let terms = (requested.tariff, requested.terms.plan, requested.terms.grace);
     let fields = state.lease_fields(lease.id());
-    // Which nodes can run a container depends on the tenant.
-    let contained_tenant = Some(&requested.tenant).filter(|_| state.is_contained(state.needs_of(lease)));
+    // Which nodes can run a container or write a volume depends on the tenant.
+    let contained_tenant =
+        Some(&requested.tenant).filter(|_| fields.mounts.is_some() || state.is_contained(state.needs_of(lease)));
     Some((
         &requested.request,
         conditions,

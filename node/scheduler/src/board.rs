@@ -55,6 +55,9 @@ impl Board {
     pub(crate) fn grant(&mut self, state: &State, lease: &Lease, allocations: &[Allocation]) {
         let (id, milli) = (lease.id(), state.milli_of(lease.id()));
         self.limits.granted(state, lease, allocations);
+        if lease.requested.request.is_cpu_only() {
+            return;
+        }
         self.current.side.grant(id, milli, allocations);
         if let Some(kept) = &mut self.kept {
             kept.beside.grant(id, milli, allocations);

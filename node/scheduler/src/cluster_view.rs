@@ -68,7 +68,7 @@ pub struct NodePicture {
     pub memory_mib: u32,
     /// Devices, ordered by id.
     pub devices: Vec<DevicePicture>,
-    /// What leases hold of CPU and memory.
+    /// What leases with GPUs hold of CPU and memory.
     pub grants: BTreeMap<LeaseId, Machine>,
 }
 
@@ -288,7 +288,7 @@ impl NodePicture {
                 .flat_map(|lease| lease.placements());
             for member in placements
                 .filter_map(|placement| placement.member(id))
-                .filter(|member| !member.released)
+                .filter(|member| !member.released && !member.allocation.devices.is_empty())
             {
                 let grant = grants.entry(lease).or_default();
                 grant.cpu_milli = grant.cpu_milli.max(member.allocation.cpu_milli);

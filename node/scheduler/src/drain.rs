@@ -18,7 +18,7 @@ use holdfast_storage::machine::state::Lease;
 use crate::cluster_view::Picture;
 use crate::limits::Limits;
 use crate::plan::find;
-use crate::{FLIGHT_MS, calendar, request};
+use crate::{FLIGHT_MS, calendar, cpu_only, request};
 
 /// Places elsewhere are looked for at most this often: a picture of all nodes is made for it.
 const LOOK_MS: u64 = 1_000;
@@ -71,7 +71,7 @@ impl Drains {
             return commands;
         }
         let looks = self.looked_ms.is_none_or(|at| now_ms >= at + LOOK_MS);
-        let mut elsewhere = None;
+        let (mut elsewhere, mut without_gpus) = (None, Vec::new());
         for (node, drain) in state.drains.iter().filter(|(_, drain)| drain.drained.is_none()) {
             let leases = state.leases_on(*node);
             if leases.is_empty() && !self.copying.contains_key(node) {
@@ -85,6 +85,12 @@ impl Drains {
                 let goes = match leaving(lease) {
                     Leaving::Stops => false,
                     _ if stamp >= drain.until => true,
+                    Leaving::WhenPlaced if looks && lease.requested.request.is_cpu_only() => {
+                        self.looked_ms = Some(now_ms);
+                        let (ask, planned) = (request::of(state, lease), Vec::from_iter(&without_gpus));
+                        let found = cpu_only::place(state, lease, &ask, &planned, stamp);
+                        found.map(|found| without_gpus.push(found)).is_ok()
+                    }
                     Leaving::WhenPlaced if looks => {
                         self.looked_ms = Some(now_ms);
                         place(

@@ -40,7 +40,7 @@ impl Elastic {
             return None;
         }
         self.looked_ms = Some(now_ms);
-        let quiet = state.waiting().next().is_none();
+        let quiet = state.waiting().all(|lease| lease.requested.request.is_cpu_only());
         let candidates = state.live_leases().filter_map(|lease| {
             let placement = lease
                 .placement

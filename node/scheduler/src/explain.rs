@@ -30,7 +30,7 @@ use crate::plan::find;
 use crate::preempt::{Whom, outranked, victims};
 use crate::reason::{Reason, most_fitting};
 use crate::reserve::{Reserved, earliest_for, end};
-use crate::{PLANNED_MAX, RESERVE_TRIES_MAX, calendar, forecast, limits, queue, request};
+use crate::{PLANNED_MAX, RESERVE_TRIES_MAX, calendar, cpu_only, forecast, limits, queue, request};
 
 /// What would come of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,6 +93,9 @@ pub fn extended_order(
         }
     };
     let until = state.applied.stamp.plus(Span(START_MS)).plus(length);
+    if request.is_cpu_only() {
+        return without_gpus(state, tenant, &ask, limited, until);
+    }
     let mut ahead = state.queue(state.applied.stamp, before);
     ahead.truncate(before);
     let turn = Turn { ahead, length, until };
@@ -111,6 +114,9 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
     };
     let held = request::ready(state, &mut Limits::default(), lease, now).err();
     let limited = held.filter(|reason| matches!(reason, Reason::Billing(_))).or(limited);
+    if ask.request.is_cpu_only() {
+        return without_gpus(state, &lease.requested.tenant, &ask, limited, lease.lasts_until(now));
+    }
     let place = |queue: &[&Arc<Lease>]| queue.iter().position(|waiting| waiting.id() == lease.id());
     let mut ahead = queue::head(state, PLANNED_MAX, |head| place(head).is_some());
     ahead.truncate(place(&ahead).unwrap_or(usize::MAX));
@@ -120,6 +126,28 @@ pub fn lease(state: &State, lease: &Lease) -> Explanation {
         until: lease.lasts_until(now),
     };
     explain(state, &ask, (lease.right(), limited), claim, &turn)
+}
+
+fn without_gpus(
+    state: &State,
+    tenant: &TenantId,
+    ask: &Demand<'_>,
+    limited: Option<Reason>,
+    until: Timestamp,
+) -> Explanation {
+    let from = state.applied.stamp;
+    let search = cpu_only::search(state, tenant, ask, &[], Window { from, until });
+    let found = limited.map_or(search.found, Err);
+    Explanation {
+        allocations: found.iter().cloned().collect(),
+        earliest: found.is_ok().then_some(from),
+        reason: found.err(),
+        nodes: count(state.present_nodes()),
+        removed: search.removed,
+        largest: 0,
+        give_way: 0,
+        before: 0,
+    }
 }
 
 /// When a request is planned, and how long it would take.
@@ -134,7 +162,8 @@ struct Turn<'a> {
 /// The place that the scheduler keeps for one of the first leases of the queue, if the request would still have it when that one
 /// needs it.
 fn kept(state: &State, picture: &Picture, turn: &Turn<'_>, now: Timestamp) -> Option<Reserved> {
-    let place = turn.ahead.iter().take(RESERVE_TRIES_MAX).find_map(|waiting| {
+    let with_gpus = turn.ahead.iter().filter(|lease| !lease.requested.request.is_cpu_only());
+    let place = with_gpus.take(RESERVE_TRIES_MAX).find_map(|waiting| {
         let mut ask = request::of(state, waiting);
         let limited = Limits::default().narrow(state, waiting, &mut ask).is_err();
         let helps = !limited && state.claim_of(waiting.id()).is_none() && ask.devices_max >= ask.request.devices_min;
@@ -214,7 +243,11 @@ fn explain(
 
 fn packing(state: &State, picture: &Picture) -> Packing {
     let (mut mix, models) = (Mix::new(), picture.models());
-    for (id, lease) in &state.leases {
+    for (id, lease) in state
+        .leases
+        .iter()
+        .filter(|(_, lease)| !lease.requested.request.is_cpu_only())
+    {
         let request = counted(&models, &lease.requested.request, state.milli_of(*id));
         mix.learn(&request, LEASES.remembered_max);
     }
@@ -224,7 +257,9 @@ fn packing(state: &State, picture: &Picture) -> Packing {
 /// Whether a waiting lease may take GPUs that a request could use.
 fn competes(state: &State, lease: &Lease, ask: &Demand<'_>, claim: Option<ReservationId>) -> bool {
     let models = &lease.requested.request.models;
-    (models.is_empty() || models.iter().any(|model| ask.models.contains(model))) && state.claim_of(lease.id()) == claim
+    (models.is_empty() || models.iter().any(|model| ask.models.contains(model)))
+        && state.claim_of(lease.id()) == claim
+        && !lease.requested.request.is_cpu_only()
 }
 
 /// How many leases would give way to a request: spot alone, if that suffices.

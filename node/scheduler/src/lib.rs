@@ -13,6 +13,7 @@ mod booking;
 pub mod calendar;
 mod capacity;
 pub mod cluster_view;
+mod cpu_only;
 mod demand;
 pub mod drain;
 mod elastic;
@@ -348,6 +349,13 @@ impl Scheduler {
         if let Some(lease) = request::yields_to(state, lease, stamp) {
             return Try::Waits(Reason::GivesWay { lease });
         }
+        if lease.requested.request.is_cpu_only() {
+            let flying = self.placing.values().flat_map(|flight| &flight.allocations);
+            let planned: Vec<_> = flying.filter(|part| part.devices.is_empty()).collect();
+            return request::ready(state, &mut board.limits, lease, stamp)
+                .and_then(|ask| cpu_only::place(state, lease, &ask, &planned, stamp))
+                .map_or_else(Try::Waits, |found| Try::Placed(vec![found]));
+        }
         if let Some(claimed) = state.claim_of(lease.id()) {
             return match state.reservations.get(&claimed) {
                 Some(reserved) => self.claim(board, state, reserved, lease, stamp),
@@ -416,8 +424,10 @@ impl Scheduler {
         }
         for (id, lease) in state.leases.iter_from(&self.counted.unwrap_or(first)) {
             if self.counted.is_none_or(|counted| *id > counted) {
-                let request = counted(&self.models, &lease.requested.request, state.milli_of(*id));
-                self.mix.learn(&request, LEASES.remembered_max);
+                if !lease.requested.request.is_cpu_only() {
+                    let request = counted(&self.models, &lease.requested.request, state.milli_of(*id));
+                    self.mix.learn(&request, LEASES.remembered_max);
+                }
                 self.counted = Some(*id);
             }
         }
@@ -532,7 +542,8 @@ impl Scheduler {
 
 /// Enters what was proposed and has not shown in the state.
 fn grant_flights(picture: &mut Picture, state: &State, placing: &BTreeMap<LeaseId, Flight>) {
-    for (lease, flight) in placing {
+    let has_gpus = |flight: &Flight| flight.allocations.iter().any(|part| !part.devices.is_empty());
+    for (lease, flight) in placing.iter().filter(|(_, flight)| has_gpus(flight)) {
         picture.grant(*lease, state.milli_of(*lease), &flight.allocations);
     }
 }

@@ -83,6 +83,18 @@ fn narrow(
     ask: &mut Ask<'_>,
 ) -> Result<(), Reason> {
     let least = ask.request.devices_min;
+    if ask.request.is_cpu_only() {
+        let price = state.cpu_price(tariff, ask.request).unwrap_or(0);
+        return match left.pays(state.billed_rate(tariff, tenant, price, billed_milli)) {
+            true => Ok(()),
+            false => Err(Reason::Limited {
+                tenant: tenant.clone(),
+                asked: least,
+                models: Vec::new(),
+                micros_left: left.micros_per_hour,
+            }),
+        };
+    }
     let rate = |model: &ModelName, devices: u32| {
         let price = state.price(tariff, model, plan).unwrap_or(0);
         state.billed_rate(tariff, tenant, price.saturating_mul(devices.into()), billed_milli)

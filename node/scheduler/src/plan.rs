@@ -7,7 +7,7 @@
 //! vote; the one node where the pool loses least, else as few nodes as will do, in one zone. What is to be spread over zones is over as many
 //! as can be, before all of that but nodes that failed. The `locality` module then moves ranks to their data.
 
-mod locality;
+pub(crate) mod locality;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -41,6 +41,10 @@ pub fn plan(picture: &Picture, ask: &Ask<'_>) -> Result<Vec<Allocation>, Reason>
 
 /// Looks for a whole placement: on the one node where it costs the pool least, if one holds it, else over several.
 pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+    // A picture has no place for a lease without GPUs, so forecasts skip it and nothing is kept for it.
+    if ask.request.is_cpu_only() {
+        return None;
+    }
     let plan = find_safest(picture, packing, ask)?;
     if !plan.iter().any(|member| ask.failed_on.contains(&member.node)) {
         return Some(plan);

@@ -145,7 +145,7 @@ fn candidates(state: &State, right: Right, whom: Whom, now: Timestamp) -> Vec<Ca
 
 fn candidate(state: &State, lease: &Lease, right: Right, now: Timestamp) -> Option<Candidate> {
     let (placement, kept) = (lease.placement.as_ref()?, state.yields_after(lease, right)?);
-    if now < placement.granted.plus(kept) {
+    if now < placement.granted.plus(kept) || placement.devices() == 0 {
         return None;
     }
     let lost = match lease.checkpoints.is_empty() {

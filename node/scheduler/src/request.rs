@@ -163,6 +163,9 @@ pub(crate) fn waits(state: &State, picture: &Picture, ask: &Demand<'_>) -> Reaso
 /// The nodes that hold the lease's saved states when none of them can be heard and some may come back. It then waits for
 /// them: starting from nothing would throw its work away.
 fn state_away(state: &State, lease: &Lease) -> Option<Vec<NodeId>> {
+    if let Some(snapshot) = state.awaited_snapshot(lease.id()) {
+        return Some(snapshot.holders.clone());
+    }
     if let Some(set) = state.checkpoints_of(lease.id()) {
         return state.restorable(set).err();
     }

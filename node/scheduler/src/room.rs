@@ -70,7 +70,7 @@ fn candidate(state: &State, lease: &Lease, now: Timestamp) -> Option<Candidate> 
     let settled = now >= placement.granted.plus(Span(DISPLACED_RUN_MS_MIN));
     let moves = lease.requested.terms.plan != Plan::Spot && state.claim_of(lease.id()).is_none();
     let runs = lease.status == LeaseStatus::Active && !lease.checkpoints.is_empty();
-    (settled && moves && runs).then(|| Candidate {
+    (settled && moves && runs && placement.devices() > 0).then(|| Candidate {
         cost: RESUMED_MS.saturating_mul(placement.devices().into()),
         lease: lease.id(),
     })

@@ -25,8 +25,10 @@ struct Locality<'a> {
     previous: &'a [Member],
     /// The checkpoint that it would resume from.
     shards: &'a [Shard],
-    /// How much of its images, inputs and models each node has.
+    /// How much of its images, inputs, models and volumes each node has.
     downloads: BTreeMap<NodeId, u64>,
+    /// The node on which a volume that it writes needs no restore.
+    working_copy: Option<NodeId>,
 }
 
 /// What a node has of one rank's checkpoint, best first.
@@ -45,11 +47,22 @@ impl<'a> Locality<'a> {
             .and_then(|set| state.restorable(set).ok()?);
         let last = lease.placement.as_ref();
         let last = last.filter(|last| last.members.len() > 1 || checkpoint.is_some());
-        let downloads = state.downloaded_bytes(lease);
+        let (mut downloads, mut working_copy) = (state.downloaded_bytes(lease), None);
+        for (mount, volume) in state.mounted_by(ask.lease) {
+            working_copy = working_copy.or(volume.status.clean_on.filter(|_| mount.writable));
+            let Some(shard) = volume.snapshot_for(mount).and_then(|id| volume.shard(id)) else {
+                continue;
+            };
+            for holder in &shard.holders {
+                let bytes = downloads.entry(*holder).or_default();
+                *bytes = bytes.saturating_add(shard.bytes);
+            }
+        }
         (last.is_some() || checkpoint.is_some() || !downloads.is_empty()).then(|| Self {
             previous: last.map_or(&[], |last| &last.members),
             shards: checkpoint.map_or(&[], |checkpoint| &checkpoint.shards),
             downloads,
+            working_copy,
         })
     }
 
@@ -118,6 +131,7 @@ impl<'a> Locality<'a> {
         offers.sort_by_cached_key(|offer| {
             let rank = planned.get(&offer.node).copied().unwrap_or(u32::MAX);
             (
+                self.working_copy != Some(offer.node),
                 picture.nodes[&offer.node].votes,
                 Reverse(self.downloads.get(&offer.node)),
                 rank,
@@ -125,6 +139,17 @@ impl<'a> Locality<'a> {
             )
         });
         offers
+    }
+}
+
+/// Rates nodes by how much they have of the data of a lease with one rank; higher is better.
+pub(crate) fn closeness<'a>(ask: &Demand<'a>) -> impl Fn(NodeId) -> Option<(bool, bool, u64)> + use<'a> {
+    let locality = Locality::of(ask);
+    move |node| {
+        let locality = locality.as_ref()?;
+        let bytes = locality.downloads.get(&node).copied().unwrap_or(0);
+        let has_checkpoint = locality.has(Affinity::Holder, 0, node);
+        Some((locality.working_copy == Some(node), has_checkpoint, bytes))
     }
 }
 

@@ -23,6 +23,7 @@ mod asked;
 mod backlog;
 mod booked;
 mod cases;
+mod cpu_only;
 mod fields;
 mod forecast;
 mod launches;

@@ -1,0 +1,109 @@
+//! Places leases without GPUs, on the CPU and memory that the state machine says a node can spare.
+//!
+//! They appear in no picture, so they neither delay nor preempt GPU leases, and no place is kept for them.
+
+use std::cmp::Reverse;
+
+use holdfast_proto::id::TenantId;
+use holdfast_proto::label::has_all;
+use holdfast_proto::placement::Allocation;
+use holdfast_proto::reservation::Window;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::{Lease, Node};
+
+use crate::demand::Demand;
+use crate::plan::locality::closeness;
+use crate::reason::Reason;
+
+/// The outcome of a search.
+pub(crate) struct Search {
+    pub(crate) found: Result<Allocation, Reason>,
+    /// How many nodes each constraint takes out, one after the other.
+    pub(crate) removed: Vec<(&'static str, u32)>,
+}
+
+/// Finds a node for a lease, beside the `planned` allocations that the state does not show yet.
+pub(crate) fn place(
+    state: &State,
+    lease: &Lease,
+    ask: &Demand<'_>,
+    planned: &[&Allocation],
+    now: Timestamp,
+) -> Result<Allocation, Reason> {
+    let (from, until) = (now, lease.lasts_until(now));
+    search(state, &lease.requested.tenant, ask, planned, Window { from, until }).found
+}
+
+pub(crate) fn search(
+    state: &State,
+    tenant: &TenantId,
+    ask: &Demand<'_>,
+    planned: &[&Allocation],
+    window: Window,
+) -> Search {
+    let request = ask.request;
+    let left = |node: &Node| {
+        let mut left = state.cpu_left(node, tenant, ask.lease, window);
+        for part in planned.iter().filter(|part| part.node == node.spec.node) {
+            left.cpu_milli = left.cpu_milli.saturating_sub(part.cpu_milli);
+            left.memory_mib = left.memory_mib.saturating_sub(part.memory_mib);
+        }
+        left
+    };
+    type Rule<'a> = (&'static str, &'a dyn Fn(&Node) -> bool);
+    let rules: [Rule<'_>; 5] = [
+        ("are in another zone", &|node| {
+            request.zones.is_empty() || request.zones.contains(&node.spec.zone)
+        }),
+        ("lack a required label", &|node| {
+            has_all(state.labels_of(node.spec.node), ask.labels)
+        }),
+        ("are unreachable, cordoned or starting", &Node::takes_work),
+        ("have too little CPU or memory to spare", &|node| {
+            left(node).holds(request)
+        }),
+        ("cannot run its sandbox, image or volumes", &|node| {
+            !ask.unfit.contains_key(&node.spec.node)
+        }),
+    ];
+    let mut nodes: Vec<&Node> = state.present_nodes().map(AsRef::as_ref).collect();
+    let (mut removed, mut rejected) = (Vec::new(), Vec::new());
+    for (what, keeps) in rules {
+        (nodes, rejected) = nodes.into_iter().partition(|node| keeps(node));
+        removed.extend((!rejected.is_empty()).then(|| (what, crate::fit::count(rejected.iter()))));
+    }
+    let closeness = closeness(ask);
+    let best = nodes.into_iter().min_by_key(|node| {
+        let id = node.spec.node;
+        (
+            ask.failed_on.contains(&id) || state.fails_launches(id),
+            Reverse(ask.prefer.map(|prefer| prefer.of_zone(&node.spec.zone))),
+            Reverse(closeness(id)),
+            state.cluster.voters.contains(&id),
+            !node.devices.is_empty(),
+            Reverse(left(node).memory_mib),
+        )
+    });
+    let found = best.map(|node| Allocation {
+        node: node.spec.node,
+        rank: 0,
+        devices: Vec::new(),
+        cpu_milli: request.cpu_milli_per_device,
+        memory_mib: request.memory_mib_per_device,
+    });
+    let found = found.ok_or_else(|| why(ask, &rejected));
+    Search { found, removed }
+}
+
+/// `unfit` are the nodes that have room, but cannot run it.
+fn why(ask: &Demand<'_>, unfit: &[&Node]) -> Reason {
+    let (cpu_milli, memory_mib) = (ask.request.cpu_milli_per_device, ask.request.memory_mib_per_device);
+    let busy = || format!("no available node can spare {cpu_milli}m CPU and {memory_mib} MiB for a lease without GPUs");
+    let first = unfit.first().and_then(|node| ask.unfit.get(&node.spec.node));
+    Reason::Unfit {
+        first: first.cloned().unwrap_or_else(busy),
+        more: unfit.len().saturating_sub(1),
+        rest: None,
+    }
+}
