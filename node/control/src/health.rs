@@ -155,7 +155,7 @@ impl Watch {
                         .get(device)
                         .is_some_and(|watched| now.since(watched.busy.max(lease.since)).0 >= after_ms)
                 };
-                member.allocation.devices.iter().all(is_idle)
+                !member.allocation.devices.is_empty() && member.allocation.devices.iter().all(is_idle)
             })
     }
 }

@@ -43,7 +43,7 @@ pub async fn report(shared: Shared, telemetry: SharedTelemetry, runs: PathBuf) {
         for assigned in state.assignments(shared.me) {
             let (lease, placement) = (assigned.lease, assigned.placement);
             let runs_here = placement.epoch == lease.epoch && placement.attempt_runs() && assigned.member.may_run();
-            if !runs_here || lease.requested.kind != LeaseKind::Job {
+            if !runs_here || lease.requested.kind != LeaseKind::Job || lease.requested.request.is_cpu_only() {
                 continue;
             }
             let run = RunKey {

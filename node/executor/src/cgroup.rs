@@ -89,6 +89,17 @@ impl Group {
         group
     }
 
+    /// Gives the group a tenth of the default CPU weight. With less, its tasks might not run soon enough to be frozen.
+    pub(crate) fn yield_cpu(&mut self) {
+        let written = self.seats.get("cpu").map(|seat| match seat.version {
+            Version::V1 => fs::write(seat.dir.join("cpu.shares"), "102"),
+            Version::V2 => fs::write(seat.dir.join("cpu.weight"), "10"),
+        });
+        if let Some(Err(error)) = written {
+            self.missing.push(format!("cpu weight: {error}"));
+        }
+    }
+
     /// Adds the version 1 hierarchies that only runc uses, such as `devices`, so that the group is removed from them too.
     pub(crate) fn add_for_runc(&mut self, root: &str, name: &str) {
         if self.seats.values().all(|seat| seat.version == Version::V2) {

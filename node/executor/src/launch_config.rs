@@ -128,6 +128,9 @@ impl Outfit {
         ];
         environment.extend(ours.map(|(name, value)| (name.to_owned(), value)));
         environment.extend(part(work.part).map(|(name, value)| (name.to_owned(), value)));
+        if work.allocation.devices.is_empty() {
+            environment.insert("HOLDFAST_GPU_SHARE".to_owned(), "0".to_owned());
+        }
         environment
     }
 }
@@ -137,7 +140,7 @@ fn rendezvous(environment: &mut BTreeMap<String, String>, run: RunKey, work: &Wo
     let leader = work.members.first().copied().unwrap_or(work.allocation.node);
     let mut default = |name: &str, value: String| environment.entry(name.to_owned()).or_insert(value).clone();
     default("PET_NNODES", work.members.len().to_string());
-    default("PET_NPROC_PER_NODE", work.allocation.devices.len().to_string());
+    default("PET_NPROC_PER_NODE", work.allocation.devices.len().max(1).to_string());
     let grace_s = work.requested.terms.grace.0.div_ceil(1000);
     default(
         "TORCH_ELASTIC_SHUTDOWN_TIMEOUT",

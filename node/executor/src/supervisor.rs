@@ -175,6 +175,17 @@ struct Supervisor {
     gate: Gate,
 }
 
+fn create_group(spec: &Spec, setup: &Setup) -> Group {
+    let mut group = Group::create(spec.group, &spec.group_root, &spec.run, &spec.limits);
+    if spec.is_cpu_only() {
+        group.yield_cpu();
+    }
+    if setup.container.is_some() {
+        group.add_for_runc(&spec.group_root, &spec.run);
+    }
+    group
+}
+
 impl Supervisor {
     fn prepare(folder: &Path, spec: Spec, setup: Setup, tell_ready: File) -> Result<Self, SuperviseError> {
         setsid().map_err(os("make a session"))?;
@@ -185,10 +196,7 @@ impl Supervisor {
         make_work_dir(folder).map_err(system("make the working folder"))?;
         let gate = Gate::open(folder).map_err(system("watch the placeholders"))?;
 
-        let mut group = Group::create(spec.group, &spec.group_root, &spec.run, &spec.limits);
-        if setup.container.is_some() {
-            group.add_for_runc(&spec.group_root, &spec.run);
-        }
+        let group = create_group(&spec, &setup);
         let me = std::process::id().cast_signed();
         let (streams, stdout, stderr) = Streams::open(folder, spec.output, &setup).map_err(system("make a pipe"))?;
         let (orders_out, orders) = process::pipe(OFlag::O_NONBLOCK).map_err(system("make a pipe"))?;

@@ -179,6 +179,9 @@ impl Devices {
 
     /// Returns the edits for a launch. An error is the node's.
     pub(crate) fn of_run(&self, parts: &Parts, devices: &[DeviceId], has_rdma: bool) -> io::Result<Edits> {
+        if devices.is_empty() {
+            return Ok(Edits::default());
+        }
         let host = self.host.borrow().clone();
         let specs = Specs::load(&parts.config.cdi_directories);
         let lacks = |error| io::Error::new(tool::NODE_LACKS, error);

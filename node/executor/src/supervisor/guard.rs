@@ -209,6 +209,7 @@ impl Guard<'_> {
     pub(super) fn run(mut self) -> i32 {
         let _ = nix::sys::prctl::set_name(c"holdfast-guard");
         let own_mounts = self.is_init && own_proc();
+        process::yield_memory(self.spec);
         if !self.is_init {
             // Orphans of the work come here and not to the machine's init.
             let _ = nix::sys::prctl::set_child_subreaper(true);
@@ -347,6 +348,7 @@ impl Guard<'_> {
     }
 
     fn spawn(&self) -> io::Result<Pid> {
+        checkpoint_path::attach_workspace(self.spec, self.folder)?;
         checkpoint_path::attach(self.spec, self.folder, &self.output[1])?;
         let entrances = self.group.entrances()?;
         let guard = nix::unistd::getpid();

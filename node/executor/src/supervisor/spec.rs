@@ -118,6 +118,11 @@ pub const SPEC_VERSION: u32 = 1;
 const NAME_MAX: usize = 120;
 
 impl Spec {
+    /// Whether it is a lease without GPUs. The daemon sets this variable, and a tenant cannot override it.
+    pub(crate) fn is_cpu_only(&self) -> bool {
+        self.env.get("HOLDFAST_LOCAL_DEVICES").is_some_and(|count| count == "0")
+    }
+
     /// A spec with this crate's defaults: freeze, 10 minutes of freeze, STOP_BOUND 250 ms, 30 s of grace.
     pub fn new(
         run: impl Into<String>,
