@@ -127,7 +127,7 @@ pub async fn logs(
     // Plain text need not wait for the end of a line unless another member could write into it.
     let members = lease.placement.as_ref().map(|placement| placement.members.len());
     options.raw |=
-        !structured && (query.rank.is_some() || members == Some(1) || lease.requested.request.devices_max == 1);
+        !structured && (query.rank.is_some() || members == Some(1) || lease.requested.request.devices_max <= 1);
     let (out, lines) = channel(if options.raw { CHUNKS_QUEUED } else { LINES_QUEUED });
     let follow = Follow {
         api: api.clone(),

@@ -48,7 +48,8 @@ pub(crate) fn fields(order: &LeaseOrder) -> Fields {
 
 /// Marks the limits that an order leaves open. Until the cluster is upgraded, the reserved amounts stay the limits.
 pub(crate) fn shares(order: &LeaseOrder, cluster_version: u32) -> Fields {
-    let open = |amount| (amount == NODE_SHARE && cluster_version >= version::FIELDS).then_some(true);
+    let has_share = order.devices > 0 && cluster_version >= version::FIELDS;
+    let open = |amount| (amount == NODE_SHARE && has_share).then_some(true);
     let mut fields = Fields::default();
     fields.cpu_share = open(order.cpu_milli_per_device);
     fields.memory_share = open(order.memory_mib_per_device);

@@ -13,7 +13,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use holdfast_client::history::conditioned;
-use holdfast_client::wire::lease::{BilledShare, LeaseOrder, Offer, Quote};
+use holdfast_client::wire::lease::{BilledShare, CPU_MODEL, LeaseOrder, Offer, Quote};
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::pricing::Fees;
 use holdfast_proto::billing::money::{round, signed, tax};
@@ -27,11 +27,12 @@ use holdfast_proto::limits::{DEVICE_MILLI, LEASE_DEVICES_MAX, LEASE_DURATION_MS_
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::{affordable, amount_micros};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::WORKSPACES;
 use holdfast_scheduler::power;
 use holdfast_scheduler::request::any;
 use holdfast_storage::machine::state::State as Machine;
 
-use self::cost::{TimeCost, fees, highest_price};
+use self::cost::{TimeCost, fees, unit_prices};
 use crate::Api;
 use crate::auth::Caller;
 use crate::order::alias::Resolved;
@@ -70,6 +71,12 @@ pub(crate) async fn quote_with_options(
     if order.spot_ceiling_micros.is_some() {
         require_billing(&reading.state)?;
     }
+    crate::volume::take_mounts(
+        &reading.state,
+        &tenant,
+        &mut order,
+        crate::volume::copied_root(&options),
+    )?;
     claim(&reading.state, &tenant, &mut order, reading.now);
     order.tenant = Some(tenant);
     powered(&reading.state, &resources(order.clone()), &conditions(&order))?;
@@ -259,7 +266,7 @@ pub fn price(state: &Machine, order: &LeaseOrder) -> Result<Quote, Rejection> {
     let tenant = tenant.unwrap_or_else(|| "default".parse().expect("a valid name"));
     let fees = fees(state, &tenant, Span(order.duration_ms), Span(order.grace_ms));
     let terms = fees.clone().unwrap_or_default();
-    let offers = offered(state, order)?
+    let offers = offered(state, &tenant, order)?
         .iter()
         .map(|model| offer(state, &tenant, &terms, order, model))
         .collect::<Result<Vec<_>, _>>()?;
@@ -314,7 +321,9 @@ fn too_costly() -> Rejection {
 
 /// Checks the members of an order that its price depends on.
 fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
-    within("devices", order.devices, 1..=LEASE_DEVICES_MAX)?;
+    if order.devices > 0 || state.cluster.level < WORKSPACES {
+        within("devices", order.devices, 1..=LEASE_DEVICES_MAX)?;
+    }
     if !(LEASE_DURATION_MS_MIN..=LEASE_DURATION_MS_MAX).contains(&order.duration_ms) {
         let allowed = format!("{} to {}", Span(LEASE_DURATION_MS_MIN), Span(LEASE_DURATION_MS_MAX));
         return Err(out_of_range("duration", order.duration_ms, allowed));
@@ -339,8 +348,12 @@ fn check(state: &Machine, order: &LeaseOrder) -> Result<(), Rejection> {
 }
 
 /// The models to price, if the order could ever fit.
-fn offered(state: &Machine, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
+fn offered(state: &Machine, tenant: &TenantId, order: &LeaseOrder) -> Result<Vec<Name>, Rejection> {
     let (request, conditions, present) = (resources(order.clone()), conditions(order), state.models());
+    if request.is_cpu_only() {
+        state.check_cpu_only(tenant, (&request, &conditions), order.plan, &fields(order))?;
+        return Ok(vec![CPU_MODEL.parse().expect("a valid name")]);
+    }
     let mut models = order.models.clone();
     if models.is_empty() {
         models = any(state, &conditions);
@@ -376,7 +389,7 @@ fn offer(
     model: &Name,
 ) -> Result<Offer, Rejection> {
     let (tariff, plan) = (state.cluster.tariff, billed_plan(state, order.plan));
-    let prices = state.price(tariff, model, plan).zip(highest_price(state, model, plan));
+    let prices = unit_prices(state, order, model, plan);
     let (price, highest) = prices.ok_or_else(|| Rejection::PriceUnknown { model: model.clone() })?;
     let highest = highest.min(order.spot_ceiling_micros.unwrap_or(highest));
     let conditions = conditions(order);
@@ -385,7 +398,7 @@ fn offer(
         state.billed_range(&resources(order.clone()), &conditions, Some(model)),
     );
     // Of one that grows, what it comes to with all that it may have.
-    let devices = order.devices_max.unwrap_or(order.devices);
+    let devices = order.devices_max.unwrap_or(order.devices).max(1);
     let priced = |price: u64, billed_milli: u32| {
         // What is reserved is paid by its reservation.
         let whole = order

@@ -13,7 +13,7 @@ use holdfast_storage::machine::state::State as Machine;
 /// Whether a notice is why a lease was ended at `at`. Its tenant or its own cost cap may have come first.
 fn is_cause(notice: &Notice, reason: EndReason, at: Timestamp) -> bool {
     match (notice.cause, reason) {
-        (Some(Cause::Funds | Cause::Budget), EndReason::Capped)
+        (Some(Cause::Funds | Cause::Budget | Cause::Storage), EndReason::Capped)
         | (Some(Cause::Suspended | Cause::Closed), EndReason::Released) => notice.stop <= at,
         _ => false,
     }
@@ -26,7 +26,10 @@ pub(crate) fn attach(state: &Machine, view: LeaseView) -> LeaseWithNotice {
         let applies = match lease.end_reason() {
             Some(reason) => is_cause(&notice, reason, lease.since),
             // A lease that was stopped for its price or reclaimed keeps its epoch while it waits.
-            None => lease.devices_now() > 0,
+            None => {
+                let mut members = lease.placements().flat_map(|placement| &placement.members);
+                members.any(|member| !member.released)
+            }
         };
         applies.then_some(NoticeView {
             cause: notice.cause?,

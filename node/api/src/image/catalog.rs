@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_proto::condition::Condition;
+use holdfast_proto::condition::{self, Condition};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, NodeId, TenantId};
 use holdfast_proto::image::{Image, Variant, Version};
 use holdfast_proto::job::Job;
+use holdfast_proto::label::has_all;
 use holdfast_proto::lease::ResourceRequest;
+use holdfast_proto::node::NodeRole;
 use holdfast_storage::machine::{HostNeeds, State, Unfit};
 
 /// Name, reference, range of compute capabilities and CUDA version.
@@ -78,7 +80,17 @@ fn is_mismatch(why: &Unfit) -> bool {
 }
 
 impl Request<'_> {
+    /// How many devices it could have of these nodes; without GPUs, 1 if it accepts any of them.
     fn most_on(&self, nodes: &[NodeId]) -> u32 {
+        if self.resources.is_cpu_only() {
+            let (zones, labels) = (&self.resources.zones, condition::labels(self.conditions));
+            let mut specs = nodes.iter().filter_map(|node| Some(&self.state.nodes.get(node)?.spec));
+            return u32::from(specs.any(|spec| {
+                spec.role != NodeRole::Witness
+                    && (zones.is_empty() || zones.contains(&spec.zone))
+                    && has_all(self.state.labels_of(spec.node), labels)
+            }));
+        }
         self.state.most_on(nodes, self.resources, self.conditions)
     }
 
@@ -104,7 +116,8 @@ impl Request<'_> {
         let all: Vec<_> = candidates.iter().map(|(node, _)| *node).collect();
         let left = candidates.iter().filter(|(_, why)| !why.as_ref().is_some_and(excludes));
         let left: Vec<_> = left.map(|(node, _)| *node).collect();
-        self.most_on(&left) >= self.resources.devices_min || self.most_on(&all) < self.resources.devices_min
+        let least = self.resources.devices_min.max(1);
+        self.most_on(&left) >= least || self.most_on(&all) < least
     }
 
     /// Fails with one node's reason if too few nodes could ever run the job.
@@ -123,17 +136,30 @@ impl Request<'_> {
     }
 
     fn best<'v>(&self, variants: &'v [Variant], job: &Job) -> Option<&'v Variant> {
-        let first = |excludes| {
+        let first = |requests: &[&Request<'_>], excludes: fn(&Unfit) -> bool| {
             variants.iter().find(|variant| {
                 let image = Some(Image {
                     variant: Some((*variant).clone()),
                     architectures: Vec::from_iter(is_slim(variant).then(|| "amd64".to_owned())),
                     ..Image::default()
                 });
-                self.fits(&Job { image, ..job.clone() }, excludes)
+                let job = Job { image, ..job.clone() };
+                requests.iter().all(|request| request.fits(&job, excludes))
             })
         };
-        first(|_| true).or_else(|| first(is_mismatch))
+        // A workspace keeps its image, so one that is created without GPUs prefers a variant that the cluster's GPUs can run.
+        let for_later = self.resources.is_cpu_only().then(|| {
+            let resources = &ResourceRequest {
+                devices_min: 1,
+                devices_max: 1,
+                ..self.resources.clone()
+            };
+            first(&[self, &Request { resources, ..*self }], is_mismatch)
+        });
+        for_later
+            .flatten()
+            .or_else(|| first(&[self], |_| true))
+            .or_else(|| first(&[self], is_mismatch))
     }
 
     /// The best variant that fits, or `None` if the name is not in the catalog. The error names what would fit.

@@ -26,7 +26,7 @@ use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use holdfast_storage::machine::state::State as Machine;
 
-use super::cost::{TimeCost, fees, highest_price};
+use super::cost::{TimeCost, fees, unit_prices};
 use super::{check, offered, too_costly, unpriced, within};
 use crate::Api;
 use crate::auth::Caller;
@@ -89,7 +89,7 @@ fn comparison(
         fees,
     };
     let mut plans = Vec::new();
-    let models = offered(state, lease)?;
+    let models = offered(state, &usage.tenant, lease)?;
     state.check_tenancy(
         &usage.tenant,
         &resources(lease.clone()),
@@ -101,7 +101,9 @@ fn comparison(
             models: vec![model.clone()],
             ..lease.clone()
         };
-        if offered(state, &alone).is_ok() {
+        if order.devices == 0 {
+            plans.extend(usage.metered(model, Plan::OnDemand).transpose()?);
+        } else if offered(state, &usage.tenant, &alone).is_ok() {
             plans.extend(usage.metered(model, Plan::OnDemand).transpose()?);
             plans.extend(usage.metered(model, Plan::Spot).transpose()?);
             for months in usage.terms(model) {
@@ -161,10 +163,15 @@ impl Usage<'_> {
         let (state, order, tariff) = (self.state, self.order, self.state.cluster.tariff);
         let (least, most) = self.billed(model).into_inner();
         let rate = |price: u64, milli| {
-            state.billed_rate(tariff, &self.tenant, price.saturating_mul(order.devices.into()), milli)
+            state.billed_rate(
+                tariff,
+                &self.tenant,
+                price.saturating_mul(order.devices.max(1).into()),
+                milli,
+            )
         };
-        let now = rate(state.price(tariff, model, plan)?, least);
-        let highest = rate(highest_price(state, model, plan)?, most);
+        let (now, highest) = unit_prices(state, self.lease, model, plan)?;
+        let (now, highest) = (rate(now, least), rate(highest, most));
         let time = |rate| TimeCost::of_lease(rate, Span(order.duration_ms), &self.fees);
         let times = time(now).zip(time(highest)).ok_or_else(too_costly);
         Some(times.and_then(|times| self.cost(model, (plan, None), (now, highest), times)))

@@ -1,5 +1,6 @@
 //! What a rate comes to with the policy's fees, in the lines that the ledger would have.
 
+use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::pricing::Fees;
 use holdfast_proto::billing::policy::FREE_GRACE;
 use holdfast_proto::device::ModelName;
@@ -9,6 +10,8 @@ use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::Span;
 use holdfast_proto::version::ACCOUNTING;
 use holdfast_storage::machine::state::State as Machine;
+
+use crate::order::resources;
 
 /// Returns a tenant's terms for a lease with this duration and grace period; `None` below the cluster version that has fees.
 pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Span) -> Option<Fees> {
@@ -32,10 +35,20 @@ pub(crate) fn fees(state: &Machine, tenant: &TenantId, duration: Span, grace: Sp
 }
 
 /// Returns the highest price of one GPU that a lease can meet: a floating spot price rises up to the on-demand one.
-pub(super) fn highest_price(state: &Machine, model: &ModelName, plan: Plan) -> Option<u64> {
+fn highest_price(state: &Machine, model: &ModelName, plan: Plan) -> Option<u64> {
     let price = |plan| state.price(state.cluster.tariff, model, plan);
     let floats = plan == Plan::Spot && state.current_policy().spot_floating;
     price(Plan::OnDemand).filter(|_| floats).or_else(|| price(plan))
+}
+
+/// Returns the current and the highest price of one GPU, or of the whole of an order without GPUs.
+pub(super) fn unit_prices(state: &Machine, order: &LeaseOrder, model: &ModelName, plan: Plan) -> Option<(u64, u64)> {
+    let tariff = state.cluster.tariff;
+    if order.devices == 0 {
+        let price = state.cpu_price(tariff, &resources(order.clone()));
+        return price.zip(price);
+    }
+    state.price(tariff, model, plan).zip(highest_price(state, model, plan))
 }
 
 /// The charges for GPU time.

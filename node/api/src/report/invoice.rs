@@ -193,7 +193,7 @@ impl Source {
             InvoiceLine {
                 tax_ppm: has_several_rates.then_some(rate.ppm),
                 tax_included: rate.included,
-                gpu_hours: (policy.gpu_hours && is_time).then(|| gpu_hours(&entries)),
+                gpu_hours: (policy.gpu_hours && is_time && entries[0].item.gpu_milli > 0).then(|| gpu_hours(&entries)),
                 corrects: corrected.map(|month| self.number(month)).collect(),
                 ..line(&entries, explain)
             }
@@ -300,6 +300,7 @@ fn gpu_hours(entries: &[&Entry]) -> InvoiceGpuHours {
 fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
     let (first, item, all) = (entries[0], &entries[0].item, || entries.iter().copied());
     let models: BTreeSet<_> = all().flat_map(|entry| &entry.item.models).collect();
+    let volume = item.volume().map(|volume| volume.kind);
     // A refund keeps its tax rate in its quantity and rate.
     let metered = |value| if first.kind == Kind::Refund { 0 } else { value };
     InvoiceLine {
@@ -312,7 +313,7 @@ fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
         label: item.label.clone(),
         project: item.project.clone(),
         plan: item.plan,
-        models: models.into_iter().cloned().collect(),
+        models: models.into_iter().filter(|_| volume.is_none()).cloned().collect(),
         gpu_milli: all().map(|entry| entry.item.gpu_milli).fold(0, u32::max),
         discount_ppm: item.discount_ppm,
         from_ms: all().map(|entry| entry.from.0).fold(u64::MAX, u64::min),
@@ -329,6 +330,7 @@ fn line(entries: &[&Entry], explain: bool) -> InvoiceLine {
         tax_included: false,
         gpu_hours: None,
         corrects: Vec::new(),
+        volume,
     }
 }
 

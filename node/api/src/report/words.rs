@@ -6,6 +6,7 @@ use holdfast_proto::billing::money::{GB, scale};
 use holdfast_proto::device::ModelName;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::VolumeKind;
 
 pub(super) const HOUR_MS: u64 = 3_600_000;
 
@@ -54,6 +55,14 @@ pub(super) fn unit(kind: Kind) -> Option<(&'static str, u64)> {
     }
 }
 
+/// As [`title`], for an entry about this many thousandths of GPUs.
+pub fn title_for(kind: Kind, gpu_milli: u32) -> &'static str {
+    match (kind, gpu_milli) {
+        (Kind::Gpu, 0) => "CPU and memory time",
+        _ => title(kind),
+    }
+}
+
 /// Writes an entry's quantity in its [`unit()`], without naming it.
 pub(super) fn units(kind: Kind, quantity: u64) -> String {
     unit(kind).map_or_else(String::new, |(_, per)| decimal(scale(quantity, 1_000_000, per), 6, 0))
@@ -72,6 +81,15 @@ pub fn metered(kind: Kind, quantity: u64, unit_micros: u64, currency: &str) -> [
 /// Returns what an entry is for, in words.
 pub fn title(kind: Kind) -> &'static str {
     names(kind).1
+}
+
+/// Returns the title of the storage of a volume, workspace or saved image.
+pub(super) fn storage_title(kind: VolumeKind) -> &'static str {
+    match kind {
+        VolumeKind::Workspace => "Workspace storage",
+        VolumeKind::Image => "Image storage",
+        _ => "Volume storage",
+    }
 }
 
 /// Returns a kind as JSON spells it.

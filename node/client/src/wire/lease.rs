@@ -20,6 +20,10 @@ pub const NODE_SHARE: u32 = u32::MAX;
 pub const CPU_MILLI_DEFAULT: u32 = 1_000;
 /// Memory reserved for each device when an order names none, in MiB.
 pub const MEMORY_MIB_DEFAULT: u32 = 1_024;
+/// Memory of a lease without GPUs that names none, in MiB. It is also the limit, and enough to install PyTorch.
+const CPU_ONLY_MEMORY_MIB_DEFAULT: u32 = 2_048;
+/// The model of the one offer in a quote without GPUs.
+pub const CPU_MODEL: &str = "cpu";
 /// Time between SIGTERM and SIGKILL when an order names none, in milliseconds.
 pub const GRACE_MS_DEFAULT: u64 = 10_000;
 /// Place in the queue when an order names none.
@@ -38,7 +42,8 @@ pub struct LeaseOrder {
     /// Label for people, not unique.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
-    /// Fewest devices that will do: all of them, or none.
+    /// Fewest devices that will do: all of them, or none. With 0, it runs on one node without GPUs, and its CPU and memory are
+    /// totals: one core and 2 GiB when absent.
     pub devices: u32,
     /// Most devices that are of use; the same as the fewest when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -213,9 +218,13 @@ impl LeaseOrder {
     /// The CPU (thousandths of a core) and memory (MiB) that the scheduler reserves for each device.
     pub fn reserved_per_device(&self) -> (u32, u32) {
         let or = |amount, default| if amount == NODE_SHARE { default } else { amount };
+        let memory_mib = match self.devices {
+            0 => CPU_ONLY_MEMORY_MIB_DEFAULT,
+            _ => MEMORY_MIB_DEFAULT,
+        };
         (
             or(self.cpu_milli_per_device, CPU_MILLI_DEFAULT),
-            or(self.memory_mib_per_device, MEMORY_MIB_DEFAULT),
+            or(self.memory_mib_per_device, memory_mib),
         )
     }
 
@@ -380,6 +389,9 @@ pub struct LeaseView {
     /// Code, image, secret names and data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<Job>,
+    /// Its workspace or saved image, and its named volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<holdfast_proto::volume::Mount>,
     /// The latest report on its image, inputs or outputs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,

@@ -93,18 +93,26 @@ impl Priced {
             list_micros: line.unit_micros,
             sku: words::key(line.kind).to_owned(),
         };
-        let milli = u64::from(line.gpu_milli);
+        // A lease without GPUs counts as one unit.
+        let (milli, unit, sku) = match line.gpu_milli {
+            0 => (1_000, "Hours", "cpu".to_owned()),
+            milli => (
+                milli.into(),
+                "GPU-Hours",
+                format!("gpu:{}", words::models(&line.models)),
+            ),
+        };
         let contracted_micros = scale(line.unit_micros, 1_000, milli);
         let undiscounted = WHOLE_PPM.saturating_sub(line.discount_ppm);
         Some(match line.kind {
             Kind::Storage => bytes("GB-Months"),
             Kind::Transfer => bytes("GB"),
             _ => Self {
-                unit: "GPU-Hours",
+                unit,
                 nanos: scale(line.quantity, milli * (NANO / 1_000), HOUR_MS),
                 contracted_micros,
                 list_micros: scale(contracted_micros, WHOLE_PPM.into(), undiscounted.into()),
-                sku: format!("gpu:{}", words::models(&line.models)),
+                sku,
             },
         })
     }
@@ -163,12 +171,16 @@ fn account(invoice: &Invoice, style: &Style) -> Vec<String> {
 fn resource(line: &InvoiceLine) -> [String; 5] {
     let project = optional(line.project.as_ref());
     let kind = line.lease.map(|_| "Lease").or(line.reservation.map(|_| "Reservation"));
+    let volume = line
+        .volume
+        .zip(line.label.as_ref())
+        .map(|(kind, name)| format!("{kind}/{name}"));
     [
         project.clone(),
         project,
-        text::subject(line),
+        volume.unwrap_or_else(|| text::subject(line)),
         optional(line.label.as_ref()),
-        optional(kind),
+        optional(kind.or(line.volume.map(|_| "Volume"))),
     ]
 }
 

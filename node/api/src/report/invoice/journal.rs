@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use holdfast_base::text::plain;
 use holdfast_client::wire::report::Invoice;
-use holdfast_proto::billing::ledger::{Book, Entry, Subject};
+use holdfast_proto::billing::ledger::{Book, Entry, Kind, Subject};
 
 use super::style::Style;
 use super::text::heading;
-use crate::report::words::{self, annotated, decimal, title};
+use crate::report::words::{self, annotated, decimal, title_for};
 
 /// Names contain no spaces, colons or semicolons, so they are valid parts of an account name.
 fn account(book: &Book) -> String {
@@ -36,12 +36,17 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
     entries.sort_by_key(|entry| date(entry));
     for entry in entries {
         let subject = match entry.item.subject {
+            _ if let Some(volume) = entry.item.volume() => format!("{volume} "),
             Subject::Lease(lease) => format!("{lease} "),
             Subject::Reservation(reservation) => format!("{reservation} "),
             Subject::Account => String::new(),
         };
+        let stored = entry.item.volume().filter(|_| entry.kind == Kind::Storage);
+        let title_for = stored.map_or(title_for(entry.kind, entry.item.gpu_milli), |volume| {
+            words::storage_title(volume.kind)
+        });
         // A semicolon would start a comment, in which text can become tags.
-        let what = plain(&annotated(style.say(title(entry.kind)), &entry.reference, &entry.note)).replace(';', ",");
+        let what = plain(&annotated(style.say(title_for), &entry.reference, &entry.note)).replace(';', ",");
         let mark = if invoice.is_final || entry.posted_at.is_some() {
             '*'
         } else {

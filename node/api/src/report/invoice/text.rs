@@ -22,21 +22,22 @@ pub(super) const COLUMNS: [Column<'static>; 6] = [
     Number("Amount"),
 ];
 
-/// Returns the ID of a line's lease or reservation.
+/// Returns the ID of a line's lease or reservation, or the kind of its volume.
 pub(super) fn subject(line: &InvoiceLine) -> String {
-    optional(line.lease) + &optional(line.reservation)
+    optional(line.lease) + &optional(line.reservation) + &optional(line.volume)
 }
 
 pub(super) fn description(line: &InvoiceLine, invoice: &Invoice, style: &Style) -> String {
     let what = match line.kind {
+        Kind::Storage if let Some(kind) = line.volume => style.say(words::storage_title(kind)).to_owned(),
         Kind::Refund if line.lease.is_none() => style.fill("Refund for {}", &[&month_from(line.from_ms).to_string()]),
-        kind => style.say(title(kind)).to_owned(),
+        kind => style.say(words::title_for(kind, line.gpu_milli)).to_owned(),
     };
     let mut parts = vec![annotated(&what, &line.reference, &line.note)];
     if matches!(line.kind, Kind::Gpu | Kind::Reservation) {
         let models = Some(words::models(&line.models)).filter(|models| !models.is_empty());
         let (count, models) = (decimal(line.gpu_milli, 3, 0), models.as_deref().unwrap_or("GPU"));
-        parts.push(format!("{count} × {models}"));
+        parts.extend((line.gpu_milli > 0).then(|| format!("{count} × {models}")));
         if line.kind == Kind::Gpu {
             parts.push(style.say(words::plan(line.plan)).to_owned());
         }
