@@ -24,6 +24,16 @@ pub struct Devices {
     pub share_milli: Option<u16>,
 }
 
+impl Devices {
+    /// No GPU at all. No text parses to it.
+    pub const NONE: Self = Self {
+        count: 0,
+        most: None,
+        models: Vec::new(),
+        share_milli: None,
+    };
+}
+
 impl FromStr for Devices {
     type Err = String;
 

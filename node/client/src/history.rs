@@ -6,7 +6,9 @@
 mod billing;
 mod fields;
 mod service;
+mod volume;
 
+pub use self::volume::is_periodic_save;
 use holdfast_proto::billing::display::{amount, exact, price};
 use holdfast_proto::billing::ledger::{GRACE_TIME, MINIMUM_TIME, REPORTED_TIME};
 use holdfast_proto::condition::{Condition, Only};
@@ -60,11 +62,15 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
                 models => models.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or "),
             };
             format!(
-                "tenant {} requested {} of {models} for {}, {}",
+                "tenant {} requested {} for {}, {}",
                 requested.tenant,
                 match request.devices_max > request.devices_min {
-                    true => format!("{} to {} devices", request.devices_min, request.devices_max),
-                    false => devices(request.devices_min as usize),
+                    true => format!(
+                        "{} to {} devices of {models}",
+                        request.devices_min, request.devices_max
+                    ),
+                    false if request.is_cpu_only() => "no GPU".to_owned(),
+                    false => format!("{} of {models}", devices(request.devices_min as usize)),
                 },
                 requested.terms.duration,
                 plan_word(requested.terms.plan)
@@ -428,7 +434,8 @@ pub fn memory_advice(event: &Event, members: &[MemberView]) -> String {
     };
     let member = members.iter().find(|member| member.node == *node);
     let limit = match member.and_then(|member| Some((member.memory_limit_mib?, member.devices.len()))) {
-        Some((mib, 0 | 1)) => format!(" of {}", size(mib)),
+        Some((mib, 0)) => return format!(" of {}; request more with --memory", size(mib)),
+        Some((mib, 1)) => format!(" of {}", size(mib)),
         Some((mib, gpus)) => format!(" of {} for {gpus} GPUs", size(mib)),
         None => String::new(),
     };

@@ -71,6 +71,9 @@ fn adapt(arg: Arg) -> Arg {
             .default_value("4h")
             .help("Longest run; only the time used is billed"),
         "command" | "folder" | "kind" | "checkpoints" | "checkpoint_dir" | "mpi" | "bitstream" => arg.hide(true),
+        "no_gpu" => arg
+            .hide(true)
+            .value_parser(|on: &str| (on == "false").then_some(false).ok_or("fine-tuning needs a GPU")),
         _ => arg,
     }
 }

@@ -57,7 +57,7 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
             vec![
                 member.node.clone(),
                 member.zone.to_string(),
-                format!("{}x{}", member.devices, models.join("+")),
+                super::resource::shape_name(member.devices, models.join("+")),
             ]
         };
         text.push_str(&render::table(
@@ -74,7 +74,7 @@ pub fn told(console: &Console<'_>, preview: &Preview) -> String {
         .removed
         .iter()
         .fold(preview.nodes, |left, one| left.saturating_sub(one.nodes));
-    text.push_str(&format!("of {} nodes with devices\n", preview.nodes));
+    text.push_str(&format!("of {} nodes\n", preview.nodes));
     for removed in &preview.removed {
         text.push_str(&format!("  {:>5}  {}\n", removed.nodes, render::plain(&removed.what)));
     }

@@ -58,8 +58,9 @@ pub async fn price(command: PriceCommand, client: &Client, console: &mut Console
     let scheduled = pricing.as_ref().and_then(|pricing| pricing.scheduled.as_ref());
     let scheduled = scheduled.map(|next| Timestamp(next.effective_ms));
     let PriceCommand::Set { model, amount, plan } = command else {
+        let cpu = pricing.as_ref().and_then(cpu_prices);
         let spot = pricing.map(|pricing| pricing.spot);
-        console.show(&Prices { tariff, spot }, table)?;
+        console.show(&Prices { tariff, spot, cpu }, table)?;
         if let Some(at) = scheduled {
             console.tell(&format!("another tariff applies from {at}; see `holdfast tariff show`"));
         }
@@ -117,6 +118,24 @@ struct Prices {
     tariff: Tariff,
     #[serde(skip_serializing_if = "Option::is_none")]
     spot: Option<Vec<SpotView>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cpu: Option<CpuPrices>,
+}
+
+/// The prices of a lease without GPUs.
+#[derive(Serialize)]
+struct CpuPrices {
+    core_micros_per_hour: u64,
+    gib_micros_per_hour: u64,
+}
+
+fn cpu_prices(pricing: &PricingView) -> Option<CpuPrices> {
+    let terms = Some(pricing.policy.cpu).filter(|terms| terms.leases_max != Some(0))?;
+    let (core_micros_per_hour, gib_micros_per_hour) = terms.prices(&pricing.tariff.currency)?;
+    Some(CpuPrices {
+        core_micros_per_hour,
+        gib_micros_per_hour,
+    })
 }
 
 fn spot_cell(console: &Console<'_>, spot: &SpotView, currency: &str) -> String {
@@ -151,5 +170,10 @@ fn table(console: &Console<'_>, shown: &Prices) -> String {
         ]
     };
     let head = ["model", "on demand", "reserved", "spot"];
-    render::table(console.width, &head, models.into_iter().map(row))
+    let cpu = shown.cpu.as_ref().map(|cpu| {
+        let [core, gib] =
+            [cpu.core_micros_per_hour, cpu.gib_micros_per_hour].map(|micros| money(micros, &tariff.currency));
+        format!("\nWith --no-gpu: {core} per core-hour and {gib} per GiB-hour.")
+    });
+    render::table(console.width, &head, models.into_iter().map(row)) + &cpu.unwrap_or_default()
 }

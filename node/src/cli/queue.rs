@@ -102,7 +102,7 @@ fn row(lease: &QueueLease, console: &Console<'_>) -> Vec<String> {
         lease.place.to_string(),
         lease.lease.to_string(),
         lease.tenant.to_string(),
-        format!("{}x{models}", lease.devices),
+        super::resource::shape_name(lease.devices, models),
         word(&lease.plan),
         lease.priority.to_string(),
         render::when(lease.requested_ms, &console.zone),

@@ -19,7 +19,7 @@ use super::amount::{self, percent, rounded};
 use super::console::Console;
 use super::error::CliError;
 use super::render;
-use super::resource::{Devices, Optional};
+use super::resource::{Devices, Optional, shape_name};
 use super::show::money;
 
 const QUOTE_HELP: &str = "\
@@ -35,6 +35,9 @@ pub struct QuoteArgs {
     /// GPUs, such as 8xh100, '4x(a100|h100)' or 1xa100:40%; an elastic range is priced at its largest size.
     #[arg(value_name = "GPUS", default_value = "1xany")]
     devices: Devices,
+    /// Price a lease without GPUs. --cpu and --memory are then totals [default: 1 core and 2G].
+    #[arg(long, conflicts_with = "devices")]
+    no_gpu: bool,
     /// How long the workload runs, such as 2h or 30d.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     length: Span,
@@ -70,7 +73,11 @@ pub struct QuoteArgs {
 pub(super) async fn quote(args: QuoteArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     let order = ComparisonOrder {
         tenant: args.tenant,
-        devices: args.devices.most.unwrap_or(args.devices.count),
+        devices: if args.no_gpu {
+            0
+        } else {
+            args.devices.most.unwrap_or(args.devices.count)
+        },
         share_milli: args.devices.share_milli,
         models: args.devices.models,
         duration_ms: args.length.0,
@@ -112,7 +119,9 @@ type Column = (&'static str, fn(&PlanCost) -> u64);
 fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder) -> String {
     let Comparison { currency, plans, .. } = comparison;
     let parts: [Column; 6] = [
-        ("gpu time", |cost| cost.gpu_micros),
+        (if order.devices == 0 { "cpu time" } else { "gpu time" }, |cost| {
+            cost.gpu_micros
+        }),
         ("grace", |cost| cost.grace_micros),
         ("minimum", |cost| cost.minimum_micros),
         ("storage", |cost| cost.storage_micros),
@@ -128,12 +137,7 @@ fn table(console: &Console<'_>, comparison: &Comparison, order: &ComparisonOrder
         .share_milli
         .map(|milli| format!(":{}", percent(u32::from(milli) * 1_000)));
     let row = |cost: &PlanCost| {
-        let gpus = format!(
-            "{}x{}{}",
-            order.devices,
-            cost.model,
-            share.as_deref().unwrap_or_default()
-        );
+        let gpus = shape_name(order.devices, &cost.model) + share.as_deref().unwrap_or_default();
         let amounts = columns.iter().map(|(_, of)| rounded(of(cost), currency));
         let each = (order.devices > 1).then(|| per_gpu(cost.micros_per_hour, order.devices));
         let rates = each
@@ -191,7 +195,7 @@ fn hourly(micros_per_hour: u64, devices: u32, currency: &str) -> String {
     let all = money(micros_per_hour, currency);
     let each = display::exact(per_gpu(micros_per_hour, devices), currency);
     match devices {
-        1 => format!("{all} per hour"),
+        0 | 1 => format!("{all} per hour"),
         _ => format!("{all} per hour ({each} per GPU)"),
     }
 }
@@ -284,13 +288,21 @@ pub(super) fn priced(quote: &Quote, order: &LeaseOrder) -> Vec<String> {
         "At most {}{}{}, billed per second.",
         display::amount(quote.most_micros, currency),
         plus_tax(quote.tax_micros, fees, currency),
-        if has_extras { " for GPU time" } else { "" }
+        match (has_extras, order.devices) {
+            (false, _) => "",
+            (true, 0) => " for CPU and memory",
+            (true, _) => " for GPU time",
+        }
     ));
     lines
 }
 
 fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
     let mut text = match order.devices_max {
+        _ if order.devices == 0 => {
+            let (cpu_milli, memory_mib) = order.reserved_per_device();
+            format!("No GPU, {} CPU and {memory_mib} MiB", f64::from(cpu_milli) / 1e3)
+        }
         Some(most) => format!("with all {most}x{}", offer.model),
         None => format!("{}x{}", order.devices, offer.model),
     };
@@ -321,5 +333,8 @@ fn offered(offer: &Offer, order: &LeaseOrder, currency: &str) -> String {
     {
         text += "; the lease does not start while this price is above --max-price";
     }
-    text + &format!("; {} free now.", offer.free)
+    match order.devices {
+        0 => text + ".",
+        _ => text + &format!("; {} free now.", offer.free),
+    }
 }

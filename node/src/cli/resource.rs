@@ -14,6 +14,14 @@ use holdfast_proto::lease::Plan;
 use super::console::Console;
 use super::error::CliError;
 
+/// Writes `8xh100`, or `no GPU`.
+pub(super) fn shape_name(devices: u32, models: impl std::fmt::Display) -> String {
+    match devices {
+        0 => "no GPU".to_owned(),
+        _ => format!("{devices}x{models}"),
+    }
+}
+
 /// The models that some node has.
 pub(super) async fn present(client: &Client) -> Result<Vec<Name>, CliError> {
     let list: GpuList = client.get("/v1/gpus").await?.body;

@@ -34,6 +34,12 @@ pub struct RunArgs {
     /// Start in an empty directory; implied by --folder.
     #[arg(long)]
     no_upload: bool,
+    /// Run in a private copy of this workspace's current files, in its image; nothing is uploaded.
+    #[arg(long, value_name = "WORKSPACE", conflicts_with_all = ["image", "folder"])]
+    from: Option<holdfast_proto::id::Name>,
+    /// With --from, also upload the current directory over the copy.
+    #[arg(long, conflicts_with_all = ["no_upload", "folder"])]
+    upload: bool,
     /// Print no status lines, so that stderr is the workload's alone.
     #[arg(long, short)]
     quiet: bool,
@@ -48,7 +54,9 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         .first()
         .and_then(|program| program.rsplit('/').next());
     args.lease.job.mpi |= matches!(program, Some("mpirun" | "mpiexec"));
-    let project = (!args.no_upload && args.lease.folder.is_none()).then(std::env::current_dir);
+    let uploads = args.upload || !(args.no_upload || args.from.is_some());
+    args.lease.job.workspace = args.from;
+    let project = (uploads && args.lease.folder.is_none()).then(std::env::current_dir);
     let run = Run {
         // Before the prompt, so that an oversized directory is rejected at once.
         project: project
@@ -163,6 +171,11 @@ fn words(run: &Command, arg: &Arg, value: &Value<'_>, given: &ArgMatches) -> Res
     if (!repeats || arg.is_last_set()) && given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine) {
         return Ok(Vec::new());
     }
+    let chooses_gpus = ["devices", "no_gpu"];
+    let is_typed = |id: &&str| given.value_source(id) == Some(ValueSource::CommandLine);
+    if chooses_gpus.contains(&arg.get_id().as_str()) && chooses_gpus.iter().any(is_typed) {
+        return Ok(Vec::new());
+    }
     let flag = arg.get_long().map(|long| format!("--{long}"));
     let values = match value {
         Value::Boolean(on) if !arg.get_action().takes_values() => return Ok(Vec::from_iter(flag.filter(|_| *on))),
@@ -234,6 +247,18 @@ mod tests {
             expanded(file, "1xt4 --for 5m -e LR=1 -- ls").unwrap(),
             "--secret=A|--secret=B|--checkpoints|--env=LR=0.10|1xt4|--for|5m|-e|LR=1|--|ls"
         );
+    }
+
+    #[test]
+    fn gpus_and_no_gpu_on_the_command_line_each_override_the_other_in_a_job_file() {
+        for (file, typed, words) in [
+            ("no_gpu = true", "", "--no-gpu"),
+            ("no_gpu = true", "1xt4", "1xt4"),
+            ("gpus = '1xt4'", "--no-gpu", "--no-gpu"),
+        ] {
+            let found = expanded(file, &format!("{typed} --for 5m -- ls")).unwrap();
+            assert_eq!(found, format!("{words}|--for|5m|--|ls"));
+        }
     }
 
     #[test]

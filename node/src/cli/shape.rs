@@ -1,6 +1,6 @@
 //! What a lease consists of, as `lease` and `plan` take it.
 
-use clap::Args;
+use clap::{Arg, Args};
 use holdfast_client::wire::lease::{LeaseOrder, NODE_SHARE, PRIORITY_DEFAULT};
 use holdfast_device::catalog;
 use holdfast_device::catalog::WorkClass;
@@ -72,10 +72,14 @@ pub struct PlaceArgs {
 
 /// What is wanted, where, and in which order.
 #[derive(Debug, Clone, Args)]
+#[command(mut_args(allow_no_gpu))]
 pub struct ShapeArgs {
     /// Resources and placement constraints.
     #[command(flatten)]
     pub place: PlaceArgs,
+    /// Use no GPU, at the tariff's CPU price. --cpu and --memory are then totals [default: 1 core and 2G].
+    #[arg(long, conflicts_with_all = ["devices", "rdma", "fp64", "work"])]
+    pub no_gpu: bool,
     /// Split the GPUs evenly over exactly N nodes: `16xh100 --nodes 2` is 8 on each.
     #[arg(long, value_name = "N", aliases = ["nnodes", "num-nodes"], conflicts_with = "single_node", value_parser = clap::value_parser!(u32).range(1..))]
     pub nodes: Option<u32>,
@@ -85,6 +89,21 @@ pub struct ShapeArgs {
     /// Scheduling priority; higher goes first, and preempts lower if the operator enables it.
     #[arg(long, default_value_t = PRIORITY_DEFAULT)]
     pub priority: u8,
+}
+
+/// Makes the GPU argument [`Devices::NONE`] under `--no-gpu`. It may then be omitted, because the two conflict.
+fn allow_no_gpu(arg: Arg) -> Arg {
+    let parse = |text: &str| {
+        if text == "none" {
+            Ok(Devices::NONE)
+        } else {
+            text.parse()
+        }
+    };
+    match arg.get_id().as_str() {
+        "devices" => arg.default_value_if("no_gpu", "true", "none").value_parser(parse),
+        _ => arg,
+    }
 }
 
 impl PlaceArgs {

@@ -333,7 +333,6 @@ fn told(console: &Console<'_>, shown: &LeaseWithNotice) -> String {
 }
 
 fn member_lines(member: &MemberView) -> String {
-    let devices: Vec<String> = member.devices.iter().map(ToString::to_string).collect();
     let line = format!(
         "  {} on {} (zone {}): {}\n",
         member.rank, member.label, member.zone, member.state
@@ -347,8 +346,8 @@ fn member_lines(member: &MemberView) -> String {
     if !limits.is_empty() {
         text.push_str(&format!("\n      limits: {}", limits.join(", ")));
     }
-    text.push_str(&format!("\n      {}\n", devices.join("\n      ")));
-    text
+    text.extend(member.devices.iter().map(|device| format!("\n      {device}")));
+    text + "\n"
 }
 
 fn status(lease: &LeaseView) -> String {
@@ -359,6 +358,9 @@ fn status(lease: &LeaseView) -> String {
 }
 
 fn asked(lease: &LeaseView) -> String {
+    if lease.devices_min == 0 {
+        return "no GPU".to_owned();
+    }
     let models: Vec<&str> = lease.models.iter().map(Name::as_str).collect();
     let models = if models.is_empty() {
         "any".to_owned()
@@ -380,7 +382,11 @@ fn asked(lease: &LeaseView) -> String {
 
 fn places(lease: &LeaseView) -> String {
     // What it had to leave is still known, and not where it is.
-    if lease.devices == 0 && !is_over(lease) {
+    let has_left = match lease.devices_min {
+        0 => lease.status == "migrating",
+        _ => lease.devices == 0,
+    };
+    if has_left && !is_over(lease) {
         return String::new();
     }
     let mut labels: Vec<&str> = lease.members.iter().map(|member| member.label.as_str()).collect();

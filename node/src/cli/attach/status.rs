@@ -222,7 +222,10 @@ impl Status {
         let models = if models.is_empty() { "GPU" } else { &models };
         let currency = self.view.as_ref().map_or("", |view| &view.currency);
         let rate = in_currency(&display::exact(micros_per_hour, currency), currency);
-        format!("{nodes} ({count} × {models}, {rate}/h)")
+        match gpus {
+            0 => format!("{nodes} (no GPU, {rate}/h)"),
+            _ => format!("{nodes} ({count} × {models}, {rate}/h)"),
+        }
     }
 }
 

@@ -27,7 +27,7 @@ const PLANS: [(&str, Plan); 3] = [
 ];
 
 /// The tables of a file, in the order in which they are printed.
-const TABLES: [&str; 13] = [
+const TABLES: [&str; 14] = [
     "fees",
     "spot",
     "billing",
@@ -40,6 +40,7 @@ const TABLES: [&str; 13] = [
     "new_tenants",
     "discounts",
     "commitments",
+    "cpu",
     "gpus",
 ];
 
@@ -406,6 +407,7 @@ mod tests {
     const EVERYTHING: &str = r#"
         fees = { storage_per_gb_month = "$0.023", transfer_per_gb = 0.000001, minimum = "1 min", grace_max = "5m" }
         spot = { floating = true, price_notice = "90s", reclaim_notice = "2m", free_first_hour = "yes" }
+        Billing.keep_unpaid = "30 days"
         Billing.seller = "Käufer \"A\"\n1 Road\\"
         billing = { sla-credits = true, stop_notice = 0, keep_months = 84, lost_work_max = "1h", time_zone = "america/new york" }
         Invoice = { language = "zh_CN", first_number = "INV/0042", due_days = "Net 30" }
@@ -413,6 +415,7 @@ mod tests {
         tax = { name = "VAT", rate = "8.875%", tenants = { blue = "0%" }, included = true, seller_id = "DE1", ids.blue = "FR2" }
         sla = { objective = "99.9%", tiers = { "99.9%" = "5%", "98%" = "50%" } }
         new-tenants = { credit_limit = "prepaid", devices = 8 }
+        cpu = { per_core_hour = "$0.03", per_gib_hour = 0.004, leases_per_tenant = 2 }
         discounts = { blue = "12.5 %" }
         commitments = { 6 = "35%", 36 = "none" }
         gpus = { H100 = "3.10 USD", "RTX 4090".on-demand = 1_000, t4 = "none", a100.spot = "none" }

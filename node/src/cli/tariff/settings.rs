@@ -8,12 +8,14 @@ use std::ops::RangeInclusive;
 use holdfast_base::duration;
 use holdfast_base::money::Money;
 use holdfast_client::history::micros;
+use holdfast_proto::billing::cpu::LEASES_DEFAULT;
 use holdfast_proto::billing::money::WHOLE_PPM;
 use holdfast_proto::billing::policy::{
     DUE_DAYS_MAX, FREE_GRACE, LOST_WORK_MAX, Language, Policy, SLA_OBJECTIVE_PPM, split_invoice_number,
 };
 use holdfast_proto::limits::{CAP_MICROS_MAX, TEXT_BYTES_MAX};
 use holdfast_proto::time::Span;
+use holdfast_proto::volume::KEEP_UNPAID;
 use jiff::tz::TimeZone;
 
 use crate::cli::amount::{percent, ppm};
@@ -25,6 +27,8 @@ const DAY: Span = Span::seconds(86_400);
 /// A member of the policy, with its kind.
 pub(super) enum Setting<'a> {
     Price(&'a mut u64),
+    CpuPrice(&'a mut Option<u64>),
+    CpuLeases(&'a mut Option<u32>),
     Duration(&'a mut Span, RangeInclusive<Span>),
     Percent(&'a mut u32),
     Switch(&'a mut bool),
@@ -40,17 +44,21 @@ pub(super) enum Setting<'a> {
     InvoiceNumber(&'a mut Option<String>),
     TaxId(&'a mut Option<String>),
     LostWork(&'a mut Option<Span>),
+    Retention(&'a mut Option<Span>),
 }
 
 /// Returns the table, key and member of each setting, in the order of the file.
 #[rustfmt::skip]
-pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 27] {
+pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 31] {
     use Setting::*;
     [
         ("fees", "storage_per_gb_month", Price(&mut policy.storage_micros_per_gb_month)),
         ("fees", "transfer_per_gb", Price(&mut policy.transfer_micros_per_gb)),
         ("fees", "minimum", Duration(&mut policy.minimum, Span(0)..=DAY)),
         ("fees", "grace_max", Duration(&mut policy.grace_max, FREE_GRACE..=HOUR)),
+        ("cpu", "per_core_hour", CpuPrice(&mut policy.cpu.core_micros_per_hour)),
+        ("cpu", "per_gib_hour", CpuPrice(&mut policy.cpu.gib_micros_per_hour)),
+        ("cpu", "leases_per_tenant", CpuLeases(&mut policy.cpu.leases_max)),
         ("spot", "floating", Switch(&mut policy.spot_floating)),
         ("spot", "price_notice", Duration(&mut policy.spot_notice, Span::seconds(1)..=DAY)),
         ("spot", "reclaim_notice", Duration(&mut policy.reclaim_notice, Span(0)..=HOUR)),
@@ -59,6 +67,7 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("billing", "sla_credits", Switch(&mut policy.sla_credits)),
         ("billing", "stop_notice", Duration(&mut policy.stop_notice, Span(0)..=DAY)),
         ("billing", "keep_months", Months(&mut policy.keep_months)),
+        ("billing", "keep_unpaid", Retention(&mut policy.keep_unpaid)),
         ("billing", "lost_work_max", LostWork(&mut policy.lost_work_max)),
         ("billing", "time_zone", Zone(&mut policy.time_zone)),
         ("invoice", "language", Locale(&mut policy.language)),
@@ -81,8 +90,14 @@ impl Setting<'_> {
     pub(super) fn set(self, text: &str, currency: &str) -> Result<(), String> {
         match self {
             Self::Price(member) => *member = price(text, currency)?,
+            Self::CpuPrice(member) => *member = cpu_price(text, currency)?,
+            Self::CpuLeases(member) => {
+                let most = text.trim().parse().map_err(|_| "expected a number of leases")?;
+                *member = Some(most).filter(|most| *most != LEASES_DEFAULT);
+            }
             Self::Duration(member, range) => *member = span(text, range)?,
             Self::LostWork(member) => *member = Some(span(text, Span(0)..=LOST_WORK_MAX)?).filter(|most| most.0 > 0),
+            Self::Retention(member) => *member = retention(text)?,
             Self::Percent(member) => *member = tax_rate(text)?,
             Self::Switch(member) => {
                 *member = match &*text.trim().to_ascii_lowercase() {
@@ -139,10 +154,13 @@ impl Setting<'_> {
     pub(super) fn value(&self) -> String {
         match self {
             Self::Price(member) => micros(**member),
+            Self::CpuPrice(member) => member.map_or(quoted("default"), micros),
+            Self::CpuLeases(member) => member.unwrap_or(LEASES_DEFAULT).to_string(),
             Self::Duration(member, _) => quoted(member),
             Self::Percent(member) => quoted(percent(**member)),
             Self::Switch(member) => member.to_string(),
             Self::LostWork(member) => quoted(member.unwrap_or_default()),
+            Self::Retention(member) => member.map_or(quoted("forever"), quoted),
             Self::Zone(member) => quoted(member.as_deref().unwrap_or("UTC")),
             Self::InvoiceNumber(member) | Self::TaxId(member) => quoted(member.as_deref().unwrap_or("none")),
             Self::Line(member) | Self::Lines(member) => quoted(member),
@@ -173,6 +191,16 @@ fn span(text: &str, range: RangeInclusive<Span>) -> Result<Span, String> {
     }
 }
 
+fn retention(text: &str) -> Result<Option<Span>, String> {
+    if is_unlimited(text) || text.replace(' ', "").eq_ignore_ascii_case("forever") {
+        return Ok(None);
+    }
+    // The API accepts less, but here "3m" may have been meant as months.
+    span(text, DAY..=*KEEP_UNPAID.end())
+        .map(Some)
+        .map_err(|error| format!("{error}; for example \"30d\" or \"forever\""))
+}
+
 fn is_unlimited(text: &str) -> bool {
     is_none(text) || text.trim().eq_ignore_ascii_case("unlimited")
 }
@@ -200,6 +228,14 @@ fn language(text: &str) -> Result<Language, String> {
 
 pub(super) fn price(text: &str, currency: &str) -> Result<u64, String> {
     amount(text, currency, PRICE_MICROS_MAX)
+}
+
+fn cpu_price(text: &str, currency: &str) -> Result<Option<u64>, String> {
+    match &*text.trim().to_ascii_lowercase() {
+        "default" => Ok(None),
+        "none" => Err("expected a price or \"default\"; leases_per_tenant = 0 turns these leases off".to_owned()),
+        _ => price(text, currency).map(Some),
+    }
 }
 
 fn amount(text: &str, currency: &str, most: u64) -> Result<u64, String> {
