@@ -161,7 +161,7 @@ def reject_requests(cluster: Cluster, tenant: str, token: str) -> list[tuple[dic
     """
     ended = cluster.json("leases", "--ended")["leases"][0]["id"]
     changes: list[dict[str, Any]] = [
-        {"devices": 0},
+        {"devices": 0, "models": ["h100"]},
         {"devices": 8},
         {"devices": 100},
         {"devices": 2, "share_milli": 500},

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::lease::ResourceRequest;
 use holdfast_proto::placement::Allocation;
 
@@ -21,6 +21,8 @@ struct Asked {
     devices: u64,
     /// The exact number of nodes, if one was requested.
     nodes: Option<u32>,
+    /// Where it holds CPU without GPUs.
+    cpu_on: Option<NodeId>,
 }
 
 /// See the module.
@@ -28,6 +30,7 @@ struct Asked {
 pub struct Grants {
     quotas: BTreeMap<TenantId, u64>,
     leases: BTreeMap<LeaseId, Asked>,
+    cpu_milli: BTreeMap<NodeId, u32>,
 }
 
 impl Grants {
@@ -48,6 +51,7 @@ impl Grants {
             request: request.clone(),
             devices,
             nodes: None,
+            cpu_on: None,
         };
         self.leases.insert(lease, asked);
         match devices > left {
@@ -62,6 +66,9 @@ impl Grants {
         let Some(asked) = self.leases.get(&lease) else {
             return Ok(());
         };
+        if asked.request.devices_max == 0 {
+            return self.placed_without_gpus(lease, allocations);
+        }
         let left = self.left(&asked.tenant, lease);
         let request = &asked.request;
         let devices: u64 = allocations
@@ -95,6 +102,26 @@ impl Grants {
         }
     }
 
+    /// Such a lease gets what it asked for on one node, and together they leave seven eighths of its CPU to the GPUs.
+    fn placed_without_gpus(&mut self, lease: LeaseId, allocations: &[Allocation]) -> Result<(), String> {
+        let (Some(asked), [part]) = (self.leases.get_mut(&lease), allocations) else {
+            return Err(format!("{lease} has no GPUs, and got {} nodes", allocations.len()));
+        };
+        let size = (asked.request.cpu_milli_per_device, asked.request.memory_mib_per_device);
+        if !part.devices.is_empty() || (part.cpu_milli, part.memory_mib) != size {
+            return Err(format!("{lease} asked for {size:?} without GPUs, and got {part:?}"));
+        }
+        asked.cpu_on = Some(part.node);
+        let here = self.leases.values().filter(|asked| asked.cpu_on == Some(part.node));
+        let held: u32 = here.map(|asked| asked.request.cpu_milli_per_device).sum();
+        match self.cpu_milli.get(&part.node).filter(|all| held > **all / 8) {
+            Some(all) => Err(format!(
+                "with {lease}, leases without GPUs hold {held} of {all} millicores"
+            )),
+            None => Ok(()),
+        }
+    }
+
     fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
         match &record.event {
             Event::TenantSet { tenant, quota } => {
@@ -104,6 +131,12 @@ impl Grants {
                 return self.requested(requested.lease, &requested.tenant, &requested.request);
             }
             Event::PlacementCommitted { lease, allocations, .. } => return self.placed(*lease, allocations),
+            Event::InventoryReported { node, inventory } => drop(self.cpu_milli.insert(*node, inventory.cpu_milli)),
+            Event::AllocationEnded { lease, node, .. } => {
+                if let Some(asked) = self.leases.get_mut(lease) {
+                    asked.cpu_on.take_if(|on| on == node);
+                }
+            }
             Event::FieldsSet(set) => {
                 if let Some(asked) = set.lease().and_then(|lease| self.leases.get_mut(&lease)) {
                     asked.nodes = set.fields.nodes.or(asked.nodes);

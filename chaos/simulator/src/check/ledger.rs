@@ -233,7 +233,10 @@ impl Ledger {
             let floating = self.spot.get(model).filter(|_| floats);
             floating.or(self.prices.get(&(account.tariff, model.clone(), account.plan)))
         };
-        let part = |part: &Allocation| part.devices.iter().filter_map(price).sum::<u128>() * self.billed(account, part);
+        let part = |part: &Allocation| match part.devices.is_empty() {
+            true => self.cpu_rate(account, part),
+            false => part.devices.iter().filter_map(price).sum::<u128>() * self.billed(account, part),
+        };
         let exact: u128 = account
             .allocations
             .iter()
@@ -241,6 +244,14 @@ impl Ledger {
             .map(part)
             .sum();
         ((exact + 500) / 1_000 * (1_000_000 - account.discount_ppm) + 500_000) / 1_000_000
+    }
+
+    /// What an allocation without GPUs costs for an hour, in thousandths of a micro-unit.
+    fn cpu_rate(&self, account: &Account, part: &Allocation) -> u128 {
+        let terms = self.policy(account.tariff).map(|policy| policy.cpu).unwrap_or_default();
+        let core = u128::from(terms.core_micros_per_hour.unwrap_or(40_000));
+        let gib = u128::from(terms.gib_micros_per_hour.unwrap_or(5_000));
+        core * u128::from(part.cpu_milli) + gib * u128::from(part.memory_mib) * 1_000 / 1_024
     }
 
     /// The thousandths of each device that are paid for: its own, or its CPU's share of the node. Here a node has one model, and

@@ -77,6 +77,7 @@ fn tariff(number: u64, client_ms: u64) -> TariffChange {
     (policy.storage_micros_per_gb_month, policy.transfer_micros_per_gb) = (1 << 39, 1 << 30);
     (policy.sla_credits, policy.free_first_hour, policy.tax_ppm) = (true, true, 190_000);
     if number % 2 == 1 {
+        policy.cpu.core_micros_per_hour = Some(number * 1_001);
         (policy.tax_ppm, policy.tax_included) = (60_000, number.is_multiple_of(3));
         // The offset is small enough to move a month's end within a run.
         let seconds = i32::try_from(number % 7).unwrap_or(0) - 3;

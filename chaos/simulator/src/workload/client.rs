@@ -280,6 +280,7 @@ impl Client {
             },
             _ => match self.draws.below(1_000) {
                 number if self.sandboxes && number < 600 => set_secret(number),
+                number if number % 4 == 0 => super::fleet::ssh_key(number / 4),
                 number => Command::Annotate {
                     subject: setup::name("chaos"),
                     text: format!("{number}"),
@@ -354,6 +355,9 @@ impl Client {
             return Command::CreateLeaseWith(Box::new(CreateLeaseWith { lease, conditions }));
         }
         let mut fields = self.fields(devices, work_ms, saves);
+        if self.sandboxes && devices == 1 && plan == Plan::OnDemand && work_ms % 6 == 5 {
+            drop_gpus(&mut lease.request, work_ms);
+        }
         let is_operator = matches!(
             self.principal(),
             Principal::Bearer {
@@ -383,6 +387,12 @@ impl Client {
         fields.resume_from = self.leases.keys().next().copied().filter(|_| saves && work_ms % 7 == 1);
         fields
     }
+}
+
+/// Asks for no GPU, and for so much CPU that a node can spare it only once or twice.
+fn drop_gpus(request: &mut ResourceRequest, work_ms: u64) {
+    (request.devices_min, request.devices_max, request.models) = (0, 0, Vec::new());
+    request.cpu_milli_per_device = if work_ms % 4 == 1 { 3_000 } else { 7_777 };
 }
 
 /// Sets the tenant's secret, or removes it one time in four.
