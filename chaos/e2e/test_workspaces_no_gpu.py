@@ -106,6 +106,10 @@ def test_what_needs_gpus_or_cannot_fit_is_rejected(cluster: Cluster, flags: str,
     assert error in cluster.run("true", *flags.split(), gpus=NO_GPU).stderr
 
 
+def test_a_tenant_without_a_quota_gets_none(cluster: Cluster) -> None:
+    assert "GPU quota is 0" in Tenant(cluster, "held", "--devices", "0").fails(*run_args("true", gpus=NO_GPU))[1]
+
+
 def test_quote_bill_and_invoice_agree(cluster: Cluster) -> None:
     tenant = Tenant(cluster, "paying")
     apply_tariff(cluster, 'cpu = { per_core_hour = 1000, per_gib_hour = 500 }\ndiscounts.paying = "10%"')

@@ -13,6 +13,7 @@ macro_rules! positional {
 }
 
 pub mod account;
+pub mod cpu;
 pub mod display;
 pub mod ledger;
 pub mod money;

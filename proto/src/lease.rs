@@ -156,6 +156,14 @@ pub struct ResourceRequest {
     pub spread: Spread,
 }
 
+impl ResourceRequest {
+    /// Whether it asks for no GPU. Its CPU and memory are then totals, on one node.
+    #[must_use]
+    pub fn is_cpu_only(&self) -> bool {
+        self.devices_min == 0
+    }
+}
+
 /// On what terms.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::cpu::CpuTerms;
 use super::tax::TaxRate;
 use super::zone::{UtcOffset, Zone};
 use crate::device::ModelName;
@@ -13,7 +14,7 @@ use crate::id::TenantId;
 use crate::json_archive::{self, archive_as_json};
 use crate::tariff::Tariff;
 use crate::time::{Span, Timestamp};
-use crate::version::{ACCOUNTING, BILLING};
+use crate::version::{ACCOUNTING, BILLING, WORKSPACES};
 
 /// The part of every grace period that is free.
 pub const FREE_GRACE: Span = Span::seconds(10);
@@ -44,7 +45,7 @@ pub const SLA_TIERS: [(u32, u32); 3] = [(950_000, 1_000_000), (990_000, 250_000)
 #[serde(default)]
 #[non_exhaustive]
 pub struct Policy {
-    /// Price of storing 1 GB of checkpoints and outputs for 730 hours; replicas are included.
+    /// Price of storing 1 GB for 730 hours; replicas are included. Volumes pay the current policy's.
     pub storage_micros_per_gb_month: u64,
     /// Price of copying 1 GB of checkpoints to one other zone.
     pub transfer_micros_per_gb: u64,
@@ -130,6 +131,12 @@ pub struct Policy {
     /// Whether CSV starts with the byte-order mark by which Excel recognises UTF-8. It always does in Chinese.
     #[serde(skip_serializing_if = "is_default")]
     pub csv_bom: bool,
+    /// The terms of leases without GPUs, which keep the prices of their request.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cpu: CpuTerms,
+    /// How long the volumes of a tenant that is over its credit limit are kept; unset for ever. The current policy's value counts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub keep_unpaid: Option<Span>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -196,6 +203,8 @@ impl Default for Policy {
             credit_notes: false,
             gpu_hours: false,
             csv_bom: false,
+            cpu: CpuTerms::default(),
+            keep_unpaid: None,
         }
     }
 }
@@ -256,13 +265,16 @@ impl Policy {
         named! {
             tax_included sla_objective_ppm sla_tiers lost_work_max new_tenant_credit_limit_micros
             new_tenant_devices_max time_zone utc_offsets language first_invoice_number seller_tax_id tenant_tax_ids
-            due_days credit_notes gpu_hours csv_bom
+            due_days credit_notes gpu_hours csv_bom cpu keep_unpaid
         }
     }
 
     /// Returns the cluster version that can decode it.
     #[must_use]
     pub fn version(&self) -> u32 {
+        if self.cpu != CpuTerms::default() || self.keep_unpaid.is_some() {
+            return WORKSPACES;
+        }
         match self.optional_members() == Self::default().optional_members() {
             true => BILLING,
             false => ACCOUNTING,

@@ -176,6 +176,11 @@ impl State {
 
     /// Checks that a tenant may hold one more lease without GPUs.
     pub(super) fn check_cpu_quota(&self, tenant: &TenantId) -> Result<(), Rejection> {
+        // A quota of zero is how an operator keeps a tenant off the nodes.
+        if self.tenants.get(tenant).is_some_and(|own| own.quota.devices_max == 0) {
+            let allowed = "at least 1, also for a lease without GPUs; ask an operator";
+            return Err(out_of_range("the tenant's GPU quota", "0", allowed));
+        }
         let most = self.current_policy().cpu.leases_max.unwrap_or(LEASES_DEFAULT);
         let held = self
             .live_leases()

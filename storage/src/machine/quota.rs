@@ -177,6 +177,9 @@ impl State {
     /// Returns the least that a request costs for one hour: the fewest devices, of the cheapest model that it accepts.
     #[must_use]
     pub fn least_rate(&self, request: &ResourceRequest, plan: Plan, tariff: u32, milli: u16) -> u64 {
+        if request.is_cpu_only() {
+            return self.cpu_price(tariff, request).unwrap_or(0);
+        }
         let accepts = |model: &&ModelName| request.models.is_empty() || request.models.contains(model);
         let present = self.models();
         let prices = present

@@ -147,7 +147,7 @@ impl State {
         };
         until.since(since) >= Span(SILENCE_MS_MIN)
             && self.cluster.level >= silence::LEVEL
-            && (self.meters_reservations(since, until) || meters_leases())
+            && (self.meters_reservations(since, until) || meters_leases() || self.awaits_deletion())
     }
 
     /// Whether a node has announced a restart of its daemon, and is not back yet.
@@ -512,11 +512,11 @@ fn want(lease: &Lease, placement: &Placement, member: &Member) -> Want {
 
 impl Lease {
     /// Returns the CPU and memory that the lease has on a node. Two epochs of one lease never run at once, so the larger one
-    /// counts.
+    /// counts. A lease without GPUs takes nothing from those with GPUs.
     pub(super) fn machine_on(&self, node: NodeId) -> (u32, u32) {
         let members = self.placements().filter_map(|placement| placement.member(node));
         let granted = members
-            .filter(|member| !member.released)
+            .filter(|member| !member.released && !self.requested.request.is_cpu_only())
             .map(|member| &member.allocation);
         granted.fold((0, 0), |most: (u32, u32), one| {
             (most.0.max(one.cpu_milli), most.1.max(one.memory_mib))

@@ -75,6 +75,7 @@ impl State {
         let each = (request.cpu_milli_per_device, request.memory_mib_per_device);
         let mut billed = Vec::new();
         if self.cluster.level >= version::TENANCY
+            && !request.is_cpu_only()
             && !is_included(each, milli)
             && condition::claimed(conditions).is_none()
         {
@@ -138,7 +139,10 @@ impl State {
         let (requested, most) = (&lease.requested, self.billed_milli_max(lease));
         let billed = self.billed_models(requested.tariff, allocations, self.milli_of(lease.id()), most);
         let price = |model| self.price(requested.tariff, model, requested.terms.plan).unwrap_or(0);
-        let listed = total(billed.iter().map(|(model, milli)| (price(model), *milli)));
+        let listed = match requested.request.is_cpu_only() {
+            true => self.cpu_price(requested.tariff, &requested.request).unwrap_or(0),
+            false => total(billed.iter().map(|(model, milli)| (price(model), *milli))),
+        };
         less(listed, self.policy(requested.tariff).discount_of(&requested.tenant))
     }
 

@@ -45,7 +45,10 @@ pub(super) fn admit_lease(
             .filter(accepts)
             .filter_map(|model| state.price(tariff, &model, terms.plan))
             .max();
-        let whole = dearest.unwrap_or(0).saturating_mul(create.request.devices_max.into());
+        let whole = match create.request.is_cpu_only() {
+            true => state.cpu_price(tariff, &create.request).unwrap_or(0),
+            false => dearest.unwrap_or(0).saturating_mul(create.request.devices_max.into()),
+        };
         let billed = state.billed_range(&create.request, conditions, None);
         let rate = state.billed_rate(tariff, &create.tenant, whole, *billed.end());
         grace_micros = amount_micros(billed_grace(terms.grace), rate).unwrap_or(u64::MAX);

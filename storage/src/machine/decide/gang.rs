@@ -56,6 +56,12 @@ impl Gang<'_> {
             let asked = format!("{} to {}", request.devices_min, request.devices_max);
             return Err((self.refuse)(format!("{devices} devices granted, {asked} asked")));
         }
+        // Its price is that of the request, and its limits are those of the allocation.
+        let asked = (request.cpu_milli_per_device, request.memory_mib_per_device);
+        if request.is_cpu_only() && !matches!(allocations, [one] if (one.cpu_milli, one.memory_mib) == asked) {
+            let problem = "a lease without GPUs gets exactly its CPU and memory, on one node";
+            return Err((self.refuse)(problem.to_owned()));
+        }
         if request.single_node && allocations.len() > 1 {
             return Err((self.refuse)("all devices must be on one node".to_owned()));
         }
@@ -97,7 +103,7 @@ impl Gang<'_> {
         if !zones.is_empty() && !zones.contains(&node.spec.zone) {
             return Err((self.refuse)(format!("node {label} is in zone {}", node.spec.zone)));
         }
-        if allocation.devices.is_empty() {
+        if allocation.devices.is_empty() && !self.request.is_cpu_only() {
             return Err((self.refuse)(format!("nothing is granted on node {label}")));
         }
         if !allocation.devices.windows(2).all(|pair| pair[0] < pair[1]) {

@@ -93,6 +93,11 @@ fn conditioned(
     fields: &Fields,
 ) -> Result<(), Rejection> {
     let terms = &create.terms;
+    if create.request.is_cpu_only() && draft.level() >= version::WORKSPACES {
+        let state = draft.state();
+        state.check_cpu_only(&create.tenant, (&create.request, &conditions), terms.plan, fields)?;
+        state.check_cpu_quota(&create.tenant)?;
+    }
     if draft.level() >= version::ACCOUNTING && terms.plan == Plan::Reserved && condition::claimed(&conditions).is_none()
     {
         shape::request(draft.level(), &create.request)?;
@@ -138,8 +143,10 @@ fn request(
     }
     priority(draft, create)?;
     quota(draft, create, conditions)?;
-    models(draft, create)?;
-    fits(draft, create, conditions)?;
+    if !create.request.is_cpu_only() {
+        models(draft, create)?;
+        fits(draft, create, conditions)?;
+    }
     let mut derived = Fields::default();
     derived.nodes = draft
         .state()

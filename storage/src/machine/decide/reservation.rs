@@ -96,6 +96,9 @@ fn reserve(
     let ReserveDevices { tenant, request, .. } = asked;
     draft.tenant(tenant)?;
     shape::request(draft.level(), request)?;
+    if request.is_cpu_only() {
+        return Err(shape::out_of_range("devices", 0, "at least 1 for a reservation"));
+    }
     let exact = request.devices_min..=request.devices_min;
     shape::within("devices at most in a reservation", request.devices_max, exact)?;
     for (field, name) in [("label", asked.label.as_ref()), ("project", project)] {

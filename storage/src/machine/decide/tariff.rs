@@ -14,12 +14,13 @@ use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::volume::KEEP_UNPAID;
 
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::tenant::{PRICE_MICROS_MAX, check_tariff};
-use super::{account, shape};
+use super::{account, fees, shape};
 
 const HOUR: Span = Span::seconds(3_600);
 const DAY: Span = Span::seconds(86_400);
@@ -110,6 +111,12 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
     shape::level(draft.level(), policy.version(), "this tariff")?;
     let limit = policy.new_tenant_credit_limit_micros.unwrap_or(0);
     shape::within("credit limit in micro-units", limit, 0..=CAP_MICROS_MAX)?;
+    for price in [policy.cpu.core_micros_per_hour, policy.cpu.gib_micros_per_hour] {
+        shape::within("CPU price in micro-units", price.unwrap_or(0), 0..=PRICE_MICROS_MAX)?;
+    }
+    if let Some(keep) = policy.keep_unpaid {
+        shape::within("retention of unpaid volumes", keep, KEEP_UNPAID)?;
+    }
     check_credits(policy)?;
     check_zone(policy)?;
     check_invoicing(draft, policy)
@@ -178,6 +185,12 @@ fn check_invoicing(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
 fn apply(draft: &mut Draft, change: &TariffChange) {
     let version = draft.state().cluster.tariff.saturating_add(1);
     let policy = (*draft.state().current_policy() != change.policy).then(|| Box::new(change.policy.clone()));
+    post_volumes(
+        draft,
+        &change.tariff,
+        &change.policy,
+        change.effective.unwrap_or(draft.at()),
+    );
     if draft.state().books.scheduled().is_some() {
         draft.emit(Event::TariffScheduled { change: None });
     }
@@ -188,6 +201,20 @@ fn apply(draft: &mut Draft, change: &TariffChange) {
     if let Some(policy) = policy {
         draft.emit(Event::PolicySet(policy));
     }
+}
+
+/// Posts the storage up to `until` of the volumes whose price, currency or tax a new tariff changes.
+pub(super) fn post_volumes(draft: &mut Draft, tariff: &Tariff, policy: &Policy, until: Timestamp) {
+    let (state, month) = (draft.state(), draft.state().books.month().unwrap_or_default());
+    let changed = state.books.stores.values().filter(|store| {
+        let terms = |policy: &Policy| (policy.storage_micros_per_gb_month, policy.tax_rate(&store.item.tenant));
+        let differs = store.item.currency != tariff.currency || terms(state.current_policy()) != terms(policy);
+        differs && store.item.volume().is_some()
+    });
+    let entries: Vec<_> = changed
+        .flat_map(|store| state.store_entries(store, month, until))
+        .collect();
+    fees::post(draft, entries);
 }
 
 pub(super) fn announce(draft: &mut Draft, model: &ModelName, micros: u64) -> Result<(), Rejection> {

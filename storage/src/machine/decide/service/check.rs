@@ -120,6 +120,8 @@ pub(super) fn template(
         require(valid, "health path", path, "a URL path such as /health")?;
     }
     timeout("start timeout", template.health.start_timeout_ms)?;
+    let is_cpu_only = create.request.is_cpu_only() && draft.level() >= holdfast_proto::version::WORKSPACES;
+    require(!is_cpu_only, "devices", "0", "at least 1 for a service")?;
     // The lease's own rules judge it, on a copy of the state.
     let mut state = draft.state().clone();
     let mut trial = Draft::new(&mut state, draft.index(), draft.at(), None, Vec::new());
