@@ -6,6 +6,7 @@ use crate::id::{Cursor, LeaseId, Name, ProjectId, ReservationId, TenantId};
 use crate::lease::{EndReason, Plan};
 use crate::tariff::ChargeLine;
 use crate::time::{Span, Timestamp};
+use crate::volume::{Volume, VolumeKind, VolumeName};
 
 /// The meter of a lease's running time.
 pub const DEVICE_TIME: &str = "device-time";
@@ -32,7 +33,7 @@ positional! {
         Reservation,
         /// What cancelling a reservation cost beyond its elapsed time.
         Cancellation,
-        /// Stored checkpoints and outputs.
+        /// Stored checkpoints and outputs, or a volume.
         Storage,
         /// Checkpoints copied to another zone.
         Transfer,
@@ -62,7 +63,7 @@ positional! {
     #[derive(Copy, PartialOrd, Ord)]
     #[serde(rename_all = "kebab-case")]
     pub enum Subject {
-        /// A lease.
+        /// A lease, or the ID of a volume: such an item has no plan, and its kind as its model.
         Lease(LeaseId),
         /// A reservation or commitment.
         Reservation(ReservationId),
@@ -250,11 +251,35 @@ impl Item {
         }
     }
 
+    /// Returns the item of a volume, workspace or saved image, in a form that released readers can decode.
+    #[must_use]
+    pub fn of_volume(name: &VolumeName, volume: &Volume, currency: String) -> Self {
+        Self {
+            project: volume.project.clone(),
+            subject: Subject::Lease(volume.id()),
+            label: Some(name.name.clone()),
+            models: Vec::from_iter(name.kind.to_string().parse::<ModelName>().ok()),
+            ..Self::account(name.tenant.clone(), currency)
+        }
+    }
+
+    /// Returns the volume, workspace or saved image, if it is one.
+    #[must_use]
+    pub fn volume(&self) -> Option<VolumeName> {
+        let kind = match self.models.first().filter(|_| self.plan.is_none())?.as_str() {
+            "volume" => VolumeKind::Volume,
+            "workspace" => VolumeKind::Workspace,
+            "image" => VolumeKind::Image,
+            _ => return None,
+        };
+        Some(VolumeName::new(&self.tenant, kind, self.label.as_ref()?))
+    }
+
     /// Returns the lease, if it is one.
     #[must_use]
     pub fn lease(&self) -> Option<LeaseId> {
         match self.subject {
-            Subject::Lease(lease) => Some(lease),
+            Subject::Lease(lease) if self.volume().is_none() => Some(lease),
             _ => None,
         }
     }

@@ -98,7 +98,7 @@ pub struct Books {
     pub(super) bookings: Map<ReservationId, Arc<Booking>>,
     pub(super) coverage: Map<ReservationId, coverage::Coverage>,
     pub(super) unconfirmed: Map<(NodeId, ReservationId), unconfirmed::Unconfirmed>,
-    /// Only for leases whose tariff bills storage or transfer.
+    /// Only for leases and volumes whose tariff bills storage or transfer.
     pub(super) stores: Map<LeaseId, Arc<Store>>,
     /// Records that are not sealed yet, in order.
     pub(super) journal: Map<u64, Arc<Record>>,
@@ -197,7 +197,7 @@ stored! {
         pub accrued: Accrued,
     }
 
-    /// The storage and transfer of one lease's checkpoints and outputs.
+    /// The storage and transfer of one lease's checkpoints and outputs, or the storage of one volume.
     pub(super) struct Store {
         pub item: Item,
         pub tariff: u32,

@@ -3,6 +3,8 @@
 //! Tests run them after every entry; the simulator and a replica that has loaded a snapshot may run them too. A
 //! violation is a defect of the rules, never an input error. The numbers are those of the design's list.
 
+mod volume;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -93,6 +95,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     webhooks(state, &mut found);
     indexes(state, &mut found);
     services(state, &mut found);
+    volume::check(state, &mut found);
     found.0
 }
 

@@ -25,6 +25,7 @@ const GROUPINGS: [Grouping; 6] = [
     ("model", |entry| words::models(&entry.item.models)),
     ("plan", |entry| words::plan(entry.item.plan).to_owned()),
     ("lease", |entry| match entry.item.subject {
+        _ if let Some(volume) = entry.item.volume() => volume.to_string(),
         Subject::Lease(lease) => lease.to_string(),
         Subject::Reservation(reservation) => reservation.to_string(),
         Subject::Account => String::new(),

@@ -215,6 +215,9 @@ pub struct InvoiceLine {
     /// The earlier invoices that a refund corrects, if the tariff issues credit notes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub corrects: Vec<String>,
+    /// Set if it is about a volume, workspace or saved image, which `label` names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volume: Option<holdfast_proto::volume::VolumeKind>,
 }
 
 /// Money received from a tenant or paid back.

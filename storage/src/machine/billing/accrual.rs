@@ -66,6 +66,20 @@ impl Booking {
 }
 
 impl Store {
+    pub(in crate::machine) fn new(item: Item, tariff: u32, at: Timestamp) -> Self {
+        Self {
+            item,
+            tariff,
+            from: at,
+            bytes: 0,
+            counted: at,
+            byte_ms: 0,
+            transferred_bytes: 0,
+            storage_micros: 0,
+            transfer_micros: 0,
+        }
+    }
+
     /// Counts the stored bytes up to `at`.
     pub(in crate::machine) fn advance(&mut self, at: Timestamp) {
         self.byte_ms += u128::from(self.bytes) * u128::from(at.since(self.counted).0);

@@ -36,11 +36,13 @@ impl Books {
                 let Record::Entry(entry) = record else { return };
                 let (subject, micros) = (entry.item.subject, billed_after(&entry, to));
                 let is_live = matches!(subject, Subject::Reservation(id) if self.bookings.contains_key(&id));
+                // A volume outlives a change of currency.
+                let key = (subject, entry.item.currency.clone());
                 if matches!(entry.kind, Kind::Adjustment | Kind::Reservation) && entry.amount_micros < 0 {
                     // An earlier rewind has credited the entries before this one.
-                    found.remove(&subject);
+                    found.remove(&key);
                 } else if micros > 0 && !is_live {
-                    let (_, sum) = found.entry(subject).or_insert((entry.item, 0_u64));
+                    let (_, sum) = found.entry(key).or_insert((entry.item, 0_u64));
                     *sum = sum.saturating_add(micros);
                 }
             })?;

@@ -175,6 +175,8 @@ impl Books {
                 ppm: u32::try_from(entry.unit_micros).unwrap_or(0),
                 included: entry.quantity > 0,
             },
+            // A volume follows the tariff. The log entry that changes the rate posts what was stored under the old one.
+            _ if entry.item.volume().is_some() => self.tax_at(tenant, posted.saturating_sub(1)),
             Subject::Lease(lease) => self.tax_at(tenant, lease.index),
             Subject::Reservation(reservation) => self.tax_at(tenant, reservation.0),
             Subject::Account => self.tax_at(tenant, posted),

@@ -49,6 +49,8 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             let next = draft.state().cluster.tariff.saturating_add(1);
             shape::within("version", tariff.version, next..=next)?;
             super::tariff::check_currency(draft, tariff, draft.state().books.scheduled().is_some())?;
+            let policy = draft.state().current_policy().clone();
+            super::tariff::post_volumes(draft, tariff, &policy, draft.at());
             draft.emit(Event::TariffSet(tariff.clone()));
             Ok(())
         }

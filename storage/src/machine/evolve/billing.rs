@@ -48,7 +48,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             state.books.bookings.insert(made.reservation, Arc::new(booking));
         }
         Event::ReservationCharged(charge) => reservation_charged(state, charge, month, record),
-        Event::FieldsSet(set) => stored_files(state, set, at),
+        Event::FieldsSet(set) if set.fields.snapshots_of.is_none() => stored_files(state, set, at),
         Event::TransferMetered { lease, bytes } => {
             change_store(state, *lease, at, |store| {
                 store.transferred_bytes = store.transferred_bytes.saturating_add(*bytes)
@@ -249,17 +249,7 @@ fn change_store(state: &mut State, id: LeaseId, at: Timestamp, change: impl FnOn
     if let Some(lease) = state.leases.get(&id).filter(|_| !state.books.stores.contains_key(&id)) {
         let (tariff, policy) = (lease.requested.tariff, state.policy(lease.requested.tariff));
         if policy.storage_micros_per_gb_month > 0 || policy.transfer_micros_per_gb > 0 {
-            let store = Store {
-                item: state.lease_item(lease),
-                tariff,
-                from: at,
-                bytes: 0,
-                counted: at,
-                byte_ms: 0,
-                transferred_bytes: 0,
-                storage_micros: 0,
-                transfer_micros: 0,
-            };
+            let store = Store::new(state.lease_item(lease), tariff, at);
             state.books.stores.insert(id, Arc::new(store));
         }
     }
@@ -269,7 +259,7 @@ fn change_store(state: &mut State, id: LeaseId, at: Timestamp, change: impl FnOn
     }
 }
 
-fn drop_if_billed(state: &mut State, lease: LeaseId, at: Timestamp) {
+pub(super) fn drop_if_billed(state: &mut State, lease: LeaseId, at: Timestamp) {
     let store = state.books.stores.get(&lease);
     if store.is_some_and(|store| state.store_entries(store, Month::default(), at).next().is_none()) {
         state.books.stores.remove(&lease);
@@ -291,6 +281,9 @@ fn posted(state: &mut State, entry: &Entry, record: &EventRecord) {
         (Kind::Storage | Kind::Transfer, Subject::Lease(lease)) => {
             change_store(state, lease, entry.until, |store| match entry.kind {
                 Kind::Storage => {
+                    if entry.item.volume().is_some() {
+                        store.from = entry.until;
+                    }
                     (store.byte_ms, store.storage_micros) =
                         (0, store.storage_micros.saturating_add(entry.amount_micros))
                 }

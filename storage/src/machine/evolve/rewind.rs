@@ -226,6 +226,23 @@ impl Rewind {
         self.clamp(risks.flat_map(|risk| &mut risk.warned));
         let steps = fields.maintenance.iter_mut().flat_map(|run| &mut run.steps);
         self.clamp(steps.map(|step| &mut step.since));
+        self.volume(fields);
+    }
+
+    fn volume(self, fields: &mut Fields) {
+        self.clamp(fields.volume.iter_mut().map(|volume| &mut volume.created));
+        if let Some(status) = &mut fields.volume_status {
+            let rollback = status
+                .rollback
+                .iter_mut()
+                .flat_map(|last| [&mut last.at, &mut last.files_from]);
+            self.clamp(rollback.chain([&mut status.saved]));
+            // The jump may have caused the debt. If it remains, the next review starts a whole new countdown.
+            status.unpaid = None;
+        }
+        if let Some(set) = fields.checkpoints.as_mut().filter(|_| fields.snapshots_of.is_some()) {
+            self.clamp(set.list.iter_mut().map(|snapshot| &mut snapshot.taken));
+        }
     }
 }
 

@@ -1,0 +1,80 @@
+//! The invariants of volumes, workspaces and saved images.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::billing::account::Status;
+use holdfast_proto::fields::Entity;
+
+use super::Found;
+use crate::machine::State;
+use crate::machine::state::Lease;
+
+pub(super) fn check(state: &State, found: &mut Found) {
+    records(state, found);
+    meters(state, found);
+    state.live_leases().for_each(|lease| mounts(state, lease, found));
+}
+
+/// 5: a volume and its snapshots exist together and never expire, and a node has at most one working copy of it.
+fn records(state: &State, found: &mut Found) {
+    for (entity, fields) in &state.fields {
+        let is_whole = match entity {
+            Entity::Volume(name) => state.volume(name).is_ok_and(|volume| volume.name == name),
+            Entity::Checkpoints(id) if fields.snapshots_of.is_some() => state
+                .volume_by_id(*id)
+                .is_some_and(|volume| volume.id() == *id && volume.files.expires.is_none()),
+            _ => true,
+        };
+        found.unless(is_whole, 5, || format!("{entity:?} is not part of a whole volume"));
+    }
+    for volume in state.volumes() {
+        let (status, mut nodes) = (volume.status, BTreeSet::new());
+        let is_sound = status
+            .dirty
+            .iter()
+            .chain(&status.superseded)
+            .all(|copy| nodes.insert(copy.node))
+            && status
+                .clean_on
+                .is_none_or(|node| status.dirty.is_none() && nodes.insert(node));
+        found.unless(is_sound, 5, || {
+            format!("{} has conflicting working copies: {status:?}", volume.name)
+        });
+    }
+}
+
+/// 2: what a live lease mounts exists, it is the only writer, and no other node's working copy is current while it is placed.
+fn mounts(state: &State, lease: &Lease, found: &mut Found) {
+    let id = lease.id();
+    let exist = state.mounted_by(id).count() == state.mounts_of(id).len();
+    found.unless(exist, 2, || format!("{id} mounts a deleted volume"));
+    for (_, volume) in state.mounted_by(id).filter(|(mount, _)| mount.writable) {
+        let status = volume.status;
+        let is_fenced = !lease.stays() || status.dirty.is_none_or(|copy| lease.nodes().eq([copy.node]));
+        found.unless(status.writer == Some(id) && is_fenced, 2, || {
+            format!("{id} is not the only writer of {}: {status:?}", volume.name)
+        });
+    }
+}
+
+/// 7: a volume is metered at its size under the current tariff, and not after its deletion or its tenant's closing.
+fn meters(state: &State, found: &mut Found) {
+    let (books, tariff) = (&state.books, state.cluster.tariff);
+    for volume in state.volumes() {
+        let (store, bytes) = (books.stores.get(&volume.id()), state.billed_bytes(volume));
+        let is_metered = store.map_or(bytes == 0, |store| {
+            (store.bytes, store.tariff, store.transferred_bytes) == (bytes, tariff, 0)
+                && store.item.currency == state.currency(tariff)
+        });
+        let is_open = books.account(&volume.name.tenant).status != Status::Closed;
+        found.unless(is_metered && is_open, 7, || {
+            format!("{} has {bytes} bytes and the meter {store:?}", volume.name)
+        });
+    }
+    for (id, store) in books.stores.iter().filter(|(_, store)| store.item.volume().is_some()) {
+        let exists = state.volume_by_id(*id).is_some();
+        found.unless(exists || store.bytes == 0, 7, || {
+            format!("a deleted volume is billed: {store:?}")
+        });
+    }
+}
