@@ -22,7 +22,7 @@ use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::attempt::{in_epoch, wrong_state};
 use super::preempt::{has_had, yields};
-use super::settle::migrate;
+use super::settle::{migrate, preempt};
 use super::{fees, lease, shape};
 
 pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cause) -> Result<(), Rejection> {
@@ -78,13 +78,18 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     if reclaims {
         fees::warn(draft, &lease, account::Cause::Reclaimed, draft.at());
     }
+    let leave = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {
+        preempt
+    } else {
+        migrate
+    };
     let cause = cause.clone();
     draft.emit(Event::LeaseDisplaced {
         lease: id,
         epoch,
         cause,
     });
-    migrate(draft, id, &reason);
+    leave(draft, id, &reason);
     if reclaims {
         fees::first_hour(draft, id);
     }

@@ -16,8 +16,7 @@ use holdfast_proto::time::Span;
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::attempt::{in_epoch, wrong_state};
-use super::settle::migrate;
-use super::{fees, shape};
+use super::{fees, settle, shape};
 
 /// Takes the devices of a spot lease.
 pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId) -> Result<(), Rejection> {
@@ -47,7 +46,7 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
         return Ok(());
     }
     draft.emit(Event::LeasePreempted { lease: id, epoch, by });
-    migrate(draft, id, &format!("{by} has a better right to its devices"));
+    settle::preempt(draft, id, &format!("{by} has a better right to its devices"));
     fees::first_hour(draft, id);
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use holdfast_proto::billing::ledger::{Entry, Kind, MINIMUM_TIME};
 use holdfast_proto::billing::runtime::RankReport;
 use holdfast_proto::event::{Event, EventRecord};
-use holdfast_proto::fields::FieldsSet;
+use holdfast_proto::fields::{Entity, FieldsSet};
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::node::NodeStatus;
@@ -14,6 +14,7 @@ use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::volume::VolumeKind;
 
 use super::super::billing::runtime::AttemptTab;
 use super::super::meter;
@@ -125,6 +126,16 @@ fn fields_set(state: &mut State, set: &FieldsSet, record: &EventRecord) {
         for key in running_on(state, node) {
             backdate(state, key, meter::failed_at(heard, record.at));
         }
+    }
+    if let Some(status) = &set.fields.volume_status
+        && matches!(&set.entity, Entity::Volume(name) if name.kind == VolumeKind::Workspace)
+        && let Some(writer) = status.writer
+    {
+        // The status is also set without a new snapshot, perhaps after a pause of the meter.
+        let key = current(state, writer);
+        let before = state.books.attempts.get(&key).map_or(Span(0), |tab| tab.saved);
+        saved(state, writer, status.saved, record.at);
+        change(state, key, |tab| tab.saved = tab.saved.max(before));
     }
     let Some(lease) = set.lease() else { return };
     if let Some(report) = &set.fields.rank_report {
