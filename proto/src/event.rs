@@ -697,6 +697,8 @@ pub enum Event {
     ServiceDeleted(Box<ServiceDeleted>),
     /// Tag 111. A GPU is at risk, a lease is idle, or maintenance has failed.
     HealthWarned(Box<HealthWarning>),
+    /// Tag 112. An unpaid volume, workspace or saved image will be deleted, was deleted, or is kept after all.
+    VolumeUnpaid(Box<crate::volume::UnpaidNotice>),
 }
 
 /// A lease as it was requested.
@@ -844,6 +846,7 @@ event_table! {
     ServiceMetered 109 "service-metered" Telemetry;
     ServiceDeleted 110 "service-deleted" Lease;
     HealthWarned 111 "health-warned" Node;
+    VolumeUnpaid 112 "volume-unpaid" Billing;
 }
 
 impl Event {
@@ -905,6 +908,7 @@ impl Event {
             Self::LedgerPosted(entry) => Some(&entry.item.tenant),
             Self::AccountSet { tenant, .. } => Some(tenant),
             Self::SpendAlerted(alert) => Some(&alert.tenant),
+            Self::VolumeUnpaid(notice) => Some(&notice.volume.tenant),
             _ => None,
         }
     }

@@ -106,7 +106,9 @@ impl LeaderDuty {
                 // Its plans are dated in the time before a rewind.
                 scheduler = Scheduler::new();
             }
-            let idle = now.leases.len() == now.ended.len() && !now.meters_reservations(now.applied.stamp, soon);
+            let idle = now.leases.len() == now.ended.len()
+                && !now.meters_reservations(now.applied.stamp, soon)
+                && !now.awaits_deletion();
             let began_ms = clock.boot_ms();
             let mut commands = scheduler.step(began_ms, clock.time(), &now);
             if clock.awaits_jump() {

@@ -11,6 +11,8 @@ mod randomized;
 mod script;
 mod scripts;
 mod service;
+mod volume;
+mod volume_billing;
 mod witness;
 mod words;
 mod world;

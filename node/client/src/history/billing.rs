@@ -4,6 +4,7 @@ use holdfast_proto::billing::account::{Alert, Level, Scope, Status};
 use holdfast_proto::billing::display;
 use holdfast_proto::billing::ledger::{Entry, Kind};
 use holdfast_proto::event::Event;
+use holdfast_proto::volume::{UnpaidNotice, UnpaidStage};
 
 pub(super) fn told(event: &Event, currency: &str) -> Option<String> {
     let price = |micros: u64| display::price(micros, currency);
@@ -16,6 +17,7 @@ pub(super) fn told(event: &Event, currency: &str) -> Option<String> {
             Status::Closed => format!("tenant {tenant} is closed"),
         },
         Event::SpendAlerted(alert) => alerted(alert),
+        Event::VolumeUnpaid(notice) => unpaid(notice),
         Event::TariffScheduled { change } => match change.as_ref().and_then(|change| change.effective) {
             Some(effective) => format!("a new tariff applies from {effective}"),
             None => "no tariff is scheduled any more".to_owned(),
@@ -59,7 +61,25 @@ fn posted(entry: &Entry) -> String {
         Kind::Rounding => display::exact(micros, &item.currency),
         _ => display::rounded(micros, &item.currency),
     };
-    format!("tenant {}: {amount} {} {what}", item.tenant, item.currency)
+    let volume = item.volume().map(|volume| format!(" ({volume})")).unwrap_or_default();
+    format!("tenant {}: {amount} {} {what}{volume}", item.tenant, item.currency)
+}
+
+fn unpaid(
+    UnpaidNotice {
+        volume,
+        stage,
+        deadline,
+    }: &UnpaidNotice,
+) -> String {
+    let tenant = &volume.tenant;
+    let warning = format!("{volume} will be deleted at {deadline} unless tenant {tenant} pays; see `holdfast balance`");
+    match stage {
+        UnpaidStage::Warning => warning,
+        UnpaidStage::LastWarning => format!("last warning: {warning}"),
+        UnpaidStage::Cancelled => format!("{volume} of tenant {tenant} is no longer due for deletion"),
+        UnpaidStage::Deleted => format!("{volume} was deleted because tenant {tenant} did not pay"),
+    }
 }
 
 fn alerted(alert: &Alert) -> String {

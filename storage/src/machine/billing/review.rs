@@ -8,10 +8,12 @@ use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::volume::{UnpaidNotice, VolumeKind};
 
 use super::funds::{Funds, Gauge};
 use crate::machine::calendar::LEAVE_MS;
 use crate::machine::state::{Lease, State};
+use crate::machine::volume::VolumeRef;
 
 /// A warning is repeated when its estimate moves by more than this, and withdrawn this long after a reclaim that did not come.
 const NOTICE_SLACK_MS: u64 = 30_000;
@@ -23,6 +25,7 @@ pub(in crate::machine) enum Step {
     Warn(LeaseId, Notice),
     /// Stops a lease and bills it up to the given time.
     Stop(LeaseId, Cause, Timestamp),
+    Unpaid(UnpaidNotice),
 }
 
 /// Returns the moment at which to read the meters for something that was due at `due`.
@@ -103,7 +106,25 @@ impl State {
             .placed_leases()
             .filter(|lease| lease.end_reason().is_none() && chosen(&lease.requested.tenant));
         steps.extend(leases.filter_map(|lease| self.review_lease(lease, funds.get(&lease.requested.tenant), now)));
+        for volume in self.volumes().filter(|volume| chosen(&volume.name.tenant)) {
+            steps.extend(
+                self.review_unpaid(volume, funds.get(&volume.name.tenant), now)
+                    .map(Step::Unpaid),
+            );
+            // After a change of the account, the alert levels are those from before it.
+            steps.extend(self.review_waiting(volume, now).filter(|_| changed.is_none()));
+        }
         steps
+    }
+
+    /// Stops a workspace that waits for a node when its account is blocked. Otherwise a payment would start it.
+    fn review_waiting(&self, volume: VolumeRef<'_>, now: Timestamp) -> Option<Step> {
+        let lease = self
+            .writer_of(volume)
+            .filter(|_| volume.name.kind == VolumeKind::Workspace)?;
+        let (tenant, project) = (&lease.requested.tenant, lease.requested.project.as_ref());
+        let cause = self.blocked(tenant, project, self.is_uncharged(lease))?;
+        (lease.end_reason().is_none() && !lease.holds_gpus()).then_some(Step::Stop(lease.id(), cause, now))
     }
 
     fn review_lease(&self, lease: &Lease, funds: Option<&Funds>, now: Timestamp) -> Option<Step> {

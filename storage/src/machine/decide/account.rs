@@ -265,6 +265,7 @@ pub(super) fn review(draft: &mut Draft, changed: Option<&TenantId>) {
             Step::Alert(alert) => draft.emit(Event::SpendAlerted(Box::new(alert))),
             Step::Warn(lease, notice) => fees::notify(draft, lease, notice),
             Step::Stop(lease, cause, at) => stop(draft, lease, cause, at),
+            Step::Unpaid(notice) => super::volume::unpaid::advance(draft, notice),
         }
     }
 }
@@ -280,7 +281,7 @@ fn stop(draft: &mut Draft, id: LeaseId, cause: Cause, at: Timestamp) {
             epoch,
             avoid,
         });
-        return settle::migrate(draft, id, "the spot price is above its ceiling");
+        return settle::preempt(draft, id, "the spot price is above its ceiling");
     }
     // Where a pause is in the way, ending the lease takes the overdraft off its line.
     let has_paused = |cut| {

@@ -100,7 +100,10 @@ pub(super) fn render(event: &Event) -> Option<String> {
             "{:?} {} {} {} quantity={} amount={} rounded={}",
             entry.kind,
             entry.item.tenant,
-            entry.item.lease().map_or("-".to_owned(), |lease| lease.to_string()),
+            match entry.item.volume() {
+                Some(volume) => format!("{volume} {}", entry.item.currency),
+                None => entry.item.lease().map_or("-".to_owned(), |lease| lease.to_string()),
+            },
             entry.month,
             entry.quantity,
             entry.amount_micros,

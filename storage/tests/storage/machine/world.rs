@@ -256,6 +256,7 @@ impl World {
             | "cancel-reservation"
             | "move-reservation"
             | "end-reservation" => self.reservation_command(words),
+            "workspace" => super::volume_billing::command(self, words),
             "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
             "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "rewind" | "tick"
             | "import" => super::billing::command(self, words),
@@ -267,6 +268,7 @@ impl World {
                 let lease = self.lease_command(&request).ok();
                 super::service::command(self, words, lease)
             }
+            "volume" => super::volume::command(self, words),
             "set" => Ok(Command::Set {
                 setting: serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?,
             }),

@@ -1,0 +1,86 @@
+//! Decides the countdown to the deletion of an unpaid tenant's volumes: a warning, a last warning, and the deletion.
+//!
+//! Only the last warning's notice leads to a deletion. It starts when that warning is given, however late, and gaps in the log
+//! extend it.
+
+use holdfast_proto::event::Event;
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::volume::{Unpaid, UnpaidNotice, UnpaidStage};
+
+use super::{Change, check_unused, remove};
+use crate::machine::State;
+use crate::machine::billing::funds::Funds;
+use crate::machine::draft::Draft;
+use crate::machine::volume::VolumeRef;
+
+/// The last warning's notice outlasts a weekend, but takes at most half of the countdown.
+const LAST_NOTICE: Span = Span::seconds(3 * 86_400);
+
+impl State {
+    /// Whether a volume adds to a debt beyond the credit limit, and nothing uses it. Funds that are only held back are no debt.
+    fn is_unpaid(&self, volume: VolumeRef<'_>, funds: &Funds) -> bool {
+        let limit = self.books.account(&volume.name.tenant).credit_limit_micros;
+        limit.is_some_and(|limit| funds.balance_micros.saturating_add_unsigned(limit) < 0)
+            && self.current_policy().storage_micros_per_gb_month > 0
+            && (volume.status.over_limit || (self.billed_bytes(volume) > 0 && self.unsaved_node(volume).is_none()))
+            && check_unused(self, volume).is_ok()
+    }
+
+    /// Returns the step of a volume's countdown that is due.
+    pub(in crate::machine) fn review_unpaid(
+        &self,
+        volume: VolumeRef<'_>,
+        funds: Option<&Funds>,
+        now: Timestamp,
+    ) -> Option<UnpaidNotice> {
+        let keep = self.current_policy().keep_unpaid;
+        let keep = keep.filter(|_| funds.is_some_and(|funds| self.is_unpaid(volume, funds)));
+        let (stage, deadline) = match (keep, volume.status.unpaid) {
+            (None, unpaid) => (UnpaidStage::Cancelled, unpaid?.deadline),
+            (Some(keep), None) => (UnpaidStage::Warning, now.plus(keep)),
+            (Some(keep), Some(unpaid)) => next_stage(unpaid, keep, now)?,
+        };
+        let volume = volume.name.clone();
+        Some(UnpaidNotice {
+            volume,
+            stage,
+            deadline,
+        })
+    }
+}
+
+fn next_stage(unpaid: Unpaid, keep: Span, now: Timestamp) -> Option<(UnpaidStage, Timestamp)> {
+    let Unpaid {
+        since,
+        deadline,
+        is_final,
+    } = unpaid;
+    if since.plus(keep) > deadline {
+        return Some((UnpaidStage::Warning, since.plus(keep)));
+    }
+    if is_final {
+        return (now >= deadline).then_some((UnpaidStage::Deleted, deadline));
+    }
+    let earliest = now.plus(LAST_NOTICE.min(Span(deadline.since(since).0 / 2)));
+    (earliest >= deadline).then_some((UnpaidStage::LastWarning, earliest))
+}
+
+/// Carries out a step, and notifies the tenant.
+pub(in crate::machine::decide) fn advance(draft: &mut Draft, notice: UnpaidNotice) {
+    let Ok(volume) = draft.state().volume(&notice.volume) else {
+        return;
+    };
+    if notice.stage == UnpaidStage::Deleted {
+        assert!(volume.has_last_warning(), "{} is deleted without warning", volume.name);
+        remove(draft, &notice.volume);
+    } else {
+        let mut change = Change::of(volume);
+        change.status.unpaid = (notice.stage != UnpaidStage::Cancelled).then_some(Unpaid {
+            since: volume.status.unpaid.map_or(draft.at(), |unpaid| unpaid.since),
+            deadline: notice.deadline,
+            is_final: notice.stage == UnpaidStage::LastWarning,
+        });
+        change.emit(draft);
+    }
+    draft.emit(Event::VolumeUnpaid(Box::new(notice)));
+}
