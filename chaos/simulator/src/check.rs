@@ -25,6 +25,7 @@ mod shards;
 pub mod stream;
 pub mod term;
 mod time;
+pub mod volumes;
 
 use std::fmt;
 use std::sync::Arc;
@@ -250,6 +251,15 @@ pub enum Observation {
         /// What the answer was.
         ended: Ended,
     },
+    /// A node used a volume's files.
+    Accessed {
+        /// The node.
+        node: NodeId,
+        /// The volume's ID.
+        volume: LeaseId,
+        /// What it did.
+        access: volumes::Access,
+    },
 }
 
 /// A broken invariant.
@@ -318,6 +328,7 @@ impl Default for Checkers {
             Box::new(owed::Owed::default()),
             Box::new(saved::Saved::default()),
             Box::new(shards::Shards::default()),
+            Box::new(volumes::Volumes::default()),
             Box::new(renewed::Renewals::default()),
         ])
     }

@@ -127,6 +127,10 @@ pub enum Mutant {
     TaxBackdated,
     /// After a stop of the whole cluster, time jumps to any wall clock.
     WrongClockTrusted,
+    /// A volume is marked as saved at its stop, without a snapshot of its last writes.
+    FinalSnapshotSkipped,
+    /// A start uses the directory that its node has, although the volume has changed since.
+    StaleWorkingCopy,
 }
 
 /// How long the last node is away in the traps for billing bugs.
@@ -136,6 +140,11 @@ impl Mutant {
     /// Whether it shows only in a world with a commitment and a prepaid tenant.
     pub(crate) fn needs_renters(self) -> bool {
         (Self::StartingIsFree..=Self::WrongClockTrusted).contains(&self)
+    }
+
+    /// Whether it shows only in a world with workspaces and volumes.
+    pub(crate) fn needs_volumes(self) -> bool {
+        matches!(self, Self::FinalSnapshotSkipped | Self::StaleWorkingCopy)
     }
 
     /// The rules of the node lease, without the one that a bug breaks.
@@ -168,6 +177,8 @@ impl Mutant {
             | Self::PrepaidOverdrawn
             | Self::ClaimedTwice
             | Self::BalanceUnrounded
+            | Self::FinalSnapshotSkipped
+            | Self::StaleWorkingCopy
             | Self::TaxBackdated => Some(Plan::calm(3, 8_000)),
             Self::IsolatedIsFree => Some(only(Fault::Isolate {
                 target,

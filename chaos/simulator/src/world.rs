@@ -29,6 +29,9 @@ mod shards;
 pub mod shelves;
 pub mod situations;
 pub mod supervisors;
+mod volumes;
+mod working_copies;
+mod workspaces;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -215,15 +218,7 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         runtime::spawn_on(Host::WORLD, renter::run(cluster.clone()));
     }
 
-    let clients: Vec<_> = (1..=options.clients)
-        .map(|number| runtime::spawn_on(Host(people::CLIENTS + number), people::client(cluster.clone(), number)))
-        .collect();
-    for (number, speed_ms) in SUBSCRIBERS {
-        runtime::spawn_on(
-            Host(people::SUBSCRIBERS + number),
-            people::subscriber(cluster.clone(), number, speed_ms),
-        );
-    }
+    let clients = start_clients(&cluster, options.clients);
     let beside = futures_util::future::join(
         crash_learners(&cluster, options.span_ms),
         operate(&cluster, options.span_ms),
@@ -242,6 +237,7 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     }
     if sound {
         heal::give_back(&cluster).await;
+        heal::save_volumes(&cluster).await;
         heal::converge(&cluster).await;
     }
     for panic in runtime::panics() {
@@ -260,6 +256,23 @@ async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
         .iter()
         .for_each(|machine| cluster.network.forget(machine.host));
     ended
+}
+
+/// Starts the clients and subscribers. Returns the tasks that end when the world closes.
+fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> {
+    let mut clients: Vec<_> = (1..=count)
+        .map(|number| runtime::spawn_on(Host(people::CLIENTS + number), people::client(cluster.clone(), number)))
+        .collect();
+    if count > 0 && cluster.has_volumes() {
+        clients.push(runtime::spawn_on(Host::WORLD, workspaces::run(cluster.clone())));
+    }
+    for (number, speed_ms) in SUBSCRIBERS {
+        runtime::spawn_on(
+            Host(people::SUBSCRIBERS + number),
+            people::subscriber(cluster.clone(), number, speed_ms),
+        );
+    }
+    clients
 }
 
 /// Plans name the places of voters only, so each learner is struck here, once.

@@ -134,3 +134,11 @@ fn billing_bugs_are_caught_by_the_checkers_of_money() {
         assert_eq!(caught.checker.as_deref(), Some(checker), "{mutant:?}");
     }
 }
+
+#[test]
+fn lost_writes_are_caught_by_the_checker_of_volumes() {
+    for mutant in [Mutant::FinalSnapshotSkipped, Mutant::StaleWorkingCopy] {
+        let caught = hunt(mutant, 6, &|| false).unwrap();
+        assert_eq!(caught.checker.as_deref(), Some("volumes"), "{mutant:?}");
+    }
+}

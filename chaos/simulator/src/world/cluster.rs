@@ -34,6 +34,9 @@ use crate::workload::setup;
 /// Wait until a process that ended by itself is started again.
 const AGAIN_MS: u64 = 500;
 
+/// Worlds in 1,000 that have workspaces and volumes.
+const VOLUMES_PER_1000: u64 = 350;
+
 /// One machine.
 pub struct Machine {
     /// Its node.
@@ -151,6 +154,11 @@ impl Cluster {
             .take(self.learners)
             .for_each(|machine| machine.state().part = Part::Member);
         self
+    }
+
+    pub(super) fn has_volumes(&self) -> bool {
+        let drawn = || runtime::stream("volumes", &[]).chance(VOLUMES_PER_1000);
+        self.mutant.map_or_else(drawn, Mutant::needs_volumes)
     }
 
     pub(super) fn is_learner(&self, node: NodeId) -> bool {

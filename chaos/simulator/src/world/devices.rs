@@ -30,7 +30,13 @@ use crate::runtime::{self, Simulated};
 use crate::workload::setup;
 
 /// Starts to watch a machine's cards, for one life of its node.
-pub(super) fn start(machine: &Machine, incarnation: Incarnation, live: &Live, propose: &Arc<dyn Propose>) {
+pub(super) fn start(
+    machine: &Machine,
+    incarnation: Incarnation,
+    live: &Live,
+    propose: &Arc<dyn Propose>,
+    has_volumes: bool,
+) {
     let (me, host) = (machine.id, machine.host);
     let telemetry = SharedTelemetry::new(Arc::new(machine.clock.clone()));
     let cards = machine.cards.clone();
@@ -48,7 +54,7 @@ pub(super) fn start(machine: &Machine, incarnation: Incarnation, live: &Live, pr
 
     runtime::spawn_on(host, report_checks(me, live.clone(), propose.clone()));
 
-    if setup::has_sandboxes() {
+    if setup::has_sandboxes() || has_volumes {
         runtime::spawn_on(host, report_containers(me, incarnation, live.clone(), propose.clone()));
     }
 

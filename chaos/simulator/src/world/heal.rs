@@ -27,7 +27,7 @@ use holdfast_storage::machine::state::{Lease, Slot};
 
 use super::assembly::Live;
 use super::cluster::Cluster;
-use super::{people, planted, renter};
+use super::{people, planted, renter, workspaces};
 use crate::check::{Observation, books};
 use crate::report::{LEADER_CHANGES_MIN, LOSSY_CRASHES_MIN};
 use crate::runtime::{self, Host};
@@ -164,6 +164,14 @@ pub(super) async fn give_back(cluster: &Cluster) {
     };
     if demand(cluster, "does not run a lease over all its devices", done).await {
         cluster.judge.observe(&Observation::GivenBack);
+    }
+}
+
+/// Demands that every working copy is saved, those of nodes that were lost included.
+pub(super) async fn save_volumes(cluster: &Cluster) {
+    if cluster.has_volumes() && cluster.judge.violations() == 0 {
+        let saved = || workspaces::check_saved(cluster, &leader(cluster).ok_or("nobody leads")?.1.state());
+        demand(cluster, "does not save its volumes", saved).await;
     }
 }
 

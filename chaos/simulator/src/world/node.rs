@@ -38,6 +38,7 @@ use super::cluster::Cluster;
 use super::lease::Keeper;
 use super::reads::Calls;
 use super::supervisors::Supervisors;
+use super::volumes::Mounter;
 use super::{carriage, checkpoints, devices, lease, people, saves};
 use crate::mutant::Mutant;
 use crate::random::Stream;
@@ -171,7 +172,7 @@ pub fn start(cluster: &Cluster, place: usize, live: &Live) -> Running {
         superseded: Arc::new(move || judge.violate("node-lease", format!("the only start of {node} was superseded"))),
     };
     runtime::spawn_on(host, task.run_with::<Simulated>(duties, last_heard));
-    devices::start(machine, incarnation, live, &propose);
+    devices::start(machine, incarnation, live, &propose, cluster.has_volumes());
     start_stand_ins(node, (host, life), live, &propose);
     schedule(node, host, live, propose);
     running
@@ -281,7 +282,9 @@ impl Executor {
         let journal = Journal::open(disk, folder)?;
         let mut core = Core::new(outfit, self.incarnation, folder, supervisors.clone(), journal)?;
         core.bind(machine.clock.boot_ms() + NODE_TTL_MS)?;
+        let mount = || Mounter::start(machine, self.engine.clone(), self.cluster.mutant);
         let around = Around {
+            mounter: self.cluster.has_volumes().then(mount),
             engine: self.engine.clone(),
             node: self.node,
             incarnation: self.incarnation,
@@ -312,6 +315,7 @@ impl Executor {
 
 /// What the executor looks at and speaks to.
 struct Around {
+    mounter: Option<Mounter>,
     engine: Arc<Engine>,
     node: NodeId,
     incarnation: Incarnation,
@@ -356,6 +360,7 @@ impl Surroundings for Around {
         let state: Arc<State> = self.live.state();
         let mut duties = assigned::duties(&state, self.node, runs);
         self.engine.follow(&state, runs, &mut self.starts);
+        self.mounter.iter().for_each(|mounter| mounter.follow(&state));
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
         self.keeper
             .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
@@ -380,8 +385,12 @@ impl Surroundings for Around {
         }
         let command = super::planted::report(command, &self.live.state(), self.cluster.mutant);
         let (hold, propose, node) = (self.engine.hold(&command), self.propose.clone(), self.node);
+        let mounter = self.mounter.clone();
         runtime::spawn_on(self.host, async move {
             OptionFuture::from(hold).await;
+            if let Some(mounter) = mounter {
+                mounter.hold(&command).await;
+            }
             propose.propose(setup::of_node(node, command)).await;
         });
     }
@@ -399,6 +408,7 @@ impl Surroundings for Around {
         let took = Duration::from_millis(self.draws.between(1, 60));
         let (engine, gates, mutant) = (self.engine.clone(), self.cluster.gates.clone(), self.cluster.mutant);
         let (preparing, disk) = (self.starts.preparing(), self.cluster.machines[self.place].disk.clone());
+        let (mounter, source) = (self.mounter.clone(), self.live.source.clone());
         runtime::spawn_on(self.host, async move {
             runtime::sleep(took).await;
             if fails {
@@ -407,7 +417,11 @@ impl Surroundings for Around {
             if mutant != Some(Mutant::FenceNotShown) {
                 gates.show(order.run.lease, order.fence);
             }
-            let prepared = engine.prepare(&order, &preparing).await;
+            let mut prepared = engine.prepare(&order, &preparing).await;
+            if let Some(mounter) = mounter.filter(|_| prepared.is_ok()) {
+                let mounted = mounter.prepare(&source.state(), order.run).await;
+                prepared = mounted.map_err(|error| error.to_string());
+            }
             if mutant == Some(Mutant::RestoreForgotten) {
                 // There may be nothing to remove.
                 let _ = disk.remove_all(&saves::place_of(order.run));

@@ -36,7 +36,9 @@ fn writes(command: &Command) -> Vec<(Register, u64)> {
             vec![(Register::Cordon(*node), value)]
         }
         Command::DrainNode { node, reason, .. } => vec![(Register::Cordon(*node), of_text(reason))],
-        Command::SetTenant { quota, .. } => vec![(Register::Quota(0), quota.devices_max.into())],
+        Command::SetTenant { tenant, quota } if tenant.as_str() == setup::TENANT => {
+            vec![(Register::Quota(0), quota.devices_max.into())]
+        }
         Command::CommitPlacement { lease, allocations, .. } => {
             let devices = allocations.iter().flat_map(|allocation| &allocation.devices);
             devices

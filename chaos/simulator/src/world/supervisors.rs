@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use super::clock::true_wall_ms;
 use super::gates::Gates;
 use super::judge::Judge;
+use super::working_copies::WorkingCopies;
 use super::{saves, shards};
 use crate::check::Observation;
 use crate::disk::SimulatedDisk;
@@ -169,6 +170,7 @@ struct Shared {
     host: Host,
     disk: SimulatedDisk,
     judge: Judge,
+    copies: WorkingCopies,
     gates: Gates,
     inner: Mutex<Inner>,
     /// Something is due sooner than was known.
@@ -192,6 +194,7 @@ impl Supervisors {
             node,
             host,
             disk,
+            copies: WorkingCopies::new(node, judge.clone()),
             judge,
             gates,
             inner: Mutex::new(inner),
@@ -261,6 +264,15 @@ impl Supervisors {
         key.is_some_and(|key| self.inner().runs.get(&key).is_some_and(|run| !run.rebooted))
     }
 
+    pub(super) fn copies(&self) -> &WorkingCopies {
+        &self.0.copies
+    }
+
+    /// Whether a run has processes, even frozen ones.
+    pub(super) fn is_running(&self, key: RunKey) -> bool {
+        self.inner().runs.get(&key).is_some_and(|run| run.exit.is_none())
+    }
+
     /// The power goes: nothing runs any more, and records of ends are on disk.
     pub fn lose_power(&self) {
         let mut inner = self.inner();
@@ -276,6 +288,7 @@ impl Supervisors {
                 (run.exit, run.lasted) = (Some(Exit::Vanished), Some((time, now_ms)));
             }
         }
+        self.copies().lose_power();
     }
 
     /// Lets everything happen that is due.
@@ -324,6 +337,7 @@ impl Supervisors {
     fn save(&self, key: RunKey, run: &mut Run, at_ms: u64) {
         let Some(step) = run.worked_until(at_ms) else { return };
         run.save_ms = Some(at_ms + SAVE_EVERY_MS);
+        self.copies().write(key);
         if !self.0.gates.takes(key.lease, run.program.fence) {
             return;
         }
@@ -394,6 +408,8 @@ impl Supervisors {
         if let Some(worked_ms) = run.worked_until(at_ms) {
             (run.worked_ms, run.since_ms) = (worked_ms, None);
             (run.save_ms, run.leaves_ms, run.still_ms) = (None, None, None);
+            // Only a final snapshot can have this last write.
+            self.copies().write(key);
             self.tell(key, run, false);
         }
     }
@@ -449,6 +465,7 @@ impl Processes for Supervisors {
             };
             if run.course.may_launch(now_ms) {
                 run.course.launched();
+                self.copies().open(key);
                 run.worked_ms = self.resume(key, run.program.rank);
                 self.go(key, &mut run, now_ms);
             } else {

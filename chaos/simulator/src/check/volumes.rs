@@ -1,0 +1,293 @@
+//! A volume has one writer, its snapshots are as recent as the log says, and only a lost working copy loses writes.
+//!
+//! Each write gives a directory a new, unique version. This journals them outside the cluster, and compares them with the events.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_executor::assignment::RunKey;
+use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::{Entity, FieldsSet};
+use holdfast_proto::id::{Digest, LeaseId, NodeId};
+use holdfast_proto::volume::{VolumeName, VolumeStatus};
+
+use super::{Checker, Observation};
+
+/// The version of a directory that nobody has written.
+pub(crate) const EMPTY: u64 = 0;
+
+/// What happened to a volume's files on a node. Each number is a version.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub enum Access {
+    /// A writer started, and found this or no directory.
+    Opened(RunKey, Option<u64>),
+    /// It wrote.
+    Wrote(RunKey, u64),
+    /// A reader was given this.
+    Read(LeaseId, u64),
+    /// The directory was stored under this root.
+    Captured(Digest, u64),
+    /// A power loss left this or no directory.
+    Crashed(Option<u64>),
+}
+
+#[derive(Debug, Default)]
+struct Volume {
+    status: VolumeStatus,
+    /// The version of every snapshot that it has ever had.
+    snapshots: BTreeMap<u64, u64>,
+    /// What the next writer has to find.
+    latest: u64,
+    /// The writes that each unsaved working copy has, with the last log index before each.
+    journals: BTreeMap<NodeId, Vec<(u64, u64)>>,
+    /// Nodes whose working copy a power loss has destroyed.
+    destroyed: BTreeSet<NodeId>,
+}
+
+impl Volume {
+    fn head(&self) -> u64 {
+        self.status
+            .head
+            .and_then(|id| self.snapshots.get(&id).copied())
+            .unwrap_or(EMPTY)
+    }
+
+    fn is_writer(&self, run: RunKey) -> bool {
+        let copy = self.status.dirty;
+        copy.is_some_and(|copy| {
+            (copy.lease, copy.fence.epoch, copy.fence.attempt) == (run.lease, run.epoch, run.attempt)
+        })
+    }
+
+    fn crash(&mut self, node: NodeId, left: Option<u64>) {
+        let journal = self.journals.entry(node).or_default();
+        while journal.pop_if(|(version, _)| Some(*version) != left).is_some() {}
+        match left {
+            None => drop(self.destroyed.insert(node)),
+            Some(left) if self.status.dirty.is_some_and(|copy| copy.node == node) => self.latest = left,
+            Some(_) => {}
+        }
+    }
+
+    fn set_status(&mut self, status: &VolumeStatus, index: u64, lost: &BTreeSet<NodeId>) -> Result<(), String> {
+        let (old_head, old) = (self.head(), std::mem::replace(&mut self.status, status.clone()));
+        let head = self.head();
+        for copy in old.superseded.iter().filter(|copy| !status.superseded.contains(copy)) {
+            let last = self.journals.remove(&copy.node).and_then(|mut journal| journal.pop());
+            let is_kept = last.is_none_or(|(last, _)| self.snapshots.values().any(|version| *version == last));
+            if !is_kept && !lost.contains(&copy.node) {
+                return Err(format!(
+                    "its superseded working copy on {} was dropped unsaved",
+                    copy.node
+                ));
+            }
+        }
+        // Only a fork or a restore is as recent as its own log entry.
+        if status.saved_index == index {
+            self.latest = head;
+            return Ok(());
+        }
+        let journal = old
+            .dirty
+            .and_then(|copy| self.journals.get(&copy.node))
+            .map_or(&[][..], Vec::as_slice);
+        let claimed = journal.iter().rposition(|(_, after)| *after < status.saved_index);
+        let saved = journal.iter().position(|(version, _)| *version == head);
+        if saved < claimed || (saved.is_none() && head != old_head) {
+            return Err(format!(
+                "its snapshot as of index {} is {head}, and its writer wrote {journal:?}",
+                status.saved_index
+            ));
+        }
+        let Some(copy) = old.dirty.filter(|_| status.dirty.is_none()) else {
+            return Ok(());
+        };
+        let (node, written) = (copy.node, std::mem::replace(&mut self.latest, head));
+        if !status.superseded.contains(&copy) {
+            self.journals.remove(&node);
+        }
+        let is_reported = status.clean_on.is_none() && status.rollback.is_some_and(|rollback| rollback.node == node);
+        match written == head || (is_reported && (lost.contains(&node) || self.destroyed.contains(&node))) {
+            true => Ok(()),
+            false => Err(format!("it stopped at {written} on {node}, and only {head} is kept")),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Volumes {
+    index: u64,
+    ids: BTreeMap<VolumeName, LeaseId>,
+    volumes: BTreeMap<LeaseId, Volume>,
+    roots: BTreeMap<Digest, u64>,
+    /// What was current when each reader was requested.
+    readers: BTreeMap<(LeaseId, LeaseId), u64>,
+    lost: BTreeSet<NodeId>,
+    /// A workload there may outlive its lease, and write a directory that is fenced.
+    suspended: BTreeSet<NodeId>,
+}
+
+impl Volumes {
+    fn replay(&mut self, record: &EventRecord) -> Result<(), String> {
+        match &record.event {
+            Event::NodeLost { node, .. } | Event::NodeRemoved { node } => drop(self.lost.insert(*node)),
+            Event::NodeReturned { node, .. } => drop(self.lost.remove(node)),
+            Event::FieldsSet(set) => return self.set(set),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, FieldsSet { entity, fields }: &FieldsSet) -> Result<(), String> {
+        match entity {
+            Entity::Volume(name) if let Some(record) = &fields.volume => {
+                self.ids.insert(name.clone(), record.id());
+                self.volumes
+                    .entry(record.id())
+                    .or_default()
+                    .status
+                    .dirty
+                    .take_if(|_| record.deleted);
+            }
+            Entity::Volume(name) if let Some((status, id)) = fields.volume_status.as_ref().zip(self.ids.get(name)) => {
+                let checked = self
+                    .volumes
+                    .entry(*id)
+                    .or_default()
+                    .set_status(status, self.index, &self.lost);
+                checked.map_err(|why| format!("{name} at index {}: {why}", self.index))?;
+            }
+            Entity::Checkpoints(id) if let Some(volume) = self.volumes.get_mut(id) => {
+                for snapshot in fields.checkpoints.iter().flat_map(|set| &set.list) {
+                    let version = self.roots.get(&snapshot.manifest);
+                    volume
+                        .snapshots
+                        .insert(snapshot.id, *version.ok_or("a snapshot was never captured")?);
+                }
+            }
+            Entity::Lease(lease) if fields.mounts.is_some() => {
+                self.readers
+                    .extend(self.volumes.iter().map(|(id, volume)| ((*lease, *id), volume.head())));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn access(&mut self, node: NodeId, id: LeaseId, access: Access) -> Result<(), String> {
+        let volume = self.volumes.entry(id).or_default();
+        match access {
+            Access::Opened(run, _) | Access::Wrote(run, _) if !volume.is_writer(run) => {
+                let is_fenced = self.suspended.contains(&node) && volume.status.clean_on != Some(node);
+                if !is_fenced || volume.status.dirty.is_some_and(|copy| copy.node == node) {
+                    return Err(format!("its writer is {:?}", volume.status.dirty));
+                }
+                volume.journals.remove(&node);
+            }
+            Access::Opened(_, found) if found != Some(volume.latest) => {
+                return Err(format!("expected {}", volume.latest));
+            }
+            Access::Opened(..) => drop(volume.destroyed.remove(&node)),
+            Access::Wrote(_, version) => {
+                volume.journals.entry(node).or_default().push((version, self.index));
+                volume.latest = version;
+            }
+            Access::Read(lease, found) => {
+                let expected = self.readers.get(&(lease, id));
+                return (expected == Some(&found))
+                    .then_some(())
+                    .ok_or_else(|| format!("expected {expected:?}"));
+            }
+            Access::Captured(root, version) => drop(self.roots.insert(root, version)),
+            Access::Crashed(left) => volume.crash(node, left),
+        }
+        Ok(())
+    }
+}
+
+impl Checker for Volumes {
+    fn name(&self) -> &'static str {
+        "volumes"
+    }
+
+    fn observe(&mut self, observation: &Observation) -> Result<(), String> {
+        match observation {
+            Observation::Decided { index, events, .. } => {
+                self.index = *index;
+                events.iter().try_for_each(|record| self.replay(record))?;
+            }
+            Observation::Accessed { node, volume, access } => {
+                let checked = self.access(*node, *volume, *access);
+                checked.map_err(|why| format!("volume {} on {node}: {access:?}: {why}", volume.index))?;
+            }
+            Observation::Suspended { node } => drop(self.suspended.insert(*node)),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::id::{Fence, FencingToken};
+    use holdfast_proto::volume::WorkingCopy;
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    /// A writer has written versions 1 and 2, after the log indexes 10 and 20. Snapshots 1 and 2 have them.
+    fn written() -> (Volumes, LeaseId, RunKey) {
+        let (mut checker, id) = (Volumes::default(), LeaseId::from_index(1));
+        let run @ RunKey { lease, epoch, attempt } = "0-5-e1-a1".parse().unwrap();
+        let fence = Fence {
+            token: FencingToken::default(),
+            epoch,
+            attempt,
+        };
+        let volume = checker.volumes.entry(id).or_default();
+        volume.status.dirty = Some(WorkingCopy {
+            node: NODE,
+            lease,
+            fence,
+        });
+        volume.snapshots = [(1, 1), (2, 2)].into();
+        for version in [1, 2] {
+            checker.index = 10 * version;
+            checker.access(NODE, id, Access::Wrote(run, version)).unwrap();
+        }
+        (checker, id, run)
+    }
+
+    #[test]
+    fn a_second_writer_and_a_stale_start_are_caught() {
+        let (mut checker, id, run) = written();
+        assert!(checker.access(NODE, id, Access::Opened(run, Some(2))).is_ok());
+        assert!(checker.access(NODE, id, Access::Opened(run, Some(1))).is_err());
+        assert!(
+            checker
+                .access(NodeId(2), id, Access::Wrote("0-6-e1-a1".parse().unwrap(), 3))
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn an_overstated_snapshot_and_a_lossy_stop_are_caught() {
+        for (head, saved_index, is_final, holds) in [
+            (1, 20, false, true),
+            (1, 21, false, false),
+            (1, 20, true, false),
+            (2, 21, true, true),
+        ] {
+            let (_, mut volume) = written().0.volumes.pop_first().unwrap();
+            let mut status = volume.status.clone();
+            (status.head, status.saved_index) = (Some(head), saved_index);
+            status.clean_on = status.dirty.take_if(|_| is_final).map(|copy| copy.node);
+            assert_eq!(
+                volume.set_status(&status, 30, &BTreeSet::new()).is_ok(),
+                holds,
+                "{status:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Clients that create, start, stop, fork, restore, read and delete workspaces and volumes.
+//!
+//! They act on the state of any replica, however stale, and now and then regardless of it.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use holdfast_checkpoint::verify_shard;
+use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::lease::{LeaseKind, Plan};
+use holdfast_proto::time::Span;
+use holdfast_proto::volume::{Mount, VolumeAction, VolumeKind, VolumeName, VolumeSource};
+use holdfast_storage::machine::{State, invariant};
+
+use super::checkpoints::STORES;
+use super::cluster::{Cluster, Machine};
+use super::people;
+use crate::random::Stream;
+use crate::runtime;
+use crate::workload::{client, setup};
+
+/// A tenant without a backlog. The usual one also meets quotas, suspensions and exhausted funds.
+const STUDIO: &str = "studio";
+const VOLUMES: [(&str, VolumeKind, &str); 4] = [
+    (STUDIO, VolumeKind::Workspace, "dev"),
+    (STUDIO, VolumeKind::Workspace, "fork"),
+    (STUDIO, VolumeKind::Volume, "data"),
+    (setup::TENANT, VolumeKind::Workspace, "lab"),
+];
+const RESPONSE_WAIT: Duration = Duration::from_secs(1);
+
+/// Runs one client for each volume, until the world closes.
+pub(super) async fn run(cluster: Cluster) {
+    let mut clients = Vec::new();
+    for (tenant, kind, name) in VOLUMES {
+        let draws = runtime::stream("workspaces", &[]).child(name);
+        clients.push(operate(
+            &cluster,
+            VolumeName::new(&setup::name(tenant), kind, &setup::name(name)),
+            draws,
+        ));
+    }
+    join_all(clients).await;
+}
+
+async fn operate(cluster: &Cluster, name: VolumeName, mut draws: Stream) {
+    while !cluster.is_closed() {
+        let state = draws
+            .pick(&cluster.machines[..])
+            .and_then(Machine::live)
+            .map(|live| live.state());
+        let mut requests = Vec::new();
+        for command in state.map(|state| choose(&state, &name, &mut draws)).unwrap_or_default() {
+            let origin = *draws.pick(&cluster.nodes()).expect("a cluster has a node");
+            let envelope = setup::of_operator(origin, command);
+            requests.push(async move {
+                runtime::timeout(RESPONSE_WAIT, people::propose_there(cluster, &envelope))
+                    .await
+                    .is_ok()
+            });
+        }
+        // The outcomes show in the state.
+        join_all(requests).await;
+        runtime::sleep(Duration::from_millis(draws.between(20, 300))).await;
+    }
+}
+
+fn choose(state: &State, name: &VolumeName, draws: &mut Stream) -> Vec<Command> {
+    if !state.tenants.contains_key(&name.tenant) {
+        let (tenant, quota) = (name.tenant.clone(), setup::QUOTA);
+        return vec![Command::SetTenant { tenant, quota }];
+    }
+    let act = |action: VolumeAction| vec![action.on(name.clone())];
+    let Ok(volume) = state.volume(name) else {
+        let original = state
+            .volumes()
+            .find(|other| (&other.name.tenant, other.name.kind) == (&name.tenant, name.kind));
+        // A fork waits until there is something to copy.
+        if original.is_none_or(|original| original.head().is_none()) && name.name.as_str() == "fork" {
+            return Vec::new();
+        }
+        let source = original.map(|original| VolumeSource {
+            kind: name.kind,
+            name: original.name.name.clone(),
+            snapshot: None,
+        });
+        return act(VolumeAction::Create {
+            image: None,
+            request: String::new(),
+            source,
+        });
+    };
+    let writer = state
+        .writer_of(volume)
+        .filter(|_| draws.chance(900))
+        .map(|lease| lease.id());
+    let snapshot = draws.pick(&volume.files.list).map(|snapshot| snapshot.id);
+    match (writer, draws.below(100)) {
+        (_, 0..5) => vec![start(name, false, draws)],
+        (_, 5..8) => act(VolumeAction::DeleteSnapshots(snapshot)),
+        (Some(lease), 8..18) => vec![Command::ReleaseLease { lease }],
+        (Some(lease), 18..21) => vec![Command::MigrateLease { lease, from: None }],
+        (Some(_), 21..30) => act(VolumeAction::RequestSnapshot),
+        (Some(_), _) => Vec::new(),
+        (None, 8..15) => act(VolumeAction::Delete),
+        (None, 15..35) if let Some(snapshot) = snapshot => act(VolumeAction::Restore(snapshot)),
+        (None, 35..60) => vec![start(name, true, draws), start(name, true, draws)],
+        (None, _) => vec![start(name, true, draws)],
+    }
+}
+
+/// Returns a lease that ends by itself, fails or expires, unless it is stopped.
+fn start(name: &VolumeName, writable: bool, draws: &mut Stream) -> Command {
+    let work_ms = if writable && draws.chance(600) {
+        600_000
+    } else {
+        draws.between(50, 1_500)
+    };
+    let mut lease = client::lease(1, work_ms, draws.below(2), false);
+    (lease.tenant, lease.terms.duration) = (name.tenant.clone(), Span::seconds(draws.between(2, 20)));
+    lease.terms.plan = Plan::OnDemand;
+    match draws.below(10) {
+        0 => lease.terms.plan = Plan::Spot,
+        // These start however busy the GPUs are.
+        1..5 => {
+            (
+                lease.request.devices_min,
+                lease.request.devices_max,
+                lease.request.single_node,
+            ) = (0, 0, true);
+            lease.request.models.clear();
+        }
+        _ => {}
+    }
+    lease
+        .request
+        .zones
+        .extend(draws.chance(500).then(|| setup::spec(NodeId(draws.below(3))).zone));
+    let target = if name.kind == VolumeKind::Volume { "/data" } else { "" };
+    if writable && target.is_empty() {
+        lease.kind = LeaseKind::Session;
+    }
+    let mut fields = Fields::default();
+    fields.mounts = Some(vec![Mount::new(
+        name.kind,
+        name.name.clone(),
+        target.to_owned(),
+        writable,
+    )]);
+    Command::CreateLease(Box::new(lease)).with_fields(fields)
+}
+
+/// Checks that no node has unsaved changes, and that every snapshot is durable on all its holders.
+pub(super) fn check_saved(cluster: &Cluster, state: &State) -> Result<(), String> {
+    let stores = Path::new(STORES);
+    for volume in state.volumes() {
+        let name = volume.name;
+        if let Some(copy) = cluster.members().find_map(|machine| volume.unsaved_on(machine.id)) {
+            return Err(format!("{name} is unsaved on {}: {:?}", copy.node, volume.status));
+        }
+        // A machine can burn down with a snapshot that had no second replica at that moment.
+        let is_stored = volume.status.head.is_none() || volume.head().is_some_and(|shard| state.is_stored(shard));
+        if !is_stored && !cluster.has_lost_machines() {
+            return Err(format!("{name} has lost its current snapshot"));
+        }
+        for shard in volume.files.shards() {
+            for machine in cluster.members().filter(|machine| shard.holders.contains(&machine.id)) {
+                verify_shard(
+                    Arc::new(machine.disk.durable_below(stores)),
+                    stores,
+                    &name.tenant,
+                    shard.root,
+                )
+                .map_err(|error| format!("{} lacks a snapshot of {name}: {error}", machine.id))?;
+            }
+        }
+    }
+    invariant::check(state)
+        .first()
+        .map_or(Ok(()), |violation| Err(violation.to_string()))
+}
