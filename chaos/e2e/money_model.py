@@ -98,6 +98,13 @@ def billed(running: Period, stopping: Period, held: Period) -> int:
     return max(len(running), len(held) - FREE_STOP, len(stopping))
 
 
+def stored(size: int, written: Bounds, deleted: Bounds, since: Bounds, until: Bounds) -> Bounds:
+    """The byte-ticks of a file under a price that applied from `since` to `until`. Outages do not reduce them."""
+    least = min(deleted.least, until.least) - max(written.most, since.most)
+    most = min(deleted.most, until.most) - max(written.least, since.least)
+    return Bounds(size * max(least, 0), size * max(most, 0))
+
+
 @dataclass
 class History:
     faults: list[Fault] = field(default_factory=list)

@@ -326,11 +326,11 @@ class Scenario:
                     self.cancel(self.commitments[-1])
             check()
         time.sleep(2)
+        (self.journal / "hurry").touch()
+        self.request("DELETE", "/v1/services/web?tenant=postpaid")
         self.finish()
 
     def finish(self) -> None:
-        (self.journal / "hurry").touch()
-        self.request("DELETE", "/v1/services/web?tenant=postpaid")
         for lease in self.live():
             self.release(lease["id"])
         wait(lambda: not self.get("leases")["leases"], "every lease to end")
