@@ -129,7 +129,9 @@ pub(super) fn address(address: &NodeAddress) -> Result<(), Rejection> {
 
 /// Checks a resource request on its own, before the cluster is looked at.
 pub(super) fn request(level: u32, request: &ResourceRequest) -> Result<(), Rejection> {
-    within("devices", request.devices_min, 1..=LEASE_DEVICES_MAX)?;
+    if !request.is_cpu_only() || level < holdfast_proto::version::WORKSPACES {
+        within("devices", request.devices_min, 1..=LEASE_DEVICES_MAX)?;
+    }
     within(
         "devices at most",
         request.devices_max,
@@ -329,7 +331,7 @@ pub(super) fn workload(workload: &Workload, has_default_command: bool) -> Result
     }
 }
 
-fn without_nul(field: &str, word: &str) -> Result<(), Rejection> {
+pub(super) fn without_nul(field: &str, word: &str) -> Result<(), Rejection> {
     match word.contains('\0') {
         true => Err(out_of_range(field, word, "free of NUL")),
         false => Ok(()),
