@@ -12,7 +12,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     SanType, SerialNumber, SubjectPublicKeyInfo,
 };
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::certificate::{cluster_name, node_id_of, node_name, spki_of};
 use super::secret::Secret;
@@ -25,6 +27,9 @@ const BACKDATE: Duration = Duration::from_secs(3_600);
 pub(super) const NODE_VALIDITY: Duration = Duration::from_secs(365 * 86_400);
 /// How long the authority lasts.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_400);
+
+/// Precedes a signed statement. No certificate begins like this, so neither signature can pass for the other.
+const STATEMENT: &str = "holdfast statement\0";
 
 /// Why a key or certificate could not be made or read.
 #[derive(Debug, thiserror::Error)]
@@ -143,6 +148,13 @@ impl Authority {
         Secret::new(*hasher.finalize().as_bytes())
     }
 
+    /// Signs a statement, which every node can [`verify`] and no worker can forge.
+    #[doc(hidden)]
+    pub fn sign(&self, statement: &str) -> Result<Vec<u8>, AuthorityError> {
+        let message = [STATEMENT, statement].concat();
+        rcgen::SigningKey::sign(self.issuer.key(), message.as_bytes()).map_err(AuthorityError::Sign)
+    }
+
     /// Signs the certificate of the node whose public key is `spki`. Besides the node's own name it carries the cluster's name, the
     /// loopback addresses and `hosts`, so that ordinary HTTPS clients that trust the authority can connect.
     pub fn issue(
@@ -194,6 +206,16 @@ impl Authority {
             .der()
             .clone())
     }
+}
+
+/// Whether the CA with this certificate has signed a statement.
+#[doc(hidden)]
+pub fn verify(authority: &CertificateDer<'_>, statement: &str, signature: &[u8]) -> bool {
+    X509Certificate::from_der(authority).is_ok_and(|(_, parsed)| {
+        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &parsed.public_key().subject_public_key.data);
+        key.verify([STATEMENT, statement].concat().as_bytes(), signature)
+            .is_ok()
+    })
 }
 
 /// The fingerprint of an authority: SHA-256 of its public key, as `openssl` prints it too. Join tokens carry it.
