@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use holdfast_consensus::leadership::Lead;
 use holdfast_consensus::{Linearize, Outcome, Propose};
 use holdfast_net::Transport;
 use holdfast_proto::command::by_node;
-use holdfast_proto::id::NodeId;
+use holdfast_proto::id::{NodeId, TenantId};
 use holdfast_proto::service::{ServiceAction, ServiceName};
 use holdfast_storage::source::CommittedSource;
+use rustls::pki_types::CertificateDer;
+use tokio::sync::Semaphore;
 
 use crate::autoscale::Load;
 use crate::config::Config;
@@ -53,6 +55,10 @@ pub(crate) struct Context {
     pub(crate) spool: Arc<Spool>,
     /// Filled on the leader only.
     pub(crate) loads: Mutex<BTreeMap<NodeId, LoadReport>>,
+    /// The cluster CA, which signs link tickets.
+    pub(crate) authority: OnceLock<CertificateDer<'static>>,
+    /// The connections left to each tenant's public links, and to its private ones.
+    pub(crate) link_slots: Mutex<BTreeMap<(TenantId, bool), Arc<Semaphore>>>,
     routes: RwLock<Arc<Routes>>,
     /// Keeps an older state from overwriting the routes of a newer one.
     refreshing: Mutex<()>,
@@ -64,6 +70,8 @@ impl Context {
             spool: Arc::new(Spool::new(parts.spool.clone(), &parts.config)),
             parts,
             loads: Mutex::default(),
+            authority: OnceLock::new(),
+            link_slots: Mutex::default(),
             routes: RwLock::default(),
             refreshing: Mutex::default(),
         }

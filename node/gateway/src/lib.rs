@@ -4,6 +4,8 @@
 //! `upstream` if the instance is on this node, and through `relay` otherwise. Routing reads only this replica's state, so it
 //! needs no leader. Three loops feed the log: `health` reports on this node's instances, `metering` commits rollups, and
 //! `scaling` collects the load on the leader for the pure [`autoscale`], which [`simulate`] also runs on traces.
+//!
+//! It also serves links to the ports of leases; see `link`.
 
 mod auth;
 pub mod autoscale;
@@ -14,6 +16,8 @@ mod endpoint;
 mod error;
 mod headers;
 mod health;
+#[doc(hidden)]
+pub mod link;
 mod metering;
 mod payload;
 mod proxy;
@@ -48,6 +52,12 @@ impl Gateway {
         tokio::spawn(metering::run(context.clone()));
         tokio::spawn(scaling::run(context.clone()));
         Self(context)
+    }
+
+    /// Accepts the link tickets that this CA has signed.
+    #[doc(hidden)]
+    pub fn trust(&self, authority: rustls::pki_types::CertificateDer<'static>) {
+        self.0.authority.get_or_init(|| authority);
     }
 
     /// Returns what serves other nodes' gateways, for [`holdfast_net::Class::Gateway`].

@@ -23,7 +23,7 @@ use hyper_util::rt::TokioIo;
 
 use crate::context::Context;
 use crate::upstream::{BUFFER_BYTES, Body, Refusal, handshake};
-use crate::{lock, response, tunnel};
+use crate::{link, lock, response, tunnel};
 
 /// Another instance is tried after this long.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,17 +63,17 @@ impl Service for Responder {
             let state = self.0.parts.source.state();
             if state.may_vote(from) || state.host_of(from).is_some_and(|host| host.gateway.is_some()) {
                 drop(state);
-                serve(&self.0, channel).await;
+                serve(&self.0, from, channel).await;
             }
         })
     }
 }
 
-async fn serve(context: &Context, mut channel: Channel) -> Option<()> {
-    let lease: LeaseId = std::str::from_utf8(&channel.source.next().await.ok()??)
-        .ok()?
-        .parse()
-        .ok()?;
+async fn serve(context: &Arc<Context>, from: NodeId, mut channel: Channel) -> Option<()> {
+    let first = channel.source.next().await.ok()??;
+    let Ok(lease) = std::str::from_utf8(&first).ok()?.parse::<LeaseId>() else {
+        return link::accept(context, from, &first, channel).await;
+    };
     let local = context.routes().locals.get(&lease).cloned();
     let admitted = async { local.ok_or(Refusal::Unreachable)?.admit().await }.await;
     let reply = match admitted {

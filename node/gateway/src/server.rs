@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::context::Context;
 use crate::upstream::BUFFER_BYTES;
-use crate::{headers, proxy};
+use crate::{headers, link, proxy};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a request's head, and so for an idle connection: above the 60 s after which load balancers close theirs.
@@ -55,9 +55,13 @@ pub(crate) async fn run(
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else {
                 return;
             };
-            let (context, client) = (&*context, &client);
-            let service =
-                service_fn(|request| async move { Ok::<_, Infallible>(proxy::serve(context, client, request).await) });
+            let (context, client) = (&context, &client);
+            let service = service_fn(|request| async move {
+                Ok::<_, Infallible>(match link::addressed(context, request.headers()) {
+                    Some(host) => Box::pin(link::serve(context, client, host, request)).await,
+                    None => proxy::serve(context, client, request).await,
+                })
+            });
             drop(
                 http.serve_connection(TokioIo::new(stream), service)
                     .with_upgrades()

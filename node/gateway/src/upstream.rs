@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::lock;
 
 /// Servers close idle connections after 2 s at the earliest, and a `POST` that crosses such a close cannot be repeated.
-const IDLE_MS_MAX: u64 = 1_000;
+pub(crate) const IDLE_MS_MAX: u64 = 1_000;
 /// Bounds each connection's buffers, and so the size of a request's or response's head.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 

@@ -8,6 +8,7 @@ use holdfast_api::backend::MetricSource;
 use holdfast_control::context::Shared;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter::OwnPorts;
+use holdfast_gateway::link::Domain;
 use holdfast_gateway::{Gateway, Parts};
 use holdfast_net::Class;
 use rustix::process::{Resource, getrlimit};
@@ -50,6 +51,19 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
         }),
         spool: beginning.folder.root().to_owned(),
     });
+    gateway.trust(beginning.identity.authority().clone());
+    if let Some(domain) = Domain::of(&beginning.config.gateway)
+        && !beginning
+            .sockets
+            .certificate
+            .as_ref()
+            .is_some_and(|own| own.covers(&domain.host("any-link")))
+    {
+        tracing::warn!(
+            "browsers will distrust links: no certificate under [https] covers {}",
+            domain.host("*")
+        );
+    }
     link.router.register(Class::Gateway, gateway.service());
     match listen(beginning, &gateway, tls) {
         Ok(url) => shared.host.send_modify(|host| host.gateway = Some(url)),

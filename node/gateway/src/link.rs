@@ -1,0 +1,250 @@
+//! Links: a host name for each of a lease's ports, served by every gateway.
+//!
+//! `host` finds the lease in this replica's state, `ticket` says who the visitor is, and `browser` keeps other pages out. Each
+//! request then gets a connection of its own to the port, through the lease's node. [`Loopback`] does the same on a user's machine.
+
+mod browser;
+mod forward;
+mod host;
+mod loopback;
+mod page;
+pub mod ticket;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_base::env::{Clock, OsClock};
+use holdfast_net::{Channel, Class};
+use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, TokenId};
+use holdfast_proto::tenant::Role;
+use holdfast_storage::machine::State;
+use hyper::body::Incoming;
+use hyper::header::{HOST, HeaderValue};
+use hyper::{HeaderMap, Request, Response};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+pub use self::host::{Domain, Owner};
+pub use self::loopback::Loopback;
+use self::page::Page;
+use crate::auth::valid_token;
+use crate::context::Context;
+use crate::headers::FORWARDED_FOR;
+use crate::upstream::{BUFFER_BYTES, Body, blocking, handshake};
+use crate::{lock, tunnel};
+
+/// Browsers accept a cookie with this prefix only from the host itself, so no sibling can plant one.
+const COOKIE: &str = "__Host-holdfast-link";
+/// Open requests and WebSockets of one tenant on one node. Public links have as many again, so visitors cannot lock it out.
+const CONNECTIONS_MAX: usize = 512;
+/// How long a rejected request waits for this replica to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for another node to connect to the port.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often an open connection checks its token and its lease.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Who asks for which link. It is also the first frame to the lease's node.
+#[derive(Clone, Serialize, Deserialize)]
+struct Visit {
+    /// The first label of the host name.
+    label: String,
+    /// The token for which the cookie stands.
+    token: Option<TokenId>,
+    cookie: Option<String>,
+}
+
+/// Where a link leads at the moment.
+#[derive(PartialEq, Eq)]
+struct Target {
+    tenant: TenantId,
+    lease: LeaseId,
+    node: NodeId,
+    fence: Fence,
+    port: u16,
+    public: bool,
+}
+
+impl Visit {
+    fn identify(&mut self, context: &Context) {
+        let (state, proof) = (
+            context.parts.source.state(),
+            self.cookie.as_ref().zip(context.authority.get()),
+        );
+        let key = |token| Some(valid_token(&state, token)?.secret);
+        self.token = proof.and_then(|(cookie, ca)| ticket::holder(ca, &self.label, cookie, OsClock.wall_ms(), key));
+    }
+
+    fn target(&self, state: &State) -> Result<Target, Page> {
+        let (owner, port) = Owner::find(state, &self.label).ok_or(Page::Unknown)?;
+        let gone = if owner.is_workspace { Page::Stopped } else { Page::Ended };
+        let lease = owner.lease.filter(|lease| lease.end_reason().is_none()).ok_or(gone)?;
+        let mut ports = state.lease_fields(lease.id()).ports.iter().flatten();
+        let public = ports.find(|linked| linked.port == port).ok_or(Page::Unknown)?.public;
+        let is_entitled = self
+            .token
+            .and_then(|token| valid_token(state, token))
+            .is_some_and(|token| {
+                token.role == Role::Operator
+                    || (token.role == Role::Tenant && token.tenant.as_ref() == Some(owner.tenant))
+            });
+        if !public && !is_entitled {
+            return Err(Page::SignedOut);
+        }
+        let placement = lease
+            .placement
+            .as_ref()
+            .filter(|placement| placement.attempt_runs() && lease.stays());
+        let node = placement.and_then(|placement| Some(placement.members.first()?.allocation.node));
+        let (node, fence) = node.zip(lease.checkpoint_fence()).ok_or(Page::Waiting)?;
+        let (tenant, lease) = (owner.tenant.clone(), lease.id());
+        Ok(Target {
+            tenant,
+            lease,
+            node,
+            fence,
+            port,
+            public,
+        })
+    }
+}
+
+/// Returns the label of the link that a request is for, if it is for one.
+pub(crate) fn addressed(context: &Context, headers: &HeaderMap) -> Option<String> {
+    Domain::of(&context.parts.config)?.label_in(headers.get(HOST)?.to_str().ok()?)
+}
+
+pub(crate) async fn serve(
+    context: &Arc<Context>,
+    client: &HeaderValue,
+    label: String,
+    mut request: Request<Incoming>,
+) -> Response<Body> {
+    if let Some(ticket) = browser::ticket(request.uri()) {
+        return sign_in(context, &label, ticket).await;
+    }
+    request.headers_mut().insert(FORWARDED_FOR, client.clone());
+    handle(context, label, request).await.unwrap_or_else(Page::response)
+}
+
+async fn sign_in(context: &Context, label: &str, ticket: &str) -> Response<Body> {
+    let redeem = || {
+        let key = |token| Some(valid_token(&context.parts.source.state(), token)?.secret);
+        let cookie = context
+            .authority
+            .get()
+            .and_then(|ca| ticket::redeem(ca, label, ticket, OsClock.wall_ms(), key));
+        cookie.ok_or(Page::SignedOut)
+    };
+    let (cookie, age_s) = (caught_up(context, redeem).await.ok(), ticket::COOKIE_LIFE_MS / 1_000);
+    page::home(cookie.map(|value| format!("{COOKIE}={value}; Secure; Max-Age={age_s}")))
+}
+
+/// Looks again after catching up, so that a new lease or token works on every node at once.
+async fn caught_up<T>(context: &Context, mut look: impl FnMut() -> Result<T, Page>) -> Result<T, Page> {
+    if let Ok(found) = look() {
+        return Ok(found);
+    }
+    drop(tokio::time::timeout(CATCH_UP_TIMEOUT, context.parts.linearize.linearize()).await);
+    look()
+}
+
+/// With `vouched`, a node that may vote has checked the cookie.
+async fn admit(context: &Context, visit: &mut Visit, vouched: bool) -> Result<(Target, OwnedSemaphorePermit), Page> {
+    let look = || {
+        if !vouched {
+            visit.identify(context);
+        }
+        visit.target(&context.parts.source.state())
+    };
+    let target = caught_up(context, look).await?;
+    let mut slots = lock(&context.link_slots);
+    let own = slots.entry((target.tenant.clone(), target.public));
+    let own = own.or_insert_with(|| Arc::new(Semaphore::new(CONNECTIONS_MAX))).clone();
+    Ok((target, own.try_acquire_owned().map_err(|_| Page::Busy)?))
+}
+
+async fn handle(context: &Arc<Context>, label: String, request: Request<Incoming>) -> Result<Response<Body>, Page> {
+    let cookie = browser::cookie(request.headers(), COOKIE).map(str::to_owned);
+    let mut visit = Visit {
+        label,
+        token: None,
+        cookie,
+    };
+    let (target, slot) = admit(context, &mut visit, false).await?;
+    let public = target.public;
+    if !public {
+        browser::check_origin(&request, "https")?;
+    }
+    let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
+    if target.node == context.parts.node {
+        let workload = dial(context, &target).await?;
+        tokio::spawn(carry(context.clone(), visit, (target, slot), theirs, workload));
+    } else {
+        let opened = tokio::time::timeout(RELAY_TIMEOUT, relay(context, visit.clone(), target.node)).await;
+        let workload = tunnel::open(opened.ok().flatten().ok_or(Page::Waiting)??);
+        tokio::spawn(carry(context.clone(), visit, (target, slot), theirs, workload));
+    }
+    let mut sender = handshake(ours).await.map_err(|_| Page::Failed)?;
+    forward::exchange(&mut sender, request, "https", public).await
+}
+
+async fn dial(context: &Context, target: &Target) -> Result<TcpStream, Page> {
+    let (connect, &Target { lease, fence, port, .. }) = (context.parts.connect.clone(), target);
+    let connected = blocking(move || connect(lease, fence, port)).await.and_then(|stream| {
+        // A template's Unix socket has no such option.
+        let _ = stream.set_nodelay(true);
+        stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream))
+    });
+    connected.map_err(|_| Page::Starting)
+}
+
+/// Asks the lease's node for a connection to the port. `None` if that node does not respond.
+async fn relay(context: &Context, mut visit: Visit, node: NodeId) -> Option<Result<Channel, Page>> {
+    // That node could keep the cookie and use it after a move, so it gets one only as a worker's proof.
+    visit
+        .cookie
+        .take_if(|_| context.parts.source.state().may_vote(context.parts.node));
+    let mut channel = context.parts.transport.open(node, Class::Gateway).await.ok()?;
+    channel.sink.send(serde_json::to_vec(&visit).ok()?.into()).await.ok()?;
+    let problem: Option<Page> = serde_json::from_slice(&channel.source.next().await.ok()??).ok()?;
+    Some(problem.map_or(Ok(channel), Err))
+}
+
+/// Serves another node's [`relay`].
+pub(crate) async fn accept(context: &Arc<Context>, from: NodeId, first: &[u8], mut channel: Channel) -> Option<()> {
+    let mut visit: Visit = serde_json::from_slice(first).ok()?;
+    let vouched = context.parts.source.state().may_vote(from);
+    let connected = match admit(context, &mut visit, vouched).await {
+        Ok(admitted) => dial(context, &admitted.0).await.map(|workload| (admitted, workload)),
+        Err(page) => Err(page),
+    };
+    let reply = serde_json::to_vec(&connected.as_ref().err()).ok()?;
+    channel.sink.send(reply.into()).await.ok()?;
+    let Ok((admitted, workload)) = connected else {
+        return channel.sink.finish().await.ok();
+    };
+    carry(context.clone(), visit, admitted, tunnel::open(channel), workload).await;
+    Some(())
+}
+
+/// Copies bytes for as long as the visit would be admitted again. So a revocation or a move ends streams and WebSockets alike.
+async fn carry(
+    context: Arc<Context>,
+    visit: Visit,
+    (target, _slot): (Target, OwnedSemaphorePermit),
+    visitor: impl AsyncRead + AsyncWrite,
+    workload: impl AsyncRead + AsyncWrite,
+) {
+    let ended = async {
+        while visit.target(&context.parts.source.state()).as_ref() == Ok(&target) {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    };
+    tokio::select! {
+        () = forward::splice(visitor, workload) => {}
+        () = ended => {}
+    }
+}

@@ -1,0 +1,56 @@
+//! Passes an admitted request to a workload. Bodies stream in both directions.
+
+use std::io;
+
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
+use hyper::{Request, Response, StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, copy, split};
+
+use super::browser;
+use super::page::Page;
+use crate::upstream::Body;
+
+pub(super) async fn exchange(
+    sender: &mut SendRequest<Body>,
+    mut request: Request<Incoming>,
+    scheme: &'static str,
+    public: bool,
+) -> Result<Response<Body>, Page> {
+    let boxed = |body: Incoming| body.map_err(io::Error::other).boxed_unsync();
+    let visitor = hyper::upgrade::on(&mut request);
+    browser::prepare_request(request.headers_mut(), scheme);
+    let mut response = sender
+        .send_request(request.map(boxed))
+        .await
+        .map_err(|_| Page::Failed)?;
+    browser::prepare_response(response.headers_mut(), public);
+    // An HTTP/1.0 server's version would end the browser's keep-alive.
+    *response.version_mut() = Version::HTTP_11;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        let workload = hyper::upgrade::on(&mut response);
+        tokio::spawn(async move {
+            if let (Ok(visitor), Ok(workload)) = tokio::join!(visitor, workload) {
+                splice(TokioIo::new(visitor), TokioIo::new(workload)).await;
+            }
+        });
+    }
+    Ok(response.map(boxed))
+}
+
+/// Copies both ways until either side closes. Waiting for both would let the other hold the connection for ever.
+pub(super) async fn splice(visitor: impl AsyncRead + AsyncWrite, workload: impl AsyncRead + AsyncWrite) {
+    let ((mut requests, mut to_visitor), (mut responses, mut to_workload)) = (split(visitor), split(workload));
+    let upward = async {
+        if copy(&mut requests, &mut to_workload).await.is_err() {
+            // A workload that rejects an upload stops reading, and its response is still to be delivered.
+            let _ = copy(&mut requests, &mut tokio::io::sink()).await;
+        }
+    };
+    tokio::select! {
+        () = upward => {}
+        _ = copy(&mut responses, &mut to_visitor) => {}
+    }
+}
