@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::Pid;
+use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::cgroup::delegation;
 use crate::procfs;
@@ -27,6 +29,14 @@ use crate::supervisor::{container, process, rlimits};
 
 /// Loopback answers at once, unless the server's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// In a run's directory: the Unix sockets of its templates, named by their ports. The workload can write there.
+pub const SOCKETS_DIR: &str = "sockets";
+
+/// Returns the file whose existence says that a Unix socket stands in for a port.
+pub fn socket_marker(folder: &Path, port: u16) -> PathBuf {
+    folder.join(format!("socket-{port}"))
+}
 
 /// The identity of a run whose supervisor and guard are alive.
 fn running(folder: &Path) -> io::Result<Identity> {
@@ -100,8 +110,30 @@ fn network_of(folder: &Path, setup: &Setup) -> io::Result<Option<File>> {
     }
 }
 
+fn connect_socket(folder: &Path, port: u16) -> io::Result<Socket> {
+    // A symlink could lead to one of the host's sockets.
+    let handle = OpenOptions::new()
+        .read(true)
+        .custom_flags(nix::libc::O_PATH | nix::libc::O_NOFOLLOW)
+        .open(folder.join(SOCKETS_DIR).join(port.to_string()));
+    let handle = handle
+        .ok()
+        .filter(|file| file.metadata().is_ok_and(|found| found.file_type().is_socket()));
+    let handle = handle.ok_or(io::ErrorKind::ConnectionRefused)?;
+    let stream = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // It also limits the wait for a full backlog.
+    stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
+    stream.connect(&SockAddr::unix(format!("/proc/self/fd/{}", handle.as_raw_fd()))?)?;
+    stream.set_write_timeout(None).map(|()| stream)
+}
+
 /// Connects to a port on the workload's loopback interface. Blocks.
+///
+/// For a template on the host's network, the stream is a Unix socket, which rejects TCP options.
 pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
+    if socket_marker(folder, port).exists() {
+        return connect_socket(folder, port).map(TcpStream::from);
+    }
     let network = network_of(folder, &record::read(folder, SETUP_FILE)?.unwrap_or_default())?;
     // A thread of its own, because it stays in the namespace.
     let connecting = std::thread::spawn(move || {
@@ -116,22 +148,36 @@ pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Listens on a port of the workload's loopback interface. Blocks.
+#[doc(hidden)]
+pub fn listen(folder: &Path, port: u16) -> io::Result<std::net::TcpListener> {
+    let network = network_of(folder, &record::read(folder, SETUP_FILE)?.unwrap_or_default())?;
+    let binding = std::thread::spawn(move || {
+        network
+            .map(|network| setns(network, CloneFlags::CLONE_NEWNET))
+            .transpose()?;
+        std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+    });
+    binding.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 /// Connects only to ports on which the workload itself listens. On the host's network, anyone could have taken one.
 #[derive(Debug, Default)]
 pub struct OwnPorts {
     /// Runs whose port was theirs, and has accepted every connection since. The check reads every socket of the machine.
-    verified: Mutex<BTreeSet<PathBuf>>,
+    verified: Mutex<BTreeSet<(PathBuf, u16)>>,
 }
 
 impl OwnPorts {
-    /// As [`connect`], for a run's one port.
+    /// As [`connect`].
     pub fn connect(&self, folder: &Path, port: u16) -> io::Result<TcpStream> {
         let verified = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (folder.to_owned(), port);
         let stream = connect(folder, port).map_err(|error| {
-            verified().remove(folder);
+            verified().remove(&key);
             io::Error::new(error.kind(), format!("{error} on port {port}"))
         })?;
-        if !verified().contains(folder) {
+        if !verified().contains(&key) && !socket_marker(folder, port).exists() {
             let (run, setup) = (running(folder)?, record::read::<Setup>(folder, SETUP_FILE)?);
             let is_private = setup.and_then(|setup| setup.container?.slirp).is_some();
             let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
@@ -139,8 +185,8 @@ impl OwnPorts {
                 return Err(io::Error::other(format!("another process on the node has port {port}")));
             }
             let mut verified = verified();
-            verified.retain(|other| is_running(other));
-            verified.insert(folder.to_owned());
+            verified.retain(|(other, _)| is_running(other));
+            verified.insert(key);
         }
         Ok(stream)
     }
@@ -203,6 +249,7 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
         }
     };
     rlimits::raise();
+    process::yield_memory(&spec);
     let is_container = setup.container.is_some();
     if is_container {
         container::share_streams()?;

@@ -1,0 +1,87 @@
+//! Starts a lease's templates beside its command, on rank 0.
+//!
+//! Their programs ask for no password, because their links do. On the host's network, every user of the node could reach a port,
+//! and two leases would want the same one. So there they listen on Unix sockets in a directory of the run.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use holdfast_executor::enter::{SOCKETS_DIR, socket_marker};
+use holdfast_proto::id::Name;
+use holdfast_proto::link::Template;
+
+use super::Wanted;
+use crate::context::{PUBLIC_DIR, Parts};
+use crate::oci::{Bind, Plan};
+use crate::tree::Dir;
+
+const SHELL: &str = "/bin/sh";
+const LAUNCH: &str = include_str!("template/launch.sh");
+const SUPERVISE: &str = include_str!("template/supervise.sh");
+
+impl Wanted {
+    fn templates(&self) -> impl Iterator<Item = (&Name, &Template)> {
+        let ports = self
+            .fields
+            .ports
+            .iter()
+            .flatten()
+            .filter(|_| self.order.work.allocation.rank == 0);
+        ports.filter_map(|port| port.name.as_ref().zip(port.template.as_ref()))
+    }
+
+    /// Returns the words that go before the command, and adds the directory for sockets to a container.
+    pub(super) fn template_wrapper(&self, parts: &Parts, plan: Option<&mut Plan>) -> io::Result<Vec<String>> {
+        let mut words = Vec::new();
+        if self.templates().next().is_none() {
+            return Ok(words);
+        }
+        let image = plan.as_ref().and_then(|plan| plan.image.as_ref());
+        let has_shell = image.is_none_or(|root| {
+            Dir::open(root, None)
+                .and_then(|root| root.read_through_links(SHELL.as_ref()))
+                .is_ok()
+        });
+        let is_private = plan.as_ref().is_some_and(|plan| plan.network.is_private());
+        let sockets = if is_private {
+            PathBuf::new()
+        } else {
+            self.create_sockets_dir(plan)?
+        };
+        for (name, template) in self.templates() {
+            if !has_shell || !(is_private || template.socket) {
+                let needed = if has_shell { "a private network" } else { SHELL };
+                parts.report(
+                    self.order.run,
+                    &format!("Warning: template {name} is not started, because it needs {needed}"),
+                );
+                continue;
+            }
+            let (port, sockets) = (template.port.to_string(), sockets.to_string_lossy());
+            let own = [name.as_str(), &port, &sockets, &template.setup, &template.command];
+            words.extend(
+                [SHELL, "-c", LAUNCH, "holdfast", SUPERVISE]
+                    .into_iter()
+                    .chain(own)
+                    .map(str::to_owned),
+            );
+        }
+        Ok(words)
+    }
+
+    /// Returns its path as the workload sees it.
+    fn create_sockets_dir(&self, plan: Option<&mut Plan>) -> io::Result<PathBuf> {
+        let (run, path) = (&self.order.folder, self.order.folder.join(SOCKETS_DIR));
+        Dir::open(run, plan.as_deref().and_then(Plan::owner))?.create(SOCKETS_DIR.as_ref())?;
+        fs::set_permissions(&path, PermissionsExt::from_mode(0o700))?;
+        for (_, template) in self.templates() {
+            fs::write(socket_marker(run, template.port), "")?;
+        }
+        let Some(plan) = plan else { return Ok(path) };
+        fs::create_dir_all(run.join(PUBLIC_DIR).join(SOCKETS_DIR))?;
+        let inside = Path::new("/holdfast").join(SOCKETS_DIR);
+        plan.binds.push(Bind::new(path, &inside, true));
+        Ok(inside)
+    }
+}
