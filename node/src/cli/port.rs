@@ -7,11 +7,12 @@ use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::{FuturesUnordered, select_all, unfold};
 use holdfast_client::Client;
+use holdfast_client::connection::{Receiver, Sender};
 use holdfast_client::wire::job::{Control, Frame};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_proto::id::LeaseId;
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
@@ -109,7 +110,15 @@ async fn listen(lease: LeaseId, args: &PortArgs, client: &Client, console: &mut 
 async fn carry(socket: TcpStream, lease: LeaseId, rank: u32, port: u16, client: &Client) -> Result<(), CliError> {
     socket.set_nodelay(true).map_err(CliError::Io)?;
     let connection = connect(client, lease, rank, Control::Port(port), |_| {}).await?;
-    let ((mut from, mut back), (to, input)) = (socket.into_split(), mpsc::channel(4));
+    splice(socket, connection).await
+}
+
+/// Copies between a local stream and a connection to a port.
+pub(super) async fn splice(
+    stream: impl AsyncRead + AsyncWrite,
+    connection: (Sender, Receiver),
+) -> Result<(), CliError> {
+    let ((mut from, mut back), (to, input)) = (tokio::io::split(stream), mpsc::channel(4));
     let requests = async {
         loop {
             let mut data = BytesMut::with_capacity(64 << 10);

@@ -56,7 +56,7 @@ pub(super) async fn serve(args: WebArgs, client: &Client, console: &mut Console<
 }
 
 /// Starts the user's browser if there is one; the link is printed either way.
-fn open_browser(link: &str, console: &Console<'_>) {
+pub(super) fn open_browser(link: &str, console: &Console<'_>) {
     let variable = |name| (console.env)(name).filter(|value: &String| !value.is_empty());
     let program = match variable("BROWSER") {
         Some(program) => program,
@@ -78,7 +78,7 @@ fn open_browser(link: &str, console: &Console<'_>) {
 }
 
 /// Yields once for each line of standard input.
-fn lines() -> Result<mpsc::Receiver<()>, CliError> {
+pub(super) fn lines() -> Result<mpsc::Receiver<()>, CliError> {
     let (input, (sender, receiver)) = (BufReader::new(raw_stdin()?), mpsc::channel(1));
     std::thread::spawn(move || {
         // In a shell's background, the read then fails instead of stopping the process.

@@ -31,13 +31,17 @@ use super::{Target, model};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 6] = [
+const UNFIT: [(&str, &str); 10] = [
+    ("no_gpu", "--no-gpu"),
     ("kind", "--kind"),
     ("name", "--name"),
     ("start_by", "--start-by"),
     ("entrypoint", "--entrypoint"),
     ("args", "--args"),
     ("stall", "--stall"),
+    ("port", "--port"),
+    ("public_port", "--public-port"),
+    ("template", "--template"),
 ];
 /// The members of an order that a flag sets even when its value is the default.
 const MEMBERS: [(&str, &[&str]); 9] = [

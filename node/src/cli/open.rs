@@ -1,0 +1,136 @@
+//! `holdfast open`: a lease's port in the browser, through its link or on loopback.
+
+use std::io;
+use std::net::Ipv4Addr;
+
+use clap::Args;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use holdfast_client::Client;
+use holdfast_client::wire::job::Control;
+use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::link::LinkView;
+use holdfast_gateway::link::Loopback;
+use holdfast_proto::id::LeaseId;
+use serde_json::json;
+use tokio::io::DuplexStream;
+use tokio::net::TcpListener;
+
+use super::console::Console;
+use super::error::CliError;
+use super::web::{lines, open_browser};
+use super::which::{self, Which};
+use super::{link, port};
+
+/// What to open.
+#[derive(Debug, Args)]
+pub struct OpenArgs {
+    /// Workspace name, or lease ID or name.
+    #[arg(value_parser = which::parse)]
+    lease: Which,
+    /// A port, or one of its templates [default: its first link].
+    #[arg(value_name = "PORT|TEMPLATE")]
+    target: Option<String>,
+    /// Serve it on this port of 127.0.0.1, even if it has a host name; 0 picks a free one.
+    #[arg(long, value_name = "PORT")]
+    local_port: Option<u16>,
+    /// Print the URL without opening a browser.
+    #[arg(long)]
+    no_open: bool,
+}
+
+impl OpenArgs {
+    fn port(&self, links: &[LinkView]) -> Result<u16, CliError> {
+        let target = self.target.as_deref();
+        let linked = links
+            .iter()
+            .find(|link| target.is_none_or(|target| link::word(link) == target));
+        let port = linked.map(|link| link.port).or_else(|| target?.parse().ok());
+        port.filter(|port| *port > 0).ok_or_else(|| {
+            let known = match Vec::from_iter(links.iter().map(link::word)).join(", ") {
+                none if none.is_empty() => "was started without --template or --port".to_owned(),
+                words => format!("has links for {words}"),
+            };
+            CliError::Usage(format!(
+                "expected a template or a port from 1 to 65535; {} {known}",
+                self.lease
+            ))
+        })
+    }
+}
+
+pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let lease = args.lease.find(client).await?;
+    if client
+        .get::<LeaseView>(&format!("/v1/leases/{lease}"))
+        .await?
+        .body
+        .end_reason
+        .is_some()
+    {
+        return Err(CliError::NotTaken(format!("{} is not running", args.lease)));
+    }
+    let port = args.port(&link::list(client, lease).await?)?;
+    // Requested in any case, so that a token without the right fails here and not in the browser.
+    let ticket = match link::ticket(client, lease, port).await {
+        Err(error)
+            if error
+                .problem()
+                .is_some_and(|problem| matches!(&*problem.code, "link-unknown" | "link-domain-unset")) =>
+        {
+            None
+        }
+        ticket => Some(ticket?),
+    };
+    let Some(ticket) = ticket.filter(|_| args.local_port.is_none()) else {
+        return serve(&args, lease, port, client, console).await;
+    };
+    if !args.no_open {
+        open_browser(&ticket.url, console);
+    }
+    console.show(&ticket, |_, ticket| ticket.url.clone())
+}
+
+async fn serve(
+    args: &OpenArgs,
+    mut lease: LeaseId,
+    port: u16,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let local = args.local_port.unwrap_or(0);
+    let failed = |error| CliError::Io(io::Error::other(format!("cannot listen on port {local}: {error}")));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(failed)?;
+    let (proxy, mut streams) = Loopback::new(listener.local_addr().map_err(failed)?.port());
+    let show = |console: &mut Console<'_>, url: &str| console.show(&json!({ "url": url }), |_, _| url.to_owned());
+    let url = proxy.issue();
+    show(console, &url)?;
+    console.tell("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
+    if !args.no_open {
+        open_browser(&url, console);
+    }
+    let (mut enter, mut open, mut reported) = (lines()?, FuturesUnordered::new(), String::new());
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => drop(tokio::spawn(proxy.clone().serve(accepted.map_err(CliError::Io)?.0))),
+            Some(()) = enter.recv() => show(console, &proxy.issue())?,
+            Some(stream) = streams.recv() => open.push(carry(stream, lease, port, client)),
+            Some(carried) = open.next() => match carried {
+                Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status == 401) => return Err(error.into()),
+                // A browser drops connections all the time.
+                Ok(()) | Err(CliError::Io(_)) => {}
+                Err(error) => {
+                    // Each start of a workspace is another lease.
+                    lease = args.lease.find(client).await.unwrap_or(lease);
+                    if std::mem::replace(&mut reported, error.told()) != reported {
+                        console.tell(&reported);
+                    }
+                }
+            },
+        }
+    }
+}
+
+async fn carry(stream: DuplexStream, lease: LeaseId, port: u16, client: &Client) -> Result<(), CliError> {
+    port::splice(stream, client.connect(lease, 0, Control::Port(port)).await?).await
+}
