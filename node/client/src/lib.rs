@@ -37,6 +37,7 @@ use serde::de::DeserializeOwned;
 pub use self::error::ClientError;
 use self::event::lane::EventLane;
 use crate::wire::problem::{Problem, code};
+use crate::wire::workspace::{SNAPSHOT_PATIENCE, SNAPSHOT_PENDING};
 use crate::wire::{AGE_MS, INDEX, NODES, REQUEST_ID};
 
 /// Time to connect to one node.
@@ -452,7 +453,9 @@ impl Client {
                 && self.clock.boot_ms().saturating_sub(begun) >= NOTICE_MS
                 && let Some(notice) = notice.take()
             {
-                let limited = later.as_ref().filter(|problem| problem.code == code::BUSY);
+                let limited = later
+                    .as_ref()
+                    .filter(|why| matches!(&*why.code, code::BUSY | SNAPSHOT_PENDING));
                 notice(limited.map_or(WAITS, |problem| &problem.detail));
             }
             tokio::time::sleep(PAUSE).await;
@@ -464,6 +467,7 @@ impl Client {
     fn is_over(&self, begun: u64, reads: bool, later: Option<&Problem>) -> bool {
         let patience = match later {
             Some(problem) if reads && problem.code == code::NOT_FRESH => self.patience.min(READ_PATIENCE),
+            Some(problem) if problem.code == SNAPSHOT_PENDING => self.patience.max(SNAPSHOT_PATIENCE),
             _ => self.patience,
         };
         u128::from(self.clock.boot_ms().saturating_sub(begun)) >= patience.as_millis()
@@ -553,7 +557,7 @@ async fn judge(response: reqwest::Response) -> Try {
         // The node's own words tell whoever speaks HTTP to send it again, which the caller here has done.
         code::OUTCOME_UNKNOWN => Try::Maybe("timed out waiting for leader confirmation".to_owned()),
         code::TIMED_OUT => Try::Maybe(problem.detail),
-        code::BUSY | code::NOT_FRESH | code::NOT_HERE => Try::Later(Box::new(problem)),
+        code::BUSY | code::NOT_FRESH | code::NOT_HERE | SNAPSHOT_PENDING => Try::Later(Box::new(problem)),
         _ => Try::Refused(Box::new(problem)),
     }
 }

@@ -50,6 +50,9 @@ pub struct FailoverView {
 pub struct TransferList {
     /// Running ones first, then newest first.
     pub transfers: Vec<Transfer>,
+    /// The workspaces, volumes and saved images that some values of `lease` stand for.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub volumes: std::collections::BTreeMap<String, String>,
 }
 
 /// A request to move a lease.

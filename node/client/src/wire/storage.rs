@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 pub struct StorageView {
     /// Its quota; `null` if it has none.
     pub quota_bytes: Option<u64>,
-    /// What counts towards the quota: uploads, outputs and checkpoints, plus the files of the node that has the most.
+    /// What counts towards the quota: uploads, outputs, checkpoints and volumes, plus the files of the node that has the most.
     pub used_bytes: u64,
     /// Its leases' code and image archives.
     pub upload_bytes: u64,
@@ -19,6 +19,12 @@ pub struct StorageView {
     pub output_bytes: u64,
     /// Its leases' checkpoints.
     pub checkpoint_bytes: u64,
+    /// The snapshots of its workspaces, volumes and saved images.
+    #[serde(default)]
+    pub volume_bytes: u64,
+    /// Each of those.
+    #[serde(default)]
+    pub volumes: Vec<super::workspace::VolumeStorage>,
     /// The 1,000 largest of the leases that have files, largest first.
     pub leases: Vec<LeaseStorage>,
     /// The nodes that have files of their own.

@@ -1,0 +1,44 @@
+//! Events of workspaces, volumes and saved images as text.
+
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::volume::{PERIODIC, VolumeName};
+
+/// Whether an event only says that a running writer's files were saved, which lists for people leave out.
+#[doc(hidden)]
+pub fn is_periodic_save(event: &Event) -> bool {
+    let Event::FieldsSet(set) = event else { return false };
+    match (&set.fields.volume_status, &set.fields.checkpoints) {
+        (Some(status), _) => status.dirty.is_some() && status.failure.is_none(),
+        (None, Some(files)) => {
+            set.fields.snapshots_of.is_some() && files.list.last().is_some_and(|last| last.name == PERIODIC)
+        }
+        (None, None) => false,
+    }
+}
+
+pub(super) fn told(name: &VolumeName, fields: &Fields) -> String {
+    let news = match (&fields.volume, &fields.volume_status, &fields.checkpoints) {
+        (Some(record), ..) if record.deleted => "was deleted".to_owned(),
+        (Some(_), ..) => "was configured".to_owned(),
+        (_, Some(status), _) => match (&status.failure, status.dirty, status.rollback) {
+            (Some(why), ..) => format!("cannot be saved: {why}"),
+            (_, Some(copy), _) => format!("is written by {}, and saved as of {}", copy.lease, status.saved),
+            (.., Some(lost)) if lost.files_from == status.saved => {
+                format!("lost its node; its files are from {}", lost.files_from)
+            }
+            _ => "has no unsaved changes".to_owned(),
+        },
+        (.., Some(files)) => match files.list.last() {
+            Some(last) => format!(
+                "has snapshot {} ({}) and {} earlier",
+                last.id,
+                last.name,
+                files.list.len() - 1
+            ),
+            None => "has no snapshots".to_owned(),
+        },
+        _ => "was changed".to_owned(),
+    };
+    format!("{name} of {} {news}", name.tenant)
+}
