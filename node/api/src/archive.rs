@@ -112,6 +112,10 @@ async fn open(api: &Api, ended: EndedLease) -> Result<Option<Archived>, HistoryE
 }
 
 impl Archived {
+    pub(crate) fn records(&self) -> &[Arc<EventRecord>] {
+        &self.records
+    }
+
     /// The lease as clients see it.
     pub fn view(&self, state: &Machine) -> LeaseView {
         let (ended, requested) = (&self.ended, &self.requested);
@@ -151,6 +155,7 @@ impl Archived {
             checkpoint_step: None,
             failover: None,
             job: None,
+            mounts: Vec::new(),
             progress: None,
             stall: None,
             goodput: None,

@@ -11,11 +11,13 @@ use holdfast_client::wire::job::{ImageList, ImageOrder, ImageView};
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_proto::command::Command;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::TenantId;
+use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::image::Image;
 use holdfast_proto::job::Job;
 use holdfast_proto::setting::Setting;
 use holdfast_proto::version;
+use holdfast_proto::volume::Mount;
+use holdfast_storage::machine::State as Machine;
 
 use self::catalog::Request;
 use crate::Api;
@@ -27,6 +29,7 @@ use crate::command::issue;
 use crate::order::{conditions, resources};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
+use crate::volume::{self, Defaults};
 
 /// Lists the image catalog.
 #[utoipa::path(get, path = "/v1/images", tag = "cluster", operation_id = "list_images",
@@ -64,20 +67,48 @@ fn mismatch(code: &str, detail: String) -> Failure {
 }
 
 /// Chooses and pins an order's image, and rejects an image or a volume that no node could serve. Returns what the image asks of
-/// the lease's placement.
-pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) -> Result<Fields, Failure> {
+/// the lease's placement, and the lease's mounts.
+pub(crate) async fn admit(
+    api: &Api,
+    tenant: &TenantId,
+    order: &mut LeaseOrder,
+    root: Option<Mount>,
+) -> Result<Fields, Failure> {
+    if order.job.image.is_none() && order.job.volumes.is_empty() && root.is_none() {
+        return check_folder(api, tenant, order).map(|()| Fields::default());
+    }
+    require_active(api, tenant).await?;
+    let state = fresh(api).await?.state;
+    Ok(admit_in(api, &state, tenant, order, root).await?.0)
+}
+
+pub(crate) fn is_listed(state: &Machine, name: &Name) -> bool {
+    catalog::of(state)
+        .keys()
+        .any(|known| known.as_str().eq_ignore_ascii_case(name.as_str()))
+}
+
+fn check_folder(api: &Api, tenant: &TenantId, order: &LeaseOrder) -> Result<(), Failure> {
     if order.folder.is_some() && api.parts().committed.state().sandbox_uid(tenant).is_some() {
         let detail =
             "a sandboxed tenant cannot use --folder; upload the directory with `holdfast run`, or `cd` in the command";
         return Err(mismatch("folder-in-sandbox", detail.to_owned()));
     }
-    if order.job.image.is_none() && order.job.volumes.is_empty() {
-        return Ok(Fields::default());
-    }
-    require_active(api, tenant).await?;
-    let state = fresh(api).await?.state;
+    Ok(())
+}
+
+/// Like [`admit`], in a given state. Also returns the image's `NVIDIA_REQUIRE_CUDA`.
+pub(crate) async fn admit_in(
+    api: &Api,
+    state: &Machine,
+    tenant: &TenantId,
+    order: &mut LeaseOrder,
+    root: Option<Mount>,
+) -> Result<(Fields, Option<String>), Failure> {
+    check_folder(api, tenant, order)?;
+    let mut fields = volume::take_mounts(state, tenant, order, root)?;
     let request = Request {
-        state: &state,
+        state,
         tenant,
         resources: &resources(order.clone()),
         conditions: &conditions(order),
@@ -90,31 +121,96 @@ pub(crate) async fn admit(api: &Api, tenant: &TenantId, order: &mut LeaseOrder) 
     request
         .check(&volumes)
         .map_err(|detail| mismatch("volume-not-shared", detail))?;
-    let Some(Image { name, archive, .. }) = order.job.image.take() else {
-        return Ok(Fields::default());
-    };
-    let mut image = Image {
-        name,
-        archive,
-        ..Image::default()
+    let Some(mut image) = order.job.image.take() else {
+        return Ok((fields, None));
     };
     let mut pinned = Pinned::default();
-    if image.archive.is_none() {
+    if let Some(root) = fields.mounts.iter().flatten().find(|mount| mount.is_root()) {
+        pinned.require_cuda = Defaults::of(volume::find(state, &root.of(tenant))?.record).require_cuda;
+    } else if image.archive.is_some() {
+        (image.pinned, image.architectures, image.variant) = (None, Vec::new(), None);
+    } else {
         image.variant = request
             .variant(&image.name, &volumes, order.rdma)
             .map_err(|detail| mismatch("image-mismatch", detail))?;
         pinned = resolve(api, tenant, &image).await?;
         (image.pinned, image.architectures) = (Some(pinned.reference.clone()), pinned.architectures.clone());
     }
-    let built_for = format!("image {} is built for {}", image.name, image.architectures.join(", "));
+    let mut built_for = format!("image {} is built for {}", image.name, image.architectures.join(", "));
+    if let Some(variant) = image.variant.as_ref().filter(|_| pinned.reference.is_empty()) {
+        built_for += &format!(" and stays pinned to a variant for {}", variant.requirements());
+    }
     order.job.image = Some(image);
     request
         .check(&order.job)
         .map_err(|detail| mismatch("image-mismatch", format!("{built_for}, but {detail}")))?;
-    match state.cluster.level >= version::TENANCY {
-        true => steer(api, tenant, request, order, pinned).await,
-        false => Ok(Fields::default()),
+    let require_cuda = pinned.require_cuda.clone();
+    if state.cluster.level >= version::TENANCY {
+        fields.merge(&steer(api, tenant, request, order, pinned).await?);
     }
+    Ok((fields, require_cuda))
+}
+
+/// Checks that a tenant may use the image that a mirror names. Of an archive, only the name is kept.
+pub(crate) async fn readmit(api: &Api, tenant: &TenantId, image: Option<Image>) -> Result<Option<Image>, Failure> {
+    let Some(Image {
+        name,
+        archive,
+        pinned,
+        variant,
+        ..
+    }) = image
+    else {
+        return Ok(None);
+    };
+    if archive.is_some() {
+        return Ok(Some(Image {
+            name,
+            ..Image::default()
+        }));
+    }
+    let pinned = pinned.unwrap_or_default();
+    let (_, digest) = pinned
+        .split_once('@')
+        .ok_or_else(|| mismatch("image-unavailable", "the mirror's image has no digest".to_owned()))?;
+    // A catalog image is exempt from the egress policy, so it must come from a repository of this cluster's catalog.
+    let listed: Vec<_> = catalog::of(&api.parts().committed.state())
+        .into_values()
+        .flatten()
+        .collect();
+    let variant = variant.filter(|variant| {
+        listed
+            .iter()
+            .any(|own| repository(&own.reference) == repository(&variant.reference))
+    });
+    let reference = format!(
+        "{}@{digest}",
+        repository(variant.as_ref().map_or(&pinned, |variant| &variant.reference))
+    );
+    let found = api
+        .jobs()?
+        .clone()
+        .resolve(tenant.clone(), reference.clone(), variant.is_some())
+        .await;
+    let found =
+        found.map_err(|error| mismatch("image-unavailable", format!("cannot use the mirror's image: {error}")))?;
+    let variant = variant.map(|variant| holdfast_proto::image::Variant { reference, ..variant });
+    Ok(Some(Image {
+        name,
+        archive: None,
+        pinned: Some(found.reference),
+        architectures: found.architectures,
+        variant,
+    }))
+}
+
+/// A reference without its tag and digest.
+fn repository(reference: &str) -> &str {
+    let named = reference.split_once('@').map_or(reference, |(named, _)| named);
+    named
+        .rsplit_once(':')
+        .filter(|(_, tag)| !tag.contains('/'))
+        .map_or(named, |(repository, _)| repository)
 }
 
 async fn resolve(api: &Api, tenant: &TenantId, image: &Image) -> Result<Pinned, Failure> {

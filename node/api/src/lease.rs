@@ -47,7 +47,7 @@ pub use crate::order::{command, conditions, resources, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::{Reading, fresh};
-use crate::{Api, archive};
+use crate::{Api, archive, volume};
 
 /// Most events of one history.
 const HISTORY_MAX: usize = 10_000;
@@ -72,7 +72,8 @@ pub(crate) async fn create_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
-    let mut fields = crate::image::admit(&api, &tenant, &mut order).await?;
+    let mut fields = crate::image::admit(&api, &tenant, &mut order, volume::copied_root(&options)).await?;
+    volume::sync_mounts(&api, &caller, request, &tenant, &fields).await?;
     crate::upload::measure(&api, &tenant, &mut order.job).await?;
     // From version 19, the state machine chooses the reservation.
     if order.plan == Plan::Reserved && (BILLING..ACCOUNTING).contains(&api.parts().committed.state().cluster.level) {
@@ -85,6 +86,7 @@ pub(crate) async fn create_with_options(
     powered(&api.parts().committed.state(), &wanted, &limits)?;
     fields.merge(&shares(&order, api.parts().committed.state().cluster.level));
     fields.merge(&options.fields());
+    fields.merge(&crate::link::of_request(&api, &tenant, &order, &options).await?);
     let done = issue(&api, &caller, request, command(order, tenant).with_fields(fields))
         .await
         .map_err(|failure| limited(&api.parts().committed.state(), &wanted, &limits, failure))?;
@@ -337,6 +339,7 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
         checkpoint_step: lease.checkpoints.last().map(|checkpoint| checkpoint.step),
         failover: failover(state, lease, now),
         job: state.job_of(lease.id()).cloned(),
+        mounts: state.mounts_of(lease.id()).to_vec(),
         progress: state.lease_fields(lease.id()).progress.clone(),
         stall: stall(state, lease),
         goodput: None,

@@ -46,14 +46,25 @@ pub(crate) async fn preview_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
+    let mounts = crate::volume::take_mounts(
+        &reading.state,
+        &tenant,
+        &mut order,
+        crate::volume::copied_root(&options),
+    )?;
     claim(&reading.state, &tenant, &mut order, reading.now);
     let (plan, priority) = (billed_plan(&reading.state, order.plan), order.priority);
     let (right, length) = (Right { plan, priority }, Span(order.duration_ms));
     let (wanted, conditions) = (resources(order.clone()), conditions(&order));
     let mut fields = fields(&order);
     fields.merge(&options.fields());
+    fields.merge(&mounts);
     powered(&reading.state, &wanted, &conditions)?;
-    let command = command(order, tenant.clone()).with_fields(options.fields());
+    let ports = crate::link::admit(&reading.state, &tenant, &order, &options)?;
+    let command = command(order, tenant.clone())
+        .with_fields(ports)
+        .with_fields(options.fields())
+        .with_fields(mounts);
     rehearse(&api, &caller, &reading.state, command)
         .map_err(|failure| limited(&reading.state, &wanted, &conditions, failure))?;
     let whole_nodes = reading.state.check_tenancy(&tenant, &wanted, &conditions, &fields);

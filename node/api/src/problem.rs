@@ -79,6 +79,12 @@ impl Failure {
         self
     }
 
+    /// The same, with a name in place of an ID.
+    pub(crate) fn renaming(mut self, id: &str, name: &str) -> Self {
+        self.0.detail = self.0.detail.replacen(id, name, 1);
+        self
+    }
+
     /// The document.
     pub fn problem(&self) -> &Problem {
         &self.0
@@ -206,6 +212,7 @@ pub fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::ReservationUnknown { .. }
         | Rejection::SubscriptionUnknown { .. }
         | Rejection::ServiceUnknown { .. }
+        | Rejection::VolumeUnknown { .. }
         | Rejection::WebhookUnknown { .. } => StatusCode::NOT_FOUND,
         Rejection::AccountBlocked { .. } => StatusCode::PAYMENT_REQUIRED,
         Rejection::NodeRemoved { .. } => StatusCode::GONE,

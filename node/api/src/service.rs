@@ -12,6 +12,7 @@ use holdfast_client::wire::service::{
     KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceOrder, ServiceUpdate, ServiceView,
 };
 use holdfast_proto::id::TenantId;
+use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::{ServiceAction, ServiceName, ServiceSettings};
 use serde::Deserialize;
@@ -24,6 +25,7 @@ use crate::order::alias::Resolved;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
+use crate::volume::sync_mounts;
 
 /// Unlike [`OfTenant`], it lets the parameters of a read pass.
 #[derive(Deserialize)]
@@ -81,10 +83,12 @@ pub(crate) async fn create(
         name,
     };
     check_time_zones(&settings)?;
-    let cuda_min = crate::image::admit(&api, &name.tenant, &mut instance).await?.cuda_min;
+    instance.kind = LeaseKind::Service;
+    let admitted = crate::image::admit(&api, &name.tenant, &mut instance, None).await?;
+    sync_mounts(&api, &caller, request, &name.tenant, &admitted).await?;
     crate::upload::measure(&api, &name.tenant, &mut instance.job).await?;
     let mut template = template::of_order(&name, instance, health)?;
-    template.fields.cuda_min = cuda_min;
+    (template.fields.cuda_min, template.fields.mounts) = (admitted.cuda_min, admitted.mounts);
     let done = issue(
         &api,
         &caller,
@@ -164,19 +168,21 @@ pub(crate) async fn update(
         let state = fresh(&api).await?.state;
         let service = state.services.get(&name).ok_or_else(|| unknown(&name))?;
         let before = state.template_of(service.current().ok_or_else(|| unknown(&name))?);
-        let mut order = instance.unwrap_or_else(|| template::to_order(&before));
+        let earlier = template::to_order(&before);
+        let mut order = instance.unwrap_or_else(|| earlier.clone());
+        order.kind = LeaseKind::Service;
         // An image that stays keeps its digest, whatever its tag names by now.
-        let is_pinned = before
-            .fields
-            .job
-            .as_ref()
-            .is_some_and(|job| job.image == order.job.image && job.volumes == order.job.volumes);
-        let mut cuda_min = before.fields.cuda_min;
+        let is_pinned = earlier.job.image == order.job.image && earlier.job.volumes == order.job.volumes;
+        let mut admitted = before.fields.clone();
         // A catalog image may need another variant then.
         let gains_rdma = order.rdma && before.fields.rdma != Some(true);
         if !is_pinned || gains_rdma || order.models != before.lease.request.models || order.folder.is_some() {
-            cuda_min = crate::image::admit(&api, &name.tenant, &mut order).await?.cuda_min;
+            admitted = crate::image::admit(&api, &name.tenant, &mut order, None).await?;
+        } else {
+            let job = admitted.job.take().unwrap_or_default();
+            (order.job.image, order.job.volumes) = (job.image, job.volumes);
         }
+        sync_mounts(&api, &caller, request, &name.tenant, &admitted).await?;
         if order
             .job
             .uploads()
@@ -185,7 +191,7 @@ pub(crate) async fn update(
             crate::upload::measure(&api, &name.tenant, &mut order.job).await?;
         }
         let revised = template.insert(template::of_order(&name, order, health.unwrap_or(before.health))?);
-        revised.fields.cuda_min = cuda_min;
+        (revised.fields.cuda_min, revised.fields.mounts) = (admitted.cuda_min, admitted.mounts);
     }
     Ok(issue(
         &api,

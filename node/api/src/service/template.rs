@@ -51,7 +51,7 @@ pub(super) fn to_order(template: &InstanceTemplate) -> LeaseOrder {
             .collect()
     };
     let amount = |is_share: Option<bool>, amount| if is_share == Some(true) { NODE_SHARE } else { amount };
-    LeaseOrder {
+    let mut order = LeaseOrder {
         tenant: Some(lease.tenant),
         kind: lease.kind,
         label: lease.label,
@@ -93,7 +93,9 @@ pub(super) fn to_order(template: &InstanceTemplate) -> LeaseOrder {
         retries: fields.retries.unwrap_or(0),
         rdma: fields.rdma == Some(true),
         job: fields.job.map(|job| *job).unwrap_or_default(),
-    }
+    };
+    crate::volume::put_mounts(&mut order, &fields.mounts.unwrap_or_default());
+    order
 }
 
 #[cfg(test)]

@@ -1,0 +1,292 @@
+//! What all requests about workspaces, volumes and saved images share: names, mounts and fresh snapshots.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures_util::future::try_join_all;
+use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::options::LeaseOptions;
+use holdfast_client::wire::workspace::{SNAPSHOT_PENDING, WorkspaceStart};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{LeaseId, Name, NodeId, RequestId, TenantId};
+use holdfast_proto::image::Image;
+use holdfast_proto::lease::{LeaseKind, Spread};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::volume::{Mount, Volume, VolumeAction, VolumeKind, VolumeName};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::RequestName;
+use holdfast_storage::machine::volume::VolumeRef;
+use serde::{Deserialize, Serialize};
+
+use crate::Api;
+use crate::auth::Caller;
+use crate::command::{Done, issue};
+use crate::order::tenant_of;
+use crate::problem::Failure;
+use crate::read::fresh;
+
+/// How long one request waits for a snapshot. Clients try another node after four seconds.
+const SNAPSHOT_WAIT: Duration = Duration::from_millis(2_500);
+
+/// The content of [`Volume::request`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Defaults {
+    pub(crate) start: WorkspaceStart,
+    /// The image's `NVIDIA_REQUIRE_CUDA`, so that a start needs no registry.
+    pub(crate) require_cuda: Option<String>,
+}
+
+impl Defaults {
+    pub(crate) fn of(record: &Volume) -> Self {
+        serde_json::from_str(&record.request).unwrap_or_default()
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        serde_json::json!(self).to_string()
+    }
+}
+
+/// A command that a request issues beside its main one.
+#[derive(Clone, Copy)]
+pub(crate) enum Step {
+    Create,
+    Remember,
+    Undo,
+    Snapshot(LeaseId),
+}
+
+impl Step {
+    /// Derives its request ID, so that a retry repeats no step.
+    pub(crate) fn of(self, request: RequestId) -> RequestId {
+        let number = match self {
+            Self::Create => 1,
+            Self::Remember => 2,
+            Self::Undo => 3,
+            Self::Snapshot(volume) => 4 + volume.index,
+        };
+        // Spread over all bits, because a client may count its IDs up.
+        let random = request.random ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        RequestId { random, ..request }
+    }
+}
+
+/// Returns the outcome of a request that the log has already decided.
+pub(crate) fn outcome(state: &State, caller: &Caller, request: RequestId) -> Option<Result<Done, Failure>> {
+    let answer = state.requests.get(&RequestName::of(&caller.principal(), request))?;
+    let (index, events) = (answer.index, Vec::new());
+    Some(match answer.refused.clone() {
+        Some(rejection) => Err(Failure::refused(*rejection, Some(index))),
+        None => Ok(Done { request, index, events }),
+    })
+}
+
+pub(crate) fn name_of(
+    caller: &Caller,
+    tenant: Option<TenantId>,
+    kind: VolumeKind,
+    name: &str,
+) -> Result<VolumeName, Failure> {
+    Ok(VolumeName::new(&tenant_of(caller, tenant)?, kind, &name.parse()?))
+}
+
+pub(crate) fn find<'a>(state: &'a State, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
+    state
+        .volume(name)
+        .map_err(|rejection| Failure::refused(rejection, None))
+}
+
+pub(crate) async fn act(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    name: &VolumeName,
+    action: VolumeAction,
+) -> Result<Done, Failure> {
+    issue(api, caller, request, action.on(name.clone())).await
+}
+
+/// Names the volume whose snapshots are stored under this ID, if it is not a lease's.
+pub(crate) fn describe(state: &State, id: LeaseId) -> Option<String> {
+    let name = state.volume_by_id(id)?.name;
+    Some(format!("{} {}/{}", name.kind, name.tenant, name.name))
+}
+
+pub(crate) fn node_name(state: &State, node: NodeId) -> String {
+    state
+        .nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |node| node.spec.label.to_string())
+}
+
+/// The time between two moments, in whole seconds.
+pub(crate) fn age(then: Timestamp, now: Timestamp) -> Span {
+    Span::seconds(now.since(then).0.div_ceil(1_000))
+}
+
+/// Says why a volume's newest files cannot be saved, and how old its snapshot is.
+pub(crate) fn unsaved(state: &State, volume: VolumeRef<'_>, now: Timestamp) -> Option<String> {
+    let (node, saved) = (node_name(state, volume.status.dirty?.node), volume.status.saved);
+    let cause = match state.unsaved_node(volume) {
+        Some(_) => format!(
+            "node {node} keeps the newest files, but cannot save them: {}",
+            volume.status.failure.as_ref()?
+        ),
+        None => format!("node {node} is lost with the newest files"),
+    };
+    Some(format!(
+        "{cause}; the saved files are from {saved} ({} ago)",
+        age(saved, now)
+    ))
+}
+
+/// Returns a state in which a volume's current snapshot has everything that was written before the request was first sent.
+pub(crate) async fn sync(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    name: &VolumeName,
+) -> Result<Arc<State>, Failure> {
+    let (reading, committed) = (fresh(api).await?, &api.parts().committed);
+    let (before, now) = (find(&reading.state, name)?, reading.now);
+    if before.status.dirty.is_none() || outcome(&reading.state, caller, request).is_some() {
+        return Ok(reading.state.clone());
+    }
+    let step = Step::Snapshot(before.id()).of(request);
+    let index = act(api, caller, step, name, VolumeAction::RequestSnapshot).await?.index;
+    let failed = |why: &str| {
+        Failure::new(
+            StatusCode::CONFLICT,
+            "snapshot-failed",
+            format!("cannot take a snapshot of {name}: {why}"),
+        )
+    };
+    let mut deadline = std::pin::pin!(tokio::time::sleep(SNAPSHOT_WAIT));
+    loop {
+        let state = committed.state();
+        let volume = find(&state, name)?;
+        if let Some(lost) = volume
+            .status
+            .rollback
+            .filter(|new| before.status.rollback != Some(*new))
+        {
+            return Err(failed(&format!(
+                "its node was lost; try again to use the files from {}",
+                lost.files_from
+            )));
+        }
+        if volume.status.dirty.is_none() || volume.status.saved_index >= index {
+            return Ok(state);
+        }
+        // A failure is reported only now, because the requested attempt may clear it.
+        tokio::select! {
+            () = committed.advanced(state.applied.index) => {}
+            () = &mut deadline => return Err(match unsaved(&state, volume, now) {
+                Some(why) => failed(&why),
+                None => Failure::new(StatusCode::SERVICE_UNAVAILABLE, SNAPSHOT_PENDING, format!("waiting for a snapshot of {name}")),
+            }),
+        }
+    }
+}
+
+/// Takes fresh snapshots of everything that a lease with these fields reads.
+pub(crate) async fn sync_mounts(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    tenant: &TenantId,
+    fields: &Fields,
+) -> Result<(), Failure> {
+    let read = fields.mounts.iter().flatten().filter(|mount| !mount.writable);
+    let names: Vec<_> = read.map(|mount| mount.of(tenant)).collect();
+    try_join_all(names.iter().map(|name| sync(api, caller, request, name)))
+        .await
+        .map(drop)
+}
+
+/// The root that `from_workspace` asks for.
+pub(crate) fn copied_root(options: &LeaseOptions) -> Option<Mount> {
+    Some(Mount::new(
+        VolumeKind::Workspace,
+        options.from_workspace.clone()?,
+        String::new(),
+        false,
+    ))
+}
+
+/// A tenant's saved image takes precedence over the catalog and the registry.
+fn saved_root(state: &State, tenant: &TenantId, image: &Image) -> Option<Mount> {
+    let mount = Mount::new(VolumeKind::Image, image.name.parse().ok()?, String::new(), false);
+    (image.archive.is_none() && state.volume(&mount.of(tenant)).is_ok()).then_some(mount)
+}
+
+/// Turns an order's saved image and named volumes into mounts, and gives it the image of its root.
+pub(crate) fn take_mounts(
+    state: &State,
+    tenant: &TenantId,
+    order: &mut LeaseOrder,
+    root: Option<Mount>,
+) -> Result<Fields, Failure> {
+    if let Some(root) = root.as_ref().filter(|_| order.job.image.is_some()) {
+        return Err(Failure::bad_request(format!(
+            "invalid field `job.image`: workspace {} keeps its own image",
+            root.name
+        )));
+    }
+    let mut mounts = Vec::from_iter(root.or_else(|| saved_root(state, tenant, order.job.image.as_ref()?)));
+    if let Some(root) = mounts.first() {
+        order.job.image = find(state, &root.of(tenant))?.image();
+        if order.job.image.iter().flat_map(|image| &image.archive).any(|archive| !state.is_stored(archive)) {
+            let detail = format!("{} has lost every replica of its image; restore its mirror", root.of(tenant));
+            return Err(Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "image-unavailable", detail));
+        }
+    }
+    let spans_nodes = order.nodes.is_some_and(|nodes| nodes > 1) || order.spread == Spread::Zones;
+    for named in order
+        .job
+        .volumes
+        .extract_if(.., |volume| !volume.source.starts_with('/'))
+    {
+        let invalid = |_| {
+            Failure::bad_request("invalid field `job.volumes`: `source` must be a volume's name or an absolute path")
+        };
+        let name: Name = named.source.parse().map_err(invalid)?;
+        let writable = named
+            .writable
+            .unwrap_or(!spans_nodes && order.kind != LeaseKind::Service);
+        let mount = Mount::new(VolumeKind::Volume, name, named.target, writable);
+        find(state, &mount.of(tenant))?;
+        if mounts.iter().any(|other| !other.is_root() && other.name == mount.name) {
+            return Err(Failure::bad_request(format!(
+                "invalid field `job.volumes`: volume {} is mounted twice",
+                mount.name
+            )));
+        }
+        order.single_node |= writable && !spans_nodes;
+        mounts.push(mount);
+    }
+    let mut fields = Fields::default();
+    fields.mounts = (!mounts.is_empty()).then_some(mounts);
+    Ok(fields)
+}
+
+/// The inverse of [`take_mounts`], for a lease that has no workspace.
+pub(crate) fn put_mounts(order: &mut LeaseOrder, mounts: &[Mount]) {
+    for mount in mounts {
+        let (name, target, writable) = (mount.name.to_string(), mount.target.clone(), Some(mount.writable));
+        match mount.is_root() {
+            true => {
+                order.job.image = Some(Image {
+                    name,
+                    ..Image::default()
+                })
+            }
+            false => order.job.volumes.push(holdfast_proto::job::Volume {
+                source: name,
+                target,
+                writable,
+            }),
+        }
+    }
+}
