@@ -61,9 +61,7 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
         tree = serde_json::from_slice(text).unwrap_or_default();
     }
     if make_integers(&mut tree) {
-        // Lines and columns would not be those of the request.
-        let text = tree.to_string();
-        return serde_json::from_str(&text).map_err(|error| invalid::<T>(text.as_bytes(), &tree, &error, ""));
+        return parse_value(&tree);
     }
     let place = format!(" (line {}, column {})", error.line(), error.column());
     Err(invalid::<T>(
@@ -72,6 +70,14 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
         &error,
         if error.line() == 0 { "" } else { &place },
     ))
+}
+
+/// Like [`parse`], for a body that was assembled here, so that lines and columns mean nothing.
+pub(crate) fn parse_value<T: DeserializeOwned>(value: &Value) -> Result<T, Failure> {
+    let mut tree = value.clone();
+    make_integers(&mut tree);
+    let text = tree.to_string();
+    serde_json::from_str(&text).map_err(|error| invalid::<T>(text.as_bytes(), &tree, &error, ""))
 }
 
 /// Rewrites `1000.0` as `1000`: JSON Schema counts it as an integer, and serde does not. Returns whether there was any.

@@ -48,11 +48,16 @@ pub async fn issue(api: &Api, caller: &Caller, request: RequestId, command: Comm
 
 /// Refuses what the log would refuse now. Nothing is proposed.
 pub fn rehearse(api: &Api, caller: &Caller, state: &State, command: Command) -> Result<(), Failure> {
+    simulate(api, caller, state, command).map(drop)
+}
+
+/// Applies a command to a copy of the state.
+pub(crate) fn simulate(api: &Api, caller: &Caller, state: &State, command: Command) -> Result<Machine, Failure> {
     let mut envelope = envelope(api, caller, None, command)?;
     envelope.stamp = state.applied.stamp;
-    let applied = Machine::new(state.clone()).apply_unheard(state.applied.index + 1, &envelope);
-    let refused = applied.outcome.err();
-    refused.map_or(Ok(()), |rejection| Err(Failure::refused(rejection, None)))
+    let mut machine = Machine::new(state.clone());
+    let refused = machine.apply_unheard(state.applied.index + 1, &envelope).outcome.err();
+    refused.map_or(Ok(machine), |rejection| Err(Failure::refused(rejection, None)))
 }
 
 async fn propose(api: &Api, request: RequestId, envelope: Envelope) -> Result<Done, Failure> {
@@ -91,6 +96,13 @@ pub async fn issue_many(
         }
         if matches!(command.split().0, Command::Service { .. }) {
             ends.push(Err(Failure::bad_request("a service must be changed over HTTP")));
+            continue;
+        }
+        // Only the HTTP API measures snapshots and checks a workspace's image.
+        if matches!(command.split().0, Command::Set { setting } if matches!(**setting, Setting::Volume(..))) {
+            ends.push(Err(Failure::bad_request(
+                "a workspace or volume must be changed over HTTP",
+            )));
             continue;
         }
         // A tenant that chose its token's id could pass for a node, or for a forgotten token, in the audit log.

@@ -26,6 +26,9 @@ use crate::auth::{Needs, require};
 use crate::list::table::List;
 use crate::problem::{self, Failure};
 use crate::report::endpoint as report;
+use crate::ssh;
+use crate::volume_files::{self, mirror};
+use crate::workspace::{self, lifecycle};
 use crate::{
     Api, backup, bill, checkpoint, cluster, drain, drill, event, gpu, gzip, health, join, lease, log, metrics,
     middleware, node, preview, queue, quote, reservation, schema, state, subscription, tenant, token, webhook,
@@ -65,7 +68,44 @@ pub fn table() -> Vec<Route> {
         .chain(sign_in_routes())
         .chain(monitoring_routes())
         .chain(service_routes())
+        .chain(workspace_routes())
         .collect()
+}
+
+#[rustfmt::skip]
+fn workspace_routes() -> Vec<Route> {
+    let mut routes = vec![
+        route::<lifecycle::__path_create, _, _>(Needs::Leases, lifecycle::create),
+        route::<lifecycle::__path_start, _, _>(Needs::Leases, lifecycle::start),
+        route::<lifecycle::__path_stop, _, _>(Needs::Leases, lifecycle::stop),
+        route::<workspace::__path_fork, _, _>(Needs::Leases, workspace::fork),
+        route::<workspace::__path_save_image, _, _>(Needs::Leases, workspace::save_image),
+        route::<workspace::__path_create_volume, _, _>(Needs::Leases, workspace::create_volume),
+        route::<workspace::__path_list, _, _>(Needs::Reads, workspace::list),
+        route::<workspace::__path_list_volumes, _, _>(Needs::Reads, workspace::list_volumes),
+        route::<workspace::__path_list_images, _, _>(Needs::Reads, workspace::list_images),
+    ];
+    for collection in ["workspaces", "volumes", "saved-images"] {
+        let mut shared = vec![
+            route::<workspace::__path_show, _, _>(Needs::Reads, workspace::show),
+            route::<workspace::__path_delete, _, _>(Needs::Leases, workspace::delete),
+        ];
+        if collection != "saved-images" {
+            shared.extend([
+                route::<workspace::__path_snapshots, _, _>(Needs::Reads, workspace::snapshots),
+                route::<workspace::__path_take_snapshot, _, _>(Needs::Leases, workspace::take_snapshot),
+                route::<workspace::__path_delete_snapshots, _, _>(Needs::Leases, workspace::delete_snapshots),
+                route::<workspace::__path_delete_snapshot, _, _>(Needs::Leases, workspace::delete_snapshot),
+                route::<workspace::__path_restore, _, _>(Needs::Leases, workspace::restore),
+                route::<volume_files::__path_download, _, _>(Needs::Leases, volume_files::download),
+                route::<volume_files::__path_import, _, _>(Needs::Leases, volume_files::import),
+                route::<mirror::__path_set, _, _>(Needs::Leases, mirror::set),
+                route::<mirror::__path_check, _, _>(Needs::Leases, mirror::check),
+            ]);
+        }
+        routes.extend(shared.into_iter().map(|route| Route { path: route.path.replace("workspaces", collection), ..route }));
+    }
+    routes
 }
 
 #[rustfmt::skip]
@@ -165,9 +205,19 @@ fn job_routes() -> Vec<Route> {
         route::<storage::__path_show, _, _>(Needs::Leases, storage::show),
         route::<storage::__path_delete_lease, _, _>(Needs::Leases, storage::delete_lease),
         route::<storage::__path_delete_files, _, _>(Needs::Leases, storage::delete_files),
+        route::<ssh::__path_show, _, _>(Needs::Reads, ssh::show),
+        route::<ssh::__path_list, _, _>(Needs::Leases, ssh::list),
+        route::<ssh::__path_add, _, _>(Needs::Leases, ssh::add),
+        route::<ssh::__path_remove, _, _>(Needs::Leases, ssh::remove),
         route::<secret::__path_list, _, _>(Needs::Leases, secret::list),
         route::<secret::__path_set, _, _>(Needs::Leases, secret::set),
         route::<secret::__path_remove, _, _>(Needs::Leases, secret::remove),
+        route::<crate::link::__path_list, _, _>(Needs::Reads, crate::link::list),
+        route::<crate::link::__path_ticket, _, _>(Needs::Leases, crate::link::ticket),
+        route::<crate::template::__path_list, _, _>(Needs::Reads, crate::template::list),
+        route::<crate::template::__path_show, _, _>(Needs::Reads, crate::template::show),
+        route::<crate::template::__path_set, _, _>(Needs::Operator, crate::template::set),
+        route::<crate::template::__path_delete, _, _>(Needs::Operator, crate::template::delete),
         route::<image::__path_list, _, _>(Needs::Reads, image::list),
         route::<image::__path_set, _, _>(Needs::Operator, image::set),
     ]

@@ -16,4 +16,5 @@ mod session;
 mod stream;
 mod subscription;
 mod webhook;
+mod workspace;
 mod writes;

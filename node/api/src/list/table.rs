@@ -120,6 +120,7 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
             owner(),
             filter("status", Kind::Text, &["/status"], "Filter by one status"),
         ]),
+        list("/v1/ssh-keys", "keys", &[Ascending("/name")], vec![name(&["/name"])]),
         list("/v1/secrets", "secrets", &[Ascending("")], vec![
             filter("name", Kind::Variable, &[""], "Filter by name"),
         ]),
@@ -128,6 +129,10 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
             tenant(),
             status(Kind::any_of(&["starting", "ready", "updating", "idle", "halted", "failed", "stopped", "deleting"])),
         ]),
+        list("/v1/templates", "templates", &[Ascending("/name")], vec![name(&["/name"])]),
+        list("/v1/workspaces", "workspaces", &[Ascending("/tenant"), Ascending("/name")], vec![name(&["/name"]), tenant()]),
+        list("/v1/volumes", "volumes", &[Ascending("/tenant"), Ascending("/name")], vec![name(&["/name"]), tenant()]),
+        list("/v1/saved-images", "images", &[Ascending("/tenant"), Ascending("/name")], vec![name(&["/name"]), tenant()]),
         list("/v1/images", "images", &[Ascending("/name")], vec![name(&["/name"])]),
         list("/v1/leases/{lease}/checkpoints", "checkpoints", &[Descending("/id")], vec![
             filter("name", Kind::Text, &["/name"], "Filter by name"),

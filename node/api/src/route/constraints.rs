@@ -18,6 +18,7 @@ use holdfast_proto::limits::{
     LEASE_DURATION_MS_MAX, LEASE_DURATION_MS_MIN, NAME_BYTES_MAX, REQUEST_MODELS_MAX, STORAGE_BYTES_MAX,
     TENANT_LIMITS_MAX, TEXT_BYTES_MAX, WORKLOAD_WORDS_MAX,
 };
+use holdfast_proto::link::{DEFAULT_IMAGES_MAX, PORTS_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
 use holdfast_proto::reservation::{WINDOW_MS_MAX, WINDOW_MS_MIN};
@@ -26,6 +27,7 @@ use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX};
 use holdfast_proto::stall::TIMEOUTS;
 use holdfast_proto::tariff::Tariff;
 use holdfast_proto::tenant::Role;
+use holdfast_proto::volume::KEEP_UNPAID;
 use holdfast_proto::webhook::URL_BYTES_MAX;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -63,7 +65,8 @@ fn lease_rules() -> Vec<Rule> {
     let no_nul = json!({ "type": "string", "pattern": r"^[^\x00]*$" });
     let weight = json!({ "type": "integer", "minimum": 1, "maximum": WEIGHT_MAX });
     vec![
-        ("LeaseOrder ReservationOrder LeaseSize", "devices", range(1, LEASE_DEVICES_MAX)),
+        ("LeaseOrder", "devices", range(0, LEASE_DEVICES_MAX)),
+        ("ReservationOrder LeaseSize", "devices", range(1, LEASE_DEVICES_MAX)),
         ("LeaseOrder", "devices_max nodes", range(1, LEASE_DEVICES_MAX)),
         ("LeaseOrder", "share_milli", range(1, DEVICE_MILLI - 1)),
         (ORDERS, "compute_capability_min", range(0, u16::MAX)),
@@ -99,9 +102,11 @@ fn lease_rules() -> Vec<Rule> {
         ("Job", "secrets", json!({ "maxItems": SECRETS_MAX, "items": Kind::Variable.schema() })),
         ("Job", "sync_interval", range(1_000, 86_400_000)),
         ("Job", "checkpoint_mirror", json!({ "pattern": "^s3://" })),
+        ("MirrorOrder", "url", json!({ "pattern": r"^s3://[A-Za-z0-9][A-Za-z0-9._-]*(/[^\x00-\x1f\x7f-\x9f]*)?$", "maxLength": TEXT_BYTES_MAX })),
         ("Input Output", "url", json!({ "pattern": "^s3://" })),
         ("Input Output FileEntry", "path", json!({ "pattern": r"^[^/\x00][^\x00]*$" })),
         ("Volume", "source", text()),
+        ("Volume", "source", json!({ "anyOf": [{ "pattern": "^/" }, named("Name")] })),
         ("Volume", "target", json!({ "pattern": r"^/[^\x00-\x1f\x7f-\x9f]+$" })),
         ("UploadOrder", "entries", json!({ "maxItems": FILES_MAX })),
         ("FileEntry", "chunks", json!({ "items": { "allOf": [named("Chunk"), { "properties": { "bytes": range(1, CHUNK_BYTES) } }] } })),
@@ -116,7 +121,9 @@ fn pricing_rules() -> Vec<Rule> {
     vec![
         ("ReservationOrder CommitmentTerm", "months", range(1, COMMITMENT_MONTHS_MAX)),
         ("CommitmentTerm", "discount_ppm", range(0, WHOLE_PPM)),
-        ("ComparisonOrder", "devices", range(1, LEASE_DEVICES_MAX)),
+        ("CpuTerms", "core_micros_per_hour gib_micros_per_hour", range(0, 1_000_000_000_000_u64)),
+        ("CpuTerms", "leases_max", range(0, u32::MAX)),
+        ("ComparisonOrder", "devices", range(0, LEASE_DEVICES_MAX)),
         ("ComparisonOrder", "share_milli", range(1, DEVICE_MILLI - 1)),
         ("ComparisonOrder", "models", json!({ "maxItems": REQUEST_MODELS_MAX, "items": model() })),
         ("ComparisonOrder", "duration_ms", range(LEASE_DURATION_MS_MIN, LEASE_DURATION_MS_MAX)),
@@ -133,6 +140,7 @@ fn pricing_rules() -> Vec<Rule> {
         ("BillingPolicy", "sla_tiers", json!({ "maxItems": SLA_TIERS_MAX })),
         ("SlaTier", "below_ppm", range(1, WHOLE_PPM)),
         ("SlaTier", "credit_ppm", range(0, WHOLE_PPM)),
+        ("BillingPolicy", "keep_unpaid", range(KEEP_UNPAID.start().0, KEEP_UNPAID.end().0)),
         ("BillingPolicy", "lost_work_max", range(0, LOST_WORK_MAX.0)),
         ("BillingPolicy", "new_tenant_credit_limit_micros", range(0, CAP_MICROS_MAX)),
         ("BillingPolicy", "new_tenant_devices_max", range(0, u32::MAX)),
@@ -165,10 +173,29 @@ fn service_rules() -> Vec<Rule> {
     ]
 }
 
+#[rustfmt::skip]
+fn link_rules() -> Vec<Rule> {
+    vec![
+        ("LeaseOrder", "ports public_ports templates", json!({ "maxItems": PORTS_MAX })),
+        ("LeaseOrder", "ports public_ports", json!({ "items": { "type": "integer", "minimum": 1, "maximum": u16::MAX } })),
+        ("AppTemplate", "port", range(1, u16::MAX)),
+        ("AppTemplate", "title", json!({ "maxLength": 63 })),
+        ("AppTemplate", "command setup", json!({ "maxLength": 4_096, "pattern": r"^[^\x00]*$" })),
+        ("AppTemplate", "command", json!({ "minLength": 1 })),
+        ("AppTemplate", "default_for", json!({ "maxItems": DEFAULT_IMAGES_MAX })),
+    ]
+}
+
 fn rules() -> impl Iterator<Item = Rule> {
-    [lease_rules(), cluster_rules(), pricing_rules(), service_rules()]
-        .into_iter()
-        .flatten()
+    [
+        lease_rules(),
+        cluster_rules(),
+        link_rules(),
+        pricing_rules(),
+        service_rules(),
+    ]
+    .into_iter()
+    .flatten()
 }
 
 #[rustfmt::skip]
@@ -199,6 +226,7 @@ fn cluster_rules() -> Vec<Rule> {
         ("TokenOrder/oneOf/1", "role", named("Role")),
         ("TokenOrder/oneOf/1", "tenant project", named("Name")),
         ("TokenOrder/oneOf/1", "note", text()),
+        ("SshKeyOrder", "public_key", json!({ "pattern": r"(ssh|ecdsa)-\S+\s+AAAA" })),
         ("SecretOrder", "value", json!({ "maxLength": SECRET_BYTES_MAX, "pattern": r"^[^\x00]*$" })),
         ("ImageOrder", "variants", json!({ "maxItems": VARIANTS_MAX })),
         ("Variant", "reference", json!({ "minLength": 1 })),
@@ -275,6 +303,27 @@ pub(super) fn apply(schemas: &mut Value) {
                 refine(schema, &keywords);
             }
         }
+    }
+    add_workspace_orders(schemas);
+}
+
+/// Gives the requests that create and start a workspace the members of a lease request.
+fn add_workspace_orders(schemas: &mut Value) {
+    let mut members = schemas["LeaseOrder"]["properties"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    members.retain(|name, _| !crate::workspace::lifecycle::FIXED.contains(&name.as_str()));
+    let mut order = json!({ "type": "object", "additionalProperties": false, "properties": members });
+    let mut start = order.clone();
+    order["required"] = json!(["name", "devices"]);
+    order["properties"]["name"] = named("Name");
+    let nullable = |schema: &mut Value| *schema = json!({ "anyOf": [schema.take(), { "type": "null" }] });
+    nullable(&mut start["properties"]["environment"]["additionalProperties"]);
+    members.keys().for_each(|name| nullable(&mut start["properties"][name]));
+    for (name, mut schema) in [("WorkspaceOrder", order), ("WorkspaceStart", start)] {
+        schema["description"] = json!(schemas[name]["description"].as_str().unwrap_or_default());
+        schemas[name] = schema;
     }
 }
 

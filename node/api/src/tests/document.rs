@@ -14,6 +14,7 @@ use holdfast_proto::reservation::ReserveDevices;
 use holdfast_proto::subscription::{EventFilter, Subscription, SubscriptionKey};
 use holdfast_proto::time::Span;
 use holdfast_proto::webhook::CreateWebhook;
+use holdfast_ssh::key::KeyPair;
 use holdfast_storage::machine::LEVEL_MAX;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -102,6 +103,13 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/services/{service}/update") => Some(json!({ "health": { "path": "/" } })),
         ("post", "/v1/services/{service}/rollback") => Some(json!({ "revision": 1 })),
         ("post", "/v1/services/{service}/keys" | "/v1/maintenance") => Some(json!({})),
+        ("post", "/v1/workspaces") => Some(json!({ "name": "dev", "devices": 1 })),
+        ("post", "/v1/workspaces/{name}/fork" | "/v1/workspaces/{name}/save-image") => Some(json!({ "name": "copy" })),
+        ("post", "/v1/workspaces/{name}/start") => Some(json!({ "devices": 1 })),
+        ("post", "/v1/workspaces/{name}/restore" | "/v1/volumes/{name}/restore") => Some(json!({ "snapshot": 1 })),
+        ("put", _) if path.ends_with("/mirror") => Some(json!({ "url": format!("s3://bucket{path}") })),
+        ("post", _) if path.ends_with("/mirror/check") => Some(json!({ "url": null })),
+        ("post", "/v1/volumes") => Some(json!({ "name": "data" })),
         ("put", "/v1/health/policy") => Some(json!({ "migrate": true })),
         ("post", "/v1/leases" | "/v1/quotes" | "/v1/previews") => Some(order),
         ("post", "/v1/reservations" | "/v1/reservations/quote") => Some(json!({ "devices": 1, "duration_ms": 60_000 })),
@@ -139,6 +147,10 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
             "label": "n2", "zone": "a", "role": "replica",
             "address": { "host": "10.0.0.2", "main_port": 1, "lease_port": 2, "bulk_port": 3 } }),
         ),
+        ("put", "/v1/templates/{name}") => Some(json!({ "port": 80, "command": "serve" })),
+        ("post", "/v1/ssh-keys") => {
+            Some(json!({ "public_key": KeyPair::from_seed(&[1; 32]).public(), "name": "gone" }))
+        }
         ("put", "/v1/images/{name}") => Some(json!({ "variants": [{ "reference": "base:1" }] })),
         ("post", "/v1/leases/{lease}/migrate") => Some(json!({})),
         _ => None,
@@ -151,8 +163,12 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
 
 fn fill(method: &str, path: &str, lease: LeaseId) -> String {
     let filled = path
+        .replace("{name}/snapshots", "kept/snapshots")
+        .replace("/workspaces/", "/workspaces/dev-")
+        .replace("{snapshot}", "1")
         .replace("{service}", if method == "delete" { "gone" } else { "kept" })
         .replace("{lease}", &lease.to_string())
+        .replace("{port}", "80")
         .replace("{files}", "cache")
         .replace("{month}", "current")
         .replace("{node}", "n1")
@@ -169,8 +185,14 @@ fn fill(method: &str, path: &str, lease: LeaseId) -> String {
     }
 }
 
+fn template(name: &str) -> Command {
+    let setting = serde_json::from_value(json!({ "template": [name, { "port": 80, "command": "serve" }] })).unwrap();
+    Command::Set { setting }
+}
+
 async fn accepted(world: &World) -> LeaseId {
-    let order = LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]);
+    let mut order = json!(LeaseOrder::new(1, 3_600_000, vec!["true".to_owned()]));
+    order["public_ports"] = json!([80]);
     let client = world.client(Some(&world.operator));
     client
         .command::<LeaseAccepted>(Method::POST, "/v1/leases", &order)
@@ -233,6 +255,7 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
         setting: serde_json::from_value(secret).unwrap(),
     });
     for name in ["kept", "gone"] {
+        world.operate(template(name));
         let instance = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
         let (client, order) = (
             world.client(Some(&world.operator)),
@@ -243,6 +266,7 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
             .await
             .unwrap();
     }
+    super::workspace::furnish(&world);
     for subscription in ["kept", "gone"] {
         world.operate(Command::CreateSubscription(Box::new(Subscription {
             key: SubscriptionKey {
@@ -311,6 +335,11 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     // This world stores no checkpoints.
                     | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
                     | ("delete", "/v1/leases/{lease}/storage")
+                    // Nor snapshots; the workspaces suite covers these.
+                    | ("get", "/v1/workspaces/{name}/files" | "/v1/volumes/{name}/files")
+                    | ("get", "/v1/workspaces/{name}/import" | "/v1/volumes/{name}/import")
+                    | ("post", "/v1/workspaces/{name}/restore" | "/v1/volumes/{name}/restore")
+                    | ("delete", "/v1/workspaces/{name}/snapshots/{snapshot}" | "/v1/volumes/{name}/snapshots/{snapshot}")
                     // It runs no workloads and has no key for secrets; the containers suite covers these.
                     | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
                     | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
@@ -319,6 +348,8 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     | ("post" | "delete", "/v1/maintenance")
                     // Nor can it be removed; `test_replicas.py` covers this.
                     | ("post", "/v1/nodes/{node}/abandon")
+                    // It has no link domain; the workspaces suite covers this.
+                    | ("post", "/v1/leases/{lease}/links/{port}/ticket")
                     // It has no identity provider.
                     | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
                     | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")

@@ -37,6 +37,8 @@ fn method(method: &HttpMethod) -> Method {
 
 fn filled(path: &str) -> String {
     path.replace("{lease}", "lease-1")
+        .replace("{port}", "80")
+        .replace("{snapshot}", "1")
         .replace("{node}", "n1")
         .replace("{gpu}", "GPU-01010101-0101-0101-0101-010101010101")
         .replace("{token}", "tok-0000000000000001")

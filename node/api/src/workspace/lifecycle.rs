@@ -1,0 +1,300 @@
+//! Creates, starts and stops workspaces. A start is a lease that writes the workspace, and a stop is its release.
+
+use std::collections::BTreeSet;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder};
+use holdfast_client::wire::options::{LeaseRequest, Options};
+use holdfast_client::wire::workspace::{WorkspaceOrder, WorkspaceStart};
+use holdfast_proto::command::Command;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{LeaseId, RequestId, TenantId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Span;
+use holdfast_proto::volume::{Mount, REQUEST_BYTES_MAX, VolumeAction, VolumeKind, VolumeName, VolumeSource};
+use holdfast_scheduler::explain;
+use holdfast_storage::machine::calendar::START_MS;
+use holdfast_storage::machine::{Right, State as Machine};
+use serde_json::{Value, json};
+
+use super::{Target, unchanged};
+use crate::admission::require_active;
+use crate::auth::Caller;
+use crate::body::{self, Named, Posted};
+use crate::command::{Done, issue, simulate};
+use crate::order::alias::NamesModels;
+use crate::order::claim::billed_plan;
+use crate::order::{self, OfTenant, conditions, resources, shares, tenant_of};
+use crate::problem::Failure;
+use crate::quote::{limited, powered};
+use crate::read::fresh;
+use crate::volume::{Defaults, Step, act, find, outcome, sync_mounts};
+use crate::{Api, image, link, upload};
+
+/// Members of a lease request that a workspace does not take.
+pub(crate) const FIXED: [&str; 6] = ["tenant", "kind", "label", "single_node", "nodes", "from_workspace"];
+/// The main process. It waits for a session's input, which never comes, so it has no child for `pkill` to find.
+const IDLE: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; read -r _"];
+const MINUTE_MS: u64 = 60_000;
+
+fn check_members(start: &WorkspaceStart) -> Result<(), Failure> {
+    match FIXED.into_iter().find(|member| start.0.contains_key(*member)) {
+        Some("tenant") => Err(Failure::bad_request(
+            "invalid field `tenant`: pass it as a query parameter",
+        )),
+        Some(member) => Err(Failure::bad_request(format!(
+            "invalid field `{member}`: it does not apply to a workspace"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn parse(state: &Machine, members: WorkspaceStart) -> Result<LeaseRequest, Failure> {
+    let mut request: LeaseRequest = body::parse_value(&members.lease_request())?;
+    request.resolve(state);
+    Ok(request)
+}
+
+/// The lease of one start.
+struct Launch {
+    tenant: TenantId,
+    order: LeaseOrder,
+    fields: Fields,
+}
+
+impl Launch {
+    async fn plan(
+        api: &Api,
+        caller: &Caller,
+        state: &Machine,
+        name: &VolumeName,
+        start: &WorkspaceStart,
+    ) -> Result<Self, Failure> {
+        let members = Defaults::of(find(state, name)?.record).start.merged(start);
+        let (has_duration, tenant) = (members.0.contains_key("duration_ms"), name.tenant.clone());
+        let LeaseRequest { mut order, options, .. } = parse(state, members)?;
+        order.label = Some(name.name.clone());
+        if order.command.is_empty() && options.entrypoint.is_none() && options.image_args != Some(true) {
+            order.command = IDLE.map(str::to_owned).into();
+        }
+        let root = Mount::new(name.kind, name.name.clone(), String::new(), true);
+        let (mut fields, _) = image::admit_in(api, state, &tenant, &mut order, Some(root)).await?;
+        powered(state, &resources(order.clone()), &conditions(&order))?;
+        fields.merge(&link::admit(state, &tenant, &order, &options)?);
+        fields.merge(&order::fields(&order));
+        fields.merge(&shares(&order, state.cluster.level));
+        fields.merge(&options.fields());
+        let mut launch = Self { tenant, order, fields };
+        // The planner takes only valid requests.
+        simulate(api, caller, state, launch.command()).map_err(|failure| launch.explain(state, failure))?;
+        if !has_duration {
+            launch.order.duration_ms = launch.until_reservation(api, state).unwrap_or(launch.order.duration_ms);
+        }
+        Ok(launch)
+    }
+
+    /// Returns the longest duration with which it starts now, if only a reservation keeps it from that.
+    fn until_reservation(&self, api: &Api, state: &Machine) -> Option<u64> {
+        let (order, now) = (&self.order, state.applied.stamp.max(api.parts().standing.time()));
+        let margin = order.grace_ms.saturating_add(START_MS + MINUTE_MS);
+        let gaps = state
+            .reservations
+            .values()
+            .map(|reserved| reserved.made.window.from.since(now).0);
+        let lengths = gaps.map(|gap| gap.saturating_sub(margin) / MINUTE_MS * MINUTE_MS);
+        let lengths = Vec::from_iter(BTreeSet::from_iter(
+            lengths.filter(|length| (1..order.duration_ms).contains(length)),
+        ));
+        let (wanted, limits) = (resources(order.clone()), conditions(order));
+        let right = Right {
+            plan: billed_plan(state, order.plan),
+            priority: order.priority,
+        };
+        let fits = |length: &u64| {
+            let asked = (&wanted, &limits[..], &self.fields);
+            explain::extended_order(state, &self.tenant, asked, right, Span(*length))
+                .reason
+                .is_none()
+        };
+        if lengths.is_empty() || order.reservation.is_some() || fits(&order.duration_ms) {
+            return None;
+        }
+        lengths[..lengths.partition_point(fits)].last().copied()
+    }
+
+    fn command(&self) -> Command {
+        order::command(self.order.clone(), self.tenant.clone()).with_fields(self.fields.clone())
+    }
+
+    fn explain(&self, state: &Machine, failure: Failure) -> Failure {
+        limited(state, &resources(self.order.clone()), &conditions(&self.order), failure)
+    }
+}
+
+/// Submits a start, or returns the outcome of an earlier copy of the request.
+async fn launch(
+    api: &Api,
+    caller: &Caller,
+    request: RequestId,
+    state: &Machine,
+    name: &VolumeName,
+    start: &WorkspaceStart,
+) -> Result<Done, Failure> {
+    if let Some(earlier) = outcome(state, caller, request) {
+        return earlier;
+    }
+    let launch = Launch::plan(api, caller, state, name, start).await?;
+    sync_mounts(api, caller, request, &name.tenant, &launch.fields).await?;
+    issue(api, caller, request, launch.command()).await
+}
+
+fn accepted(done: &Done) -> Response {
+    let (lease, index) = (LeaseId::from_index(done.index), done.index);
+    done.answer(StatusCode::CREATED, &LeaseAccepted { lease, index })
+}
+
+fn without_image(mut start: WorkspaceStart) -> WorkspaceStart {
+    if let Some(Value::Object(job)) = start.0.get_mut("job") {
+        job.remove("image");
+    }
+    // It would reset the image's default templates.
+    start.0.retain(|_, value| !value.is_null());
+    start
+}
+
+/// Pins a new workspace's image, and returns the action that creates it.
+async fn define(api: &Api, state: &Machine, tenant: &TenantId, start: WorkspaceStart) -> Result<VolumeAction, Failure> {
+    let LeaseRequest {
+        mut order, mut options, ..
+    } = parse(state, start.clone())?;
+    require_active(api, tenant).await?;
+    let (fields, require_cuda) = image::admit_in(api, state, tenant, &mut order, None).await?;
+    link::workspace_defaults(state, &order, &mut options);
+    let mut start = WorkspaceStart::default().after(&without_image(start));
+    start
+        .0
+        .extend(options.templates.map(|names| ("templates".to_owned(), json!(names))));
+    let saved = fields.mounts.into_iter().flatten().find(Mount::is_root);
+    let source = saved.map(|Mount { kind, name, .. }| VolumeSource {
+        kind,
+        name,
+        snapshot: None,
+    });
+    order.job.image.take_if(|_| source.is_some());
+    upload::measure(api, tenant, &mut order.job).await?;
+    let (image, request) = (order.job.image, Defaults { start, require_cuda }.encode());
+    Ok(VolumeAction::Create { image, request, source })
+}
+
+/// Creates a workspace and starts it. If the start is rejected, nothing is created.
+#[utoipa::path(post, path = "/v1/workspaces", tag = "workspaces", request_body = WorkspaceOrder,
+    params(("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 201, description = "The lease of its first start", body = LeaseAccepted)))]
+pub(crate) async fn create(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Query(of): Query<OfTenant>,
+    Posted(order): Posted<WorkspaceOrder>,
+) -> Result<Response, Failure> {
+    let name = VolumeName::new(&tenant_of(&caller, of.tenant)?, VolumeKind::Workspace, &order.name);
+    check_members(&order.start)?;
+    let (state, step, first) = (
+        fresh(&api).await?.state,
+        Step::Create.of(request),
+        without_image(order.start.clone()),
+    );
+    let created = match outcome(&state, &caller, step) {
+        Some(earlier) => earlier?,
+        None => {
+            let command = define(&api, &state, &name.tenant, order.start).await?.on(name.clone());
+            let trial = simulate(&api, &caller, &state, command.clone())?;
+            let launch = Launch::plan(&api, &caller, trial.state(), &name, &first).await?;
+            sync_mounts(&api, &caller, request, &name.tenant, &launch.fields).await?;
+            issue(&api, &caller, step, command).await?
+        }
+    };
+    let state = fresh(&api).await?.state;
+    let is_new = |state: &Machine| {
+        let own = state.volume_by_id(LeaseId::from_index(created.index));
+        own.is_some_and(|volume| volume.status.writer.is_none() && volume.status.saved_index <= created.index)
+    };
+    if !is_new(&state) && outcome(&state, &caller, request).is_none() {
+        let detail = format!("{name} was deleted or used since this request created it; send a new request");
+        return Err(Failure::new(StatusCode::CONFLICT, "workspace-changed", detail));
+    }
+    let started = launch(&api, &caller, request, &state, &name, &first).await;
+    // The state may have changed since the trial.
+    if started.as_ref().is_err_and(|failure| failure.problem().status < 500) && is_new(&fresh(&api).await?.state) {
+        act(&api, &caller, Step::Undo.of(request), &name, VolumeAction::Delete).await?;
+    }
+    Ok(accepted(&started?))
+}
+
+/// Starts a stopped workspace, by default as it was last started.
+#[utoipa::path(post, path = "/v1/workspaces/{name}/start", tag = "workspaces", request_body = WorkspaceStart,
+    params(("name" = String, Path, description = "Its name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 201, description = "Its lease", body = LeaseAccepted)))]
+pub(crate) async fn start(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Target(name): Target,
+    Posted(members): Posted<WorkspaceStart>,
+) -> Result<Response, Failure> {
+    check_members(&members)?;
+    let state = fresh(&api).await?.state;
+    let volume = find(&state, &name)?;
+    let mut defaults = Defaults::of(volume.record);
+    defaults.start = defaults.start.after(&members);
+    let next = defaults.encode();
+    if next.len() > REQUEST_BYTES_MAX {
+        let limit = REQUEST_BYTES_MAX >> 10;
+        return Err(Failure::bad_request(format!(
+            "a workspace's options, with its `environment`, are limited to {limit} KiB"
+        )));
+    }
+    let done = launch(&api, &caller, request, &state, &name, &members).await?;
+    // A late retry must not replace the defaults of a newer start.
+    if next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {
+        act(
+            &api,
+            &caller,
+            Step::Remember.of(request),
+            &name,
+            VolumeAction::SetRequest(next),
+        )
+        .await?;
+    }
+    Ok(accepted(&done))
+}
+
+/// Releases a workspace's lease, if it has one. Every file is saved once its `state` is `stopped`.
+#[utoipa::path(post, path = "/v1/workspaces/{name}/stop", tag = "workspaces",
+    params(("name" = String, Path, description = "Its name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "It is stopping or stopped", body = Applied)))]
+pub(crate) async fn stop(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Target(name): Target,
+) -> Result<Response, Failure> {
+    let state = fresh(&api).await?.state;
+    let writer = state.writer_of(find(&state, &name)?);
+    if let Some(lease) = writer
+        .filter(|lease| lease.end_reason().is_none())
+        .map(|lease| lease.id())
+    {
+        match issue(&api, &caller, request, Command::ReleaseLease { lease }).await {
+            // It has ended meanwhile.
+            Err(failure) if matches!(failure.problem().rejection, Some(Rejection::LeaseState { .. })) => {}
+            released => return Ok(released?.applied()),
+        }
+    }
+    Ok(unchanged(request, state.applied.index))
+}

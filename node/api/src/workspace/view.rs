@@ -1,0 +1,268 @@
+//! Workspaces, volumes and saved images as clients see them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_base::gpus::percent;
+use holdfast_client::history::end_sentence;
+use holdfast_client::wire::lease::{LeaseOrder, LeaseView};
+use holdfast_client::wire::options::LeaseRequest;
+use holdfast_client::wire::workspace::{RollbackView, SnapshotView, VolumeState, VolumeView};
+use holdfast_proto::checkpoint::ShardedCheckpoint;
+use holdfast_proto::id::{LeaseId, Name, TenantId};
+use holdfast_proto::lease::{EndReason, LeaseStatus};
+use holdfast_proto::node::{NodeRole, NodeStatus};
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::{RECOVERED, VolumeKind};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::volume::VolumeRef;
+
+use crate::account::notice;
+use crate::auth::Caller;
+use crate::event::redact::{is_entitled, redact_start};
+use crate::read::Reading;
+use crate::volume::{Defaults, age, node_name, unsaved};
+use crate::{Api, archive, body, lease, link};
+
+/// What takes a pass over the whole state, and is therefore gathered once for a list.
+struct Usage<'a> {
+    readers: BTreeMap<LeaseId, Vec<LeaseId>>,
+    over_quota: BTreeSet<&'a TenantId>,
+}
+
+impl<'a> Usage<'a> {
+    fn of(state: &'a State, is_wanted: &dyn Fn(&TenantId) -> bool) -> Self {
+        let mut readers = BTreeMap::<_, Vec<_>>::new();
+        for lease in state.live_leases().filter(|lease| is_wanted(&lease.requested.tenant)) {
+            for (_, volume) in state.mounted_by(lease.id()).filter(|(mount, _)| !mount.writable) {
+                readers.entry(volume.id()).or_default().push(lease.id());
+            }
+        }
+        let stored = state.stored(is_wanted).into_iter();
+        let over =
+            stored.filter_map(|(tenant, stored)| (stored.total() > state.storage_quota(tenant)?).then_some(tenant));
+        Self {
+            readers,
+            over_quota: over.collect(),
+        }
+    }
+}
+
+pub(super) fn all(api: &Api, caller: &Caller, reading: &Reading, kind: VolumeKind) -> Vec<VolumeView> {
+    let usage = Usage::of(&reading.state, &|tenant| caller.sees(tenant));
+    let is_listed = |volume: &VolumeRef<'_>| volume.name.kind == kind && caller.sees(&volume.name.tenant);
+    let listed = reading.state.volumes().filter(is_listed);
+    listed
+        .map(|volume| build(api, caller, reading, &usage, volume))
+        .collect()
+}
+
+/// Unlike a list, it also looks for the last lease in the archive.
+pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: VolumeRef<'_>) -> VolumeView {
+    let usage = Usage::of(&reading.state, &|tenant| *tenant == volume.name.tenant);
+    let mut view = build(api, caller, reading, &usage, volume);
+    if let Some(id) = view
+        .last_lease
+        .filter(|_| view.lease.is_none() && view.kind == VolumeKind::Workspace)
+        && let Ok(Some(archived)) = archive::find(api, caller, id).await
+    {
+        let lease = view.lease.insert(archived.view(&reading.state));
+        let cause = notice::end_cause(archived.records()).map(|cause| cause.to_string());
+        view.stopped_because = view
+            .stopped_because
+            .take()
+            .or(cause)
+            .or_else(|| stopped_because(&reading.state, lease));
+    }
+    view
+}
+
+fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volume: VolumeRef<'_>) -> VolumeView {
+    let (
+        state,
+        VolumeRef {
+            name,
+            record,
+            status,
+            files,
+            ..
+        },
+    ) = (&*reading.state, volume);
+    let is_workspace = name.kind == VolumeKind::Workspace;
+    let mut start = Defaults::of(record).start;
+    let next = body::parse_value::<LeaseRequest>(&start.clone().lease_request()).ok();
+    if !is_entitled(caller, &name.tenant) {
+        redact_start(&mut start);
+    }
+    let last = status.writer.and_then(|id| state.leases.get(&id));
+    let lease = last.map(|last| lease::view(state, last, reading.now));
+    let own = lease.as_ref().filter(|_| is_workspace);
+    let readers = usage.readers.get(&volume.id()).cloned().unwrap_or_default();
+    let unsaved = unsaved(state, volume, reading.now);
+    let archive_bytes: u64 = files.uploads.iter().map(|archive| archive.bytes).sum();
+    let recovered = files
+        .list
+        .iter()
+        .filter(|one| one.name == RECOVERED && Some(one.id) != status.head);
+    let links = next
+        .as_ref()
+        .map(|next| link::of_workspace(api, state, volume, &next.options));
+    let preempted = status
+        .preempted
+        .as_ref()
+        .filter(|_| is_workspace)
+        .map(|why| format!("preempted: {why}"));
+    let mut view = VolumeView {
+        name: name.name.clone(),
+        tenant: name.tenant.clone(),
+        kind: name.kind,
+        state: state_of(state, volume, unsaved.is_some(), !readers.is_empty()),
+        created_ms: record.created.0,
+        image: record.image.as_ref().map(|image| image.name.clone()),
+        last_lease: status.writer,
+        gpus: gpus(state, own, next.as_ref().map(|next| &next.order)),
+        stopped_because: preempted.or_else(|| stopped_because(state, own?)),
+        lease,
+        request: is_workspace.then_some(start),
+        ssh: is_workspace
+            .then(|| crate::ssh::command(state, &name.tenant, &name.name))
+            .flatten(),
+        links: links.unwrap_or_default(),
+        readers,
+        bytes: volume.head().map_or(0, |shard| shard.bytes),
+        billed_bytes: state.snapshot_bytes(files).saturating_add(archive_bytes),
+        snapshot: status
+            .head
+            .and_then(|id| Some(snapshot(state, volume, volume.snapshot(id)?))),
+        saved_ms: status.saved.0,
+        dirty_on: status.dirty.map(|copy| node_name(state, copy.node)),
+        unsaved,
+        rollback: status.rollback.map(|lost| RollbackView {
+            node: node_name(state, lost.node),
+            at_ms: lost.at.0,
+            files_from_ms: lost.files_from.0,
+        }),
+        recovered: recovered.map(|one| one.id).collect(),
+        over_quota: usage.over_quota.contains(&name.tenant),
+        deleted_at_ms: status.unpaid.as_ref().map(|unpaid| unpaid.deadline.0),
+        mirror: record.mirror.clone(),
+        mirrored: status.mirrored.clone(),
+        warnings: Vec::new(),
+        as_of_ms: reading.now.0,
+    };
+    view.warnings = warnings(state, volume, &view);
+    view
+}
+
+fn state_of(state: &State, volume: VolumeRef<'_>, is_unsaved: bool, is_read: bool) -> VolumeState {
+    let is_workspace = volume.name.kind == VolumeKind::Workspace;
+    match state.writer_of(volume).map(|lease| lease.status) {
+        Some(_) if !is_workspace => VolumeState::InUse,
+        Some(LeaseStatus::Pending | LeaseStatus::Migrating) => VolumeState::Queued,
+        Some(LeaseStatus::Placed | LeaseStatus::Starting) => VolumeState::Starting,
+        Some(LeaseStatus::Active) => VolumeState::Running,
+        Some(LeaseStatus::Frozen) => VolumeState::Frozen,
+        Some(LeaseStatus::Ending(_) | LeaseStatus::Ended(_)) => VolumeState::Stopping,
+        None if is_unsaved => VolumeState::Unsaved,
+        None if volume.status.dirty.is_some() => VolumeState::Saving,
+        None if is_workspace => VolumeState::Stopped,
+        None if is_read => VolumeState::InUse,
+        None => VolumeState::Available,
+    }
+}
+
+/// The GPUs that a workspace holds, or else waits for, or else gets at its next start.
+fn gpus(state: &State, lease: Option<&LeaseView>, next: Option<&LeaseOrder>) -> Option<String> {
+    let (count, models, share) = match lease.filter(|lease| lease.end_reason.is_none()) {
+        Some(lease) if lease.devices > 0 => {
+            let held = lease.members.iter().flat_map(|member| &member.devices);
+            let models: BTreeSet<_> = held
+                .filter_map(|id| Some(state.devices.get(id)?.device.model.clone()))
+                .collect();
+            (lease.devices, Vec::from_iter(models), lease.share_milli)
+        }
+        Some(lease) => (lease.devices_min, lease.models.clone(), lease.share_milli),
+        None => (next?.devices, next?.models.clone(), next?.share_milli),
+    };
+    let models = Vec::from_iter(models.iter().map(Name::as_str)).join("|");
+    let share = share.map(|milli| format!(":{}", percent(milli))).unwrap_or_default();
+    Some(match count {
+        0 => "none".to_owned(),
+        _ if models.is_empty() => format!("{count}xany{share}"),
+        _ => format!("{count}x{models}{share}"),
+    })
+}
+
+fn stopped_because(state: &State, lease: &LeaseView) -> Option<String> {
+    let warned = state.lease_fields(lease.id).idle_warned.filter(|at| at.0 > 0);
+    let idle = warned.zip(state.health_policy().idle_release_ms);
+    let was_idle = idle.is_some_and(|(warned, wait_ms)| Timestamp(lease.since_ms).since(warned).0 >= wait_ms);
+    Some(match lease.end_reason? {
+        _ if let Some(notice) = notice::attach(state, lease.clone()).notice => notice.cause.to_string(),
+        EndReason::Released if was_idle => "its GPUs were idle".to_owned(),
+        EndReason::Released => "a stop was requested".to_owned(),
+        EndReason::Expired => "its lease expired".to_owned(),
+        EndReason::Completed => "its main process exited".to_owned(),
+        EndReason::Failed if let Some(report) = lease.progress.as_ref().filter(|text| !text.is_empty()) => {
+            format!("failed: {report}")
+        }
+        EndReason::Failed if let Some(member) = lease.members.first() => format!("failed: {}", member.state),
+        reason => end_sentence(reason).to_owned(),
+    })
+}
+
+pub(super) fn snapshot(state: &State, volume: VolumeRef<'_>, snapshot: &ShardedCheckpoint) -> SnapshotView {
+    let holders = snapshot.shards.iter().flat_map(|shard| &shard.holders);
+    let ready = holders
+        .filter_map(|node| state.nodes.get(node))
+        .filter(|node| node.status == NodeStatus::Ready);
+    let (replicas, zones): (Vec<_>, BTreeSet<_>) = ready
+        .map(|node| (node.spec.label.to_string(), node.spec.zone.to_string()))
+        .unzip();
+    SnapshotView {
+        id: snapshot.id,
+        kind: snapshot.name.clone(),
+        taken_ms: snapshot.taken.0,
+        bytes: snapshot.bytes,
+        current: volume.status.head == Some(snapshot.id),
+        replicas,
+        zones: Vec::from_iter(zones),
+    }
+}
+
+fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<String> {
+    let unpaid = |at| {
+        format!(
+            "it will be deleted at {} unless the tenant pays; see `holdfast balance`",
+            Timestamp(at)
+        )
+    };
+    let mut warnings = Vec::from_iter(view.deleted_at_ms.map(unpaid));
+    warnings.extend(view.unsaved.iter().chain(&volume.status.warning).cloned());
+    warnings.extend(volume.status.rollback.map(|lost| {
+        let (node, age) = (node_name(state, lost.node), age(lost.files_from, lost.at));
+        format!(
+            "node {node} lost; files are from {}, {age} before it was given up",
+            lost.files_from
+        )
+    }));
+    let (kind, name) = (view.kind, &view.name);
+    warnings.extend(view.recovered.iter().map(|id| {
+        format!("snapshot {id} has files that a lost node brought back; `holdfast {kind} restore {name} {id}` makes them current")
+    }));
+    let mut stores = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);
+    match view.snapshot.as_ref().map_or(&[][..], |head| &head.replicas) {
+        [] if volume.status.head.is_some() => warnings.push("its snapshot has no reachable replica".to_owned()),
+        [node] if stores.nth(1).is_some() => warnings.push(format!("its snapshot has only one replica, on {node}")),
+        _ => {}
+    }
+    if view.mirrored.as_ref().is_some_and(|mirrored| mirrored.error.is_some()) {
+        warnings.push("its mirror cannot be updated".to_owned());
+    }
+    if view.over_quota {
+        warnings.push("the tenant is over its storage quota; see `holdfast storage show`".to_owned());
+    }
+    let live = view.lease.clone().filter(|lease| lease.end_reason.is_none());
+    let notice = live.and_then(|lease| notice::attach(state, lease).notice);
+    warnings.extend(notice.map(|notice| format!("its lease will be stopped at {}: {}", notice.stop, notice.cause)));
+    warnings
+}
