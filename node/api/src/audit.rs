@@ -202,6 +202,8 @@ impl<'a> Search<'a> {
         let mut shown: Vec<_> = events.iter().filter(|record| filter.passes(state, record)).collect();
         if is_audit {
             shown = Vec::from_iter(shown.into_iter().min_by_key(|record| rank(&record.event)));
+        } else {
+            shown.retain(|record| !holdfast_client::history::is_periodic_save(&record.event));
         }
         let sees_actor = caller.sees_all() || tenant.is_some_and(|tenant| caller.sees(tenant));
         let entry = |record: &Arc<EventRecord>| LogEntry {

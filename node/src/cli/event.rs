@@ -81,8 +81,10 @@ impl EventsArgs {
         if self.strict {
             return console.print_json(&event.strict());
         }
-        // People are not shown each acknowledgement of a subscription; programs, and whoever asks for that type, are.
-        match !console.json && self.filter.kind.is_none() && matches!(event.data, Event::EventsAcknowledged { .. }) {
+        // People are not shown each acknowledgement or periodic snapshot; programs, and whoever asks for that type, are.
+        let is_routine = matches!(event.data, Event::EventsAcknowledged { .. })
+            || holdfast_client::history::is_periodic_save(&event.data);
+        match !console.json && self.filter.kind.is_none() && is_routine {
             true => Ok(()),
             false => print(event, labels, console),
         }

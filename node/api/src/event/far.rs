@@ -20,6 +20,8 @@ const REVOKED: u16 = 14;
 
 /// The tag of a lease request, whose environment may need redacting.
 const REQUESTED: u16 = 17;
+/// The tag of a service's revision, which has an environment too.
+const SERVICE_CONFIGURED: u16 = 104;
 /// The tag of a new access token, whose role may be newer than the reader.
 const TOKEN_CREATED: u16 = 13;
 /// The tag of a rejected request, whose code may be newer than the reader.
@@ -64,7 +66,7 @@ pub(super) fn take(
             && !(matches!(tag, TOKEN_CREATED | REJECTED | FIELDS_SET)
                 && too_new(&EventRecord::decode(&event.frame)?.event))
         {
-            let requested = (tag == REQUESTED)
+            let requested = matches!(tag, REQUESTED | SERVICE_CONFIGURED | FIELDS_SET)
                 .then(|| EventRecord::decode(&event.frame))
                 .transpose()?;
             let redacted = requested

@@ -67,6 +67,14 @@ pub struct Filter {
     pub(super) strict: bool,
 }
 
+fn volume_owner(event: &Event) -> Option<&TenantId> {
+    let Event::FieldsSet(set) = event else { return None };
+    match &set.entity {
+        holdfast_proto::fields::Entity::Volume(volume) => Some(&volume.tenant),
+        _ => Some(&set.fields.snapshots_of.as_ref()?.tenant),
+    }
+}
+
 impl Filter {
     /// Reads the wishes from the query's texts.
     pub fn new(caller: Caller, wishes: &Wishes) -> Result<Self, Failure> {
@@ -158,6 +166,7 @@ impl Filter {
             | Event::SpotPriceAnnounced(_)
             | Event::SpotPriceChanged(_)
             | Event::MonthClosed { .. } => true,
+            event if let Some(tenant) = volume_owner(event) => tenant == own,
             // Checkpoints outlive the lease's record.
             Event::FieldsSet(set) if let Some(checkpoints) = &set.fields.checkpoints => checkpoints.tenant == *own,
             Event::RequestRefused { .. } | Event::RequestUnchanged { .. } => {
@@ -177,6 +186,7 @@ impl Filter {
                 Event::TenantSet { tenant: of, .. } | Event::LimitsSet { tenant: of, .. } => of == tenant,
                 event if let Some(of) = event.account() => of == tenant,
                 event if let Some(service) = event.service() => service.tenant == *tenant,
+                event if let Some(of) = volume_owner(event) => of == tenant,
                 event if event.reservation().is_some() => event.reservation().map(|(_, of)| of) == Some(tenant),
                 event if event.subscription().is_some() => {
                     event.subscription().and_then(|key| key.tenant.as_ref()) == Some(tenant)

@@ -3,12 +3,15 @@
 //! It happens on the way out, so it covers events of any age. Read-only and subscriber tokens count as other readers even when
 //! they are bound to the tenant, and so does every webhook.
 
+use holdfast_client::wire::workspace::WorkspaceStart;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Digest, TenantId};
 use holdfast_proto::tenant::Role;
 use holdfast_proto::workload::Workload;
 
 use crate::auth::Caller;
+use crate::volume::Defaults;
 
 const REDACTED: &str = "[redacted]";
 
@@ -20,6 +23,20 @@ pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<
             &configured.service.tenant,
             &configured.revision.as_ref()?.template.lease.workload,
         ),
+        Event::FieldsSet(set) if let Entity::Volume(name) = &set.entity => {
+            let is_hidden = !reader.is_some_and(|reader| is_entitled(reader, &name.tenant));
+            let mut defaults = Defaults::of(
+                set.fields
+                    .volume
+                    .as_ref()
+                    .filter(|volume| is_hidden && !volume.request.is_empty())?,
+            );
+            redact_start(&mut defaults.start);
+            let (mut record, mut set) = (record.clone(), set.clone());
+            set.fields.volume.as_mut()?.request = defaults.encode();
+            record.event = Event::FieldsSet(set);
+            return Some(record);
+        }
         _ => return None,
     };
     if reader.is_some_and(|reader| is_entitled(reader, tenant)) || workload.environment.is_empty() {
@@ -42,6 +59,12 @@ pub(crate) fn is_entitled(reader: &Caller, tenant: &TenantId) -> bool {
 pub(crate) fn redact(workload: &mut Workload) {
     for (_, value) in &mut workload.environment {
         REDACTED.clone_into(value);
+    }
+}
+
+pub(crate) fn redact_start(start: &mut WorkspaceStart) {
+    if let Some(serde_json::Value::Object(variables)) = start.0.get_mut("environment") {
+        variables.values_mut().for_each(|value| *value = REDACTED.into());
     }
 }
 
