@@ -67,7 +67,7 @@ pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option
     let (set, fields) = (state.checkpoints_of(lease.id()), state.lease_fields(lease.id()));
     let newest = set.and_then(|set| state.restorable(set).ok().flatten());
     let since = running_since(lease).map(|from| from.max(newest.map_or(Timestamp(0), |newest| newest.taken)));
-    let failover = FailoverView {
+    let mut failover = FailoverView {
         checkpoint: newest.map(|newest| newest.name.clone()),
         would_lose_ms: since.map(|since| now.since(since).0),
         zones: newest.map_or(0, |newest| view(state, newest).zones),
@@ -75,6 +75,13 @@ pub(crate) fn failover(state: &Machine, lease: &Lease, now: Timestamp) -> Option
         retries: fields.retries.unwrap_or(0),
         retries_used: fields.retries_used.unwrap_or(0),
     };
+    // A workspace restarts from its snapshot.
+    if let Some((workspace, since)) = state.workspace_of(lease.id()).zip(since) {
+        let head = workspace.status.head.and_then(|id| workspace.snapshot(id));
+        failover.checkpoint = head.map(|head| format!("snapshot {}", head.id));
+        failover.zones = head.map_or(0, |head| view(state, head).zones);
+        failover.would_lose_ms = Some(now.since(since.max(workspace.status.saved)).0);
+    }
     (failover != FailoverView::default() && (set.is_some() || lease.checkpoints.is_empty())).then_some(failover)
 }
 
@@ -225,5 +232,10 @@ pub(crate) async fn transfers(State(api): State<Api>, caller: Caller) -> Json<Tr
         None => Vec::new(),
     };
     transfers.retain(|transfer| caller.sees(&transfer.tenant));
-    Json(TransferList { transfers })
+    let state = api.parts().committed.state();
+    let ids = transfers.iter().map(|transfer| transfer.lease);
+    let volumes = ids
+        .filter_map(|id| Some((id.to_string(), crate::volume::describe(&state, id)?)))
+        .collect();
+    Json(TransferList { transfers, volumes })
 }

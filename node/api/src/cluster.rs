@@ -78,6 +78,9 @@ fn replica_warnings(state: &Machine) -> impl Iterator<Item = ClusterWarning> {
         ("replicas-draining", draining, "is only on draining or drained nodes"),
     ];
     kinds.into_iter().filter_map(|(code, leases, problem)| {
+        let leases = leases
+            .into_iter()
+            .map(|id| crate::volume::describe(state, id).unwrap_or_else(|| id.to_string()));
         Some(ClusterWarning {
             code: code.to_owned(),
             message: format!("stored data of {} {problem}", name_some(leases)?),

@@ -9,10 +9,10 @@ use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, UPGRADE};
 use axum::response::{IntoResponse, Response};
 use futures_util::{SinkExt, StreamExt};
 use holdfast_client::wire::job::{Control, Frame, NOT_STARTED};
-use holdfast_proto::id::{LeaseId, NodeId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::rejection::status_name;
 use holdfast_storage::machine::state::Lease;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -37,10 +37,21 @@ pub(crate) struct ConnectQuery {
     rank: u32,
 }
 
-fn check_running(lease: &Lease) -> Result<(), Failure> {
+fn check_running(state: &holdfast_storage::machine::State, lease: &Lease) -> Result<(), Failure> {
     let (id, status) = (lease.id(), status_name(lease.status));
     let (code, detail) = match lease.status {
         LeaseStatus::Active => return Ok(()),
+        LeaseStatus::Ending(_) | LeaseStatus::Ended(_)
+            if let Some(own) = state.workspace_of(id).filter(|own| own.status.writer == Some(id)) =>
+        {
+            (
+                "lease-ended",
+                format!(
+                    "{} is stopped; start it with `holdfast workspace start {}`",
+                    own.name, own.name.name
+                ),
+            )
+        }
         LeaseStatus::Ending(_) | LeaseStatus::Ended(_) => (
             "lease-ended",
             format!("{id} has ended; `holdfast cp {id}:PATH .` still fetches its files"),
@@ -71,34 +82,39 @@ pub(crate) async fn connect(
     request: Request,
 ) -> Result<Response, Failure> {
     let lease = caller.lease(&reading.state, &id)?;
-    check_running(lease)?;
+    check_running(&reading.state, lease)?;
     let (node, lease) = (node_of(lease, query.rank)?, lease.id());
     let slot = api.admit_stream(&caller.party())?;
     if node != api.parts().node {
-        return proxy(api, caller, node, lease, request, slot).await;
+        let peer = relay(&api, node, lease, request.uri(), request.headers()).await?;
+        return Ok(splice(api, caller, hyper::upgrade::on(request), peer, slot));
     }
+    let own = api.clone();
+    let work = move |input, output| async move { Ok(own.jobs()?.clone().connect(lease, input, output).await?) };
+    accept(api, caller, request, slot, work).await
+}
+
+/// Upgrades a request, and has `work` exchange frames until it returns an exit code.
+pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'static>(
+    api: Api,
+    caller: Caller,
+    request: Request,
+    slot: Slot,
+    work: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F + Send + 'static,
+) -> Result<Response, Failure> {
     let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
     let upgrade = upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
     let upgrade = upgrade
         .max_message_size(MESSAGE_BYTES_MAX)
         .max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| async move {
-        serve(&api, &caller, lease, socket).await;
+        serve(&api, &caller, socket, work).await;
         drop(slot);
     }))
 }
 
-/// Splices the client's connection to the workload's node, which checks the caller's rights itself.
-async fn proxy(
-    api: Api,
-    caller: Caller,
-    node: NodeId,
-    lease: LeaseId,
-    mut request: Request,
-    slot: Slot,
-) -> Result<Response, Failure> {
-    let (client, (head, _)) = (hyper::upgrade::on(&mut request), request.into_parts());
-    let peer = relay(&api, node, lease, &head.uri, &head.headers).await?;
+/// Splices the client's connection to another node, which checks the caller's rights itself.
+pub(crate) fn splice(api: Api, caller: Caller, client: OnUpgrade, peer: reqwest::Response, slot: Slot) -> Response {
     let mut response = peer.status().into_response();
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
         response
@@ -121,10 +137,15 @@ async fn proxy(
         }
         drop(slot);
     });
-    Ok(response)
+    response
 }
 
-async fn serve(api: &Api, caller: &Caller, lease: LeaseId, socket: WebSocket) {
+async fn serve<F: Future<Output = Result<u8, Failure>>>(
+    api: &Api,
+    caller: &Caller,
+    socket: WebSocket,
+    work: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F,
+) {
     let (mut sink, mut source) = socket.split();
     let ((input, received), (output, mut outgoing)) = (mpsc::channel(QUEUED), mpsc::channel(QUEUED));
     let read = async {
@@ -140,9 +161,9 @@ async fn serve(api: &Api, caller: &Caller, lease: LeaseId, socket: WebSocket) {
         }
     };
     let work = async move {
-        let served = async { api.jobs()?.clone().connect(lease, received, output.clone()).await };
+        let served = work(received, output.clone());
         let last = tokio::select! {
-            served = served => served.map_or_else(|error| Control::Error(error.to_string()), Control::Exit),
+            served = served => served.map_or_else(|failure| Control::Error(failure.problem().detail.clone()), Control::Exit),
             () = revocation::ended(api, caller) => Control::Error("the token was revoked or has expired".to_owned()),
         };
         let _ = output.send(Frame::Control(last)).await;

@@ -135,7 +135,12 @@ fn guided(state: &Machine, failure: Failure) -> Failure {
         Some(Rejection::ReplicasNeeded { .. }) => "; join, start or uncordon another node, or pass --accept-data-loss",
         _ => "",
     };
-    failure.saying(remedy)
+    match failure.problem().rejection {
+        Some(Rejection::ReplicasNeeded { lease, .. }) if let Some(volume) = crate::volume::describe(state, lease) => {
+            failure.renaming(&lease.to_string(), &volume).saying(remedy)
+        }
+        _ => failure.saying(remedy),
+    }
 }
 
 /// The node with this id, or with this label among those present.

@@ -5,6 +5,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_client::wire::storage::{LeaseStorage, NodeFiles, StorageDeleted, StorageView};
+use holdfast_client::wire::workspace::VolumeStorage;
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::command::Command;
 use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
@@ -61,7 +62,15 @@ pub(crate) async fn show(
     view.quota_bytes = state.storage_quota(&tenant);
     let own = state
         .checkpoint_sets()
-        .filter(|(_, set)| set.tenant == tenant && !set.is_empty());
+        .filter(|(id, set)| set.tenant == tenant && !set.is_empty() && state.volume_by_id(*id).is_none());
+    view.volume_bytes = stored.volumes;
+    let volumes = state.volumes().filter(|volume| volume.name.tenant == tenant);
+    view.volumes.extend(volumes.map(|volume| VolumeStorage {
+        kind: volume.name.kind,
+        name: volume.name.name.clone(),
+        snapshot_bytes: state.snapshot_bytes(volume.files),
+        upload_bytes: volume.files.uploads.iter().map(|archive| archive.bytes).sum(),
+    }));
     view.leases = own.map(|(lease, set)| LeaseStorage::of(lease, set)).collect();
     view.leases.sort_by_key(|lease| {
         let kept = lease.output_bytes.saturating_add(lease.checkpoint_bytes);

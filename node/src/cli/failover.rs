@@ -72,13 +72,17 @@ pub(super) async fn transfers(args: TransfersArgs, client: &Client, console: &mu
     ];
     let transfers = &all.list.transfers;
     console.show(&all, |console, _| {
-        render::table(console.width, &head, transfers.iter().map(|one| row(one, &labels)))
+        render::table(
+            console.width,
+            &head,
+            transfers.iter().map(|one| row(one, &all.list, &labels)),
+        )
     })?;
     page::report_rest(console, &all, transfers.len(), "transfers");
     Ok(())
 }
 
-fn row(transfer: &Transfer, labels: &Labels) -> Vec<String> {
+fn row(transfer: &Transfer, list: &TransferList, labels: &Labels) -> Vec<String> {
     let path = match (transfer.rdma_bytes, transfer.quic_bytes) {
         (0, 0) if transfer.done_bytes == 0 => "",
         (0, 0) => "local",
@@ -95,8 +99,9 @@ fn row(transfer: &Transfer, labels: &Labels) -> Vec<String> {
         [node] => labels.of(node),
         _ => format!("{} nodes", transfer.from.len()),
     };
+    let id = transfer.lease.to_string();
     vec![
-        transfer.lease.to_string(),
+        list.volumes.get(&id).unwrap_or(&id).clone(),
         transfer.purpose.clone(),
         from,
         labels.of(transfer.to),

@@ -15,7 +15,7 @@ use super::which::{self, Which};
 /// What to do with stored files.
 #[derive(Debug, Subcommand)]
 pub enum StorageCommand {
-    /// Show the quota, and the uploads, outputs, checkpoints, caches and images that use it.
+    /// Show the quota, and the uploads, outputs, checkpoints, volumes, caches and images that use it.
     #[command(aliases = ["list", "ls"])]
     Show(Owner),
     /// Delete the files of ended leases, or those that nodes keep.
@@ -91,6 +91,7 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
         ("uploads", size(view.upload_bytes)),
         ("outputs", size(view.output_bytes)),
         ("checkpoints", size(view.checkpoint_bytes)),
+        ("volumes", size(view.volume_bytes)),
         (
             "on one node",
             largest
@@ -118,6 +119,21 @@ fn shown(console: &Console<'_>, view: &StorageView) -> String {
     if !view.leases.is_empty() {
         let head = ["lease", "name", "uploads", "outputs", "checkpoints", "kept until"];
         parts.push(render::table(console.width, &head, view.leases.iter().map(lease)));
+    }
+    if !view.volumes.is_empty() {
+        let rows = view.volumes.iter().map(|volume| {
+            vec![
+                volume.name.to_string(),
+                volume.kind.to_string(),
+                size(volume.snapshot_bytes),
+                size(volume.upload_bytes),
+            ]
+        });
+        parts.push(render::table(
+            console.width,
+            &["name", "kind", "snapshots", "image archive"],
+            rows,
+        ));
     }
     if !view.nodes.is_empty() {
         let head = ["node", "cache", "images", "unused uploads"];
