@@ -35,16 +35,19 @@ mod job;
 pub mod join;
 pub mod lease;
 mod leases;
+mod link;
 pub mod log;
 mod login;
 mod model;
 pub mod node;
+mod open;
 mod page;
 pub mod plan;
 mod port;
 pub mod price;
 pub mod queue;
 mod quote;
+mod read_only;
 mod recipe;
 mod release;
 pub mod render;
@@ -59,18 +62,22 @@ mod service;
 mod services;
 pub mod shape;
 pub mod show;
+mod ssh;
 mod storage;
 pub mod subscribe;
 mod tariff;
 mod tco;
+mod template;
 pub mod tenant;
 pub mod token;
 mod top;
 mod upload;
+mod volume;
 mod web;
 pub mod webhook;
 pub mod which;
 pub mod why;
+mod workspace;
 
 #[cfg(test)]
 mod tests;
@@ -217,6 +224,12 @@ pub enum Command {
     /// Upload the current directory and run a command in it on leased GPUs.
     #[command(after_help = run::RUN_HELP)]
     Run(Box<run::RunArgs>),
+    /// Create, stop and start GPU machines that keep their files.
+    #[command(subcommand, alias = "workspaces")]
+    Workspace(workspace::WorkspaceCommand),
+    /// Manage replicated directories that outlive leases.
+    #[command(subcommand, alias = "volumes")]
+    Volume(volume::VolumeCommand),
     /// Serve a model or another HTTP server behind the gateway, with autoscaling.
     #[command(subcommand, alias = "services")]
     Service(ServiceCommand),
@@ -243,13 +256,21 @@ pub enum Command {
     Copy(copy::CopyArgs),
     /// Forward local ports to a running lease.
     PortForward(port::PortArgs),
+    /// Open a port or a template of a workspace or lease in the browser.
+    Open(open::OpenArgs),
+    /// List and edit the programs that --template runs.
+    #[command(subcommand)]
+    Template(template::TemplateCommand),
+    /// SSH access.
+    #[command(flatten)]
+    Ssh(ssh::SshCommand),
     /// Manage secrets for workloads.
     #[command(subcommand, alias = "secrets")]
     Secret(secret::SecretCommand),
     /// Show and delete stored files.
     #[command(subcommand)]
     Storage(storage::StorageCommand),
-    /// List and edit the image catalog.
+    /// List and edit the image catalog, and save workspaces as images.
     #[command(subcommand, alias = "images")]
     Image(image::ImageCommand),
     /// Preview a lease's placement or what blocks it (dry run).
@@ -407,7 +428,7 @@ pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Cons
         (false, Some(index)) => View::At(index),
         (false, None) => View::Fresh,
     };
-    if (cli.stale || cli.at.is_some()) && !reads(&cli.command) {
+    if (cli.stale || cli.at.is_some()) && !read_only::reads(&cli.command) {
         let wrong = "--stale and --at apply only to commands that read cluster state";
         return console.fail(&CliError::Usage(wrong.to_owned()));
     }
@@ -432,49 +453,6 @@ pub fn run(mut arguments: Vec<OsString>, daemon: &dyn Daemon, console: &mut Cons
     }
 }
 
-/// Whether a command only reads a state of the cluster, which may be an old one.
-fn reads(command: &Command) -> bool {
-    use cluster::ClusterCommand as Cluster;
-    match command {
-        Command::Token(command) => matches!(command, token::TokenCommand::List),
-        Command::Tenant(command) => matches!(command, tenant::TenantCommand::List),
-        Command::Secret(command) => matches!(command, secret::SecretCommand::List(_)),
-        Command::Service(command) => command.is_read(),
-        Command::Fleet(command) => command.is_read(),
-        Command::Image(command) => matches!(command, image::ImageCommand::List),
-        Command::Price(command) => matches!(command, price::PriceCommand::List),
-        Command::Tariff(command) => matches!(command, tariff::TariffCommand::Show { .. }),
-        Command::Webhook(command) => {
-            matches!(
-                command,
-                webhook::WebhookCommand::List | webhook::WebhookCommand::Show(_)
-            )
-        }
-        Command::Cluster(command) => matches!(command, Cluster::Status | Cluster::State | Cluster::Backup { .. }),
-        Command::Nodes
-        | Command::Gpus
-        | Command::Balance(_)
-        | Command::Plan(_)
-        | Command::ListQueue(_)
-        | Command::Reservations
-        | Command::ListLeases(_)
-        | Command::Show(_)
-        | Command::Checkpoints(_)
-        | Command::Checkpoint(CheckpointCommand::List(_) | CheckpointCommand::Download(_))
-        | Command::Logs(_)
-        | Command::Why(_)
-        | Command::Events(_)
-        | Command::Audit(_)
-        | Command::Subscriptions
-        | Command::Invoice(_)
-        | Command::Invoices(_)
-        | Command::Usage(_)
-        | Command::Sla(_)
-        | Command::Bill(_) => true,
-        _ => false,
-    }
-}
-
 fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> Result<u8, CliError> {
     let done = |result: Result<(), CliError>| result.map(|()| code::DONE);
     match command {
@@ -495,6 +473,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Fit(args) => done(runtime()?.block_on(fit::fit(*args, console))),
         Command::Experts(command) => done(runtime()?.block_on(experts::experts(command, console))),
         Command::Finetune(args) => runtime()?.block_on(finetune::finetune(*args, console)),
+        Command::Ssh(command) => runtime()?.block_on(command.run(console)),
         Command::Demo(args) => daemon.demo(&args.arguments, console.json),
         Command::Bench(args) => daemon.bench(&args.arguments, console.json),
         Command::Chaos(args) => Err(daemon::become_chaos(&args.arguments, console.json)),
@@ -533,8 +512,12 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Service(command) => return services::service(command, client, console).await,
         Command::Fleet(command) => return command.run(client, console).await,
         Command::Top => return top::top(client, console).await,
+        Command::Workspace(command) => command.run(client, console).await?,
+        Command::Volume(command) => command.run(client, console).await?,
         Command::Audit(args) => audit::audit(args, client, console).await?,
         Command::Copy(args) => copy::copy(args, client, console).await?,
+        Command::Open(args) => open::open(args, client, console).await?,
+        Command::Template(command) => template::template(command, client, console).await?,
         Command::PortForward(args) => port::forward(args, client, console).await?,
         Command::Storage(command) => storage::storage(command, client, console).await?,
         Command::Secret(command) => secret::secret(command, client, console).await?,

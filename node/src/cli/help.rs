@@ -7,10 +7,15 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 use super::error::CliError;
 
-const GROUPS: [(&str, &str); 12] = [
+const GROUPS: [(&str, &str); 14] = [
     ("Sign in", "login logout context console"),
+    ("Workspaces and volumes", "workspace volume"),
     ("Run jobs", "run lease recipe leases show logs why renew resize release"),
-    ("Work with a job", "exec cp port-forward secret image storage"),
+    (
+        "Work with a job",
+        "exec cp port-forward open template secret image storage",
+    ),
+    ("SSH", "ssh ssh-config ssh-key"),
     ("Size, tune and serve models", "fit finetune service experts"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
     (

@@ -3,19 +3,21 @@
 use clap::{Args, Subcommand};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{ImageList, ImageOrder};
+use holdfast_client::wire::workspace::SavedImageList;
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use holdfast_proto::image::{Variant, parse_version};
+use holdfast_proto::volume::VolumeKind;
 use reqwest::Method;
 
 use super::console::Console;
 use super::error::CliError;
-use super::render;
+use super::{render, volume, workspace};
 
 /// What to do with the catalog.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// List catalog images and their variants, best first.
+    /// List catalog images and their variants, best first, and saved images.
     #[command(alias = "ls")]
     List,
     /// Make this the only variant of an image (operator).
@@ -30,6 +32,10 @@ pub enum ImageCommand {
         /// Only this variant.
         reference: Option<String>,
     },
+    /// Save a workspace's files as an image of its tenant, for use with --image.
+    Save(workspace::CopyArgs),
+    /// Delete a saved image, unless a lease or a service uses it.
+    Delete(volume::DeleteArgs),
 }
 
 /// A variant of a catalog image.
@@ -69,7 +75,9 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
     };
     let keeps = matches!(command, ImageCommand::Add(_));
     let (name, variants) = match command {
-        ImageCommand::List => return console.show(&list, table),
+        ImageCommand::List => return show(&list, client, console).await,
+        ImageCommand::Save(args) => return workspace::copy(args, VolumeKind::Image, client, console).await,
+        ImageCommand::Delete(args) => return args.delete(VolumeKind::Image, client, console).await,
         ImageCommand::Set(args) | ImageCommand::Add(args) => {
             let mut variants = variants_of(&args.name);
             variants.retain(|variant| keeps && variant.reference != args.reference);
@@ -97,7 +105,8 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
                 == 0
             {
                 return Err(CliError::NotTaken(
-                    "no such image or variant; see `holdfast image list`".to_owned(),
+                    "no such image or variant; see `holdfast image list`, and use `image delete` for a saved image"
+                        .to_owned(),
                 ));
             }
             (name, variants)
@@ -117,6 +126,19 @@ pub(super) async fn image(command: ImageCommand, client: &Client, console: &mut 
         .await?
         .body;
     console.show(&done, |_, _| told)
+}
+
+async fn show(catalog: &ImageList, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let saved = match client.get::<SavedImageList>("/v1/saved-images").await {
+        // A node of an earlier release.
+        Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => Vec::new(),
+        listed => listed?.body.images,
+    };
+    let all = serde_json::json!({ "images": catalog.images, "saved": saved });
+    console.show(&all, |console, _| match saved.is_empty() {
+        true => table(console, catalog),
+        false => format!("{}\n{}", table(console, catalog), volume::show::images(console, &saved)),
+    })
 }
 
 fn table(console: &Console<'_>, list: &ImageList) -> String {

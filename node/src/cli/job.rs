@@ -8,6 +8,7 @@ use clap::Args;
 use holdfast_base::duration;
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::wire::options::LeaseOptions;
+use holdfast_proto::id::Name;
 use holdfast_proto::image::Image;
 use holdfast_proto::job::{Input, Job, Output, Volume, relative_parts, split_url};
 use holdfast_proto::setting::is_variable_name;
@@ -23,7 +24,7 @@ pub struct JobArgs {
     /// --retries left, or else exit with 124 [default: only warn, after 15m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     stall: Option<Span>,
-    /// Run in a container: a catalog name (see `holdfast image list`), a registry reference, or a local .tar archive.
+    /// Run in a container: a catalog or saved image (see `holdfast image list`), a registry reference, or a local .tar archive.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) image: Option<String>,
     /// Run this program in place of the image's ENTRYPOINT, as its USER in its WORKDIR; the command is its arguments.
@@ -50,8 +51,9 @@ pub struct JobArgs {
     /// Time between two uploads to buckets [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     sync_interval: Option<Span>,
-    /// Mount a host directory that the operator shares; repeatable.
-    #[arg(long, short, value_name = "HOST[:PATH][:ro|rw]", value_parser = volume)]
+    /// Mount a volume (NAME:/data) or a host directory that the operator shares (/mnt/sets); repeatable. A volume is writable,
+    /// which keeps the lease on one node, except with :ro, --nodes, --spread or in a service.
+    #[arg(long, short, value_name = "SOURCE[:PATH][:ro|rw]", value_parser = volume)]
     volume: Vec<Volume>,
     /// Run the command on rank 0 only, where `mpirun` reaches all nodes; `run` implies it if the command is mpirun.
     #[arg(long)]
@@ -59,6 +61,9 @@ pub struct JobArgs {
     /// Program the leased FPGAs with this file from the working directory.
     #[arg(long, value_name = "PATH", value_parser = path)]
     bitstream: Option<String>,
+    /// Set by `run --from`.
+    #[arg(skip)]
+    pub(super) workspace: Option<Name>,
 }
 
 /// An output as it was written.
@@ -125,18 +130,25 @@ fn output_arg(text: &str) -> Result<OutputArg, String> {
         .map(|output| OutputArg { output, in_workspace })
 }
 
-fn volume(text: &str) -> Result<Volume, String> {
+pub(super) fn volume(text: &str) -> Result<Volume, String> {
     let mut parts: Vec<_> = text.split(':').collect();
     let writable = parts
         .pop_if(|mode| ["ro", "rw"].contains(mode))
         .map(|mode| mode == "rw");
     match parts[..] {
-        [source @ target] | [source, target] if source.starts_with('/') && target.starts_with('/') => Ok(Volume {
-            source: source.to_owned(),
-            target: target.to_owned(),
-            writable,
-        }),
-        _ => Err("expected absolute paths, such as /mnt/datasets:/data:ro".to_owned()),
+        [source @ target] | [source, target]
+            if (source.starts_with('/') || source.parse::<Name>().is_ok()) && target.starts_with('/') =>
+        {
+            Ok(Volume {
+                source: source.to_owned(),
+                target: target.to_owned(),
+                writable,
+            })
+        }
+        _ => Err(
+            "expected a volume or a host path, and an absolute path, such as sets:/data or /mnt/sets:/data:ro"
+                .to_owned(),
+        ),
     }
 }
 
@@ -148,6 +160,24 @@ pub(super) fn archive(image: &str) -> Option<PathBuf> {
     prefixed.or(is_file.then_some(image)).map(PathBuf::from)
 }
 
+pub(super) fn read_variables(files: &[PathBuf], console: &Console<'_>) -> Result<Vec<(String, String)>, CliError> {
+    let read = |file: &PathBuf| {
+        text::variables(&text::read(file)?, console.env)
+            .map_err(|why| CliError::Usage(format!("{}: {why}", file.display())))
+    };
+    Ok(files.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat())
+}
+
+/// The parser's own error would repeat a value that was pasted here by mistake.
+pub(super) fn check_secrets(names: &[String]) -> Result<(), CliError> {
+    if !names.iter().all(|name| is_variable_name(name)) {
+        return Err(CliError::Usage(
+            "--secret takes a name; store its value with `holdfast secret set NAME`".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
 impl JobArgs {
     /// The local file that `--image` names, if it names one.
     pub(super) fn archive(&self) -> Option<PathBuf> {
@@ -156,15 +186,17 @@ impl JobArgs {
 
     /// How the image is run, and the stall timeout.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
-        if self.image.is_none() && (self.args || self.entrypoint.is_some()) {
+        let has_image = self.image.is_some() || self.workspace.is_some();
+        if !has_image && (self.args || self.entrypoint.is_some()) {
             return Err(CliError::Usage("--entrypoint and --args need --image".to_owned()));
         }
         let mut options = LeaseOptions::default();
+        options.from_workspace.clone_from(&self.workspace);
         options.stall_ms = self.stall.map(|timeout| timeout.0);
         (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
         let has_program = command.first().is_some_and(|program| !program.starts_with('-'));
         // Otherwise the working directory is /workspace, and a cluster of an earlier release can take the lease.
-        if self.image.is_some() && (!has_program || self.args || self.entrypoint.is_some()) {
+        if has_image && (!has_program || self.args || self.entrypoint.is_some()) {
             let named = self.output.iter().filter(|output| output.in_workspace);
             let paths: Vec<_> = named.map(|named| named.output.path.clone()).collect();
             options.workspace_outputs = (!paths.is_empty()).then_some(paths);
@@ -174,20 +206,11 @@ impl JobArgs {
 
     /// The variables of the `--env-file`s.
     pub(super) fn environment(&self, console: &Console<'_>) -> Result<Vec<(String, String)>, CliError> {
-        let read = |file: &PathBuf| {
-            text::variables(&text::read(file)?, console.env)
-                .map_err(|why| CliError::Usage(format!("{}: {why}", file.display())))
-        };
-        Ok(self.env_file.iter().map(read).collect::<Result<Vec<_>, _>>()?.concat())
+        read_variables(&self.env_file, console)
     }
 
     pub(super) fn job(self) -> Result<Job, CliError> {
-        // The parser's own error would repeat a value that was pasted here by mistake.
-        if !self.secret.iter().all(|name| is_variable_name(name)) {
-            return Err(CliError::Usage(
-                "--secret takes a name; store its value with `holdfast secret set NAME`".to_owned(),
-            ));
-        }
+        check_secrets(&self.secret)?;
         let file_name = self
             .archive()
             .and_then(|file| Some(file.file_name()?.to_string_lossy().into_owned()));
@@ -216,7 +239,7 @@ impl JobArgs {
 }
 
 /// The rows of `holdfast show`.
-pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 8] {
+pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 9] {
     let job = lease.job.clone().unwrap_or_default();
     let list = |items: Vec<String>| items.join(", ");
     let output = |output: &Output| {
@@ -231,7 +254,25 @@ pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 8] {
             .as_ref()
             .map_or_else(|| image.name.clone(), |pinned| format!("{} ({pinned})", image.name))
     };
+    let (roots, named): (Vec<_>, Vec<_>) = lease.mounts.iter().partition(|mount| mount.is_root());
+    let roots = roots.iter().map(|root| {
+        format!(
+            "{}{} {}",
+            if root.writable { "" } else { "a copy of " },
+            root.kind,
+            root.name
+        )
+    });
+    let named = named.iter().map(|mount| {
+        format!(
+            "{}:{}{}",
+            mount.name,
+            mount.target,
+            if mount.writable { "" } else { ":ro" }
+        )
+    });
     [
+        ("files", list(roots.collect())),
         ("image", job.image.as_ref().map(image).unwrap_or_default()),
         ("secrets", job.secrets.join(", ")),
         (
@@ -251,6 +292,7 @@ pub(super) fn rows(lease: &LeaseView) -> [(&'static str, String); 8] {
                 job.volumes
                     .iter()
                     .map(|volume| format!("{}:{}", volume.source, volume.target))
+                    .chain(named)
                     .collect(),
             ),
         ),
@@ -297,6 +339,11 @@ mod tests {
                 .iter()
                 .all(|text| output(text).is_err())
         );
-        assert!(volume("data:/data").is_err());
+        assert_eq!(volume("data:/data").unwrap().source, "data");
+        assert!(
+            ["data", "data:ro", "data:x", "./data:/data", ":/data"]
+                .iter()
+                .all(|text| volume(text).is_err())
+        );
     }
 }

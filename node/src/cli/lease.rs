@@ -8,6 +8,7 @@ use holdfast_base::moment::Moment;
 use holdfast_base::{duration, moment};
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, LeaseView, Quote};
+use holdfast_client::wire::options::LeaseOptions;
 use holdfast_proto::id::{LeaseId, Name, ReservationId};
 use holdfast_proto::lease::{Isolation, LeaseKind, Plan};
 use holdfast_proto::setting::is_variable_name;
@@ -22,7 +23,7 @@ use super::job::JobArgs;
 use super::shape::ShapeArgs;
 use super::upload::Upload;
 use super::which::{self, Which};
-use super::{amount, quote, resource};
+use super::{amount, link, quote, resource};
 
 /// What happens at each moment, for `--help`.
 const LEASE_HELP: &str = "\
@@ -96,6 +97,9 @@ pub struct LeaseArgs {
     /// Image, secrets and data.
     #[command(flatten)]
     pub job: Box<JobArgs>,
+    /// Ports and templates.
+    #[command(flatten)]
+    pub links: Box<link::LinkArgs>,
     /// Working directory on the node.
     #[arg(long, value_name = "DIRECTORY")]
     pub folder: Option<String>,
@@ -165,7 +169,7 @@ pub enum KindWord {
     Service,
 }
 
-fn assignment(text: &str) -> Result<(String, String), String> {
+pub(super) fn assignment(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         None if is_variable_name(text) => match std::env::var(text) {
@@ -257,7 +261,8 @@ pub(super) async fn submit(
     }
     let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
-    let lease_options = args.job.options(&args.command)?;
+    let mut lease_options = args.job.options(&args.command)?;
+    args.links.apply(&mut lease_options);
     let mut order = args.order(console)?;
     // The terminal belongs to a command beside the workload, which is a shell that waits for input that never comes.
     let is_shell = is_session && lease_options.entrypoint.is_none() && lease_options.image_args.is_none();
@@ -292,8 +297,8 @@ pub(super) async fn submit(
             return Err(interrupted(exit_code, told));
         }
     };
-    if order.plan == Plan::Reserved && order.reservation.is_none() && !quiet {
-        report_claim(&accepted, client, console).await;
+    if !quiet {
+        report(&accepted, &order, &lease_options, client, console).await;
     }
     if detach {
         console.show(&accepted, |_, accepted| accepted.lease.to_string())?;
@@ -353,6 +358,24 @@ async fn confirm(order: &mut LeaseOrder, client: &Client, console: &mut Console<
     // If another lease takes the room meanwhile, this one waits for it rather than paying what was not quoted.
     order.reservation = order.reservation.or(quote.reservation);
     Ok(())
+}
+
+/// Prints a new lease's reservation and links.
+async fn report(
+    accepted: &LeaseAccepted,
+    order: &LeaseOrder,
+    options: &LeaseOptions,
+    client: &Client,
+    console: &mut Console<'_>,
+) {
+    if order.plan == Plan::Reserved && order.reservation.is_none() {
+        report_claim(accepted, client, console).await;
+    }
+    if options.ports.is_some() || options.templates.is_some() {
+        for (title, target) in link::lines(client, accepted.lease, &accepted.lease.to_string()).await {
+            console.tell(&format!("{title}: {target}"));
+        }
+    }
 }
 
 /// Says whether a `reserved` lease got a reservation. The lease exists, so a failure to read it does not fail the command.

@@ -7,6 +7,7 @@ use std::fmt;
 use holdfast_client::Client;
 use holdfast_client::wire::lease::{LeaseList, LeaseView};
 use holdfast_client::wire::page::Page;
+use holdfast_client::wire::workspace::VolumeView;
 use holdfast_proto::id::{LeaseId, Name};
 
 use super::error::CliError;
@@ -88,12 +89,21 @@ impl Which {
         }
         let ended = labelled(label, true, client).await?;
         let newest = ended.iter().max_by_key(|lease| lease.since_ms).map(|lease| lease.id);
+        if newest.is_none()
+            && client
+                .get::<VolumeView>(&format!("/v1/workspaces/{label}"))
+                .await
+                .is_ok()
+        {
+            let advice = format!("workspace {label} is stopped; start it with `holdfast workspace start {label}`");
+            return Err(CliError::LeaseUnknown(advice));
+        }
         newest.ok_or_else(|| CliError::LeaseUnknown(format!("no lease named {label}; see `holdfast leases`")))
     }
 }
 
 /// The first page of leases with this name that is not empty.
-async fn labelled(label: &Name, ended: bool, client: &Client) -> Result<Vec<LeaseView>, CliError> {
+pub(super) async fn labelled(label: &Name, ended: bool, client: &Client) -> Result<Vec<LeaseView>, CliError> {
     let (name, mut cursor) = (parameter("name", Some(label)), None);
     loop {
         let path = format!(

@@ -1,0 +1,259 @@
+//! `holdfast volume`, and the verbs that volumes share with workspaces.
+
+pub(super) mod mirror;
+pub(super) mod show;
+
+use clap::{Args, Subcommand};
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::workspace::{
+    RestoreOrder, SnapshotList, VolumeList, VolumeOrder, VolumeView, WorkspaceList,
+};
+use holdfast_client::{Client, segment};
+use holdfast_proto::id::Name;
+use holdfast_proto::volume::VolumeKind;
+use reqwest::Method;
+
+use self::mirror::{MirrorArgs, MirrorFlags};
+use super::console::Console;
+use super::error::CliError;
+use super::render;
+
+/// What to do with volumes.
+#[derive(Debug, Subcommand)]
+pub enum VolumeCommand {
+    /// Create a volume, which leases mount with --volume NAME:/PATH.
+    Create(CreateArgs),
+    /// What workspaces can do too.
+    #[command(flatten)]
+    Shared(Shared),
+}
+
+/// A new volume.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    mirror: MirrorFlags,
+}
+
+/// What to do with a workspace or a volume.
+#[derive(Debug, Subcommand)]
+pub enum Shared {
+    /// List them with their state and size.
+    #[command(alias = "ls")]
+    List {
+        /// Filter by tenant.
+        #[arg(long)]
+        tenant: Option<Name>,
+    },
+    /// Show its state, size and replicas.
+    Show(Target),
+    /// Delete it with all its files and snapshots, unless it is in use.
+    #[command(alias = "rm")]
+    Delete(DeleteArgs),
+    /// List its snapshots, newest first.
+    Snapshots(Target),
+    /// Go back to a snapshot or a mirror while no lease writes. The files that it replaces remain as a snapshot.
+    Restore {
+        /// What to restore.
+        #[command(flatten)]
+        target: Target,
+        /// Snapshot ID.
+        #[arg(required_unless_present = "from")]
+        snapshot: Option<u64>,
+        /// Restore the mirror at this s3:// prefix.
+        #[arg(long, value_name = "URL", value_parser = mirror::url, conflicts_with = "snapshot")]
+        from: Option<String>,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Keep a copy of its current snapshot in a bucket, with the tenant's AWS_* secrets.
+    Mirror(MirrorArgs),
+    /// Delete one earlier snapshot or all of them, to free storage.
+    DeleteSnapshot {
+        /// Whose snapshots.
+        #[command(flatten)]
+        of: DeleteArgs,
+        /// Snapshot ID.
+        #[arg(required_unless_present = "all")]
+        snapshot: Option<u64>,
+        /// Keep only the current snapshot and those that leases read.
+        #[arg(long, conflicts_with = "snapshot")]
+        all: bool,
+    },
+}
+
+/// A workspace, volume or saved image.
+#[derive(Debug, Clone, Args)]
+pub struct Target {
+    /// Its name.
+    pub(super) name: Name,
+    /// Tenant, for an operator [default: the token's, or `default`].
+    #[arg(long)]
+    pub(super) tenant: Option<Name>,
+}
+
+/// What to delete.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    #[command(flatten)]
+    target: Target,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// A path at or below the collection of this kind.
+pub(super) fn path(kind: VolumeKind, rest: &str, tenant: Option<&Name>) -> String {
+    let prefix = if kind == VolumeKind::Image { "saved-" } else { "" };
+    let query = tenant.map(|tenant| format!("?tenant={}", segment(tenant.as_str())));
+    format!("/v1/{prefix}{kind}s{rest}{}", query.unwrap_or_default())
+}
+
+impl Target {
+    pub(super) fn path(&self, kind: VolumeKind, suffix: &str) -> String {
+        path(
+            kind,
+            &format!("/{}{suffix}", segment(self.name.as_str())),
+            self.tenant.as_ref(),
+        )
+    }
+
+    /// As [`Self::path`], with more query parameters.
+    pub(super) fn query(&self, kind: VolumeKind, suffix: &str, query: &str) -> String {
+        format!(
+            "{}{}{query}",
+            self.path(kind, suffix),
+            if self.tenant.is_some() { '&' } else { '?' }
+        )
+    }
+
+    pub(super) async fn view(&self, kind: VolumeKind, client: &Client) -> Result<VolumeView, CliError> {
+        Ok(client.get(&self.path(kind, "")).await?.body)
+    }
+
+    /// How to name it in another command.
+    pub(super) fn words(&self) -> String {
+        let tenant = self.tenant.as_ref().map(|tenant| format!(" --tenant {tenant}"));
+        format!("{}{}", self.name, tenant.unwrap_or_default())
+    }
+}
+
+impl DeleteArgs {
+    pub(super) async fn delete(
+        &self,
+        kind: VolumeKind,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        let view = self.target.view(kind, client).await?;
+        let what = format!("{kind} {} ({})", view.name, render::size(view.bytes));
+        self.send(&self.target.path(kind, ""), &what, client, console).await
+    }
+
+    async fn send(&self, path: &str, what: &str, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+        if !self.yes && !console.is_terminal {
+            return Err(CliError::Usage(format!(
+                "this deletes {what} for good; confirm with --yes"
+            )));
+        }
+        if !self.yes && !console.ask(&format!("delete {what} for good?"))? {
+            return Err(CliError::Declined);
+        }
+        let done: Applied = client.command(Method::DELETE, path, &()).await?.body;
+        console.show(&done, |_, _| format!("{what} deleted"))
+    }
+}
+
+impl Shared {
+    pub(super) fn is_read(&self) -> bool {
+        matches!(self, Self::List { .. } | Self::Show(_) | Self::Snapshots(_))
+    }
+
+    pub(super) async fn run(
+        self,
+        kind: VolumeKind,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
+        match self {
+            Self::List { tenant } if kind == VolumeKind::Workspace => {
+                let list: WorkspaceList = client.get(&path(kind, "", tenant.as_ref())).await?.body;
+                console.show(&list, |console, list| show::workspaces(console, &list.workspaces))
+            }
+            Self::List { tenant } => {
+                let list: VolumeList = client.get(&path(kind, "", tenant.as_ref())).await?.body;
+                console.show(&list, |console, list| show::volumes(console, &list.volumes))
+            }
+            Self::Show(target) => console.show(&target.view(kind, client).await?, show::details),
+            Self::Delete(args) => args.delete(kind, client, console).await,
+            Self::Snapshots(target) => {
+                let list: SnapshotList = client.get(&target.path(kind, "/snapshots")).await?.body;
+                console.show(&list, show::snapshots)
+            }
+            Self::Mirror(args) => args.run(kind, client, console).await,
+            Self::Restore {
+                target,
+                snapshot: None,
+                from,
+                yes,
+            } => mirror::restore(&target, kind, &from.unwrap_or_default(), yes, client, console).await,
+            Self::Restore {
+                target,
+                snapshot: Some(snapshot),
+                yes,
+                ..
+            } => {
+                let (name, before) = (&target.name, target.view(kind, client).await?.snapshot);
+                if !yes
+                    && console.is_terminal
+                    && !console.ask(&format!("replace the files of {name} with snapshot {snapshot}?"))?
+                {
+                    return Err(CliError::Declined);
+                }
+                client
+                    .command::<Applied>(Method::POST, &target.path(kind, "/restore"), &RestoreOrder { snapshot })
+                    .await?;
+                let undo = before.filter(|before| before.id != snapshot);
+                let undo = undo.map(|before| format!("; its previous files are snapshot {}", before.id));
+                let text = format!(
+                    "{kind} {name} restored to snapshot {snapshot}{}",
+                    undo.unwrap_or_default()
+                );
+                console.show(&target.view(kind, client).await?, |_, _| text)
+            }
+            Self::DeleteSnapshot { of, snapshot, .. } => {
+                let (suffix, which) = match snapshot {
+                    Some(id) => (format!("/snapshots/{id}"), format!("snapshot {id}")),
+                    None => ("/snapshots".to_owned(), "the unused earlier snapshots".to_owned()),
+                };
+                let what = format!("{which} of {kind} {}", of.target.name);
+                of.send(&of.target.path(kind, &suffix), &what, client, console).await
+            }
+        }
+    }
+}
+
+impl VolumeCommand {
+    pub(super) async fn run(self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+        match self {
+            Self::Create(args) => create(args, client, console).await,
+            Self::Shared(verb) => verb.run(VolumeKind::Volume, client, console).await,
+        }
+    }
+}
+
+async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (kind, Target { name, tenant }) = (VolumeKind::Volume, &args.target);
+    if !args.mirror.prepare(&args.target, kind, client, console).await? {
+        let order = VolumeOrder { name: name.clone() };
+        client
+            .command::<Applied>(Method::POST, &path(kind, "", tenant.as_ref()), &order)
+            .await?;
+        args.mirror.apply(&args.target, kind, client, console).await?;
+    }
+    let text = format!("volume {name} created; mount it with --volume {name}:/data");
+    console.show(&args.target.view(kind, client).await?, |_, _| text)
+}

@@ -1,0 +1,389 @@
+//! `holdfast workspace`: a machine that keeps its files, and starts on any node.
+
+mod flags;
+mod wait;
+
+use clap::{Args, Subcommand};
+use holdfast_base::interrupt::Interrupts;
+use holdfast_client::Client;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::lease::{LeaseAccepted, Quote};
+use holdfast_client::wire::options::LeaseRequest;
+use holdfast_client::wire::workspace::{
+    CopyOrder, DURATION_MS_DEFAULT, VolumeState, VolumeView, WorkspaceOrder, WorkspaceStart,
+};
+use holdfast_proto::id::Name;
+use holdfast_proto::image::Image;
+use holdfast_proto::volume::VolumeKind;
+use reqwest::Method;
+use serde::Serialize;
+use serde_json::json;
+
+use self::flags::{Remembered, StartFlags};
+use super::console::Console;
+use super::daemon::DaemonError;
+use super::error::{CliError, code};
+use super::interrupt::interrupted;
+use super::upload::Upload;
+use super::volume::mirror::MirrorFlags;
+use super::volume::{self, Shared, Target, show};
+use super::{job, link, quote, render};
+
+const KIND: VolumeKind = VolumeKind::Workspace;
+
+/// What to do with workspaces.
+#[derive(Debug, Subcommand)]
+pub enum WorkspaceCommand {
+    /// Create a workspace, and return once it runs.
+    Create(Box<CreateArgs>),
+    /// Start a stopped workspace on any node, and return once it runs.
+    ///
+    /// Options that are left out repeat the last start, except --for, --zone and --reservation. Exits with 66 if the start fails.
+    Start(Box<StartArgs>),
+    /// End its lease, and return once every file is saved.
+    ///
+    /// Exits with 70 if its newest files cannot be saved.
+    Stop {
+        /// The workspace.
+        #[command(flatten)]
+        target: Target,
+        /// Return once the stop is accepted.
+        #[arg(long, short)]
+        detach: bool,
+    },
+    /// Copy a running or stopped workspace into a new, stopped one.
+    Fork(CopyArgs),
+    /// What volumes can do too.
+    #[command(flatten)]
+    Shared(Shared),
+}
+
+/// A new workspace.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    target: Target,
+    /// A catalog name, a saved image, a registry reference or a local .tar archive. Without one, only the working directory and
+    /// home are kept.
+    #[arg(long, conflicts_with = "from", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    image: Option<String>,
+    #[command(flatten)]
+    mirror: MirrorFlags,
+    #[command(flatten)]
+    flags: StartFlags,
+}
+
+/// Another start.
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    flags: StartFlags,
+    /// Drop these options of the last start; repeatable.
+    #[arg(long, value_name = "OPTION", value_delimiter = ',')]
+    reset: Vec<Remembered>,
+}
+
+/// A fork or a saved image.
+#[derive(Debug, Args)]
+pub struct CopyArgs {
+    /// The workspace to copy.
+    workspace: Name,
+    /// Name of the copy.
+    name: Name,
+    /// Copy this snapshot [default: the current files].
+    #[arg(long, value_name = "ID")]
+    snapshot: Option<u64>,
+    /// Tenant, for an operator [default: the token's, or `default`].
+    #[arg(long)]
+    tenant: Option<Name>,
+}
+
+impl WorkspaceCommand {
+    pub(super) async fn run(self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+        match self {
+            Self::Create(args) => create(*args, client, console).await,
+            Self::Start(args) => start(*args, client, console).await,
+            Self::Stop { target, detach } => stop(&target, detach, client, console).await,
+            Self::Fork(args) => copy(args, KIND, client, console).await,
+            Self::Shared(verb) => verb.run(KIND, client, console).await,
+        }
+    }
+}
+
+async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (target, mut start) = (&args.target, args.flags.members(console)?);
+    if args.mirror.restores() && (start.0.is_empty() || start.0.contains_key("devices")) {
+        return restore(args, !start.0.is_empty(), client, console).await;
+    }
+    if !start.0.contains_key("devices") {
+        return Err(CliError::Usage(
+            "name its GPUs, such as 1xh100, or pass --no-gpu".to_owned(),
+        ));
+    }
+    args.mirror.prepare(target, KIND, client, console).await?;
+    let file = args.image.as_deref().and_then(job::archive);
+    let archive = file.as_deref().map(Upload::of_file).transpose()?;
+    if !args.flags.yes {
+        confirm(target, start.clone(), client, console).await?;
+    }
+    let file_name = file.and_then(|file| Some(file.file_name()?.to_string_lossy().into_owned()));
+    if let Some(name) = file_name.or(args.image) {
+        let mut image = Image {
+            name,
+            ..Image::default()
+        };
+        if let Some(archive) = archive {
+            image.archive = Some(archive.send(target.tenant.as_ref(), false, client, console).await?);
+        }
+        start.0.entry("job").or_insert(json!({}))["image"] = json!(image);
+    }
+    let (name, path) = (target.name.clone(), volume::path(KIND, "", target.tenant.as_ref()));
+    launch(
+        target,
+        &path,
+        &WorkspaceOrder { name, start },
+        &args.flags,
+        Some(&args.mirror),
+        client,
+        console,
+    )
+    .await
+}
+
+/// Creates a workspace from a mirror. It starts only if the command names its GPUs, because a bucket must not choose the price.
+async fn restore(args: CreateArgs, starts: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let CreateArgs {
+        target, mirror, flags, ..
+    } = args;
+    mirror.prepare(&target, KIND, client, console).await?;
+    let text = format!(
+        "workspace {} created; start it with `holdfast workspace start {}`",
+        target.name,
+        target.words()
+    );
+    match starts {
+        true => start(
+            StartArgs {
+                target,
+                flags,
+                reset: Vec::new(),
+            },
+            client,
+            console,
+        )
+        .await
+        .inspect_err(|_| console.tell(&text)),
+        false => console.show(&target.view(KIND, client).await?, |_, _| text),
+    }
+}
+
+async fn start(args: StartArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (target, mut start) = (&args.target, args.flags.members(console)?);
+    let view = wait::until(target, |view| !is_stopping(view), client, console).await?;
+    let last = view.request.unwrap_or_default();
+    args.reset.iter().for_each(|option| option.reset(&last, &mut start));
+    if !args.flags.yes {
+        view.unsaved
+            .iter()
+            .for_each(|why| console.tell(&format!("warning: {why}")));
+        confirm(target, last.merged(&start), client, console).await?;
+    }
+    launch(
+        target,
+        &target.path(KIND, "/start"),
+        &start,
+        &args.flags,
+        None,
+        client,
+        console,
+    )
+    .await
+}
+
+fn is_stopping(view: &VolumeView) -> bool {
+    matches!(view.state, VolumeState::Stopping | VolumeState::Saving)
+}
+
+async fn confirm(
+    target: &Target,
+    start: WorkspaceStart,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    if !console.is_terminal {
+        return Err(CliError::Usage(
+            "cannot prompt for confirmation: pass --yes to accept the price".to_owned(),
+        ));
+    }
+    let request = serde_json::from_value::<LeaseRequest>(start.lease_request());
+    let mut order = request
+        .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))?
+        .order;
+    order.tenant.clone_from(&target.tenant);
+    let quote: Quote = client.ask("/v1/quotes", &order).await?.body;
+    quote::priced(&quote, &order).iter().for_each(|line| console.tell(line));
+    console
+        .ask(&format!("start {}?", target.name))?
+        .then_some(())
+        .ok_or(CliError::Declined)
+}
+
+fn warn(view: &VolumeView, console: &mut Console<'_>) {
+    view.warnings
+        .iter()
+        .for_each(|warning| console.tell(&format!("warning: {warning}")));
+}
+
+fn failure(exit_code: u8, reason: String) -> CliError {
+    CliError::Daemon(DaemonError { reason, exit_code })
+}
+
+/// Submits a start, waits until it runs, and prints how to connect.
+async fn launch(
+    target: &Target,
+    path: &str,
+    body: &impl Serialize,
+    flags: &StartFlags,
+    mirror: Option<&MirrorFlags>,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let (name, mut interrupts) = (&target.name, Interrupts::listen());
+    let started = async {
+        let LeaseAccepted { lease, .. } = client.command(Method::POST, path, body).await?.body;
+        if let Some(mirror) = mirror {
+            mirror.apply(target, KIND, client, console).await?;
+        }
+        let is_settled = |view: &VolumeView| {
+            let is_coming = matches!(
+                view.state,
+                VolumeState::Queued | VolumeState::Starting | VolumeState::Frozen
+            );
+            flags.detach || !is_coming || view.last_lease != Some(lease)
+        };
+        Ok::<_, CliError>((lease, wait::until(target, is_settled, client, console).await?))
+    };
+    let (id, view) = tokio::select! {
+        started = started => started?,
+        exit_code = interrupts.next() => {
+            let advice = format!("`holdfast workspace stop {}` stops it", target.words());
+            return Err(interrupted(exit_code, format!("{name} may still start and be billed; {advice}")));
+        }
+    };
+    warn(&view, console);
+    let Some(lease) = view
+        .lease
+        .as_ref()
+        .filter(|lease| lease.id == id && lease.end_reason.is_none())
+    else {
+        let why = view.stopped_because.as_deref().unwrap_or("it was stopped");
+        let text = format!("workspace {name} did not start ({why}); its files are kept; see `holdfast logs {id}`");
+        return Err(failure(code::LEASE_ENDED, text));
+    };
+    if flags.detach || console.json {
+        return console.show(&view, |_, _| format!("workspace {name} is starting as {id}"));
+    }
+    let left = lease.expires_ms.map_or(lease.duration_ms, |at| {
+        at.saturating_sub(lease.since_ms).next_multiple_of(60_000)
+    });
+    let advice = match flags.length.is_none() && lease.duration_ms < DURATION_MS_DEFAULT {
+        true => ", before a reservation needs its node".to_owned(),
+        false => format!("; `holdfast renew {name} --for 1d` adds time"),
+    };
+    let links = link::lines(client, id, name.as_str()).await;
+    let mut rows = vec![
+        ("SSH", format!("holdfast ssh {name}")),
+        ("OpenSSH", view.ssh.clone().unwrap_or_default()),
+    ];
+    rows.extend(links.iter().map(|(title, link)| (title.as_str(), link.clone())));
+    rows.push((
+        "Stops",
+        format!("in {}{advice}", render::length(left.min(lease.duration_ms))),
+    ));
+    let gpus = view.gpus.as_deref().filter(|_| lease.devices > 0).unwrap_or("no GPU");
+    let (node, price) = (show::node(&view), show::price(&view));
+    console.print(&format!(
+        "workspace {name} is running on {node} ({gpus}, {price})\n{}",
+        render::fields(&rows)
+    ))
+}
+
+async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    let (name, before) = (&target.name, target.view(KIND, client).await?);
+    let done: Applied = client
+        .command(Method::POST, &target.path(KIND, "/stop"), &())
+        .await?
+        .body;
+    if detach {
+        return console.show(&target.view(KIND, client).await?, |_, view| {
+            format!("workspace {name} is {}", render::word(&view.state))
+        });
+    }
+    let view = wait::saved(target, done.index, client, console).await?;
+    if let Some(why) = &view.unsaved {
+        return Err(failure(
+            code::FAILED,
+            format!("workspace {name} is no longer billed for its lease, but {why}"),
+        ));
+    }
+    if let Some(lost) = view.rollback.as_ref().filter(|_| view.rollback != before.rollback) {
+        let (at, age) = (
+            render::when(lost.files_from_ms, &console.zone),
+            render::length(view.as_of_ms.saturating_sub(lost.files_from_ms)),
+        );
+        let text = format!(
+            "workspace {name} lost its newest files on node {}; the saved files are from {at} ({age} ago)",
+            lost.node
+        );
+        return Err(failure(code::FAILED, text));
+    }
+    warn(&view, console);
+    let saved = view
+        .snapshot
+        .as_ref()
+        .map(|head| format!("; {} saved on {}", render::size(head.bytes), show::replicas(head)));
+    console.show(&view, |_, view| match view.state {
+        VolumeState::Stopped => format!("workspace {name} is stopped{}", saved.unwrap_or_default()),
+        _ => format!("workspace {name} was stopped, and another request has started it again"),
+    })
+}
+
+/// Forks a workspace, or saves it as an image.
+pub(super) async fn copy(
+    args: CopyArgs,
+    kind: VolumeKind,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let [source, copy] = [args.workspace, args.name].map(|name| Target {
+        name,
+        tenant: args.tenant.clone(),
+    });
+    let (verb, advice) = match kind {
+        VolumeKind::Image => ("/save-image", format!("use it with --image {}", copy.name)),
+        _ => (
+            "/fork",
+            format!("start it with `holdfast workspace start {}`", copy.words()),
+        ),
+    };
+    let order = CopyOrder {
+        name: copy.name.clone(),
+        snapshot: args.snapshot,
+    };
+    client
+        .command::<Applied>(Method::POST, &source.path(KIND, verb), &order)
+        .await?;
+    let (original, view) = tokio::try_join!(source.view(KIND, client), copy.view(kind, client))?;
+    // The copy lacks whatever the original's snapshot lacks.
+    warn(&original, console);
+    console.show(&view, |_, view| {
+        format!(
+            "{kind} {} created from {} ({}); {advice}",
+            copy.name,
+            source.name,
+            render::size(view.bytes)
+        )
+    })
+}

@@ -1,0 +1,170 @@
+//! The flags of a workspace's start. None has a default here, because one that is left out repeats the last start.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use holdfast_base::duration;
+use holdfast_client::wire::options::LeaseOptions;
+use holdfast_client::wire::workspace::WorkspaceStart;
+use holdfast_proto::id::{Name, ReservationId};
+use holdfast_proto::job::{Job, Volume};
+use holdfast_proto::label::Label;
+use holdfast_proto::lease::Plan;
+use holdfast_proto::time::Span;
+use serde_json::{Value, json};
+
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::lease::{self, PlanWord};
+use crate::cli::link::LinkArgs;
+use crate::cli::resource::Devices;
+use crate::cli::{amount, job};
+
+#[derive(Debug, Args)]
+#[command(arg = lease::spot())]
+pub(super) struct StartFlags {
+    /// GPUs on one node, such as 1xh100, '4x(a100|h100)' or 1xa100:40%.
+    devices: Option<Devices>,
+    /// Start without a GPU, at the CPU price.
+    #[arg(long, conflicts_with = "devices")]
+    no_gpu: bool,
+    /// Stop it after this long; its files stay [default: 7d, or until a reservation needs its node].
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
+    pub(super) length: Option<Span>,
+    /// Restrict to this zone; repeatable.
+    #[arg(long)]
+    zone: Vec<Name>,
+    /// Require this node label; repeatable.
+    #[arg(long, value_name = "KEY=VALUE")]
+    label: Vec<Label>,
+    /// CPU cores per GPU, or in total with --no-gpu.
+    #[arg(long, value_parser = amount::cpu)]
+    cpu: Option<u32>,
+    /// Host memory per GPU, or in total with --no-gpu, such as 16G.
+    #[arg(long, value_parser = amount::memory)]
+    memory: Option<u32>,
+    /// Minimum memory per GPU, such as 80GB.
+    #[arg(long, value_parser = amount::card_memory)]
+    gpu_memory: Option<u32>,
+    /// Pricing plan; on-demand at first.
+    #[arg(long, value_enum, default_value_if("spot", "true", "spot"))]
+    plan: Option<PlanWord>,
+    /// Highest spot price per GPU and hour, before any discount.
+    #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
+    max_price: Option<u64>,
+    /// Stop it when one start has cost this much.
+    #[arg(long, value_name = "AMOUNT", allow_hyphen_values = true, value_parser = amount::money)]
+    cap: Option<u64>,
+    /// Run on this reservation's GPUs at no extra cost.
+    #[arg(long, value_name = "RESERVATION")]
+    reservation: Option<ReservationId>,
+    /// Scheduling priority; higher goes first.
+    #[arg(long)]
+    priority: Option<u8>,
+    /// Grace period between SIGTERM and SIGKILL; use beyond 10s is billed.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    grace: Option<Span>,
+    /// Set an environment variable; without a value, copy it from this shell; repeatable.
+    #[arg(long, short, value_name = "NAME[=VALUE]", value_parser = lease::assignment)]
+    env: Vec<(String, String)>,
+    /// Read environment variables from a file of NAME=VALUE lines; repeatable.
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Set this secret as an environment variable; repeatable.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    secret: Vec<String>,
+    /// Mount a volume, or a host directory that the operator shares; repeatable.
+    #[arg(long, short, value_name = "NAME:PATH[:ro]", value_parser = job::volume)]
+    volume: Vec<Volume>,
+    #[command(flatten)]
+    links: LinkArgs,
+    /// Accept the price without confirmation.
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    /// Return once the start is accepted.
+    #[arg(long, short)]
+    pub(super) detach: bool,
+    /// A main process, whose exit stops the workspace [default: one that idles].
+    #[arg(last = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+impl StartFlags {
+    /// Returns the members of a lease request that the flags set.
+    pub(super) fn members(&self, console: &Console<'_>) -> Result<WorkspaceStart, CliError> {
+        job::check_secrets(&self.secret)?;
+        let (devices, mut options) = (self.devices.as_ref(), LeaseOptions::default());
+        let variables = job::read_variables(&self.env_file, console)?
+            .into_iter()
+            .chain(self.env.clone());
+        let (secrets, volumes) = (self.secret.clone(), self.volume.clone());
+        let given = json!({
+            "devices": devices.map(|devices| devices.count).or(self.no_gpu.then_some(0)),
+            "devices_max": devices.and_then(|devices| devices.most),
+            "share_milli": devices.and_then(|devices| devices.share_milli),
+            "models": devices.map(|devices| &devices.models),
+            "duration_ms": self.length.map(|span| span.0),
+            "zones": self.zone,
+            "labels": self.label,
+            "cpu_milli_per_device": self.cpu,
+            "memory_mib_per_device": self.memory,
+            "device_memory_mib_min": self.gpu_memory,
+            "plan": self.plan.map(Plan::from),
+            "spot_ceiling_micros": self.max_price,
+            "cap_micros": self.cap,
+            "reservation": self.reservation,
+            "priority": self.priority,
+            "grace_ms": self.grace.map(|span| span.0),
+            "environment": BTreeMap::from_iter(variables),
+            "job": Job { secrets, volumes, ..Job::default() },
+            "command": self.command,
+        });
+        let mut members = given.as_object().cloned().unwrap_or_default();
+        members.retain(|_, value| ![Value::Null, json!([]), json!({})].contains(value));
+        self.links.apply(&mut options);
+        members.extend(json!(options).as_object().cloned().unwrap_or_default());
+        Ok(WorkspaceStart(members))
+    }
+}
+
+/// An option that no value of its flag removes.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum Remembered {
+    Env,
+    Secret,
+    Volume,
+    Port,
+    Label,
+    Cap,
+    Command,
+}
+
+impl Remembered {
+    /// Makes a start drop what the last one had, and keeps what it sets itself.
+    pub(super) fn reset(self, last: &WorkspaceStart, start: &mut WorkspaceStart) {
+        let variables = last
+            .0
+            .get("environment")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flatten();
+        let (parent, names) = match self {
+            Self::Env => (Some("environment"), variables.map(|(name, _)| name.as_str()).collect()),
+            Self::Secret => (Some("job"), vec!["secrets"]),
+            Self::Volume => (Some("job"), vec!["volumes"]),
+            Self::Port => (None, vec!["ports", "public_ports"]),
+            Self::Label => (None, vec!["labels"]),
+            Self::Cap => (None, vec!["cap_micros"]),
+            Self::Command => (None, vec!["command"]),
+        };
+        let members = match parent {
+            Some(parent) => start.0.entry(parent).or_insert(json!({})).as_object_mut(),
+            None => Some(&mut start.0),
+        };
+        let Some(members) = members else { return };
+        for name in names {
+            members.entry(name).or_insert(Value::Null);
+        }
+    }
+}

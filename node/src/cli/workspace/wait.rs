@@ -1,0 +1,67 @@
+//! Polls a workspace, and prints what it is waiting for.
+
+use std::time::Duration;
+
+use holdfast_client::Client;
+use holdfast_client::wire::workspace::{VolumeState, VolumeView};
+
+use super::{KIND, is_stopping};
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::volume::{Target, show};
+
+/// A shorter wait needs no explanation.
+const QUIET_MS: u64 = 1_000;
+/// A failure may be that of a periodic save. The final one gets this long to clear it.
+const RETRY_MS: u64 = 3_000;
+
+fn status(view: &VolumeView) -> String {
+    let doing = match view.state {
+        VolumeState::Queued => "Waiting".to_owned(),
+        VolumeState::Frozen => format!("Waiting: node {} is unreachable", show::node(view)),
+        VolumeState::Stopping => "Stopping".to_owned(),
+        VolumeState::Saving | VolumeState::Unsaved => "Saving its files".to_owned(),
+        _ => format!("Starting on {}", show::node(view)),
+    };
+    show::activity(view)
+        .iter()
+        .fold(doing, |doing, detail| format!("{doing}: {detail}"))
+}
+
+pub(super) async fn until(
+    target: &Target,
+    mut is_done: impl FnMut(&VolumeView) -> bool,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<VolumeView, CliError> {
+    let (began, mut printed) = (console.clock.boot_ms(), String::new());
+    loop {
+        let view = target.view(KIND, client).await?;
+        if is_done(&view) {
+            return Ok(view);
+        }
+        let (waited, line) = (console.clock.boot_ms().saturating_sub(began), status(&view));
+        if waited >= QUIET_MS && line != printed {
+            console.tell(&line);
+            printed = line;
+        }
+        // Polling adds at most 5 % to a long wait.
+        tokio::time::sleep(Duration::from_millis((waited / 20).clamp(20, 1_000))).await;
+    }
+}
+
+/// Waits until the stop at this log index has saved every file, or cannot.
+pub(super) async fn saved(
+    target: &Target,
+    index: u64,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<VolumeView, CliError> {
+    let (clock, mut failing_since) = (console.clock.clone(), None);
+    let is_done = |view: &VolumeView| match view.state {
+        _ if view.last_lease.is_some_and(|lease| lease.index > index) => true,
+        VolumeState::Unsaved => clock.boot_ms() >= *failing_since.get_or_insert(clock.boot_ms()) + RETRY_MS,
+        _ => !is_stopping(view),
+    };
+    until(target, is_done, client, console).await
+}
