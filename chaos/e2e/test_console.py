@@ -82,6 +82,8 @@ def inspect(page, name):
     size = page.viewport_size
     page.set_viewport_size({"width": 390, "height": 800})
     page.evaluate("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+    if directory:
+        page.screenshot(path=f"{directory}/{name}-phone.png", full_page=True)
     if page.evaluate("document.documentElement.scrollWidth") > 390:
         found.append((name, "wider than a phone"))
     page.set_viewport_size(size)

@@ -26,6 +26,8 @@ import { Services } from "./services/list";
 import { Service } from "./services/service";
 import { isOperator, mayRent, seesAll } from "./session";
 import type { Text } from "./text";
+import { Workspaces } from "./workspaces/list";
+import { Workspace } from "./workspaces/workspace";
 
 export interface Route {
   /** One that ends in a slash takes the rest of the address as `id`. */
@@ -37,6 +39,8 @@ export interface Route {
 
 export const ROUTES: Route[] = [
   { path: "/gpus", view: Available, menu: ["Rent", "Available GPUs"] },
+  { path: "/workspaces", view: Workspaces, menu: ["Rent", "Workspaces"] },
+  { path: "/workspaces/", view: Workspace },
   { path: "/launch", view: Launch, menu: ["Rent", "Launch"], allowed: mayRent },
   { path: "/leases", view: Leases, menu: ["Rent", "Leases"] },
   { path: "/leases/", view: Lease },

@@ -6,8 +6,9 @@ import { leases } from "./zh/leases";
 import { operator } from "./zh/operator";
 import { services } from "./zh/services";
 import { shell } from "./zh/shell";
+import { workspaces } from "./zh/workspaces";
 
-const chinese = { ...billing, ...health, ...leases, ...operator, ...services, ...shell };
+const chinese = { ...billing, ...health, ...leases, ...operator, ...services, ...shell, ...workspaces };
 
 export type Text = keyof typeof chinese;
 

@@ -60,13 +60,15 @@ export async function send(request: Request): Promise<Response> {
   request.headers.set("holdfast-csrf", "1");
   if (request.method === "GET") return read(request);
   if (!request.headers.has("holdfast-request-id")) request.headers.set("holdfast-request-id", requestId());
-  for (let attempts = 1; ; attempts++) {
+  for (let attempts = 1; ; ) {
     try {
       return await attempt(request);
     } catch (error) {
       const passing = error instanceof ApiError && [0, 503, 504].includes(error.status);
-      if (!passing || attempts === WRITE_ATTEMPTS || noQuorum.peek()) throw error;
-      await pause(500 * attempts);
+      // A snapshot takes as long as its files need.
+      const pending = passing && error.code === "snapshot-pending";
+      if (!passing || (!pending && attempts === WRITE_ATTEMPTS) || noQuorum.peek()) throw error;
+      await pause(pending ? 500 : 500 * attempts++);
     }
   }
 }

@@ -62,7 +62,7 @@ function details({
   tax_included,
 }: Line): string {
   const gpus = (kind === "gpu" || kind === "reservation") && [
-    `${number(gpu_milli / 1_000)} × ${models.join("+")}`,
+    gpu_milli ? `${number(gpu_milli / 1_000)} × ${models.join("+")}` : t("No GPU"),
     plan && word(plan),
     discount_ppm && t("{percent} discount", { percent: percent(discount_ppm) }),
   ];
@@ -72,10 +72,16 @@ function details({
   return [...(gpus || []), reference, note, ...corrected, tax, included].filter(Boolean).join(" · ");
 }
 
+function title({ kind, gpu_milli }: Line): string {
+  return kind === "gpu" && !gpu_milli ? t("CPU and memory time") : kindTitle(kind);
+}
+
 function lineKey(line: Line): string {
   return [
     line.lease,
     line.reservation,
+    line.volume,
+    line.label,
     line.kind,
     line.unit_micros,
     line.reference,
@@ -98,11 +104,11 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
   const lines = found(
     invoice.lines,
     (line) =>
-      `${line.lease ?? line.reservation ?? ""} ${line.label ?? ""} ${line.project ?? ""} ${line.models} ${kindTitle(line.kind)} ${line.reference} ${line.note}`,
+      `${line.lease ?? line.reservation ?? ""} ${line.label ?? ""} ${line.project ?? ""} ${line.models} ${title(line)} ${line.reference} ${line.note}`,
   );
-  const subject = (line: Line): string => line.lease ?? line.reservation ?? "";
+  const subject = (line: Line): string => line.lease ?? line.reservation ?? word(line.volume ?? "");
   const name = (line: Line): string =>
-    [subject(line) || line.reference, kindTitle(line.kind)].filter(Boolean).join(", ");
+    [subject(line) || line.reference, line.volume && line.label, title(line)].filter(Boolean).join(", ");
   const explain = (line: Line): JSX.Element | undefined =>
     line.entries && (
       <button
@@ -136,7 +142,7 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
             cell: (line) => (
               <>
                 <Subject id={subject(line)} /> {line.label}
-                <div class="narrow">{kindTitle(line.kind)}</div>
+                <div class="narrow">{title(line)}</div>
               </>
             ),
           },
@@ -146,7 +152,7 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
             minor: true,
             cell: (line) => (
               <>
-                {kindTitle(line.kind)}
+                {title(line)}
                 <div class="muted">{details(line)}</div>
               </>
             ),

@@ -21,7 +21,7 @@ const KINDS: Record<Schemas["EntryKind"], Text> = {
   minimum: "Top-up to the minimum charge",
   reservation: "Reserved GPUs",
   cancellation: "Cancellation fee",
-  storage: "Checkpoint and output storage",
+  storage: "Storage",
   transfer: "Cross-zone transfer",
   "spot-credit": "Credit for reclaimed spot GPUs",
   "sla-credit": "SLA credit",

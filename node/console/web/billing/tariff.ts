@@ -1,6 +1,6 @@
 // Reading, changing and comparing tariffs.
 import { api, body, type Schemas } from "../api/client";
-import { duration, money, number } from "../format";
+import { duration, money, number, rate } from "../format";
 import { type Text, t } from "../text";
 import { percent } from "./parts";
 
@@ -65,6 +65,9 @@ export async function setPrices(typed: string, changes: Changes, scheduledToo: b
 export function terms({ tariff: { currency }, policy }: Pricing): [string, string][] {
   const fee = (micros: number | undefined, unit: string): string =>
     micros ? `${money(micros, currency, true)}/${unit}` : t("No charge");
+  // The defaults are those of proto/src/billing/cpu.rs.
+  const cpu = (micros: number | null | undefined, usd: number): string =>
+    micros != null || currency === "USD" ? rate(micros ?? usd, currency) : t("None");
   const span = (ms: number | undefined): string => (ms ? duration(ms) : t("None"));
   const flag = (value: boolean | undefined): string => t(value ? "Yes" : "No");
   const limit = (value: number | null | undefined, show: (value: number) => string): string =>
@@ -72,7 +75,9 @@ export function terms({ tariff: { currency }, policy }: Pricing): [string, strin
   const each = (text: Text, rates: Record<string, number> = {}): [string, string][] =>
     Object.entries(rates).map(([tenant, ppm]) => [t(text, { tenant }), percent(ppm)]);
   return [
-    [t("Checkpoint and output storage"), fee(policy.storage_micros_per_gb_month, t("GB-month"))],
+    [t("Core without a GPU"), cpu(policy.cpu?.core_micros_per_hour, 40_000)],
+    [t("GiB of memory without a GPU"), cpu(policy.cpu?.gib_micros_per_hour, 5_000)],
+    [t("Storage"), fee(policy.storage_micros_per_gb_month, t("GB-month"))],
     [t("Cross-zone transfer"), fee(policy.transfer_micros_per_gb, "GB")],
     [t("Minimum charge"), span(policy.minimum)],
     [t("Longest grace period"), span(policy.grace_max)],
@@ -101,6 +106,7 @@ export function terms({ tariff: { currency }, policy }: Pricing): [string, strin
     ],
     [t("GPU quota of new tenants"), limit(policy.new_tenant_devices_max, number)],
     [t("Notice before funds run out"), span(policy.stop_notice)],
+    [t("Unpaid volumes kept for"), limit(policy.keep_unpaid, duration)],
     [t("Months of records kept"), policy.keep_months ? number(policy.keep_months) : t("No limit")],
     [t("Seller"), policy.seller || t("None")],
     [t("Seller's tax ID"), policy.seller_tax_id || t("None")],

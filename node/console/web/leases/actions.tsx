@@ -5,7 +5,7 @@ import { rate } from "../format";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { parseDuration } from "./parse";
-import type { LeaseView } from "./status";
+import { type LeaseView, workspaceOf } from "./status";
 
 export function Actions({ lease }: { lease: LeaseView }): JSX.Element {
   const [params, name] = [{ path: { lease: lease.id } }, lease.label ?? lease.id];
@@ -26,7 +26,13 @@ export function Actions({ lease }: { lease: LeaseView }): JSX.Element {
         {lease.cap_micros ? <p>{t("Its cost cap stays the same.")}</p> : null}
       </DialogButton>
       <DialogButton label={t("Release")} title={t("Release {name}?", { name })} look="danger" submit={release}>
-        <p>{t("This stops the workload and cannot be undone. Checkpoints and outputs are kept.")}</p>
+        <p>
+          {t(
+            workspaceOf(lease)
+              ? "This stops the workspace. Its files stay."
+              : "This stops the workload and cannot be undone. Checkpoints and outputs are kept.",
+          )}
+        </p>
       </DialogButton>
     </>
   );

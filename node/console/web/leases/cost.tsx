@@ -36,7 +36,11 @@ export function useBill(lease: string, live: boolean): Query<Bill> {
   return useQuery(lease, () => body(api.GET("/v1/leases/{lease}/bill", { params })), refresh);
 }
 
-function charges({ currency, lines, open, as_of_ms = 0, other_entries = [], other_rounded_micros }: Bill): Charge[] {
+function charges(bill: Bill, cpuOnly?: boolean): Charge[] {
+  const { currency, lines, open, as_of_ms = 0, other_entries = [], other_rounded_micros } = bill;
+  const meters: typeof METERS = cpuOnly
+    ? { ...METERS, "device-time": "CPU and memory time", "reported-time": "CPU and memory time" }
+    : METERS;
   // The running total of GPU time is rounded, as on an invoice, so that the rows add up.
   let sum = 0;
   const add = (micros: number): number => {
@@ -44,7 +48,7 @@ function charges({ currency, lines, open, as_of_ms = 0, other_entries = [], othe
     return round(sum, currency) - round(sum - micros, currency);
   };
   const closed = lines.map((line) => ({
-    what: word(METERS[line.meter] ?? line.meter),
+    what: word(meters[line.meter] ?? line.meter),
     from: line.from_ms,
     billedMs: line.until_ms - line.from_ms - line.unpaid_ms,
     microsPerHour: line.micros_per_hour,
@@ -52,7 +56,7 @@ function charges({ currency, lines, open, as_of_ms = 0, other_entries = [], othe
     events: [line.opened_at, line.charged_at],
   }));
   const running = (open ? [open] : []).map((open) => ({
-    what: t("GPU time so far"),
+    what: t(cpuOnly ? "CPU and memory time so far" : "GPU time so far"),
     from: open.from_ms,
     billedMs: as_of_ms - open.from_ms - open.unpaid_ms,
     microsPerHour: open.micros_per_hour,
@@ -72,10 +76,11 @@ interface CostProps {
   bill: Query<Bill>;
   lines: Line[];
   name: NodeName;
+  cpuOnly?: boolean;
 }
 
-function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }): JSX.Element {
-  const [{ currency }, rows] = [bill, charges(bill)];
+function Charges({ bill, lines, name, cpuOnly }: Omit<CostProps, "bill"> & { bill: Bill }): JSX.Element {
+  const [{ currency }, rows] = [bill, charges(bill, cpuOnly)];
   const known = new Map(lines.map((line) => [line.cursor, line]));
   const explain = (cursor: string): JSX.Element => {
     const line = known.get(cursor);
@@ -127,10 +132,10 @@ function Charges({ bill, lines, name }: Omit<CostProps, "bill"> & { bill: Bill }
   );
 }
 
-export function Cost({ bill, lines, name }: CostProps): JSX.Element {
+export function Cost({ bill, ...rest }: CostProps): JSX.Element {
   return (
     <Card title={t("Cost")}>
-      <Loaded query={bill}>{(bill) => <Charges bill={bill} lines={lines} name={name} />}</Loaded>
+      <Loaded query={bill}>{(bill) => <Charges bill={bill} {...rest} />}</Loaded>
     </Card>
   );
 }

@@ -67,6 +67,7 @@ function exited(exit: Exit, node: string): string {
 }
 
 function requested({ request, terms }: EventData): string {
+  if (!request.devices_min) return t("Requested without a GPU for {time}", { time: duration(terms.duration) });
   const gpus = `${request.devices_min} × ${request.models.join(" / ").toUpperCase() || "GPU"}`;
   return t("Requested {gpus} for {time} ({plan})", { gpus, time: duration(terms.duration), plan: word(terms.plan) });
 }
@@ -100,14 +101,14 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-thawed": () => t("{node} is reachable again", { node }),
     "allocation-exited": () => exited(data.exit, node),
     "attempt-ended": () => t("Attempt {attempt} ended", { attempt }),
-    "lease-migrating": () => t("Moving to other GPUs: {reason}", { reason }),
+    "lease-migrating": () => t("Rescheduling: {reason}", { reason }),
     "lease-evicted": () => t("Evicted by a drain of {node}", { node }),
     "lease-preempted": () => t("Preempted by {by}", { by }),
     "lease-displaced": () => displaced(data),
     "lease-resized": () => t("Size limit set to {count} GPUs", { count: data.devices }),
     "lease-renewed": () => t("Renewed to {time} in total", { time: duration(data.duration) }),
     "lease-ending": () => t("Stopping: {reason}", { reason: word(reason) }),
-    "allocation-ended": () => t("The GPUs on {node} were freed", { node }),
+    "allocation-ended": () => t("Its resources on {node} were freed", { node }),
     "lease-ended": () =>
       data.exit_code === null
         ? t("Ended: {reason}", { reason: word(reason) })

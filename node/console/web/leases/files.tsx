@@ -10,7 +10,7 @@ import { Failure, Loaded } from "../ui/states";
 import { Table } from "../ui/table";
 import { about } from "./history";
 import { RankField } from "./rank-field";
-import type { LeaseView } from "./status";
+import { type LeaseView, workspaceOf } from "./status";
 
 /** Starts a download only if the server has the file: a browser would hide the reason for a failure. */
 async function download(href: string, name: string): Promise<void> {
@@ -42,7 +42,8 @@ export function Files({ lease }: { lease: LeaseView }): JSX.Element {
     );
   };
   const outputs = [...(job?.outputs ?? []), { path: "", url: null }];
-  const lost = failover?.would_lose_ms;
+  // A workspace is protected by snapshots, not by checkpoints.
+  const lost = workspaceOf(lease) ? null : failover?.would_lose_ms;
   return (
     <Card
       title={t("Checkpoints and outputs")}

@@ -15,7 +15,7 @@ import { Cost, useBill } from "./cost";
 import { Files } from "./files";
 import { about, useHistory, useNodeNames } from "./history";
 import { Logs } from "./logs";
-import { LeaseStatus, type LeaseView } from "./status";
+import { LeaseStatus, type LeaseView, workspaceOf } from "./status";
 import { Details, Figures, Notices } from "./summary";
 import { TerminalCard } from "./terminal";
 import { Timeline } from "./timeline";
@@ -34,13 +34,13 @@ function Sections({ lease }: { lease: LeaseView }): JSX.Element {
       <Loaded query={history}>{(lines) => <Timeline lease={lease} lines={lines} name={name} />}</Loaded>
       <Logs lease={lease} />
       {mayRent() && <TerminalCard lease={lease} />}
-      {(lease.epoch > 0 || lease.charged_micros > 0) && <Charts lease={lease} />}
+      {lease.devices_min > 0 && (lease.epoch > 0 || lease.charged_micros > 0) && <Charts lease={lease} />}
       <div class="columns">
         <Files lease={lease} />
         <Details lease={lease} />
       </div>
       {lease.goodput && <Goodput goodput={lease.goodput} />}
-      <Cost bill={bill} lines={history.data ?? []} name={name} />
+      <Cost bill={bill} lines={history.data ?? []} name={name} cpuOnly={!lease.devices_min} />
     </>
   );
 }
@@ -72,12 +72,14 @@ export function Lease({ id: given }: { id: string }): JSX.Element {
   const query = useQuery(id, load, { on: about(id), everyMs: live ? REFRESH_MS : undefined });
   const lease = query.data;
   const unknown = !id || (!lease && query.error instanceof ApiError && [400, 404, 410].includes(query.error.status));
+  const name = lease && workspaceOf(lease);
   const subtitle = lease && !unknown && (
     <>
       <span role="status" aria-label={t("Lease status")}>
         <LeaseStatus lease={lease} />
       </span>
       {lease.label && <span>{lease.id}</span>}
+      {name && <a href={link(`/workspaces/${name}`, { tenant: lease.tenant })}>{t("Workspace {name}", { name })}</a>}
     </>
   );
   const actions = lease && !unknown && mayRent() && !["ending", "ended"].includes(lease.status) && (

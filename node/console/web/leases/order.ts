@@ -31,7 +31,7 @@ export type Draft = typeof BLANK;
 export type Errors = Partial<Draft>;
 
 export const PLANS = ["on-demand", "spot", "reserved"] as const;
-const GPUS_MAX = 1_024;
+export const GPUS_MAX = 1_024;
 const NAME_BYTES_MAX = 63;
 const VARIABLE = /^[A-Za-z_]\w*$/;
 
@@ -39,7 +39,7 @@ function lines(text: string): string[] {
   return text.split(/[\r\n]+/).flatMap((line) => line.trim() || []);
 }
 
-function name(text: string): string {
+export function parseName(text: string): string {
   if (!/^(?![.-])[\p{L}\p{M}\d_.-]+(?<![.-])$/u.test(text))
     throw new Error(t("Use letters, digits and _, with - or . between them, and no spaces."));
   if (new TextEncoder().encode(text).length > NAME_BYTES_MAX)
@@ -99,7 +99,7 @@ export function ofRecipe(recipe?: Schemas["Recipe"]): Partial<Draft> {
   };
 }
 
-function image(name: string): Schemas["Image"] {
+export function parseImage(name: string): Schemas["Image"] {
   if (/^([/.]|(oci|docker)-archive:)|\.(tar|tar\.gz|tgz)$/.test(name))
     throw new Error(t("Only the CLI can upload an image archive."));
   return { name };
@@ -129,7 +129,7 @@ export function readDraft(draft: Draft, currency: string): { order?: Order; erro
     duration_ms: required("duration", parseDuration) ?? 0,
     plan: PLANS.find((plan) => plan === draft.plan),
     cap_micros: optional("cap", (text) => parseAmount(text, currency)),
-    label: optional("name", name),
+    label: optional("name", parseName),
     // A session's workload is a shell that waits, so that the lease lasts for terminals.
     kind: script ? "job" : "session",
     command: command as Order["command"],
@@ -139,7 +139,7 @@ export function readDraft(draft: Draft, currency: string): { order?: Order; erro
     environment: optional("environment", environment),
     checkpoint_dir: optional("checkpoints", String),
     job: {
-      image: optional("image", image),
+      image: optional("image", parseImage),
       secrets: optional("secrets", secrets),
       outputs: optional("outputs", (text) => lines(text).map(output)),
       inputs: optional("inputs", (text) => lines(text).map(input)),

@@ -5,7 +5,7 @@ import { time } from "../format";
 import { t } from "../text";
 import { places } from "./describe";
 
-export function Outlook({ preview }: { preview: Schemas["Preview"] }): JSX.Element {
+export function Outlook({ preview, cpuOnly }: { preview: Schemas["Preview"]; cpuOnly?: boolean }): JSX.Element {
   const { fits, reason, before, earliest_ms, removed } = preview;
   const nodes = places(preview.members.map(({ node, zone }) => t("{node} (zone {zone})", { node, zone })));
   if (fits) return <p class="callout good">{t("Would start now on {nodes}.", { nodes })}</p>;
@@ -17,7 +17,7 @@ export function Outlook({ preview }: { preview: Schemas["Preview"] }): JSX.Eleme
       {reason && <p>{reason}</p>}
       <ul>
         <li>{t("Leases ahead in the queue: {count}", { count: before })}</li>
-        <li>{t("Most GPUs that could start now: {count}", { count: preview.largest })}</li>
+        {!cpuOnly && <li>{t("Most GPUs that could start now: {count}", { count: preview.largest })}</li>}
         {earliest_ms && <li>{t("Estimated start: {time}", { time: time(earliest_ms) })}</li>}
         {removed.map(({ nodes, what }) => (
           <li key={what}>{t("Nodes ruled out: {nodes} of {total} ({what})", { nodes, total: preview.nodes, what })}</li>

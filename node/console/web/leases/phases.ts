@@ -88,6 +88,11 @@ export function fold(lines: Line[]): { lanes: Lane[]; outages: Outage[] } {
   return { lanes, outages: outages.filter(interrupts) };
 }
 
+/** Whether two placements have the same nodes, in any order. */
+export function sameNodes(one: Lane, other: Lane): boolean {
+  return one.nodes.length === other.nodes.length && one.nodes.every((node) => other.nodes.includes(node));
+}
+
 /** The least share of the axis for one interval: a failover of seconds must show in a lease of days. */
 const SHARE_MIN = 0.06;
 

@@ -21,14 +21,15 @@ function notes({ fees, currency, overage, reservation }: Quote): string[] {
     fees?.discount_ppm && t("Rates include a discount of {percent}.", { percent: percent(fees.discount_ppm) }),
     fees?.included_tax_ppm && t("Prices include {percent} tax.", { percent: percent(fees.included_tax_ppm) }),
     !reservation && fees?.minimum_ms && t("At least {time} is billed.", { time: duration(fees.minimum_ms) }),
-    storage && t("Stored checkpoints and outputs cost {price} per GB-month extra.", price(storage)),
-    transfer && t("Copying checkpoints to another zone costs {price} per GB extra.", price(transfer)),
+    storage && t("Stored files cost {price} per GB-month extra.", price(storage)),
+    transfer && t("Copying files to another zone costs {price} per GB extra.", price(transfer)),
     t("Billed by the second. Waiting and failover are free."),
   ].filter((note) => typeof note === "string");
 }
 
 export function Price({ quote, order }: { quote: Quote; order: Order }): JSX.Element {
   const { currency, fees, tax_micros: tax = 0 } = quote;
+  const count = order.share_milli ? order.share_milli / 1_000 : order.devices;
   const amount = (label: string, micros?: number | null): [string, string] | null =>
     micros ? [label, money(micros, currency)] : null;
   return (
@@ -38,8 +39,13 @@ export function Price({ quote, order }: { quote: Quote; order: Order }): JSX.Ele
           key={offer.model}
           list
           items={[
-            [`${order.devices} × ${offer.model.toUpperCase()}`, rate(offer.micros_per_hour, currency)],
-            [t("GPU time for {time}", { time: duration(order.duration_ms) }), money(offer.total_micros, currency)],
+            [count ? `${count} × ${offer.model.toUpperCase()}` : t("No GPU"), rate(offer.micros_per_hour, currency)],
+            [
+              t(count ? "GPU time for {time}" : "CPU and memory time for {time}", {
+                time: duration(order.duration_ms),
+              }),
+              money(offer.total_micros, currency),
+            ],
             (offer.most_micros_per_hour ?? 0) > offer.micros_per_hour && [
               t("The spot price can rise to"),
               rate(offer.most_micros_per_hour ?? 0, currency),

@@ -26,14 +26,14 @@ const CAUSES = {
   preparation: "too much time was spent pulling images and inputs",
 } as const;
 
-function Waiting({ lease: { id, waits_because } }: { lease: LeaseView }): JSX.Element {
+function Waiting({ lease: { id, waits_because, devices_min } }: { lease: LeaseView }): JSX.Element {
   const params = { path: { lease: id } };
   const refresh = { on: about(id), everyMs: REFRESH_MS };
   const { data } = useQuery(id, () => body(api.GET("/v1/leases/{lease}/preview", { params })), refresh);
   return (
     <Card title={t("Why it waits")}>
       {waits_because && waits_because !== data?.reason && <p>{waits_because}</p>}
-      {data && <Outlook preview={data} />}
+      {data && <Outlook preview={data} cpuOnly={!devices_min} />}
     </Card>
   );
 }
@@ -74,7 +74,10 @@ export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
         [t("GPUs"), gpus(lease)],
         [t("Plan"), word(lease.plan)],
         !ended && micros_per_hour != null && [t("Rate"), rate(micros_per_hour, currency)],
-        [t(ended ? "GPU cost" : "Cost so far"), money(lease.so_far_micros ?? lease.charged_micros, currency)],
+        [
+          t(ended ? (lease.devices_min ? "GPU cost" : "Cost") : "Cost so far"),
+          money(lease.so_far_micros ?? lease.charged_micros, currency),
+        ],
         !ended && expires_ms
           ? [t("Time left"), duration(expires_ms - as_of_ms)]
           : [t("Duration"), duration(lease.duration_ms)],

@@ -8,7 +8,7 @@ import { Empty } from "../ui/states";
 import { places, unpack } from "./describe";
 import { type Line, type NodeName, sentence } from "./history";
 import { Lanes } from "./lanes";
-import { fold, type Lane, type Outage } from "./phases";
+import { fold, type Lane, type Outage, sameNodes } from "./phases";
 import type { LeaseView } from "./status";
 import "./timeline.css";
 
@@ -37,6 +37,11 @@ function Recovery({ outage, now, lease, name }: Omit<Story, "lines"> & { outage:
     return places((changed.length ? changed : lane.nodes).map((node) => name(node, true)));
   };
   const moved = resumed && resumed !== left && { from: only(left, resumed), to: only(resumed, left) };
+  const headline = (): string => {
+    if (!moved) return sentence(cause, name, lease.currency);
+    if (sameNodes(left, resumed)) return t("Restarted on {nodes}", { nodes: moved.to });
+    return t(fault ? "Failover from {from} to {to}" : "Moved from {from} to {to}", moved);
+  };
   const outcome = (): string => {
     if (!resumed) return t(until ? "Ended after {time} without running again." : "Not running for {time}.", length);
     return t(fault ? "Running again {time} after the failure was detected." : "Running again after {time}.", length);
@@ -45,11 +50,7 @@ function Recovery({ outage, now, lease, name }: Omit<Story, "lines"> & { outage:
   return (
     <li class={`callout ${resumed ? "good" : "bad"}`}>
       <p class="row spread">
-        <strong>
-          {moved
-            ? t(fault ? "Failover from {from} to {to}" : "Moved from {from} to {to}", moved)
-            : sentence(cause, name, lease.currency)}
-        </strong>
+        <strong>{headline()}</strong>
         <span class="muted">{time(cause.at_ms)}</span>
       </p>
       <p>

@@ -16,6 +16,7 @@ const PAGE = 25;
 const REFRESH = { on: topics("lease", "placement"), everyMs: 10_000 };
 
 function request({ devices, models }: { devices: number; models: string[] }): JSX.Element {
+  if (!devices) return <span class="unbroken">{t("No GPU")}</span>;
   return <span class="unbroken">{`${number(devices)} × ${models.join(" | ") || t("any model")}`}</span>;
 }
 

@@ -5,6 +5,9 @@ import { useAction } from "../api/query";
 import { t } from "../text";
 import { Failure } from "./states";
 
+/** Attributes of an input for names and keys, which a browser must not correct. */
+export const PLAIN = { autocomplete: "off", autocapitalize: "off", spellcheck: false } as const;
+
 /** Labels the one input inside it. */
 export function Field(props: { label: string; hint?: string; children: ComponentChildren }): JSX.Element {
   return (
@@ -18,17 +21,26 @@ export function Field(props: { label: string; hint?: string; children: Component
 }
 
 interface DialogProps {
-  /** Names the button, and the one that submits. */
+  /** Names the button, and without `confirm` the one that submits. */
   label: string;
+  confirm?: string;
   title: string;
   /** The button's class, such as `primary`, `danger` or `small`. */
   look?: string;
   /** Gets the values of the named inputs. What it returns replaces the form, as a new token does; otherwise the dialog closes. */
-  submit: (value: (name: string) => string) => Promise<JSX.Element | undefined>;
+  submit?: (value: (name: string) => string) => Promise<JSX.Element | undefined>;
   children: ComponentChildren;
 }
 
-function Dialog({ label, title, look, submit, children, close }: DialogProps & { close: () => void }): JSX.Element {
+function Dialog({
+  label,
+  confirm,
+  title,
+  look,
+  submit,
+  children,
+  close,
+}: DialogProps & { close: () => void }): JSX.Element {
   const [dialog, id, action] = [useRef<HTMLDialogElement>(null), useId(), useAction()];
   const [result, setResult] = useState<JSX.Element>();
   useEffect(() => dialog.current?.showModal(), [dialog]);
@@ -36,7 +48,7 @@ function Dialog({ label, title, look, submit, children, close }: DialogProps & {
     event.preventDefault();
     const values = new FormData(event.currentTarget);
     action.run(async () => {
-      const shown = await submit((name) => String(values.get(name) ?? ""));
+      const shown = await submit?.((name) => String(values.get(name) ?? ""));
       if (shown) setResult(shown);
       else dialog.current?.close();
     });
@@ -49,11 +61,11 @@ function Dialog({ label, title, look, submit, children, close }: DialogProps & {
         {action.error && <Failure error={action.error} />}
         <div class="row end">
           <button type="button" onClick={() => dialog.current?.close()}>
-            {t(result ? "Close" : "Cancel")}
+            {t(result || !submit ? "Close" : "Cancel")}
           </button>
-          {!result && (
+          {submit && !result && (
             <button type="submit" class={look?.includes("danger") ? "danger" : "primary"} disabled={action.busy}>
-              {label}
+              {confirm ?? label}
             </button>
           )}
         </div>

@@ -1,0 +1,115 @@
+// The state of a workspace or a volume at a glance.
+import type { JSX } from "preact";
+import type { Schemas } from "../api/client";
+import type { LiveEvent } from "../api/live";
+import { bytes, duration, money, rate } from "../format";
+import { shellWords } from "../leases/order";
+import { seesAll } from "../session";
+import { t } from "../text";
+import { Badge, Facts, type Tone } from "../ui/layout";
+
+export type View = Omit<Schemas["VolumeView"], "request"> & { request?: object | null };
+
+export interface Props {
+  workspace: View;
+  /** Called after a change. */
+  done: () => void;
+}
+
+/** Snapshots and cost change without an event that the console follows. */
+export const REFRESH = {
+  everyMs: 2_000,
+  on: ({ type }: LiveEvent): boolean => /^holdfast\.lease-(activated|ended|frozen)$/.test(type),
+};
+
+const TONES: Record<string, Tone> = {
+  running: "good",
+  "in-use": "good",
+  starting: "busy",
+  stopping: "busy",
+  saving: "busy",
+  queued: "warn",
+  frozen: "bad",
+  unsaved: "bad",
+};
+
+export function paramsOf({ name, tenant }: Pick<View, "name" | "tenant">): {
+  path: { name: string };
+  query: { tenant?: string };
+} {
+  return { path: { name }, query: { tenant: tenant || undefined } };
+}
+
+/** A CLI command for a started workspace. An operator names its lease, because tenants may share a name. */
+export function command({ name, last_lease }: View, verb: string, ...more: string[]): string {
+  return shellWords(["holdfast", verb, (seesAll() && last_lease) || name, ...more]);
+}
+
+export function isStarted({ state }: View): boolean {
+  return ["queued", "starting", "running", "frozen"].includes(state);
+}
+
+export function State({ of: { state, name } }: { of: View }): JSX.Element {
+  return (
+    <span role="status" aria-label={t("State of {name}", { name })}>
+      <Badge tone={TONES[state] ?? "plain"}>{state}</Badge>
+    </span>
+  );
+}
+
+/** The GPUs that it has, or else those of its next start. */
+export function hardware(view: View): string {
+  return view.gpus === "none" ? t("No GPU") : (view.gpus ?? "–").toUpperCase().replace("X", " × ");
+}
+
+/** How much the loss of its node would take. */
+export function saved({ dirty_on, snapshot, saved_ms, as_of_ms }: View): string {
+  if (!snapshot) return t("No snapshot");
+  return dirty_on ? t("{time} ago", { time: duration(as_of_ms - saved_ms) }) : t("Up to date");
+}
+
+export function Figures({ workspace, list }: { workspace: View; list?: boolean }): JSX.Element {
+  const { lease, as_of_ms } = workspace;
+  const started = isStarted(workspace);
+  return (
+    <Facts
+      list={list}
+      items={[
+        [t(started ? "GPUs" : "Next start"), hardware(workspace)],
+        started && lease?.micros_per_hour != null && [t("Rate"), rate(lease.micros_per_hour, lease.currency)],
+        lease && [
+          t(started ? "Cost since start" : "Cost of last run"),
+          money(lease.so_far_micros ?? lease.charged_micros, lease.currency),
+        ],
+        started && lease?.expires_ms != null && [t("Stops in"), duration(lease.expires_ms - as_of_ms)],
+        [t("Size"), bytes(workspace.bytes)],
+        [t("Files saved"), saved(workspace)],
+      ]}
+    />
+  );
+}
+
+export function Warnings({ of: { warnings } }: { of: View }): JSX.Element {
+  return (
+    <>
+      {warnings.map((reason) => (
+        <p key={reason} class="callout warn">
+          {t("Warning: {reason}", { reason })}
+        </p>
+      ))}
+    </>
+  );
+}
+
+export function Notices({ workspace }: { workspace: View }): JSX.Element {
+  const { lease, stopped_because: stopped } = workspace;
+  const { waits_because: waits, progress } = (isStarted(workspace) && lease) || {};
+  return (
+    <>
+      <Warnings of={workspace} />
+      {waits && <p class="callout warn">{t("Waiting: {reason}", { reason: waits })}</p>}
+      {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
+      {stopped && <p class="muted">{t("Stopped: {reason}", { reason: stopped })}</p>}
+    </>
+  );
+}
