@@ -562,6 +562,7 @@ async fn the_demo_keeps_its_promises_and_leaves_nothing_behind() {
         (&true.into(), &0.into(), &true.into())
     );
     assert!(summary["failover_s"].as_f64().unwrap() > 0.0 && summary["bill_total_micros"].as_u64().unwrap() > 0);
+    assert_eq!(summary["workspace_file_equal"], true);
     traces.assert_none().await;
 }
 

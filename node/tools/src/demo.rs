@@ -2,11 +2,13 @@
 //!
 //! Three real node processes in three zones lease simulated GPUs through the commands that everybody uses, run a real
 //! training program, lose the node that runs it to `kill -9`, and let it finish elsewhere from its last checkpoint.
+//! A workspace that was stopped on that node then starts in another zone with its files.
 //! The rule: nothing here reaches into a node. What is shown was read through the API, and every claim is checked.
 
 mod keep;
 mod story;
 mod trace;
+mod workspace;
 
 use std::future::Future;
 use std::io::Write as _;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::JoinHandle;
 
-use super::{DemoError, Stage, events_of, three_zones, until};
+use super::{DemoError, Stage, events_of, three_zones, until, workspace};
 use crate::local::{LocalCluster, LocalError};
 
 const STEPS: u64 = 600;
@@ -40,6 +40,7 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
     ready(&cluster).await?;
     stage.say(&format!("  ready after {}", seconds(clock.boot_ms() - began)));
 
+    let stopped_on = workspace::write_and_stop(&cluster, stage).await?;
     let lease = request(&cluster, stage).await?;
     let log = LogTail::follow(&cluster, &lease, stage);
     let (home, saved) = first_checkpoint(&cluster, &lease).await?;
@@ -47,6 +48,11 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
         .index_of(&home)
         .ok_or_else(|| DemoError::Claim(format!("no node {home}")))?;
     let label = cluster.nodes()[place].spec.label.clone();
+    if label != stopped_on {
+        return Err(DemoError::Claim(format!(
+            "the job runs on {label}, not on the workspace's node {stopped_on}"
+        )));
+    }
     stage.say(&format!("  checkpoint at step {saved} replicated to another zone"));
 
     stage.say(&format!(
@@ -66,11 +72,21 @@ pub(super) async fn tell(program: &Path, stage: &Stage) -> Result<Value, DemoErr
     finished(&cluster, &lease).await?;
     let lines = log.end(&cluster, &lease).await;
     let proof = prove(&cluster, program, &lease, &lines, failover_s).await?;
-    show(&cluster, stage, &lease, &proof).await?;
+    show(&cluster, stage, &lease).await?;
+    let start_s = workspace::start_and_read(&cluster, stage, &label).await?;
+    stage.say(&format!(
+        "\nThe workspace started in {start_s:.2} s on other GPUs in another zone, with its file intact."
+    ));
+    stage.say(&format!(
+        "Failover took {:.2} s. The job resumed from step {} with no duplicate execution, and its final \
+         weights match an uninterrupted run.",
+        proof.failover_s, proof.resumed_step
+    ));
     Ok(json!({
         "ok": true, "failover_s": proof.failover_s, "double_runs": proof.double_runs,
         "resumed_step": proof.resumed_step, "final_hash_equal": proof.final_hash_equal,
         "bill_total_micros": proof.bill_total_micros,
+        "workspace_start_s": start_s, "workspace_file_equal": true,
     }))
 }
 
@@ -252,7 +268,7 @@ async fn undisturbed_hash(program: &Path) -> Result<String, DemoError> {
         .ok_or_else(|| DemoError::Claim("the uninterrupted run printed no final hash".to_owned()))
 }
 
-async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str, proof: &Proof) -> Result<(), DemoError> {
+async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str) -> Result<(), DemoError> {
     for arguments in [vec!["why", lease], vec!["bill", lease, "--explain"]] {
         stage.say(&format!("\nholdfast {}", arguments.join(" ")));
         let output = cluster.command(&arguments).output().await;
@@ -264,11 +280,6 @@ async fn show(cluster: &LocalCluster, stage: &Stage, lease: &str, proof: &Proof)
             stage.say(&format!("  {line}"));
         }
     }
-    stage.say(&format!(
-        "\nFailover took {:.2} s. The job resumed from step {} with no duplicate execution, and its final \
-         weights match an uninterrupted run.",
-        proof.failover_s, proof.resumed_step
-    ));
     Ok(())
 }
 

@@ -1,0 +1,76 @@
+//! The demo's workspace: it is stopped before its node is lost, and starts again in another zone.
+
+use std::time::Duration;
+
+use holdfast_base::env::{Clock, OsClock};
+
+use super::{DemoError, Stage};
+use crate::local::{LocalCluster, LocalError};
+
+const NOTE: &str = "continue tomorrow";
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// Creates the workspace, writes a file in it and stops it. Returns the name of its node.
+pub(super) async fn write_and_stop(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoError> {
+    stage.say("");
+    // The job prefers this model too, so both run on the node that will fail.
+    run(cluster, stage, &["workspace", "create", "dev", "1xh100", "--yes"]).await?;
+    let node = locate(cluster, stage).await?;
+    let script = format!("echo {NOTE} >notes.txt");
+    run(cluster, stage, &["exec", "dev", "--", "sh", "-c", &script]).await?;
+    run(cluster, stage, &["workspace", "stop", "dev"]).await?;
+    stage.say("  GPU billing has ended, and its files are replicated to another zone");
+    Ok(node)
+}
+
+/// Starts the workspace on other GPUs and checks its file. Returns the seconds that the start took.
+pub(super) async fn start_and_read(cluster: &LocalCluster, stage: &Stage, lost: &str) -> Result<f64, DemoError> {
+    stage.say(&format!("\nThe stopped workspace was on node {lost} too."));
+    let began = OsClock.boot_ms();
+    run(cluster, stage, &["workspace", "start", "dev", "8xa100", "--yes"]).await?;
+    let start_s = (OsClock.boot_ms() - began) as f64 / 1000.0;
+    locate(cluster, stage).await?;
+    let found = run(cluster, stage, &["exec", "dev", "--", "cat", "notes.txt"]).await?;
+    if found.strip_suffix('\n') != Some(NOTE) {
+        return Err(DemoError::Claim(format!(
+            "the workspace's file holds {found:?}, expected {NOTE:?}"
+        )));
+    }
+    stage.say(&format!("  | {NOTE}"));
+    Ok(start_s)
+}
+
+/// Prints where the workspace runs, and returns the name of that node.
+async fn locate(cluster: &LocalCluster, stage: &Stage) -> Result<String, DemoError> {
+    let shown = cluster.json(&["show", "dev"]).await?;
+    let [node, zone] = ["label", "zone"].map(|key| shown["members"][0][key].as_str().unwrap_or_default());
+    stage.say(&format!("  running on node {node} in zone {zone}"));
+    Ok(node.to_owned())
+}
+
+/// Prints a command, runs it, and returns its output.
+async fn run(cluster: &LocalCluster, stage: &Stage, arguments: &[&str]) -> Result<String, DemoError> {
+    let quoted = |word: &&str| match word.contains(' ') {
+        true => format!("'{word}'"),
+        false => (*word).to_owned(),
+    };
+    let command = Vec::from_iter(arguments.iter().map(quoted)).join(" ");
+    stage.say(&format!("holdfast {command}"));
+    let late = |_| DemoError::Late {
+        what: format!("holdfast {command}"),
+        within: WITHIN,
+    };
+    let output = tokio::time::timeout(WITHIN, cluster.command(arguments).output()).await;
+    let output = output.map_err(late)?.map_err(|source| LocalError::Os {
+        what: "run holdfast".to_owned(),
+        source,
+    })?;
+    if !output.status.success() {
+        let (code, text) = (
+            output.status.to_string(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        );
+        return Err(LocalError::Command { command, code, text }.into());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
