@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DeviceId, TenantId};
 use crate::job::Volume;
+use crate::ssh::SshServer;
 
 /// A node's driver, GPUs and unenforced limits.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -42,6 +43,9 @@ pub struct HostReport {
     /// Why its RDMA adapters cannot enter a container; from cluster version [`crate::version::ACCOUNTING`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rdma_problem: Option<String>,
+    /// Its SSH server; from cluster version [`crate::version::WORKSPACES`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ssh: Option<SshServer>,
 }
 
 /// Something that a node may offer to containers.

@@ -27,6 +27,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut report = host.borrow_and_update().clone();
             report.fabric.take_if(|_| !supports(version::SHARDS));
             report.containers.take_if(|_| !supports(version::JOBS));
+            report.ssh.take_if(|_| !supports(version::WORKSPACES));
             report.gateway.take_if(|_| !supports(version::SERVICES));
             report.network_problem.take_if(|_| !supports(version::TENANCY));
             report.rdma_problem.take_if(|_| !supports(version::ACCOUNTING));
@@ -47,7 +48,7 @@ pub fn report(labels: Vec<Label>, shared: &Shared) {
             let mut fields = Fields::default();
             fields.host = (supports(version::FIELDS) && stale).then(|| Box::new(report));
             let due = fields.host.is_some() || (supports(version::LABELS) && now.labels_of(node) != labels);
-            let settled = supports(version::ACCOUNTING);
+            let settled = supports(version::WORKSPACES);
             // Holding a state across the wait would pin its copy of every map.
             drop(now);
             if due {

@@ -85,3 +85,11 @@ pub(super) fn own_token(number: u64) -> Command {
         setting: Box::new(setting),
     }
 }
+
+/// Returns a command that adds or removes one of a few SSH keys. Some repeat another's name or key.
+pub(super) fn ssh_key(number: u64) -> Command {
+    let name = setup::name(&format!("key-{}", number % 3));
+    let line = (!number.is_multiple_of(4)).then(|| format!("ssh-ed25519 {} {number}", number % 5));
+    let setting = Box::new(Setting::SshKey(setup::name(setup::TENANT), name, line));
+    Command::Set { setting }
+}

@@ -12,7 +12,7 @@ use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::{FLEETS, SIGN_IN};
 
 use super::super::draft::Draft;
-use super::{account, fields, shape};
+use super::{account, fields, shape, ssh};
 
 /// The longest email address.
 const PERSON_BYTES_MAX: usize = 254;
@@ -88,6 +88,11 @@ pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection>
     let join = state.join_tokens.get(&token).map(|join| join.revoked);
     match access.or(join) {
         None => Err(Rejection::TokenUnknown { token }),
+        // Whoever had a leaked session may have added a key and signed out.
+        Some(true) if state.ssh_keys().any(|(.., key)| key.token == Some(token)) => {
+            ssh::remove_keys_of(draft, &[token]);
+            Ok(())
+        }
         Some(true) => Err(Rejection::TokenRevoked { token }),
         Some(false) => {
             // A leaked token must not live on in those that it created. A person's tokens outlive the session.
@@ -98,9 +103,10 @@ pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection>
                 .into_iter()
                 .chain(children.map(|child| child.token.token))
                 .collect();
-            revoked
-                .into_iter()
-                .for_each(|token| draft.emit(Event::TokenRevoked { token }));
+            for token in &revoked {
+                draft.emit(Event::TokenRevoked { token: *token });
+            }
+            ssh::remove_keys_of(draft, &revoked);
             Ok(())
         }
     }
@@ -168,13 +174,19 @@ pub(super) fn create_own(draft: &mut Draft, who: &Principal, token: &AccessToken
 
 pub(super) fn revoke_own(draft: &mut Draft, who: &Principal, token: TokenId) -> Result<(), Rejection> {
     shape::level(draft.level(), SIGN_IN, "a tenant's own tokens")?;
-    match draft.state().manages_token(bearer(draft, who)?.token, token) {
+    let own = bearer(draft, who)?.token;
+    match draft.state().manages_token(own, token) {
+        // A person who signs out keeps their SSH keys for the next session.
+        true if own == token => {
+            draft.emit(Event::TokenRevoked { token });
+            Ok(())
+        }
         true => revoke(draft, token),
         false => Err(Rejection::TokenUnknown { token }),
     }
 }
 
-fn bearer(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
+pub(super) fn bearer(draft: &Draft, who: &Principal) -> Result<AccessToken, Rejection> {
     let Principal::Bearer { token, .. } = who else {
         unreachable!("the table of origins admits only bearers");
     };
