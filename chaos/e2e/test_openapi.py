@@ -35,6 +35,12 @@ EXCLUDED = [
     "POST /v1/webhooks/{webhook}/retry",
     "PUT /v1/images/{name}",
     "GET /v1/leases/{lease}/connect",
+    "GET /v1/volumes/{name}/import",
+    "PUT /v1/volumes/{name}/mirror",
+    "POST /v1/volumes/{name}/mirror/check",
+    "GET /v1/workspaces/{name}/import",
+    "PUT /v1/workspaces/{name}/mirror",
+    "POST /v1/workspaces/{name}/mirror/check",
     # This would let leases run.
     "POST /v1/nodes/{node}/uncordon",
     # Its body is a binary format that a schema cannot describe.
@@ -54,6 +60,9 @@ RELATIONAL = re.compile(
     "|^(fewest instances|model|revision|service|cap|stdin|PORT|tenant|number of services) is |for an instance"
     "|time_zone`|^(maintenance|the maintenance command of .*|the idle warning) is |^path is .*without `..`"
     "|^(time zone|first invoice number|SLA (tier|credit) in parts per million) is "
+    "|^no template is named|^(template|number of ports|bytes of the (title|command|setup)) is "
+    "|other than a lease ID$|^(volume|workspace) .* is (mounted|written|used) |is mounted twice$"
+    "|^SSH key is |^invalid field `public_key`"
     "|^stall timeout .* for a session or a service$|on-demand for an unbilled lease$|^an unbilled lease has no price"
 )
 
@@ -101,6 +110,9 @@ def api(node, session):
     instance = {**order, "properties": {member: order["properties"][member] for member in order["required"]}}
     schemas["ServiceOrder"]["properties"]["instance"] = instance
     schemas["ServiceUpdate"]["properties"]["instance"] = {"oneOf": [{"type": "null"}, instance]}
+    for workspace in (schemas["WorkspaceOrder"], schemas["WorkspaceStart"]):
+        own = workspace["properties"]
+        workspace["properties"] = {one: own[one] for one in own if one in ("name", "devices", "environment")}
     # Without `limit`, and with `follow`, a response is a stream that never ends.
     for parameter in document["paths"]["/v1/events"]["get"]["parameters"]:
         parameter["required"] = parameter["name"] == "limit"
