@@ -1,0 +1,45 @@
+//! Decides reports about a volume's mirror, and what a mirror may restore.
+
+use holdfast_proto::checkpoint::Shard;
+use holdfast_proto::id::NodeId;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::volume::{MirrorStatus, VolumeProblem};
+
+use crate::machine::decide::{checkpoint, shape};
+use crate::machine::draft::Draft;
+use crate::machine::volume::VolumeRef;
+
+pub(super) fn report(
+    draft: &Draft,
+    volume: VolumeRef<'_>,
+    node: NodeId,
+    url: &str,
+    outcome: &Result<u64, String>,
+) -> Result<MirrorStatus, Rejection> {
+    let is_holder = volume.files.shards().any(|shard| shard.holders.contains(&node));
+    if !is_holder || volume.record.mirror.as_deref() != Some(url) {
+        return Err(volume.conflict(VolumeProblem::Superseded));
+    }
+    let mut status = volume.status.mirrored.clone().unwrap_or_default();
+    match outcome {
+        // It may have been dropped while it was copied.
+        Ok(id) if (volume.record.index..=volume.files.committed).contains(id) => {
+            (status.snapshot, status.at, status.error) = (Some(*id), Some(draft.at()), None);
+        }
+        Ok(id) => return Err(volume.conflict(VolumeProblem::SnapshotUnknown(*id))),
+        Err(why) => status.error = Some(shape::text("failure", why).map(|()| why.clone())?),
+    }
+    Ok(status)
+}
+
+/// The files were written on top of one image, so only the same archive can replace it.
+pub(super) fn archive(draft: &Draft, volume: VolumeRef<'_>, shard: &Shard) -> Result<Shard, Rejection> {
+    if volume.image().and_then(|image| image.archive).map(|own| own.root) != Some(shard.root) {
+        return Err(shape::out_of_range(
+            "image archive",
+            shard.root.digest,
+            "the one that it was created with",
+        ));
+    }
+    checkpoint::check_holders(draft, shard).map(|()| shard.clone())
+}
