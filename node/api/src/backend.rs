@@ -22,10 +22,12 @@ use holdfast_proto::checkpoint::Shard;
 use holdfast_proto::checkpoint::{ShardedCheckpoint, Transfer};
 use holdfast_proto::event::EventRecord;
 use holdfast_proto::id::{Cursor, Digest, Epoch, LeaseId, NodeId, TenantId};
+use holdfast_proto::image::Image;
 use holdfast_proto::job::FileEntry;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::Sealed;
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::{NewSnapshot, VolumeKind, VolumeName};
 use holdfast_storage::adapter::Adapter;
 use holdfast_storage::event_log::RawEvent;
 use holdfast_storage::index::EndedLease;
@@ -284,6 +286,12 @@ pub trait Admit: Send + Sync + 'static {
 pub trait Signing: Send + Sync + 'static {
     /// The secret of the webhook with this salt; `None` where the key is not held.
     fn secret(&self, salt: &Digest) -> Option<SigningSecret>;
+
+    /// Signs a statement with the cluster CA's key; `None` where that is not held.
+    #[doc(hidden)]
+    fn sign(&self, _statement: &str) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// Adds series to `/metrics`.
@@ -359,6 +367,36 @@ pub struct Pinned {
     pub is_stale: bool,
 }
 
+/// A path in a snapshot.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct VolumePath {
+    /// The volume's ID.
+    pub volume: LeaseId,
+    /// Unset for a volume that has never had files.
+    pub snapshot: Option<u64>,
+    /// As the tenant wrote it.
+    pub path: String,
+    /// A file's further names are archived as hard links, not as copies.
+    pub hard_links: bool,
+}
+
+/// What a bucket says about one copy in a mirror.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct MirrorCopy {
+    /// Names this copy alone.
+    pub url: String,
+    /// What it is a copy of.
+    pub kind: VolumeKind,
+    /// The image below its files.
+    pub image: Option<Image>,
+    /// The defaults of a workspace's next start.
+    pub request: String,
+    /// The files are as they were at this time.
+    pub saved: Timestamp,
+}
+
 /// What jobs need beyond the log. The caller's permissions have been checked.
 #[doc(hidden)]
 pub trait Jobs: Send + Sync + 'static {
@@ -388,6 +426,32 @@ pub trait Jobs: Send + Sync + 'static {
 
     /// Serves a connection to a run on this node, and returns its exit code. Dropping the future hangs up.
     fn connect(self: Arc<Self>, lease: LeaseId, input: Receiver<Frame>, output: Sender<Frame>) -> JobFuture<u8>;
+
+    /// Streams a path of a snapshot.
+    fn read_volume(self: Arc<Self>, path: VolumePath) -> JobFuture<Archive>;
+
+    /// Merges an upload into the current snapshot, and sends the [`NewSnapshot`] as JSON; again after each further input.
+    fn write_volume(
+        self: Arc<Self>,
+        volume: LeaseId,
+        bytes: u64,
+        input: Receiver<Frame>,
+        output: Sender<Frame>,
+    ) -> JobFuture<()>;
+
+    /// Fails unless a volume, which need not exist yet, can be mirrored to this URL.
+    fn check_mirror(self: Arc<Self>, volume: VolumeName, url: String) -> JobFuture<()>;
+
+    /// Finds the copy that a URL means.
+    fn describe_mirror(self: Arc<Self>, tenant: TenantId, url: String) -> JobFuture<MirrorCopy>;
+
+    /// Stores and replicates that copy and its image archive. Closing `progress` cancels it.
+    fn fetch_mirror(
+        self: Arc<Self>,
+        volume: VolumeName,
+        url: String,
+        progress: Sender<Frame>,
+    ) -> JobFuture<(NewSnapshot, Option<Shard>)>;
 
     /// Streams a path of a lease's last run on this node.
     fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive>;

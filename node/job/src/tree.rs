@@ -443,7 +443,7 @@ fn copy_sparse(from: &mut dyn Read, to: &mut File) -> io::Result<()> {
 }
 
 /// Resolves `.` and `..` in an absolute path without looking at any disk.
-pub(crate) fn normal(path: &Path) -> PathBuf {
+pub fn normal(path: &Path) -> PathBuf {
     let mut normal = PathBuf::from("/");
     for part in path.components() {
         match part {

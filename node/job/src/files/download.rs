@@ -45,7 +45,7 @@ impl Write for Pieces {
 }
 
 /// Streams what a blocking function writes. An error before its first byte is returned, and a later one breaks the stream.
-async fn streamed(
+pub(crate) async fn streamed(
     parts: Arc<Parts>,
     write: impl FnOnce(&Parts, &mut dyn Write) -> io::Result<()> + Send + 'static,
 ) -> Result<Archive, JobError> {
@@ -102,7 +102,7 @@ fn finish(out: &mut dyn Write, selection: &Selection) -> io::Result<()> {
 }
 
 /// As for `cp -a`, `link/` and `link/.` mean the link's target, and `link` the link itself.
-fn names_target(path: &str) -> bool {
+pub(crate) fn names_target(path: &str) -> bool {
     path.ends_with('/') || path.ends_with("/.")
 }
 
