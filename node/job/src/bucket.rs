@@ -19,7 +19,7 @@ use holdfast_proto::job::split_url;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpRequest, HttpRequestBody, HttpService};
 use object_store::path::Path as Key;
-use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, StaticCredentialProvider};
+use object_store::{Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig, StaticCredentialProvider};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Url};
 use tokio::runtime::Handle;
@@ -269,7 +269,12 @@ impl Bucket {
 
     /// The names of the objects directly below this prefix.
     pub(crate) fn list(&self) -> io::Result<Vec<String>> {
-        let objects = self.wait(self.store.list_with_delimiter(Some(&self.key)))?.objects;
+        self.list_at(&self.key)
+    }
+
+    /// The same for any prefix.
+    pub(crate) fn list_at(&self, prefix: &Key) -> io::Result<Vec<String>> {
+        let objects = self.wait(self.store.list_with_delimiter(Some(prefix)))?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         Ok(names.map(str::to_owned).collect())
     }
@@ -281,8 +286,25 @@ impl Bucket {
 
     /// As [`Self::get`], but stops once it has more than `bytes`.
     pub(crate) fn get_up_to(&self, key: &Key, bytes: usize) -> io::Result<Vec<u8>> {
+        self.get_with(key, GetOptions::default(), bytes)
+    }
+
+    /// As [`Self::get_up_to`], but requests only the first `bytes`.
+    pub(crate) fn get_start(&self, key: &Key, bytes: usize) -> io::Result<Vec<u8>> {
+        let range = Some((0..bytes as u64).into());
+        self.get_with(
+            key,
+            GetOptions {
+                range,
+                ..GetOptions::default()
+            },
+            bytes,
+        )
+    }
+
+    fn get_with(&self, key: &Key, options: GetOptions, bytes: usize) -> io::Result<Vec<u8>> {
         self.wait(async {
-            let (mut pieces, mut content) = (self.store.get(key).await?.into_stream(), Vec::new());
+            let (mut pieces, mut content) = (self.store.get_opts(key, options).await?.into_stream(), Vec::new());
             while let Some(piece) = pieces.try_next().await?.filter(|_| content.len() <= bytes) {
                 content.extend_from_slice(&piece);
             }

@@ -44,6 +44,8 @@ pub(crate) enum Request {
     },
     /// Returns the `Values` that a lease needs, to a node that it is placed on.
     Reveal(LeaseId),
+    /// Returns a tenant's `Values` for buckets, to a node that may vote or that holds one of its mirrored volumes.
+    RevealBucket(TenantId),
     /// Returns a `Pinned`; for an earlier release, only its first two members as a pair.
     Resolve {
         tenant: TenantId,
@@ -145,6 +147,7 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 json!((pinned.reference, pinned.architectures))
             })
         }
+        Request::RevealBucket(tenant) => Ok(json!(open_for_mirror(parts, &state, from, &tenant)?)),
         Request::HasImage(tenant, pinned) => Ok(json!(parts.has_image(&tenant, &pinned))),
         Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
@@ -156,6 +159,25 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             "a worker may not delete another node's files".to_owned(),
         )),
     }
+}
+
+fn open_for_mirror(parts: &Parts, state: &State, from: NodeId, tenant: &TenantId) -> Result<Values, JobError> {
+    let mirrored = state
+        .volumes()
+        .filter(|volume| volume.name.tenant == *tenant && volume.record.mirror.is_some());
+    if !state.may_vote(from)
+        && !mirrored
+            .filter_map(|volume| volume.head())
+            .any(|head| head.holders.contains(&from))
+    {
+        return Err(JobError::Invalid(
+            "this node holds no mirrored volume of the tenant".to_owned(),
+        ));
+    }
+    let names = secret::BUCKET_VARIABLES
+        .into_iter()
+        .filter(|name| state.secret(tenant, name).is_some());
+    open(parts, state, tenant, &Vec::from_iter(names))
 }
 
 fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[&str]) -> Result<Values, JobError> {

@@ -1,0 +1,137 @@
+//! Keeps a copy of each mirrored volume's current snapshot in its bucket. One ready holder of that snapshot does the work.
+
+mod format;
+mod plan;
+mod push;
+mod remote;
+pub(crate) mod restore;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::node::NodeStatus;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::volume::VolumeAction;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::volume::VolumeRef;
+use tokio::task::JoinHandle;
+
+pub(crate) use self::push::check;
+use self::remote::Tables;
+use crate::context::{Parts, printable};
+
+const POLL: Duration = Duration::from_secs(1);
+/// The backoff after a failure doubles between these.
+const RETRY_MS: (u64, u64) = (2_000, 300_000);
+/// An idle volume's pack tables stay in memory this long.
+const CACHE_MS: u64 = 15 * 60_000;
+/// Copies that run at once on a node, and for one tenant.
+const RUNNING_MAX: (usize, usize) = (8, 2);
+
+/// What a node remembers between two copies of a volume.
+#[derive(Default)]
+struct History {
+    tables: Tables,
+    backoff_ms: u64,
+    ended_ms: u64,
+}
+
+fn is_due(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> bool {
+    let status = volume.status.mirrored.as_ref();
+    let is_failing = status.is_some_and(|status| status.error.is_some());
+    if volume.record.mirror.is_none()
+        || (!is_failing && status.is_some_and(|status| status.snapshot == volume.status.head))
+    {
+        return false;
+    }
+    let holders = volume.head().into_iter().flat_map(|head| &head.holders);
+    let ready: Vec<_> = holders
+        .filter(|node| state.status_of(**node) == NodeStatus::Ready)
+        .collect();
+    // After a failure the holders take turns, because the fault may be one node's.
+    let turn = if is_failing {
+        parts.clock.wall_ms() / RETRY_MS.1
+    } else {
+        0
+    };
+    (turn as usize)
+        .checked_rem(ready.len())
+        .is_some_and(|at| *ready[at] == parts.node)
+}
+
+/// Ends with the node.
+pub(crate) async fn run(parts: Weak<Parts>) {
+    let mut running = BTreeMap::<LeaseId, (TenantId, JoinHandle<History>)>::new();
+    let mut idle = BTreeMap::<LeaseId, History>::new();
+    loop {
+        tokio::time::sleep(POLL).await;
+        let Some(parts) = parts.upgrade() else { return };
+        let finished: Vec<_> = running
+            .iter()
+            .filter(|(_, (_, task))| task.is_finished())
+            .map(|(id, _)| *id)
+            .collect();
+        for id in finished {
+            let Some((_, task)) = running.remove(&id) else { continue };
+            idle.insert(id, task.await.unwrap_or_default());
+        }
+        let (state, now_ms) = ((parts.state)(), parts.clock.boot_ms());
+        idle.retain(|_, history| now_ms < history.ended_ms + CACHE_MS);
+        let mut due: Vec<_> = state
+            .volumes()
+            .filter(|volume| is_due(&parts, &state, *volume) && (parts.permitted)())
+            .collect();
+        due.sort_by_key(|volume| idle.get(&volume.id()).map(|history| history.ended_ms));
+        for volume in due {
+            let (id, tenant) = (volume.id(), &volume.name.tenant);
+            // Setting the URL clears the status, and asks for a fresh start.
+            if volume.status.mirrored.is_none() {
+                idle.remove(&id);
+            }
+            let has_room = running.len() < RUNNING_MAX.0
+                && running.values().filter(|(other, _)| other == tenant).count() < RUNNING_MAX.1;
+            if has_room
+                && !running.contains_key(&id)
+                && idle
+                    .get(&id)
+                    .is_none_or(|last| now_ms >= last.ended_ms + last.backoff_ms)
+            {
+                let (parts, history) = (Arc::clone(&parts), idle.remove(&id).unwrap_or_default());
+                running.insert(
+                    id,
+                    (
+                        tenant.clone(),
+                        tokio::task::spawn_blocking(move || attempt(&parts, id, history)),
+                    ),
+                );
+            }
+        }
+    }
+}
+
+/// Copies the current snapshot and reports the outcome. Blocks.
+fn attempt(parts: &Parts, id: LeaseId, mut history: History) -> History {
+    let state = (parts.state)();
+    let Some(volume) = state.volume_by_id(id) else {
+        return history;
+    };
+    let (Some(url), Some(head)) = (&volume.record.mirror, volume.status.head) else {
+        return history;
+    };
+    let outcome = push::run(parts, &state, volume, url, &mut history.tables);
+    let outcome = outcome.map(|()| head).map_err(|error| printable(&error.to_string()));
+    history.backoff_ms = if outcome.is_ok() {
+        0
+    } else {
+        (2 * history.backoff_ms).clamp(RETRY_MS.0, RETRY_MS.1)
+    };
+    let reported = volume.status.mirrored.as_ref().and_then(|status| status.error.as_ref());
+    if (outcome.is_ok() || outcome.as_ref().err() != reported) && (parts.permitted)() {
+        let report = VolumeAction::ReportMirror(parts.node, url.clone(), outcome);
+        parts.set(Setting::Volume(volume.name.clone(), Box::new(report)));
+    }
+    history.ended_ms = parts.clock.boot_ms();
+    history
+}

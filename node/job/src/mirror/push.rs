@@ -1,0 +1,311 @@
+//! Copies a snapshot to a mirror: the new packs, then the manifest, and then it deletes what no manifest needs. All calls block.
+//!
+//! Not every server has conditional writes, so nothing here relies on them. A stale node can only add objects of an old generation,
+//! and delete what no later generation can refer to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use futures_util::StreamExt as _;
+use holdfast_checkpoint::snapshot::{self, Row, Snapshot};
+use holdfast_proto::checkpoint::Chunk;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::job::{CHUNK_BYTES, FileEntry};
+use holdfast_proto::volume::VolumeName;
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::volume::VolumeRef;
+
+use super::format::{
+    MANIFESTS, Manifest, ManifestName, Owner, PACKS, PackName, VERSION, chunk_of, packed_bytes, short_digest,
+};
+use super::plan;
+use super::remote::{Permit, Remote, Tables, admit_check};
+use crate::bucket::{Writer, in_parallel};
+use crate::context::Parts;
+use crate::volume::into_io;
+use crate::volume_files::{self, download};
+
+fn owner_of(parts: &Parts, state: &State, volume: VolumeRef<'_>) -> io::Result<Owner> {
+    // Clusters that were restored from one backup can share their ID, but not their CA.
+    let mut identity = std::fs::read(parts.data.join("identity").join("ca.crt"))?;
+    identity.extend(state.cluster.era.0.to_be_bytes());
+    Ok(Owner {
+        cluster: short_digest(&identity) as u64,
+        volume: volume.record.index,
+    })
+}
+
+fn taken(url: &str) -> io::Error {
+    io::Error::other(format!(
+        "{url} holds the mirror of another volume or cluster; restore it with `--from {url}`, or choose another prefix"
+    ))
+}
+
+/// A volume continues another's mirror only if it has the newest copy as a snapshot, as it does after a restore.
+fn check_successor(state: &State, volume: VolumeRef<'_>, newest: &Manifest, url: &str) -> io::Result<()> {
+    let has_it = volume
+        .files
+        .shards()
+        .any(|shard| shard.root == newest.root && state.is_stored(shard));
+    (has_it && newest.kind == volume.name.kind)
+        .then_some(())
+        .ok_or_else(|| taken(url))
+}
+
+/// Fails unless a volume, which need not exist yet, can be mirrored to `url`.
+pub(crate) fn check(parts: &Parts, name: &VolumeName, url: &str) -> io::Result<()> {
+    let _turn = admit_check(&name.tenant)?;
+    let (state, remote) = ((parts.state)(), Remote::open(parts, &name.tenant, url)?);
+    if let Some(newest) = remote.manifests()?.pop() {
+        let volume = state.volume(name).map_err(|_| taken(url))?;
+        if newest.owner != owner_of(parts, &state, volume)? {
+            check_successor(&state, volume, &remote.manifest(newest)?, url)?;
+        }
+    }
+    remote.0.dialect().map(drop)
+}
+
+/// The packs of a manifest. A volume's own damaged one has none, so that the next copy repairs the mirror.
+fn packs_of(remote: &Remote, name: ManifestName, owner: Owner) -> io::Result<Vec<PackName>> {
+    match remote.manifest(name) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData && name.owner == owner => Ok(Vec::new()),
+        manifest => Ok(manifest?.packs),
+    }
+}
+
+/// What a copy consists of.
+struct Source<'a> {
+    parts: &'a Parts,
+    volume: VolumeRef<'a>,
+    snapshot: Arc<Snapshot>,
+    manifest: Manifest,
+    /// The encoded lists.
+    lists: BTreeMap<Chunk, Vec<u8>>,
+    archive: Vec<Chunk>,
+}
+
+impl<'a> Source<'a> {
+    fn read(parts: &'a Parts, volume: VolumeRef<'a>) -> io::Result<Self> {
+        let snapshot = volume_files::open(parts, volume, volume.status.head)?.ok_or(io::ErrorKind::NotFound)?;
+        let (mut image, mut entries, mut lists) = (volume.image(), Vec::<FileEntry>::new(), BTreeMap::new());
+        let mut add = |list: Vec<u8>| {
+            let chunks: Vec<_> = list.chunks(CHUNK_BYTES).map(chunk_of).collect();
+            lists.extend(chunks.iter().copied().zip(list.chunks(CHUNK_BYTES).map(<[u8]>::to_vec)));
+            chunks
+        };
+        let rows = snapshot::encode(&snapshot.rows).map(|segment| segment.map(&mut add));
+        let (rows, mut archive) = (rows.collect::<Result<_, _>>().map_err(into_io)?, Vec::new());
+        if let Some(shard) = image.as_mut().and_then(|image| image.archive.as_mut()) {
+            let bundle = parts.runtime.block_on(parts.engine.read_bundle(
+                volume.id(),
+                &volume.name.tenant,
+                shard.clone(),
+            ));
+            let mut bundle = bundle.map_err(|error| crate::failed("cannot read its image", &error))?;
+            entries = std::mem::take(&mut bundle.entries);
+            // With no entries left, this only marks the transfer as complete.
+            parts.runtime.block_on(bundle.into_data().1.count());
+            archive = add(serde_json::to_vec(&entries)?);
+            shard.holders.clear();
+        }
+        let manifest = Manifest {
+            version: VERSION,
+            kind: volume.name.kind,
+            saved_ms: volume.status.saved,
+            root: snapshot.shard.root,
+            image,
+            request: volume.record.request.clone(),
+            rows,
+            archive,
+            packs: Vec::new(),
+        };
+        let archive = entries.into_iter().flat_map(|entry| entry.chunks).collect();
+        Ok(Self {
+            parts,
+            volume,
+            snapshot,
+            manifest,
+            lists,
+            archive,
+        })
+    }
+
+    /// Reduces `tables` to the packs that are reused, and returns the new ones. Lists get their own, which a restore reads first.
+    fn plan(&self, tables: &mut Tables) -> io::Result<Vec<Vec<Chunk>>> {
+        let lists = self
+            .manifest
+            .rows
+            .iter()
+            .flatten()
+            .chain(&self.manifest.archive)
+            .copied();
+        let files = self
+            .snapshot
+            .rows
+            .iter()
+            .flat_map(Row::extents)
+            .map(|(_, chunk)| *chunk);
+        let data = self.archive.iter().copied().chain(files);
+        let mut wanted = lists.clone().chain(data.clone()).collect();
+        plan::reuse(tables, &mut wanted);
+        if let Some(shard) = self.volume.image().and_then(|image| image.archive)
+            && self.archive.iter().any(|chunk| wanted.contains(chunk))
+        {
+            let fetched = self
+                .parts
+                .engine
+                .fetch_snapshot(self.volume.id(), &self.volume.name.tenant, &shard);
+            self.parts.runtime.block_on(fetched).map_err(into_io)?;
+        }
+        let mut packs = plan::cut(lists.filter(|chunk| wanted.remove(chunk)));
+        packs.extend(plan::cut(data.filter(|chunk| wanted.remove(chunk))));
+        Ok(packs)
+    }
+
+    fn upload(
+        &self,
+        remote: &Remote,
+        writer: &Writer<'_>,
+        packs: Vec<(&PackName, &Vec<Chunk>)>,
+        permit: Permit<'_>,
+    ) -> io::Result<()> {
+        // A long upload outlasts its snapshot.
+        let pin = self
+            .parts
+            .engine
+            .write_bundle(&self.volume.name.tenant)
+            .map_err(into_io)?;
+        for chunk in packs.iter().flat_map(|(_, chunks)| *chunks) {
+            pin.keep(*chunk);
+        }
+        let upload = move |name: PackName, chunks: &[Chunk]| {
+            let mut start = PackName::of(name.generation, chunks).1;
+            start.extend(chunks.iter().filter_map(|chunk| self.lists.get(chunk)).flatten());
+            let stored: Vec<_> = chunks
+                .iter()
+                .copied()
+                .filter(|chunk| !self.lists.contains_key(chunk))
+                .collect();
+            assert!(
+                stored.is_empty() || stored.len() == chunks.len(),
+                "pack {name} mixes lists and data"
+            );
+            let mut content = start
+                .as_slice()
+                .chain(download::read(self.parts, &self.snapshot, stored));
+            writer
+                .put(&remote.key(PACKS, name)?, &mut content, packed_bytes(chunks), permit)
+                .map(drop)
+        };
+        in_parallel(|pool| {
+            packs
+                .into_iter()
+                .try_for_each(|(name, chunks)| pool.spawn(move || upload(*name, chunks)))
+        })
+    }
+}
+
+fn permit(parts: &Parts, id: LeaseId, url: &str) -> io::Result<()> {
+    let is_set = (parts.state)()
+        .volume_by_id(id)
+        .is_some_and(|volume| volume.record.mirror.as_deref() == Some(url));
+    (is_set && (parts.permitted)())
+        .then_some(())
+        .ok_or_else(|| io::Error::other("the copy was interrupted"))
+}
+
+/// `tables` caches what the last copy has read and written.
+pub(super) fn run(
+    parts: &Parts,
+    state: &State,
+    volume: VolumeRef<'_>,
+    url: &str,
+    tables: &mut Tables,
+) -> io::Result<()> {
+    let (remote, owner) = (
+        Remote::open(parts, &volume.name.tenant, url)?,
+        owner_of(parts, state, volume)?,
+    );
+    let (newest, index) = (remote.manifests()?.pop(), state.applied.index);
+    let overtaken = || io::Error::other("another node or cluster wrote to the mirror meanwhile");
+    let base = match newest {
+        Some(newest) if newest.owner != owner => {
+            let manifest = remote.manifest(newest)?;
+            check_successor(state, volume, &manifest, url).map(|()| manifest.packs)?
+        }
+        Some(newest) if newest.index > index => return Err(overtaken()),
+        Some(newest) => packs_of(&remote, newest, owner)?,
+        None => Vec::new(),
+    };
+    let (permit, generation) = (
+        &|| permit(parts, volume.id(), url),
+        newest.map_or(1, |newest| newest.generation + 1),
+    );
+    let (mut source, present) = (Source::read(parts, volume)?, remote.packs()?);
+    remote.load(
+        tables,
+        base.into_iter().filter(|name| present.contains(name)).collect(),
+        permit,
+    )?;
+    let new = source.plan(tables)?;
+    tables.extend(
+        new.into_iter()
+            .map(|chunks| (PackName::of(generation, &chunks).0, chunks)),
+    );
+    source.manifest.packs = tables.keys().copied().collect();
+    let json = serde_json::to_vec(&source.manifest)?;
+    let name = ManifestName {
+        generation,
+        index,
+        owner,
+        digest: short_digest(&json),
+    };
+    // A copy that exceeds a restore's limits must not replace one that does not.
+    Manifest::decode(name, &json)?;
+    let writer = remote.0.writer(remote.0.dialect()?)?;
+    source.upload(
+        &remote,
+        &writer,
+        tables.iter().filter(|(name, _)| !present.contains(name)).collect(),
+        permit,
+    )?;
+    source.snapshot.finish();
+    if remote.manifests()?.pop() != newest {
+        return Err(overtaken());
+    }
+    writer.put(&remote.key(MANIFESTS, name)?, &mut &json[..], json.len() as u64, permit)?;
+    let names = remote.manifests()?;
+    if names.last() != Some(&name) {
+        return Err(overtaken());
+    }
+    // The copy is complete even if the bucket allows no deletion.
+    if let Err(error) = collect(&remote, &names, name, present, permit) {
+        tracing::warn!(volume = %volume.name, %error, "cannot delete a mirror's old objects");
+    }
+    Ok(())
+}
+
+/// `names` must have been listed after `own` was written.
+fn collect(
+    remote: &Remote,
+    names: &[ManifestName],
+    own: ManifestName,
+    mut packs: BTreeSet<PackName>,
+    permit: Permit<'_>,
+) -> io::Result<()> {
+    let (kept, old) = plan::retain(names, own.generation);
+    packs.retain(|pack| pack.generation < own.generation);
+    for name in kept {
+        for pack in permit().and_then(|()| packs_of(remote, name, own.owner))? {
+            packs.remove(&pack);
+        }
+    }
+    let remove = move |key: io::Result<_>| permit().and_then(|()| remote.0.remove(&key?));
+    old.iter().try_for_each(|name| remove(remote.key(MANIFESTS, name)))?;
+    in_parallel(|pool| {
+        packs
+            .into_iter()
+            .try_for_each(|name| pool.spawn(move || remove(remote.key(PACKS, name))))
+    })
+}
