@@ -6,10 +6,10 @@
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, CONNECTION, EXPECT, HOST, TRANSFER_ENCODING};
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::FORWARDED;
-use holdfast_client::wire::problem::code;
+use holdfast_client::wire::problem::{Problem, code};
 use holdfast_proto::node::NodeRole;
 
 use crate::Api;
@@ -28,24 +28,51 @@ pub(crate) fn must_relay(api: &Api, request: &Request) -> bool {
         && is_worker()
 }
 
+fn unavailable() -> Failure {
+    let detail = "this worker cannot reach a leader; retry, or use another node";
+    Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
+}
+
+fn at_leader(api: &Api, uri: &Uri) -> Result<String, Failure> {
+    let (leader, state) = (api.parts().standing.leadership().leader, api.parts().committed.state());
+    let leader = leader
+        .and_then(|leader| state.nodes.get(&leader))
+        .ok_or_else(unavailable)?;
+    Ok(format!(
+        "https://{}{}",
+        leader.spec.address,
+        uri.path_and_query().map_or("/", |path| path.as_str())
+    ))
+}
+
+/// Repeats the handshake of a WebSocket that ends in a command.
+pub(crate) async fn relay_upgrade(api: &Api, uri: &Uri, headers: &HeaderMap) -> Result<reqwest::Response, Failure> {
+    let mut headers = headers.clone();
+    headers.remove(HOST);
+    headers.remove(ACCEPT_ENCODING);
+    let request = api
+        .parts()
+        .peers
+        .get(at_leader(api, uri)?)
+        .headers(headers)
+        .header(FORWARDED, "1");
+    let response = request.send().await.map_err(|_| unavailable())?;
+    let status = response.status();
+    if status == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(response);
+    }
+    let problem: Problem = response.json().await.map_err(|_| unavailable())?;
+    Err(Failure::new(status, &problem.code, problem.detail))
+}
+
 /// Returns the leader's response.
 pub(crate) async fn relay(api: &Api, request: Request) -> Result<Response, Failure> {
-    let parts = api.parts();
-    let unavailable = || {
-        let detail = "this worker cannot reach a leader; retry, or use another node";
-        Failure::new(StatusCode::SERVICE_UNAVAILABLE, code::BUSY, detail)
-    };
-    let address = parts.standing.leadership().leader.and_then(|leader| {
-        let state = parts.committed.state();
-        Some(state.nodes.get(&leader)?.spec.address.to_string())
-    });
+    let (parts, url) = (api.parts(), at_leader(api, request.uri())?);
     let (mut head, body) = request.into_parts();
     for name in [HOST, CONNECTION, EXPECT, TRANSFER_ENCODING, ACCEPT_ENCODING] {
         head.headers.remove(name);
     }
     head.headers.insert(FORWARDED, HeaderValue::from_static("1"));
-    let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-    let url = format!("https://{}{path}", address.ok_or_else(unavailable)?);
     let body = reqwest::Body::wrap_stream(body.into_data_stream());
     match parts
         .peers

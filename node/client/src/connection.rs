@@ -57,6 +57,19 @@ impl Receiver {
     }
 }
 
+/// Turns a node's response to a WebSocket handshake into a connection.
+#[doc(hidden)]
+pub async fn upgrade(address: String, response: reqwest::Response) -> Result<(Sender, Receiver), ClientError> {
+    let upgraded = response.upgrade().await.map_err(|error| ClientError::Garbled {
+        address: address.clone(),
+        reason: error.to_string(),
+    })?;
+    let (sink, socket) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None)
+        .await
+        .split();
+    Ok((Sender(sink), Receiver { socket, address }))
+}
+
 impl Client {
     /// Tries one node; `None` if its headers do not arrive in time.
     pub(crate) async fn attempt_within(
@@ -80,24 +93,24 @@ impl Client {
     /// # Errors
     /// Any [`ClientError`] but `Unknown`.
     pub async fn connect(&self, lease: LeaseId, rank: u32, first: Control) -> Result<(Sender, Receiver), ClientError> {
-        let path = format!("/v1/leases/{lease}/connect?rank={rank}");
+        let (mut sender, receiver) = self
+            .websocket(&format!("/v1/leases/{lease}/connect?rank={rank}"))
+            .await?;
+        sender.send(Frame::Control(first)).await;
+        Ok((sender, receiver))
+    }
+
+    /// Opens any WebSocket that exchanges [`Frame`]s.
+    #[doc(hidden)]
+    pub async fn websocket(&self, path: &str) -> Result<(Sender, Receiver), ClientError> {
         let call = Call {
             method: Method::GET,
-            path: &path,
+            path,
             body: None,
             request: None,
         };
         let (address, response) = self.send_timed(&call, Timed::Upgrade).await?;
-        let upgraded = response.upgrade().await.map_err(|error| ClientError::Garbled {
-            address: address.clone(),
-            reason: error.to_string(),
-        })?;
-        let (sink, socket) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None)
-            .await
-            .split();
-        let mut sender = Sender(sink);
-        sender.send(Frame::Control(first)).await;
-        Ok((sender, Receiver { socket, address }))
+        upgrade(address, response).await
     }
 
     /// Sends a large body that changes nothing in the log, and so may be repeated.

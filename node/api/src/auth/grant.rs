@@ -107,7 +107,15 @@ pub(crate) async fn exchange(
 
 async fn issue(api: &Api, authorization: &HeaderValue, node: NodeId, lease: LeaseId) -> Option<String> {
     let bearer = shown(&HeaderMap::from_iter([(AUTHORIZATION, authorization.clone())])).ok()?;
-    let token = identify(api, &bearer).await.ok()?.token;
+    issue_for(api, identify(api, &bearer).await.ok()?.token, node, lease).await
+}
+
+/// As [`exchange`], for a caller that this node has authenticated by an SSH key. The other node rejects it from a worker.
+pub(crate) async fn vouch(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> Option<HeaderValue> {
+    HeaderValue::try_from(format!("{SCHEME}{}", issue_for(api, token, node, lease).await?)).ok()
+}
+
+async fn issue_for(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> Option<String> {
     match node == api.parts().node {
         true => Some(store(api, token, lease)),
         false => call(api, node, &Message::Issue { token, lease }, CALL_TIMEOUT).await,
@@ -141,11 +149,23 @@ pub(crate) async fn respond(api: &Api, from: NodeId, message: Message) -> Option
     }
 }
 
-/// The lease whose logs, files or terminal a request asks another node for.
+/// The lease whose logs, files or terminal a request asks another node for, or the ID of the volume that it uploads to.
 fn lease_of(request: &Request) -> Option<LeaseId> {
-    let (lease, part) = request.uri().path().strip_prefix("/v1/leases/")?.split_once('/')?;
+    let (collection, rest) = request.uri().path().strip_prefix("/v1/")?.split_once('/')?;
+    let (lease, part) = rest.split_once('/')?;
+    let is_granted = matches!(
+        (collection, part),
+        ("leases", "logs" | "files" | "connect") | ("volumes", "import")
+    );
     let is_relayed = request.method() == Method::GET && request.headers().contains_key(FORWARDED);
-    (is_relayed && ["logs", "files", "connect"].contains(&part)).then(|| lease.parse().ok())?
+    (is_relayed && is_granted).then(|| lease.parse().ok())?
+}
+
+/// Whether an authenticated request came with a grant, and so from a node.
+pub(crate) fn is_shown(headers: &HeaderMap) -> bool {
+    headers
+        .get(AUTHORIZATION)
+        .is_some_and(|value| value.as_bytes().starts_with(SCHEME.as_bytes()))
 }
 
 /// Uses up the grant that a request shows, if it shows one. Returns the token that it stands for.
