@@ -1,4 +1,6 @@
-//! `holdfast cp`: files from or to a lease, as tar streams.
+//! `holdfast cp`: files from or to a lease, a volume or a workspace, as tar streams.
+
+mod stored;
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -9,15 +11,19 @@ use holdfast_client::wire::job::{Control, CopyReport};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_client::{Client, segment};
 use holdfast_job::tree::{Dir, top_name};
-use holdfast_proto::id::LeaseId;
+use holdfast_proto::id::{LeaseId, Name};
+use holdfast_proto::volume::VolumeKind;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
+use self::stored::Stored;
 use super::console::Console;
 use super::error::{CliError, code};
 use super::exec::{connect, pump, relay};
 use super::interrupt::{Interrupts, interrupted};
 use super::render;
+use super::volume::Target;
 use super::which::{self, Which};
 
 pub(super) const HELP: &str = "\
@@ -25,9 +31,13 @@ One side is LEASE:PATH, relative to the workload's working directory. Directorie
 symlinks as symlinks. A destination that is a directory, or ends in /, gets the source inside it; SOURCE/. copies only \
 the contents. Files can be fetched for 24 hours after the lease ends, and those named by --output for 7 days.
 
+NAME:PATH also reaches a volume or a stopped workspace, unless an active lease has that name; @NAME:PATH never means a lease. \
+A copy to one of them takes effect completely or not at all.
+
 Examples:
   holdfast cp lease-12:out/model.pt .
-  holdfast cp config.yaml lease-12:";
+  holdfast cp config.yaml lease-12:
+  holdfast cp ./imagenet data:";
 
 /// Progress is shown at every 64 MiB.
 const PROGRESS_SHIFT: u32 = 26;
@@ -39,23 +49,89 @@ const TRAILER_BYTES_MAX: u64 = 32 << 20;
 /// What to copy where.
 #[derive(Debug, Args)]
 pub struct CopyArgs {
-    /// A local path or LEASE:PATH.
+    /// A local path or NAME:PATH, for a lease, a volume or a workspace.
     source: String,
-    /// A local path or LEASE:PATH.
+    /// A local path or NAME:PATH.
     destination: String,
     /// Use only this node. Without the flag, a download also takes what the other ranks wrote [default: 0].
     #[arg(long)]
     rank: Option<u32>,
+    /// Copy from this snapshot of a volume or workspace [default: its current files].
+    #[arg(long, value_name = "ID", conflicts_with = "rank")]
+    snapshot: Option<u64>,
+    /// The tenant of a volume or workspace, for an operator [default: the token's, or `default`].
+    #[arg(long, conflicts_with = "rank")]
+    tenant: Option<Name>,
+}
+
+/// The side of a copy that is in the cluster.
+enum Remote {
+    Lease(LeaseId),
+    Stored(Box<Stored>),
 }
 
 /// As for scp, a colon after a slash is part of a local name.
-fn remote(text: &str) -> Result<Option<(Which, &str)>, CliError> {
-    let Some((lease, path)) = text.split_once(':').filter(|(lease, _)| !lease.contains('/')) else {
+fn remote(text: &str) -> Result<Option<(&str, &str)>, CliError> {
+    let Some((name, path)) = text.split_once(':').filter(|(name, _)| !name.contains('/')) else {
         return Ok(None);
     };
-    let lease = which::parse(lease)
-        .map_err(|why| CliError::Usage(format!("{why}; write a local name with a colon as ./{text}")))?;
-    Ok(Some((lease, if path.is_empty() { "." } else { path })))
+    let checked = match name.strip_prefix('@') {
+        Some(name) => name.parse::<Name>().map(drop).map_err(|error| error.to_string()),
+        None => which::parse(name).map(drop),
+    };
+    checked.map_err(|why| CliError::Usage(format!("{why}; write a local name with a colon as ./{text}")))?;
+    Ok(Some((name, if path.is_empty() { "." } else { path })))
+}
+
+impl CopyArgs {
+    /// A name means an active lease, or else a volume or workspace, or else an ended lease.
+    async fn find(&self, name: &str, client: &Client) -> Result<Remote, CliError> {
+        let stored = async |name: Name| {
+            Stored::find(
+                Target {
+                    name,
+                    tenant: self.tenant.clone(),
+                },
+                client,
+            )
+            .await
+        };
+        let is_snapshot = name.starts_with('@') || self.snapshot.is_some();
+        if is_snapshot && self.rank.is_some() {
+            return Err(CliError::Usage("--rank applies only to a lease".to_owned()));
+        }
+        let found = if is_snapshot || self.tenant.is_some() {
+            let name = name.trim_start_matches('@');
+            let unknown = || {
+                CliError::LeaseUnknown(format!(
+                    "no volume or workspace named {name}; see `holdfast volume list`"
+                ))
+            };
+            stored(name.parse().map_err(|_| unknown())?)
+                .await?
+                .ok_or_else(unknown)?
+        } else {
+            let lease = which::parse(name).map_err(CliError::Usage)?;
+            match &lease {
+                Which::Label(label)
+                    if self.rank.is_none()
+                        && let Some(found) = stored(label.clone()).await?
+                        && which::labelled(label, false, client).await?.is_empty() =>
+                {
+                    found
+                }
+                _ => return lease.find(client).await.map(Remote::Lease),
+            }
+        };
+        let start = found
+            .view
+            .lease
+            .as_ref()
+            .filter(|lease| found.view.kind == VolumeKind::Workspace && lease.end_reason.is_none() && !is_snapshot);
+        Ok(start
+            .map(|lease| lease.id)
+            .map_or_else(|| Remote::Stored(Box::new(found)), Remote::Lease))
+    }
 }
 
 fn is_contents(source: &str) -> bool {
@@ -67,33 +143,43 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
         source,
         destination,
         rank,
+        snapshot,
+        ..
     } = &args;
+    let mut done = json!({ "source": source, "destination": destination });
     let mut interrupts = Interrupts::listen();
     let copying = async {
         match (remote(source)?, remote(destination)?) {
             _ if source == "-" || destination == "-" => Err(CliError::Usage(
                 "cp uses no standard stream; try `holdfast exec LEASE -- cat PATH`".to_owned(),
             )),
-            (Some((lease, path)), None) => {
-                let lease = lease.find(client).await?;
-                let report = download(lease, *rank, path, destination, client, console).await?;
-                if report.is_none() && rank.is_none() {
-                    name_other_ranks(lease, client, console).await;
+            (Some((name, path)), None) => match args.find(name, client).await? {
+                Remote::Lease(lease) => {
+                    let report = download(lease, *rank, path, destination, client, console).await?;
+                    if report.is_none() && rank.is_none() {
+                        name_other_ranks(lease, client, console).await;
+                    }
+                    Ok(report)
                 }
-                Ok(report)
+                Remote::Stored(stored) => {
+                    let warnings = stored.download(path, *snapshot, destination, client, console).await?;
+                    warnings
+                        .iter()
+                        .for_each(|warning| console.tell(&format!("warning: {warning}")));
+                    done["warnings"] = json!(warnings);
+                    Ok(None)
+                }
+            },
+            (None, Some(_)) if snapshot.is_some() => {
+                Err(CliError::Usage("--snapshot applies only to a download".to_owned()))
             }
-            (None, Some((lease, path))) => upload(
-                source,
-                lease.find(client).await?,
-                rank.unwrap_or(0),
-                path,
-                client,
-                console,
-            )
-            .await
+            (None, Some((name, path))) => match (args.find(name, client).await?, Source::open(source, path)?) {
+                (Remote::Lease(lease), source) => upload(source, lease, rank.unwrap_or(0), client, console).await,
+                (Remote::Stored(stored), source) => stored.upload(source, client, console).await,
+            }
             .map(|()| None),
             _ => Err(CliError::Usage(
-                "exactly one side must be LEASE:PATH, such as lease-12:out/model.pt".to_owned(),
+                "exactly one side must be LEASE:PATH or VOLUME:PATH, such as lease-12:out/model.pt".to_owned(),
             )),
         }
     };
@@ -101,7 +187,6 @@ pub(super) async fn copy(args: CopyArgs, client: &Client, console: &mut Console<
         copied = copying => copied?,
         code = interrupts.next() => return Err(interrupted(code, "the copy is incomplete; no file was left half written")),
     };
-    let mut done = json!({ "source": source, "destination": destination });
     if let Some(report) = report {
         name_differing(&report, "the lowest rank's version", console);
         if report.incomplete {
@@ -158,6 +243,20 @@ pub(super) async fn download(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Option<CopyReport>, CliError> {
+    let ranks = rank.map_or("merge=true".to_owned(), |rank| format!("rank={rank}"));
+    let url = format!("/v1/leases/{lease}/files?{ranks}&path={}", segment(path));
+    receive(&url, false, path, local, client, console).await
+}
+
+/// Unpacks the archive of the remote `path`.
+async fn receive(
+    url: &str,
+    is_snapshot: bool,
+    path: &str,
+    local: &str,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<Option<CopyReport>, CliError> {
     let target = PathBuf::from(local);
     // The name comes from the command line, never from the archive.
     let (directory, top) = match target.is_dir() || local.ends_with('/') {
@@ -178,7 +277,10 @@ pub(super) async fn download(
     let (mut reader, mut writer) = io::pipe().map_err(CliError::Io)?;
     let unpacking = tokio::task::spawn_blocking(move || {
         fs::create_dir_all(&directory)?;
-        Dir::open(&directory, None)?.unpack(&mut reader, Some(&top), |_| Ok(()))?;
+        match Dir::open(&directory, None)? {
+            into if is_snapshot => into.unpack_snapshot(&mut reader, &top)?,
+            into => into.unpack(&mut reader, Some(&top), |_| Ok(()))?,
+        }
         read_report(reader)
     });
     let (mut received, mut local_failure) = (0_u64, false);
@@ -190,9 +292,7 @@ pub(super) async fn download(
         }
         writer.write_all(piece).inspect_err(|_| local_failure = true)
     };
-    let ranks = rank.map_or("merge=true".to_owned(), |rank| format!("rank={rank}"));
-    let url = format!("/v1/leases/{lease}/files?{ranks}&path={}", segment(path));
-    let fetched = client.fetch(&url, take).await.map_err(CliError::from);
+    let fetched = client.fetch(url, take).await.map_err(CliError::from);
     console.progress("", 1, 1);
     drop(writer);
     let unpacked = unpacking
@@ -207,36 +307,58 @@ pub(super) async fn download(
     }
 }
 
+/// A local file or directory to upload.
+struct Source {
+    parent: Dir,
+    name: PathBuf,
+    /// Its name in the archive.
+    top: PathBuf,
+    destination: String,
+}
+
+impl Source {
+    fn open(local: &str, path: &str) -> Result<Self, CliError> {
+        let source = Path::new(local).canonicalize().map_err(CliError::at(local.as_ref()))?;
+        let (top, destination) = match is_contents(local) {
+            true => (Path::new("."), format!("{path}/")),
+            false => (
+                Path::new(local).file_name().map_or(top_name(&source), Path::new),
+                path.to_owned(),
+            ),
+        };
+        let parent = Dir::open(source.parent().unwrap_or(&source), None).map_err(CliError::Io)?;
+        Ok(Self {
+            parent,
+            name: source.file_name().unwrap_or_default().into(),
+            top: top.to_owned(),
+            destination,
+        })
+    }
+
+    fn pack(&self, out: impl Write) -> io::Result<()> {
+        self.parent.pack(&self.name, &self.top, out)
+    }
+}
+
 async fn upload(
-    local: &str,
+    source: Source,
     lease: LeaseId,
     rank: u32,
-    path: &str,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let source = Path::new(local).canonicalize().map_err(CliError::at(local.as_ref()))?;
-    let (top, path) = match is_contents(local) {
-        true => (PathBuf::from("."), format!("{path}/")),
-        false => (
-            Path::new(local)
-                .file_name()
-                .map_or(top_name(&source), Path::new)
-                .to_owned(),
-            path.to_owned(),
-        ),
-    };
-    let connection = connect(client, lease, rank, Control::Put(path), |text| console.tell(text)).await?;
+    let connection = connect(client, lease, rank, Control::Put(source.destination.clone()), |text| {
+        console.tell(text)
+    })
+    .await?;
     let ((reader, writer), (to, input)) = (io::pipe().map_err(CliError::Io)?, mpsc::channel(4));
     pump(reader, to);
-    let packing = tokio::task::spawn_blocking(move || {
-        Dir::open(source.parent().unwrap_or(&source), None)?.pack(
-            source.file_name().unwrap_or_default().as_ref(),
-            &top,
-            writer,
-        )
-    });
-    let sent = relay(connection, input, async |_| Ok(true)).await;
+    let packing = tokio::task::spawn_blocking(move || source.pack(writer));
+    first_error(packing, relay(connection, input, async |_| Ok(true)).await).await
+}
+
+/// Either failure of an upload causes the other.
+async fn first_error(packing: JoinHandle<io::Result<()>>, sent: Result<u8, CliError>) -> Result<(), CliError> {
     match packing.await.unwrap_or_else(|error| Err(error.into())) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Io(error)),
         _ => sent.map(drop),

@@ -60,7 +60,7 @@ pub fn parse(text: &str) -> Result<Which, String> {
 }
 
 impl Which {
-    /// The lease's id. A label is looked for among live leases, then among those that have ended, the newest first.
+    /// The lease's id. A name is looked for among the caller's workspaces, then live leases, then ended ones, the newest first.
     ///
     /// # Errors
     /// When the cluster cannot be asked, or the label names no lease, or several.
@@ -69,6 +69,14 @@ impl Which {
             Self::Id(id) => return Ok(*id),
             Self::Label(label) => label,
         };
+        match client.get::<VolumeView>(&format!("/v1/workspaces/{label}")).await {
+            Ok(own) => {
+                let advice = format!("workspace {label} is stopped; start it with `holdfast workspace start {label}`");
+                return own.body.last_lease.ok_or(CliError::LeaseUnknown(advice));
+            }
+            Err(error) if error.problem().is_some_and(|problem| problem.status == 404) => {}
+            Err(error) => return Err(error.into()),
+        }
         let live = labelled(label, false, client).await?;
         match live.as_slice() {
             [one] => return Ok(one.id),
@@ -89,15 +97,6 @@ impl Which {
         }
         let ended = labelled(label, true, client).await?;
         let newest = ended.iter().max_by_key(|lease| lease.since_ms).map(|lease| lease.id);
-        if newest.is_none()
-            && client
-                .get::<VolumeView>(&format!("/v1/workspaces/{label}"))
-                .await
-                .is_ok()
-        {
-            let advice = format!("workspace {label} is stopped; start it with `holdfast workspace start {label}`");
-            return Err(CliError::LeaseUnknown(advice));
-        }
         newest.ok_or_else(|| CliError::LeaseUnknown(format!("no lease named {label}; see `holdfast leases`")))
     }
 }
