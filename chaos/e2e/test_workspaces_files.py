@@ -1,0 +1,169 @@
+"""`holdfast cp` with volumes and stopped workspaces."""
+
+import json
+import os
+import stat
+import subprocess
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from cluster import Cluster, wait
+from tenancy import Tenant, await_sandboxes, configure
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """One voter and two workers, which may hold a volume but cannot commit for a tenant."""
+    with Cluster() as cluster:
+        flags = configure(cluster)
+        for role in ("replica", "worker", "worker"):
+            cluster.add(*flags, role=role)
+        await_sandboxes(cluster)
+        yield cluster
+
+
+@pytest.fixture
+def tenant(cluster):
+    tenant = Tenant(cluster, f"t{uuid.uuid4().hex[:8]}")
+    tenant.ok("volume", "create", "data")
+    return tenant
+
+
+def show(tenant, name="data", kind="volume"):
+    return json.loads(tenant.ok("--json", kind, "show", name))
+
+
+def write(root, files):
+    for name, content in files.items():
+        (path := root / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+
+
+def listing(root):
+    def describe(path):
+        found = path.lstat()
+        if stat.S_ISREG(found.st_mode):
+            return found.st_mode, int(found.st_mtime), path.read_bytes()
+        return os.readlink(path) if path.is_symlink() else found.st_mode
+
+    return {str(path.relative_to(root)): describe(path) for path in root.rglob("*")}
+
+
+def fetch(tenant, source, *flags):
+    tenant.ok("cp", *flags, source, target := tenant.project.parent / uuid.uuid4().hex)
+    return target
+
+
+def test_paths_mean_what_they_do_for_a_lease(tenant):
+    assert listing(fetch(tenant, "data:")) == {}
+    tenant.cluster.reaches(lease := tenant.start("exec sleep 600", "--no-upload"), "active")
+    odd = os.fsdecode(b"caf\xe9\n" + b"x" * 200)
+    write(root := tenant.project / "d", {"a": b"1", "a-b": b"", odd: b"2", "sub/big": os.urandom(3_000_001)})
+    (root / "empty").mkdir(0o700)
+    (root / "link").symlink_to("sub")
+    (root / "a").chmod(0o751)
+    copies = [("d", ""), ("d", "new"), ("d", "new"), ("d/.", "flat"), ("d/a", "x/y/"), ("d/a-b", "d/a"), ("d/.", "")]
+    for name in (lease, "data"):
+        for source, path in copies:
+            tenant.ok("cp", source, f"{name}:{path}")
+        assert "symlinks are not followed" in tenant.fails("cp", "d/a", f"{name}:link/a")[1]
+    for path in ("", "new/d", "link/", "~/flat/../x"):
+        assert listing(fetch(tenant, f"data:{path}")) == listing(fetch(tenant, f"{lease}:{path}")) != {}
+    assert listing(fetch(tenant, "data:/flat")) == listing(root)
+    assert "no such file in volume data" in tenant.fails("cp", "data:absent", ".")[1]
+    assert "no volume or workspace" in Tenant(tenant.cluster, "other").fails("cp", "@data:", ".")[1]
+
+
+def test_a_writers_latest_files_are_read_with_links_and_holes(tenant):
+    script = """
+        cd /data; mkdir d; echo old >a; ln a d/b; ln a d/c; mkfifo d/pipe
+        truncate -s 50M d/sparse; echo middle >>d/sparse; truncate -s 99M d/sparse; echo ready; exec sleep 600
+    """
+    tenant.cluster.prints(lease := tenant.start(script, "--volume", "data:/data", "--name", "data"), "ready")
+    copy = fetch(tenant, "@data:d")
+    assert (copy / "b").read_text() == "old\n" and (copy / "b").samefile(copy / "c")
+    assert (copy / "sparse").read_bytes() == (bytes(50 << 20) + b"middle\n").ljust(99 << 20, b"\0")
+    assert (copy / "sparse").stat().st_blocks < 4096
+
+    write(tenant.project, {"a": b"new\n"})
+    assert f"copy them to {lease}:/data/" in tenant.fails("cp", "a", "@data:")[1]
+    tenant.ok("cp", "a", "data:/data/through-lease")
+    tenant.ok("release", lease)
+    wait(lambda: show(tenant)["state"] == "available", "the final snapshot")
+    before = show(tenant)["snapshot"]["id"]
+    tenant.ok("cp", "a", "data:")
+    tenant.ok("cp", copy / "sparse", "data:")
+    assert show(tenant)["bytes"] < 3 << 20
+    script = "cd /data; cat a d/c through-lease; stat -c %h a d/b; cmp sparse d/sparse"
+    assert tenant.run(script, "--volume", "data:/data").split() == ["new", "old", "new", "1", "2"]
+    assert fetch(tenant, "data:a", "--snapshot", before).read_text() == "old\n"
+    assert "no snapshot 1" in tenant.fails("cp", "--snapshot=1", "data:a", ".")[1]
+
+
+def test_concurrent_copies_through_any_node_are_merged_on_a_holder(tenant, cluster):
+    def on_workers():
+        tenant.ok("volume", "create", name := f"v{uuid.uuid4().hex[:8]}")
+        tenant.run("echo 1 >/data/first", "--volume", f"{name}:/data", "--zone", "b")
+        return "n0" not in show(tenant, name)["snapshot"]["replicas"] and name
+
+    def copy(number):
+        env = {"HOLDFAST_TOKEN": tenant.token, "HOLDFAST_ADDRESS": cluster.nodes[number % 3].address}
+        cluster.ok("cp", tenant.project / str(number), f"{name}:all/", env=env)
+
+    name = wait(on_workers, "a volume that only workers hold")
+    write(tenant.project, {str(number): os.urandom(2 << 20) for number in range(4)})
+    copy(0)
+    assert "n0" not in show(tenant, name)["snapshot"]["replicas"]
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(copy, range(1, 4)))
+    assert listing(fetch(tenant, f"{name}:all")) == listing(tenant.project)
+    assert fetch(tenant, f"{name}:first").read_text() == "1\n"
+
+
+def test_a_copy_that_fails_changes_nothing(tenant, cluster):
+    write(tenant.project, {"old/z/keep": b"1", "new/a": b"2", "new/z": b"3", "big/a": os.urandom(40 << 20)})
+    tenant.ok("cp", "old/.", "data:")
+    before = show(tenant)["snapshot"]["id"]
+    assert "z: a file cannot replace a directory" in tenant.fails("cp", "new/.", "data:")[1]
+
+    with (tenant.project / "big/endless").open("wb") as endless:
+        endless.truncate(1 << 40)
+        argv = tenant.argv("cp", tenant.project / "big", "data:")
+        with subprocess.Popen(argv, env=tenant.env, stderr=subprocess.PIPE) as copy:
+            try:
+                wait(lambda: bytes_read(copy.pid) > 50 << 20, "the first file to be sent")
+            finally:
+                endless.truncate(0)
+            assert b"cut short" in copy.communicate()[1]
+
+    cluster.ok("tenant", "set", tenant.name, "--storage", "10MiB")
+    assert "storage quota" in tenant.fails("cp", "big", "data:")[1]
+    assert show(tenant)["snapshot"]["id"] == before
+
+
+def bytes_read(pid):
+    with open(f"/proc/{pid}/io") as counters:
+        return int(counters.readline().split()[1])
+
+
+def test_a_stopped_workspace_has_its_home_tmp_and_layer(tenant, image_archive):
+    tenant.ok("workspace", "create", "dev", "1xh100", "--image", image_archive, "--volume=data:/data", "--yes")
+    script = "mkdir /opt; chown 7:8 /opt; echo 1 >one; echo 2 >/tmp/two; echo 3 >/opt/three; rm /bin/vi"
+    tenant.ok("exec", "dev", "--", "sh", "-ec", script)
+    assert fetch(tenant, "dev:/marker").read_text() == "base"
+    tenant.ok("workspace", "stop", "dev")
+    assert [int(fetch(tenant, f"dev:{path}").read_text()) for path in ("one", "/tmp/two", "/opt/three")] == [1, 2, 3]
+    assert "without its image" in tenant.fails("cp", "dev:/marker", ".")[1]
+    assert b"without its image" in tenant.cli("cp", "dev:/bin", ".").stderr
+    assert listing(tenant.project / "bin") == {}
+
+    write(tenant.project, {"new": b"4\n"})
+    for path in ("", "/tmp", "/opt", "/bin/vi"):
+        tenant.ok("cp", "new", f"dev:{path}")
+    assert "is the volume data" in tenant.fails("cp", "new", "dev:/data/")[1]
+    assert "--no-gpu" in tenant.fails("cp", "new", "dev:/marker/")[1]
+    tenant.ok("workspace", "start", "dev", "--yes")
+    seen = tenant.ok("exec", "dev", "--", "sh", "-ec", "cat one new /tmp/new /opt/new /bin/vi; stat -c %u:%g /opt/new")
+    assert seen.split() == ["1", "4", "4", "4", "4", "7:8"]
