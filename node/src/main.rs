@@ -25,6 +25,7 @@ fn main() -> ExitCode {
     match first.to_str() {
         // Before anything else: a supervisor has one thread, and every thread started first would break its forks.
         Some("supervise") => holdfast_executor::command::supervise_command(&arguments.collect::<Vec<_>>()),
+        Some(holdfast_ssh::tool::COMMAND) => holdfast_ssh::tool::main(&arguments.collect::<Vec<_>>()),
         Some(confine::COMMAND) => confine::main(&arguments.collect::<Vec<_>>()),
         // The work that the demo leases devices for.
         Some("trainer") => trainer::main(std::iter::once(first).chain(arguments)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::header::ACCEPT;
 use axum::http::header::{AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use holdfast_base::join::JoinRequest;
 use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::problem::{Problem, code};
@@ -123,6 +123,19 @@ pub(crate) async fn get(
     headers: &HeaderMap,
     body: Option<Vec<u8>>,
 ) -> Result<reqwest::Response, Failure> {
+    let grant = async { grant::exchange(api, headers.get(AUTHORIZATION)?, node, lease).await };
+    get_with(api, node, grant, path, headers, body).await
+}
+
+/// As [`get`], with the rights of a grant.
+pub(crate) async fn get_with(
+    api: &Api,
+    node: NodeId,
+    grant: impl Future<Output = Option<HeaderValue>>,
+    path: &str,
+    headers: &HeaderMap,
+    body: Option<Vec<u8>>,
+) -> Result<reqwest::Response, Failure> {
     let known = api.parts().committed.state().nodes.get(&node).cloned();
     let label = known
         .as_ref()
@@ -139,9 +152,7 @@ pub(crate) async fn get(
         .parts()
         .peers
         .get(format!("https://{}{path}", known.ok_or_else(unreachable)?.spec.address));
-    let authorization = headers.get(AUTHORIZATION).ok_or_else(unreachable)?;
-    let grant = grant::exchange(api, authorization, node, lease).await;
-    request = request.header(AUTHORIZATION, grant.ok_or_else(unreachable)?);
+    request = request.header(AUTHORIZATION, grant.await.ok_or_else(unreachable)?);
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION] {
         if let Some(value) = headers.get(&name) {
             request = request.header(name, value);

@@ -20,7 +20,7 @@ use crate::read::Reading;
 /// Unlike [`OfTenant`], it lets the parameters of a list pass.
 #[derive(Deserialize)]
 pub(crate) struct ListQuery {
-    tenant: Option<TenantId>,
+    pub(crate) tenant: Option<TenantId>,
 }
 
 /// Lists the names of a tenant's secrets.

@@ -1,6 +1,6 @@
 //! Reaches into a running workload from outside: runs a command beside it, writes its input, connects to its ports, or kills it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -148,6 +148,14 @@ pub fn connect(folder: &Path, port: u16) -> io::Result<TcpStream> {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Whether the workload itself serves a port of the host's network. Blocks.
+#[doc(hidden)]
+pub fn serves(folder: &Path, port: u16) -> io::Result<bool> {
+    let run = running(folder)?;
+    let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
+    Ok(socket_marker(folder, port).exists() || procfs::listen_on(pids, port).is_some())
+}
+
 /// Listens on a port of the workload's loopback interface. Blocks.
 #[doc(hidden)]
 pub fn listen(folder: &Path, port: u16) -> io::Result<std::net::TcpListener> {
@@ -164,8 +172,8 @@ pub fn listen(folder: &Path, port: u16) -> io::Result<std::net::TcpListener> {
 /// Connects only to ports on which the workload itself listens. On the host's network, anyone could have taken one.
 #[derive(Debug, Default)]
 pub struct OwnPorts {
-    /// Runs whose port was theirs, and has accepted every connection since. The check reads every socket of the machine.
-    verified: Mutex<BTreeSet<(PathBuf, u16)>>,
+    /// The sockets with which runs hold their ports; none on a private network. Finding them reads every socket of the machine.
+    verified: Mutex<BTreeMap<(PathBuf, u16), Vec<procfs::Listener>>>,
 }
 
 impl OwnPorts {
@@ -177,16 +185,18 @@ impl OwnPorts {
             verified().remove(&key);
             io::Error::new(error.kind(), format!("{error} on port {port}"))
         })?;
-        if !verified().contains(&key) && !socket_marker(folder, port).exists() {
+        let known = verified().get(&key).cloned();
+        let is_own = known.is_some_and(|sockets| sockets.into_iter().all(procfs::Listener::is_open));
+        if !is_own && !socket_marker(folder, port).exists() {
             let (run, setup) = (running(folder)?, record::read::<Setup>(folder, SETUP_FILE)?);
             let is_private = setup.and_then(|setup| setup.container?.slirp).is_some();
             let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
-            if !is_private && !procfs::listen_on(pids, port) {
-                return Err(io::Error::other(format!("another process on the node has port {port}")));
-            }
+            let sockets = is_private.then(Vec::new).or_else(|| procfs::listen_on(pids, port));
+            let sockets =
+                sockets.ok_or_else(|| io::Error::other(format!("another process on the node has port {port}")))?;
             let mut verified = verified();
-            verified.retain(|(other, _)| is_running(other));
-            verified.insert(key);
+            verified.retain(|(other, _), _| is_running(other));
+            verified.insert(key, sockets);
         }
         Ok(stream)
     }

@@ -1,5 +1,7 @@
 //! Serves a connection to a running workload: a command, its standard input, a port, or an archive to unpack.
 
+mod ssh;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -33,13 +35,17 @@ const LINGER: Duration = Duration::from_millis(200);
 /// Time for a client's first message.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 
-/// Counts each lease's commands by the clones of an `Arc`.
+/// What clients have open beside this node's workloads.
 #[derive(Default)]
-pub(crate) struct Commands(Mutex<BTreeMap<LeaseId, Arc<()>>>);
+pub(crate) struct Commands {
+    /// Counts each lease's commands by the clones of an `Arc`.
+    counts: Mutex<BTreeMap<LeaseId, Arc<()>>>,
+    listeners: ssh::Listeners,
+}
 
 impl Commands {
     fn admit(&self, lease: LeaseId) -> io::Result<Arc<()>> {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.counts);
         all.retain(|_, count| Arc::strong_count(count) > 1);
         let slot = all.entry(lease).or_default().clone();
         match Arc::strong_count(&slot) - 1 {
@@ -73,14 +79,19 @@ pub(crate) async fn connect(
         },
         _ if !enter::is_running(&directory) => Err(io::Error::other(format!("the workload of {lease} has ended"))),
         Some(Frame::Control(Control::Exec { command, terminal })) if !command.is_empty() => {
-            let (slot, name) = (commands.admit(lease)?, terminal.as_ref().map(|(name, _)| name.clone()));
-            let command = parts
-                .blocking(move |parts| enter::command(&parts.program, &directory, name.as_deref(), &command))
-                .await?;
-            exec(command, terminal.map(|(_, size)| size), slot, input, &output).await
+            start(parts, commands, run, command, terminal, input, &output).await
         }
+        Some(Frame::Control(Control::Ssh(request))) => ssh::serve(parts, commands, run, request, input, &output).await,
         Some(Frame::Control(Control::Port(port))) => {
-            let connected = parts.blocking(move |_| enter::connect(&directory, port)).await;
+            let connected = parts
+                .blocking(move |parts| match ssh::inspect(parts, run)? {
+                    // The host's own services share its loopback interface.
+                    (_, false) if !enter::serves(&directory, port)? => {
+                        Err(io::Error::other("the workload does not listen on it"))
+                    }
+                    _ => enter::connect(&directory, port),
+                })
+                .await;
             forward(
                 connected.map_err(|error| failed(format!("cannot connect to port {port} of {lease}"), &error))?,
                 input,
@@ -96,6 +107,23 @@ pub(crate) async fn connect(
             "the first message must be `exec` with a command, `stdin`, `port` or `put`",
         )),
     }
+}
+
+/// Runs a command beside the workload.
+async fn start(
+    parts: &Arc<Parts>,
+    commands: &Commands,
+    run: RunKey,
+    argv: Vec<String>,
+    terminal: Option<(String, Size)>,
+    input: Receiver<Frame>,
+    output: &Sender<Frame>,
+) -> io::Result<u8> {
+    let (slot, (name, size)) = (commands.admit(run.lease)?, terminal.unzip());
+    let command = parts
+        .blocking(move |parts| enter::command(&parts.program, &parts.directory(run), name.as_deref(), &argv))
+        .await?;
+    exec(command, size, slot, input, output).await
 }
 
 /// Writes the client's input until it ends, or the reader has gone.
@@ -230,7 +258,9 @@ async fn exec(
 }
 
 async fn forward(socket: std::net::TcpStream, input: Receiver<Frame>, output: &Sender<Frame>) -> io::Result<u8> {
-    socket.set_nonblocking(true).and_then(|()| socket.set_nodelay(true))?;
+    // A template's Unix socket has no such option.
+    let _ = socket.set_nodelay(true);
+    socket.set_nonblocking(true)?;
     let (from, to) = tokio::net::TcpStream::from_std(socket)?.into_split();
     let (_running, never_exits) = watch::channel(None);
     let responses = async {
@@ -256,11 +286,21 @@ fn put(parts: &Parts, run: RunKey, path: &str, mut input: Receiver<Frame>) -> io
         Err(_) if path.ends_with('/') => (root.create(&rest)?, None),
         Err(_) => (root, Some(&rest)),
     };
+    // Its outputs and volumes are saved when it ends, and would lack what arrives later.
+    let check_running = || match enter::is_running(&parts.directory(run)) {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "the workload of {} ended during the copy",
+            run.lease
+        ))),
+    };
     into.unpack(archive, top, |entry| {
+        check_running()?;
         if let Kind::File(bytes) = entry.kind {
             parts.check_room(bytes)
         } else {
             Ok(())
         }
-    })
+    })?;
+    check_running()
 }

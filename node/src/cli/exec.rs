@@ -12,6 +12,7 @@ use holdfast_client::connection::{Receiver, Sender};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{Control, Frame, NOT_STARTED, Size};
 use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::ssh::SshRequest;
 use holdfast_client::{Client, ClientError};
 use holdfast_proto::id::LeaseId;
 use reqwest::Method;
@@ -53,6 +54,9 @@ pub struct ExecArgs {
     /// Program and arguments [default: a shell].
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<String>,
+    /// The user's shell runs the command, as with `ssh`.
+    #[arg(skip)]
+    pub(super) as_ssh: bool,
 }
 
 /// Whether standard input may have data, and can be read without stopping a background job.
@@ -197,18 +201,19 @@ fn size() -> Size {
 }
 
 async fn run(lease: LeaseId, args: ExecArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let tty = args.tty || (!args.no_tty && !args.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal());
-    let command = if args.command.is_empty() {
-        DEFAULT_SHELL.map(str::to_owned).into()
-    } else {
-        args.command
-    };
+    let is_interactive = !args.no_stdin && io::stdin().is_terminal() && io::stdout().is_terminal();
+    let tty = args.tty || (!args.no_tty && is_interactive);
     let terminal = tty.then(|| ((console.env)("TERM").unwrap_or_else(|| "xterm".to_owned()), size()));
     let mut resized = signal(SignalKind::window_change()).map_err(CliError::Io)?;
-    let connection = connect(client, lease, args.rank, Control::Exec { command, terminal }, |text| {
-        console.tell(text)
-    })
-    .await?;
+    let command = Some(args.command).filter(|words| !words.is_empty());
+    let first = if args.as_ssh {
+        let command = command.map(|words| words.join(" "));
+        Control::Ssh(SshRequest::Shell { command, terminal })
+    } else {
+        let command = command.unwrap_or_else(|| DEFAULT_SHELL.map(str::to_owned).into());
+        Control::Exec { command, terminal }
+    };
+    let connection = connect(client, lease, args.rank, first, |text| console.tell(text)).await?;
     let (_raw, (to, input)) = (tty.then(RawMode::enter), mpsc::channel(4));
     match args.no_stdin {
         true => pump(io::empty(), to.clone()),
@@ -254,6 +259,7 @@ pub(super) async fn session(
         no_tty: false,
         _stdin: true,
         no_stdin: false,
+        as_ssh: false,
         command,
     };
     let ended = tokio::select! {

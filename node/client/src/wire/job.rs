@@ -82,7 +82,7 @@ pub struct Size {
     pub columns: u16,
 }
 
-/// A text message of a connection. The client's first message is one of the first four; the server's last is `exit` or `error`.
+/// A text message of a connection. The client's first message is `ssh` or one of the first four; the server's last is `exit` or `error`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Control {
@@ -106,6 +106,8 @@ pub enum Control {
     Exit(u8),
     /// It has failed.
     Error(String),
+    /// Serve an SSH channel.
+    Ssh(super::ssh::SshRequest),
 }
 
 /// A message of a connection. A binary message is the stream's number, 0 to 2, followed by the data.

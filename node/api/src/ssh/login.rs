@@ -1,0 +1,224 @@
+//! Decides SSH logins, and connects their channels to workloads.
+//!
+//! The user name includes the tenant, because any tenant can store someone else's public key. If the key chose the tenant, that
+//! person could end up in a stranger's lease.
+
+use std::sync::Arc;
+
+use axum::http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
+use axum::http::{HeaderMap, HeaderValue};
+use futures_util::future::BoxFuture;
+use holdfast_client::connection;
+use holdfast_client::wire::job::{Control, Frame};
+use holdfast_proto::billing::account::Status;
+use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId, TokenId};
+use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::limits::NAME_BYTES_MAX;
+use holdfast_proto::rejection::status_name;
+use holdfast_proto::volume::{VolumeKind, VolumeName};
+use holdfast_ssh::backend::{Cluster, Login};
+use holdfast_storage::machine::State;
+use holdfast_storage::machine::state::Lease;
+use tokio::sync::mpsc::{Receiver, Sender};
+
+use crate::admission::{Party, Slot};
+use crate::auth::{grant, token_time};
+use crate::problem::Failure;
+use crate::{Api, forward, read, revocation};
+
+/// Two names and a rank.
+const USER_BYTES_MAX: usize = 3 * NAME_BYTES_MAX;
+/// The only tenant that a user name may omit.
+const DEFAULT_TENANT: &str = "default";
+
+struct KeyLogin {
+    api: Api,
+    user: String,
+    tenant: TenantId,
+    name: Name,
+    key: String,
+    slot: Result<Slot, String>,
+}
+
+fn detail(failure: Failure) -> String {
+    failure.problem().detail.clone()
+}
+
+/// Returns the tenant and the name of a working key. Without a tenant in the user name, any tenant's key gets far enough to be told so.
+fn find_key(api: &Api, user: &str, key: &str) -> Option<(TenantId, Name)> {
+    let (state, named) = (api.parts().committed.state(), user.split('+').nth(1));
+    let working = state.ssh_keys().filter(|(tenant, _, stored)| {
+        named.is_none_or(|named| named == tenant.as_str())
+            && stored.public_key() == key
+            && state.ssh_key_token(tenant, stored, token_time(api)).is_some()
+    });
+    let (tenant, name, _) = working.min_by_key(|(tenant, ..)| tenant.as_str() != DEFAULT_TENANT)?;
+    (user.len() <= USER_BYTES_MAX).then(|| (tenant.clone(), name.clone()))
+}
+
+impl Cluster for Api {
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        // Without a leader, this replica's state is the best there is.
+        Box::pin(async { drop(read::fresh(self).await) })
+    }
+
+    fn accepts(&self, user: &str, key: &str) -> bool {
+        find_key(self, user, key).is_some()
+    }
+
+    fn login(&self, user: &str, key: &str) -> Option<Arc<dyn Login>> {
+        let (tenant, name) = find_key(self, user, key)?;
+        let slot = self.admit_stream(&Party::Tenant(tenant.clone())).map_err(detail);
+        let (api, user, key) = (self.clone(), user.to_owned(), key.to_owned());
+        Some(Arc::new(KeyLogin {
+            api,
+            user,
+            tenant,
+            name,
+            key,
+            slot,
+        }))
+    }
+
+    fn servers(&self) -> Vec<(String, u16)> {
+        let state = self.parts().committed.state();
+        let others = super::servers(&state)
+            .into_iter()
+            .filter(|(node, _)| node.spec.node != self.parts().node);
+        others
+            .map(|(node, ssh)| (node.spec.address.host.clone(), ssh.port))
+            .collect()
+    }
+}
+
+/// Finds a tenant's workspace, or its live lease with this ID or name.
+fn find_lease<'a>(state: &'a State, tenant: &TenantId, name: &Name) -> Result<&'a Lease, String> {
+    if let Ok(workspace) = state.volume(&VolumeName::new(tenant, VolumeKind::Workspace, name)) {
+        let lease = state
+            .writer_of(workspace)
+            .filter(|lease| !matches!(lease.status, LeaseStatus::Ending(_)));
+        return lease
+            .ok_or_else(|| format!("workspace {name} is stopped; start it with `holdfast workspace start {name}`"));
+    }
+    let id = name.as_str().parse::<LeaseId>().ok();
+    let mut found = state.live_leases().filter(|lease| {
+        lease.requested.tenant == *tenant && (Some(lease.id()) == id || lease.requested.label.as_ref() == Some(name))
+    });
+    match (found.next(), found.next()) {
+        (Some(lease), None) => Ok(lease),
+        (Some(lease), Some(_)) => Err(format!(
+            "several leases are named {name}; use an ID, such as {}",
+            lease.id()
+        )),
+        (None, _) => Err(format!(
+            "tenant {tenant} has no workspace or running lease named {name}"
+        )),
+    }
+}
+
+impl KeyLogin {
+    /// Returns the token whose rights the key has now.
+    fn token(&self) -> Result<TokenId, String> {
+        self.slot.as_ref()?;
+        let (state, Self { tenant, name, .. }) = (self.api.parts().committed.state(), self);
+        if state.books.account(tenant).status != Status::Active {
+            return Err(format!("tenant {tenant} is suspended or closed"));
+        }
+        let key = state.ssh_key(tenant, name).filter(|key| key.public_key() == self.key);
+        let key = key.ok_or_else(|| format!("SSH key {name} was removed"))?;
+        let token = state
+            .ssh_key_token(tenant, key, token_time(&self.api))
+            .map(|access| access.token.token);
+        token.ok_or_else(|| format!("the token of SSH key {name} was revoked or has expired"))
+    }
+
+    /// Each channel looks its target up anew, so a tunnel follows a workspace that moves.
+    fn target(&self) -> Result<(LeaseId, u32, NodeId), String> {
+        let parsed = match self.user.split('+').collect::<Vec<_>>()[..] {
+            [name] if self.tenant.as_str() == DEFAULT_TENANT => name.parse::<Name>().ok().zip(Some(0)),
+            [name, _] => name.parse().ok().zip(Some(0)),
+            [name, _, rank] => name.parse().ok().zip(rank.parse().ok()),
+            _ => None,
+        };
+        let (name, rank) = parsed
+            .ok_or("the user name must be NAME+TENANT or NAME+TENANT+RANK, with a workspace's or lease's name")?;
+        let state = self.api.parts().committed.state();
+        let lease = find_lease(&state, &self.tenant, &name)?;
+        if lease.status != LeaseStatus::Active {
+            return Err(format!(
+                "{name} is {}, not running; see `holdfast why {}`",
+                status_name(lease.status),
+                lease.id()
+            ));
+        }
+        Ok((lease.id(), rank, forward::node_of(lease, rank).map_err(detail)?))
+    }
+
+    async fn serve(&self, input: Receiver<Frame>, output: Sender<Frame>) -> Result<u8, String> {
+        let (api, party) = (&self.api, Party::Tenant(self.tenant.clone()));
+        drop(api.admit_requests(&party, 1).map_err(detail)?);
+        let _slot = api.admit_stream(&party).map_err(detail)?;
+        let (token, (lease, rank, node)) = (self.token()?, self.target()?);
+        if node == api.parts().node {
+            let served = async { api.jobs()?.clone().connect(lease, input, output).await };
+            return served.await.map_err(|error| error.to_string());
+        }
+        // The key guards against caching proxies, and there is none between nodes.
+        let handshake = [
+            (CONNECTION, "upgrade"),
+            (UPGRADE, "websocket"),
+            (SEC_WEBSOCKET_VERSION, "13"),
+            (SEC_WEBSOCKET_KEY, "AAAAAAAAAAAAAAAAAAAAAA=="),
+        ];
+        let headers = HeaderMap::from_iter(handshake.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        let (path, grant) = (
+            format!("/v1/leases/{lease}/connect?rank={rank}"),
+            grant::vouch(api, token, node, lease),
+        );
+        let response = forward::get_with(api, node, grant, &path, &headers, None).await;
+        relay(node, response.map_err(detail)?, input, output).await
+    }
+}
+
+async fn relay(
+    node: NodeId,
+    response: reqwest::Response,
+    mut input: Receiver<Frame>,
+    output: Sender<Frame>,
+) -> Result<u8, String> {
+    let lost = |_| "the connection to the lease's node was lost".to_owned();
+    let (mut sender, mut receiver) = connection::upgrade(node.to_string(), response).await.map_err(lost)?;
+    let send = async {
+        while let Some(frame) = input.recv().await
+            && sender.send(frame).await
+        {}
+        std::future::pending().await
+    };
+    let receive = async {
+        loop {
+            match receiver.next().await.map_err(lost)? {
+                Frame::Control(Control::Exit(code)) => return Ok(code),
+                Frame::Control(Control::Error(reason)) => return Err(reason),
+                frame => drop(output.send(frame).await),
+            }
+        }
+    };
+    tokio::select! { never = send => never, ended = receive => ended }
+}
+
+impl Login for KeyLogin {
+    fn connect(&self, input: Receiver<Frame>, output: Sender<Frame>) -> BoxFuture<'_, Result<u8, String>> {
+        Box::pin(self.serve(input, output))
+    }
+
+    fn ended(&self) -> BoxFuture<'_, String> {
+        Box::pin(async {
+            loop {
+                match self.token() {
+                    Ok(_) => tokio::time::sleep(revocation::CHECK_EVERY).await,
+                    Err(reason) => return reason,
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,141 @@
+//! Serves an SSH channel on the workload's node.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_client::wire::job::{Control, Frame};
+use holdfast_client::wire::ssh::{SshRequest, TOOL_COMMAND};
+use holdfast_executor::assignment::RunKey;
+use holdfast_executor::enter;
+use holdfast_executor::supervisor::record;
+use holdfast_executor::supervisor::setup::{SETUP_FILE, Setup};
+use tokio::sync::mpsc::{Receiver, Sender};
+
+use super::{Commands, forward, start};
+use crate::context::Parts;
+use crate::oci::tools;
+use crate::{failed, lock};
+
+const LOGIN: &str = include_str!("login.sh");
+/// Connections to a remote forward that wait for their channel.
+const BACKLOG_MAX: usize = 32;
+/// How often an idle listener checks that its workload runs.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// Pause while its backlog is full.
+const BACKOFF: Duration = Duration::from_millis(20);
+
+type Backlog = Mutex<Vec<TcpStream>>;
+/// The remote forwards, by run and port.
+pub(super) type Listeners = Mutex<BTreeMap<(RunKey, u16), Weak<Backlog>>>;
+
+/// Returns the words that start `holdfast` in a workload, and whether it may use every port of its loopback interface. A sandbox on
+/// the host's network may not, and the firewall that enforces this does not apply to the daemon.
+pub(super) fn inspect(parts: &Parts, run: RunKey) -> io::Result<(Vec<String>, bool)> {
+    let directory = parts.directory(run);
+    Ok(
+        match record::read::<Setup>(&directory, SETUP_FILE)?
+            .unwrap_or_default()
+            .container
+        {
+            Some(container) => (
+                tools::program(&directory),
+                container.slirp.is_some() || container.config["linux"]["seccomp"].is_null(),
+            ),
+            None => (vec![parts.program.to_string_lossy().into_owned()], true),
+        },
+    )
+}
+
+pub(super) async fn serve(
+    parts: &Arc<Parts>,
+    commands: &Commands,
+    run: RunKey,
+    request: SshRequest,
+    input: Receiver<Frame>,
+    output: &Sender<Frame>,
+) -> io::Result<u8> {
+    let (program, owns_loopback) = parts.blocking(move |parts| inspect(parts, run)).await?;
+    let tool = |before: &[&str], after: &[&str]| -> Vec<String> {
+        let program: Vec<_> = program.iter().map(String::as_str).collect();
+        [before, &program, &[TOOL_COMMAND], after]
+            .concat()
+            .into_iter()
+            .map(str::to_owned)
+            .collect()
+    };
+    let (argv, terminal) = match request {
+        SshRequest::Shell { command, terminal } => (
+            tool(&["/bin/sh", "-c", LOGIN, "sh", &command.unwrap_or_default()], &[]),
+            terminal,
+        ),
+        SshRequest::Sftp => (tool(&[], &["sftp"]), None),
+        // The usual case needs no process.
+        SshRequest::Connect(host, port) if owns_loopback && ["localhost", "127.0.0.1", "::1"].contains(&&*host) => {
+            let socket = parts
+                .blocking(move |parts| enter::connect(&parts.directory(run), port))
+                .await?;
+            drop(output.send(Frame::Stdout(Bytes::from_static(&[0]))).await);
+            return forward(socket, input, output).await;
+        }
+        SshRequest::Connect(host, port) => (tool(&[], &["tcp", &host, &port.to_string()]), None),
+        SshRequest::ConnectUnix(path) => (tool(&[], &["unix", &path]), None),
+        SshRequest::Listen(_) if !owns_loopback => {
+            return Err(io::Error::other(
+                "a sandbox on the host's network cannot have remote forwards",
+            ));
+        }
+        SshRequest::Listen(1..1_024) => return Err(io::Error::other("a remote forward needs a port from 1024")),
+        SshRequest::Listen(port) => return listen(parts, commands, run, port, output).await,
+        SshRequest::Accept(port) => {
+            let backlog = lock(&commands.listeners).get(&(run, port)).and_then(Weak::upgrade);
+            // The newest, so that one which nobody took does not hold up all later ones.
+            let socket = backlog.and_then(|backlog| lock(&backlog).pop());
+            return forward(socket.ok_or(io::ErrorKind::NotConnected)?, input, output).await;
+        }
+        _ => return Err(io::ErrorKind::Unsupported.into()),
+    };
+    start(parts, commands, run, argv, terminal, input, output).await
+}
+
+async fn listen(
+    parts: &Arc<Parts>,
+    commands: &Commands,
+    run: RunKey,
+    port: u16,
+    output: &Sender<Frame>,
+) -> io::Result<u8> {
+    let _slot = commands.admit(run.lease)?;
+    let bound = parts
+        .blocking(move |parts| enter::listen(&parts.directory(run), port))
+        .await;
+    let listener = bound.map_err(|error| failed(format!("cannot listen on port {port}"), &error))?;
+    listener.set_nonblocking(true)?;
+    let (port, listener) = (
+        listener.local_addr()?.port(),
+        tokio::net::TcpListener::from_std(listener)?,
+    );
+    let backlog = Arc::<Backlog>::default();
+    lock(&commands.listeners).retain(|_, other| other.strong_count() > 0);
+    lock(&commands.listeners).insert((run, port), Arc::downgrade(&backlog));
+    let accept = || async {
+        while lock(&backlog).len() >= BACKLOG_MAX {
+            tokio::time::sleep(BACKOFF).await;
+        }
+        listener.accept().await?.0.into_std()
+    };
+    while output.send(Frame::Control(Control::Port(port))).await.is_ok() {
+        let socket = loop {
+            match tokio::time::timeout(CHECK_EVERY, accept()).await {
+                Ok(accepted) => break accepted?,
+                Err(_) if enter::is_running(&parts.directory(run)) => {}
+                Err(_) => return Ok(0),
+            }
+        };
+        lock(&backlog).push(socket);
+    }
+    Ok(0)
+}

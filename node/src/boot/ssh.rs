@@ -1,0 +1,73 @@
+//! Starts the SSH server, and advertises it.
+
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_api::Api;
+use holdfast_control::context::Shared;
+use holdfast_proto::ssh::SshServer;
+use holdfast_ssh::key::KeyPair;
+use holdfast_ssh::server::Server;
+
+use super::bootstrap::Beginning;
+use super::link::Link;
+use crate::config::MAIN_PORT;
+
+const SSH_PORT: u16 = 7_422;
+/// A node gets the CA key when it becomes a voter, which may be at any time.
+const KEY_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// Never fails: without a listener, the node's leases are reachable through other nodes.
+pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, api: &Api) {
+    if !beginning.config.ssh.enabled {
+        return;
+    }
+    // Handshakes and encryption stay off the threads that serve the API.
+    let _on_gateway_threads = link.gateway_runtime.enter();
+    let (port, listener) = match listen(beginning) {
+        Ok(bound) => bound,
+        Err(error) => return tracing::warn!(%error, "cannot listen for SSH; clients must use another node"),
+    };
+    let (server, mut report) = (Server::start(listener, Arc::new(api.clone())), SshServer::default());
+    (report.port, report.address) = (port, beginning.config.ssh.address.clone());
+    let (identity, directory, host) = (
+        beginning.identity.clone(),
+        beginning.folder.part("identity"),
+        shared.host.clone(),
+    );
+    tokio::spawn(async move {
+        while report.host_key.is_none() {
+            if let Ok(Some(authority)) = identity.load_authority(&directory) {
+                let key = KeyPair::from_seed(authority.derive("holdfast 2026 SSH host key", &[]).expose());
+                report.host_key = Some(key.public());
+                server.set_host_key(key);
+            }
+            host.send_if_modified(|host| host.ssh.replace(report.clone()) != host.ssh);
+            tokio::time::sleep(KEY_CHECK_EVERY).await;
+        }
+    });
+}
+
+fn listen(beginning: &Beginning) -> io::Result<(u16, tokio::net::TcpListener)> {
+    let own = &beginning.sockets.listen;
+    // Nodes that share a machine differ in their lease port, which is UDP. Its number gives each a stable TCP port.
+    let default = if own.main_port == MAIN_PORT {
+        SSH_PORT
+    } else {
+        own.lease_port
+    };
+    let wanted = beginning.config.ssh.port.unwrap_or(default);
+    let listener = TcpListener::bind((own.ip, wanted)).or_else(|error| {
+        let listener = TcpListener::bind((own.ip, 0))?;
+        let used = listener.local_addr()?.port();
+        tracing::warn!(%error, "SSH cannot use port {wanted} and listens on {used}; set `port` under [ssh]");
+        io::Result::Ok(listener)
+    })?;
+    listener.set_nonblocking(true)?;
+    Ok((
+        listener.local_addr()?.port(),
+        tokio::net::TcpListener::from_std(listener)?,
+    ))
+}

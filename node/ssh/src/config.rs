@@ -1,0 +1,85 @@
+//! The `[ssh]` section of a node's configuration.
+
+use std::net::Ipv6Addr;
+use std::num::NonZeroU16;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+
+/// The longest DNS name.
+const HOST_BYTES_MAX: usize = 253;
+
+/// Whether and where a node accepts SSH.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Config {
+    /// Without it, the node's leases are still reachable through other nodes.
+    pub enabled: bool,
+    /// Its TCP port. If that is taken, it uses a free one.
+    pub port: Option<u16>,
+    /// The `host:port` that tenants are given, such as that of a load balancer; by default this node's.
+    #[serde(deserialize_with = "address")]
+    pub address: Option<String>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            port: None,
+            address: None,
+        }
+    }
+}
+
+impl Config {
+    /// Splits a `host:port`. It accepts nothing that a shell or `ssh_config` would interpret in the host.
+    pub fn split_address(address: &str) -> Option<(&str, NonZeroU16)> {
+        let (host, port) = address.rsplit_once(':')?;
+        let is_name = host.len() <= HOST_BYTES_MAX
+            && host.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+        let ipv6 = || {
+            host.strip_prefix('[')?
+                .strip_suffix(']')
+                .filter(|ip| ip.parse::<Ipv6Addr>().is_ok())
+        };
+        is_name.then_some(host).or_else(ipv6).zip(port.parse().ok())
+    }
+}
+
+fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    match Config::split_address(&text) {
+        Some(_) => Ok(Some(text)),
+        None => Err(D::Error::custom("expected HOST:PORT, such as ssh.example.com:22")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_a_plain_host_and_a_port() {
+        let host = |address| Config::split_address(address).map(|(host, _)| host);
+        assert_eq!(host("gpu-1.example:22"), Some("gpu-1.example"));
+        assert_eq!(host("[::1]:7422"), Some("::1"));
+        for invalid in [
+            "gpu1",
+            ":22",
+            "gpu1:0",
+            "gpu1:65536",
+            "-o:22",
+            "a b:22",
+            "a\nb:22",
+            "::1:22",
+            "[a]:22",
+        ] {
+            assert_eq!(host(invalid), None, "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Responds to the requests of one SSH connection.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use holdfast_client::wire::job::{Control, Frame};
+use holdfast_client::wire::ssh::SshRequest;
+use russh::keys::HashAlg;
+use russh::server::{Auth, ChannelOpenHandle, Handle, Handler, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
+use russh::{Channel, ChannelId, Error, Pty, Sig};
+use tokio::sync::oneshot;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::backend::{Cluster, Login};
+use crate::channel::{self, Connection};
+use crate::key::text_of;
+
+/// Remote forwards of one connection.
+const LISTENERS_MAX: usize = 16;
+
+/// What the requests of one session may take while they wait behind its input. Linux limits a command line to 128 KiB.
+const REQUEST_BYTES_MAX: usize = 256 << 10;
+
+type Authenticated = oneshot::Sender<(Arc<dyn Login>, Handle)>;
+
+pub(crate) struct Client {
+    cluster: Arc<dyn Cluster>,
+    from: SocketAddr,
+    is_refreshed: bool,
+    authenticated: Option<Authenticated>,
+    login: Option<Arc<dyn Login>>,
+    /// One for each channel and listener. They end with the connection.
+    tasks: JoinSet<()>,
+    /// Each with the size of its requests so far.
+    sessions: BTreeMap<ChannelId, (AbortHandle, usize)>,
+    listeners: BTreeMap<u32, AbortHandle>,
+}
+
+impl Client {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, from: SocketAddr, authenticated: Authenticated) -> Self {
+        Self {
+            cluster,
+            from,
+            is_refreshed: false,
+            authenticated: Some(authenticated),
+            login: None,
+            tasks: JoinSet::new(),
+            sessions: BTreeMap::new(),
+            listeners: BTreeMap::new(),
+        }
+    }
+
+    async fn refresh(&mut self) {
+        if !std::mem::replace(&mut self.is_refreshed, true) {
+            self.cluster.refresh().await;
+        }
+    }
+
+    fn login(&self) -> Result<Arc<dyn Login>, Error> {
+        self.login.clone().ok_or(Error::NotAuthenticated)
+    }
+
+    fn count(&mut self, channel: ChannelId, bytes: usize) -> Result<(), Error> {
+        let Some((_, total)) = self.sessions.get_mut(&channel) else {
+            return Ok(());
+        };
+        *total += bytes;
+        (*total <= REQUEST_BYTES_MAX).then_some(()).ok_or(Error::RequestDenied)
+    }
+
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn(task)
+    }
+}
+
+fn verdict(is_accepted: bool) -> Auth {
+    if is_accepted { Auth::Accept } else { Auth::reject() }
+}
+
+// A channel's task gets its requests too. They are confirmed here, where the order of the replies is that of the requests.
+impl Handler for Client {
+    type Error = Error;
+
+    async fn auth_publickey_offered(&mut self, user: &str, offer: PublicKeyOffer<'_>) -> Result<Auth, Error> {
+        self.refresh().await;
+        Ok(verdict(self.cluster.accepts(user, &text_of(offer.public_key))))
+    }
+
+    async fn auth_publickey(&mut self, user: &str, key: VerifiedPublicKey<'_>) -> Result<Auth, Error> {
+        self.refresh().await;
+        self.login = self.cluster.login(user, &text_of(key.public_key));
+        if self.login.is_some() {
+            tracing::info!(from = %self.from, ?user, key = %key.public_key.fingerprint(HashAlg::Sha256), "SSH login");
+        }
+        Ok(verdict(self.login.is_some()))
+    }
+
+    async fn auth_succeeded(&mut self, session: &mut Session) -> Result<(), Error> {
+        let authenticated = self.authenticated.take().ok_or(Error::Inconsistent)?;
+        authenticated
+            .send((self.login()?, session.handle()))
+            .map_err(|_| Error::SendError)
+    }
+
+    async fn channel_open_session(
+        &mut self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), Error> {
+        let (id, task) = (channel.id(), self.spawn(channel::session(self.login()?, channel)));
+        self.sessions.retain(|_, (task, _)| !task.is_finished());
+        self.sessions.insert(id, (task, 0));
+        reply.accept().await;
+        Ok(())
+    }
+
+    async fn channel_open_direct_tcpip(
+        &mut self,
+        channel: Channel<Msg>,
+        host: &str,
+        port: u32,
+        _: &str,
+        _: u32,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), Error> {
+        let request = SshRequest::Connect(host.to_owned(), port.try_into().map_err(|_| Error::Inconsistent)?);
+        self.spawn(channel::forward(
+            Connection::open(self.login()?, request),
+            channel,
+            reply,
+        ));
+        Ok(())
+    }
+
+    async fn channel_open_direct_streamlocal(
+        &mut self,
+        channel: Channel<Msg>,
+        path: &str,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), Error> {
+        let request = SshRequest::ConnectUnix(path.to_owned());
+        self.spawn(channel::forward(
+            Connection::open(self.login()?, request),
+            channel,
+            reply,
+        ));
+        Ok(())
+    }
+
+    async fn tcpip_forward(&mut self, address: &str, port: &mut u32, session: &mut Session) -> Result<bool, Error> {
+        self.listeners.retain(|_, task| !task.is_finished());
+        let Some(wanted) = u16::try_from(*port)
+            .ok()
+            .filter(|_| self.listeners.len() < LISTENERS_MAX)
+        else {
+            return Ok(false);
+        };
+        let mut listener = Connection::open(self.login()?, SshRequest::Listen(wanted));
+        match listener.output.recv().await {
+            Some(Frame::Control(Control::Port(bound))) => *port = bound.into(),
+            Some(Frame::Control(Control::Error(reason))) => return session.debug(true, &reason, "en").map(|()| false),
+            _ => return Ok(false),
+        }
+        let task = self.spawn(channel::listen(
+            self.login()?,
+            listener,
+            address.to_owned(),
+            session.handle(),
+        ));
+        self.listeners.insert(*port, task);
+        Ok(true)
+    }
+
+    async fn cancel_tcpip_forward(&mut self, _: &str, port: u32, _: &mut Session) -> Result<bool, Error> {
+        Ok(self.listeners.remove(&port).inspect(AbortHandle::abort).is_some())
+    }
+
+    async fn channel_close(&mut self, channel: ChannelId, _: &mut Session) -> Result<(), Error> {
+        // Its task would see this only after the command has read all earlier input.
+        if let Some((task, _)) = self.sessions.remove(&channel) {
+            task.abort();
+        }
+        Ok(())
+    }
+
+    async fn pty_request(
+        &mut self,
+        channel: ChannelId,
+        term: &str,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: u32,
+        modes: &[(Pty, u32)],
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.count(channel, term.len() + size_of_val(modes))?;
+        session.channel_success(channel)
+    }
+
+    async fn shell_request(&mut self, channel: ChannelId, session: &mut Session) -> Result<(), Error> {
+        session.channel_success(channel)
+    }
+
+    async fn exec_request(&mut self, channel: ChannelId, command: &[u8], session: &mut Session) -> Result<(), Error> {
+        self.count(channel, command.len())?;
+        session.channel_success(channel)
+    }
+
+    async fn subsystem_request(&mut self, channel: ChannelId, name: &str, session: &mut Session) -> Result<(), Error> {
+        self.count(channel, name.len())?;
+        match name {
+            "sftp" => session.channel_success(channel),
+            _ => session.channel_failure(channel),
+        }
+    }
+
+    // Clients send their locale, which few images have.
+    async fn env_request(
+        &mut self,
+        channel: ChannelId,
+        name: &str,
+        value: &str,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.count(channel, name.len() + value.len())?;
+        session.channel_failure(channel)
+    }
+
+    async fn x11_request(
+        &mut self,
+        channel: ChannelId,
+        _: bool,
+        protocol: &str,
+        cookie: &str,
+        _: u32,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        self.count(channel, protocol.len() + cookie.len())?;
+        session.channel_failure(channel)
+    }
+
+    async fn signal(&mut self, channel: ChannelId, signal: Sig, session: &mut Session) -> Result<(), Error> {
+        if let Sig::Custom(name) = signal {
+            self.count(channel, name.len())?;
+        }
+        session.channel_failure(channel)
+    }
+}

@@ -1,0 +1,197 @@
+//! Accepts SSH connections.
+//!
+//! Only nodes with the CA key have the host key. Any other passes the encrypted stream to one of them, so a worker can neither
+//! read a session nor vouch for a caller.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use holdfast_net::connection_limit::Places;
+use russh::server::{Config, start_stream};
+use russh::{Disconnect, MethodKind, SshId};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::backend::Cluster;
+use crate::channel::CHANNELS_MAX;
+use crate::handler::Client;
+use crate::key::KeyPair;
+
+/// Connections that have not logged in.
+const UNAUTHENTICATED_MAX: usize = 256;
+/// Connections that this node passes on. One address gets half of them.
+const PASSED_ON_MAX: usize = 2_048;
+/// Time to log in, which includes confirming the host key and typing a passphrase.
+const LOGIN_WITHIN: Duration = Duration::from_secs(60);
+/// An agent offers its keys one by one.
+const AUTH_ATTEMPTS_MAX: usize = 20;
+/// Messages that wait behind input which a command has not read. The library queues every window adjustment, and stops the whole
+/// connection when the queue is full. This lasts for over a gigabyte of output.
+const QUEUED_MESSAGES_MAX: usize = 16_384;
+/// A silent client is probed this often, and dropped after three probes.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+/// Time for a client to receive why it is disconnected.
+const DISCONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// Head start of one server over the next.
+const NEXT_SERVER_AFTER: Duration = Duration::from_millis(250);
+/// Time for a server to send its first byte.
+const GREETING_WITHIN: Duration = Duration::from_secs(5);
+/// Pause after a failed `accept`, such as for lack of files.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The connections that have not logged in, oldest first. Dropping a sender closes its connection.
+#[derive(Default)]
+struct Pending(Vec<(IpAddr, oneshot::Sender<()>)>);
+
+impl Pending {
+    /// At the limit, it evicts the oldest connection of the address that has most. Rejecting the new one instead would let idle
+    /// connections lock everyone out.
+    fn admit(&mut self, from: IpAddr) -> oneshot::Receiver<()> {
+        self.0.retain(|(_, connection)| !connection.is_closed());
+        if self.0.len() >= UNAUTHENTICATED_MAX {
+            let mut counts = BTreeMap::<_, usize>::new();
+            self.0
+                .iter()
+                .for_each(|(address, _)| *counts.entry(*address).or_default() += 1);
+            let victim = (0..self.0.len()).rev().max_by_key(|at| counts[&self.0[*at].0]);
+            self.0.remove(victim.unwrap_or(0));
+        }
+        let (connection, evicted) = oneshot::channel();
+        self.0.push((from, connection));
+        evicted
+    }
+}
+
+/// A node's SSH server.
+pub struct Server {
+    cluster: Arc<dyn Cluster>,
+    config: OnceLock<Arc<Config>>,
+}
+
+impl Server {
+    /// Starts it. It passes connections on until it has the host key.
+    pub fn start(listener: TcpListener, cluster: Arc<dyn Cluster>) -> Arc<Self> {
+        let server = Arc::new(Self {
+            cluster,
+            config: OnceLock::new(),
+        });
+        tokio::spawn(server.clone().accept(listener));
+        server
+    }
+
+    /// Lets it serve connections itself. Only the first call has an effect.
+    pub fn set_host_key(&self, key: KeyPair) {
+        let mut config = Config::default();
+        config.server_id = SshId::Standard("SSH-2.0-Holdfast".into());
+        config.methods = [MethodKind::PublicKey][..].into();
+        config.keys = vec![key.0];
+        // There is no password whose guessing a delay would slow.
+        config.auth_rejection_time = Duration::ZERO;
+        config.max_auth_attempts = AUTH_ATTEMPTS_MAX;
+        config.channel_buffer_size = QUEUED_MESSAGES_MAX;
+        config.max_channels = CHANNELS_MAX;
+        config.keepalive_interval = Some(KEEPALIVE);
+        self.config.get_or_init(|| Arc::new(config));
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        let (places, mut pending) = (Places::new(PASSED_ON_MAX), Pending::default());
+        loop {
+            let Ok((socket, from)) = listener.accept().await else {
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            };
+            let server = self.clone();
+            // A connection that has already failed ends at its first read.
+            drop(socket.set_nodelay(true));
+            if let Some(config) = self.config.get().cloned() {
+                let evicted = pending.admit(from.ip());
+                tokio::spawn(async move {
+                    let outcome = server.serve(config, socket, evicted).await;
+                    tracing::debug!(%from, ?outcome, "SSH connection ended");
+                });
+            } else if let Some(place) = places.take(from.ip()) {
+                tokio::spawn(async move {
+                    let outcome = async { pass_on(socket, connect(server.cluster.servers()).await?).await }.await;
+                    tracing::debug!(%from, ?outcome, "forwarded SSH connection ended");
+                    drop(place);
+                });
+            }
+        }
+    }
+
+    async fn serve(
+        &self,
+        config: Arc<Config>,
+        socket: TcpStream,
+        evicted: oneshot::Receiver<()>,
+    ) -> Result<(), russh::Error> {
+        let (authenticated, login) = oneshot::channel();
+        let client = Client::new(self.cluster.clone(), socket.peer_addr()?, authenticated);
+        let session = async { start_stream(config, socket, client).await?.1.await };
+        let supervise = async {
+            let (login, handle) = tokio::select! {
+                Ok(logged_in) = login => logged_in,
+                _ = timeout(LOGIN_WITHIN, evicted) => return,
+            };
+            let reason = login.ended().await;
+            let disconnect = async {
+                drop(
+                    handle
+                        .disconnect(Disconnect::ByApplication, reason, "en".to_owned())
+                        .await,
+                );
+                std::future::pending::<()>().await;
+            };
+            drop(timeout(DISCONNECT_WITHIN, disconnect).await);
+        };
+        tokio::select! {
+            ended = session => ended,
+            () = supervise => Ok(()),
+        }
+    }
+}
+
+/// SSH has no half-closed connections. Ending with either side also applies the server's timeouts to this node.
+async fn pass_on(mut client: TcpStream, mut server: TcpStream) -> io::Result<()> {
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (client.split(), server.split());
+    tokio::select! {
+        copied = tokio::io::copy(&mut from_client, &mut to_server) => copied.map(drop),
+        copied = tokio::io::copy(&mut from_server, &mut to_client) => copied.map(drop),
+    }
+}
+
+/// Connects to the first of these SSH servers that responds.
+///
+/// # Errors
+/// With the last failure, if none does.
+pub async fn connect(servers: Vec<(String, u16)>) -> io::Result<TcpStream> {
+    let greet = |server: (String, u16)| async move {
+        let socket = TcpStream::connect(server).await?;
+        socket.set_nodelay(true)?;
+        // The kernel of a node that hangs still accepts connections.
+        match socket.peek(&mut [0]).await? {
+            0 => Err(io::Error::from(io::ErrorKind::ConnectionReset)),
+            _ => Ok(socket),
+        }
+    };
+    let mut attempts = FuturesUnordered::new();
+    for (server, position) in servers.into_iter().zip(0..) {
+        attempts.push(async move {
+            sleep(NEXT_SERVER_AFTER * position).await;
+            timeout(GREETING_WITHIN, greet(server)).await?
+        });
+    }
+    let mut outcome = Err(io::Error::other("no node serves SSH"));
+    while outcome.is_err()
+        && let Some(next) = attempts.next().await
+    {
+        outcome = next;
+    }
+    outcome
+}

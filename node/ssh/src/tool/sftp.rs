@@ -1,0 +1,312 @@
+//! An SFTP server: version 3, with the OpenSSH extensions that `scp`, `sftp` and sshfs use.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions, ReadDir};
+use std::io::{self, BufRead, ErrorKind, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use russh_sftp::extensions::{EXPAND_PATH, FSYNC, HARDLINK, HardlinkExtension, STATVFS};
+use russh_sftp::protocol::{
+    self, Attrs, Data, ExtendedReply, FileAttributes, Handle, Name, OpenFlags, Packet, StatusCode, Version,
+};
+use rustix::fs::{AtFlags, CWD, OFlags, Timespec, Timestamps};
+
+/// As in OpenSSH.
+const PACKET_BYTES_MAX: u32 = 256 << 10;
+/// Leaves room for the header.
+const READ_BYTES_MAX: u32 = PACKET_BYTES_MAX - 1_024;
+/// Directory entries in one response; with the longest names they fit in a packet.
+const ENTRIES_MAX: usize = 100;
+const POSIX_RENAME: &str = "posix-rename@openssh.com";
+
+/// Open handles. The limit on open files bounds them.
+#[derive(Default)]
+struct Server {
+    files: BTreeMap<String, File>,
+    directories: BTreeMap<String, ReadDir>,
+    opened: u64,
+}
+
+pub(super) fn serve(mut input: impl BufRead, mut output: impl Write) -> io::Result<()> {
+    // Without a home, relative paths start in the workload's directory.
+    drop(std::env::var_os("HOME").map(std::env::set_current_dir));
+    let mut server = Server::default();
+    while !input.fill_buf()?.is_empty() {
+        let mut length = [0; 4];
+        input.read_exact(&mut length)?;
+        let length @ ..=PACKET_BYTES_MAX = u32::from_be_bytes(length) else {
+            return Err(io::Error::other("an SFTP packet may have at most 256 KiB"));
+        };
+        let mut packet = vec![0; length as usize];
+        input.read_exact(&mut packet)?;
+        let request = Packet::try_from(&mut Bytes::from(packet)).map_err(io::Error::other)?;
+        let id = request.get_request_id();
+        let response = server.respond(id, request).unwrap_or_else(|error| failure(id, &error));
+        output.write_all(&Bytes::try_from(response).map_err(io::Error::other)?)?;
+    }
+    Ok(())
+}
+
+fn failure(id: u32, error: &io::Error) -> Packet {
+    let code = match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => StatusCode::NoSuchFile,
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => StatusCode::PermissionDenied,
+        ErrorKind::Unsupported => StatusCode::OpUnsupported,
+        _ => StatusCode::Failure,
+    };
+    // OpenSSH's clients would print only "Failure".
+    if matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::InvalidFilename
+    ) {
+        eprintln!("holdfast: {error}");
+    }
+    Packet::status(id, code, &error.to_string(), "en")
+}
+
+/// The library replaces bytes that are not UTF-8, after which two files could have the same name.
+fn new_name(path: &str) -> io::Result<&str> {
+    match path.contains(char::REPLACEMENT_CHARACTER) {
+        true => Err(io::Error::new(
+            ErrorKind::InvalidFilename,
+            "SFTP needs UTF-8 file names; use `scp -O` or rsync",
+        )),
+        false => Ok(path),
+    }
+}
+
+fn attributes(found: &Metadata) -> FileAttributes {
+    let seconds = |time: i64| Some(time.clamp(0, u32::MAX.into()) as u32);
+    FileAttributes {
+        size: Some(found.len()),
+        uid: Some(found.uid()),
+        gid: Some(found.gid()),
+        permissions: Some(found.mode()),
+        atime: seconds(found.atime()),
+        mtime: seconds(found.mtime()),
+        ..FileAttributes::empty()
+    }
+}
+
+pub(super) fn set_times(path: &Path, (accessed, modified): (i64, i64)) -> io::Result<()> {
+    let [last_access, last_modification] = [accessed, modified].map(|tv_sec| Timespec { tv_sec, tv_nsec: 0 });
+    Ok(rustix::fs::utimensat(
+        CWD,
+        path,
+        &Timestamps {
+            last_access,
+            last_modification,
+        },
+        AtFlags::empty(),
+    )?)
+}
+
+fn set_attributes(path: &Path, open: Option<&File>, new: &FileAttributes) -> io::Result<()> {
+    match (new.size, open) {
+        (Some(size), Some(file)) => file.set_len(size)?,
+        (Some(size), None) => File::options().write(true).open(path)?.set_len(size)?,
+        (None, _) => {}
+    }
+    // Before the mode, because it clears the setuid bit.
+    if new.uid.is_some() {
+        chown(path, new.uid, new.gid)?;
+    }
+    if let Some(mode) = new.permissions {
+        fs::set_permissions(path, Permissions::from_mode(mode & 0o7777))?;
+    }
+    new.atime.zip(new.mtime).map_or(Ok(()), |(accessed, modified)| {
+        set_times(path, (accessed.into(), modified.into()))
+    })
+}
+
+/// As in OpenSSH, the last component need not exist: `scp -r` resolves a directory before it creates it.
+fn resolve(path: &str) -> io::Result<PathBuf> {
+    let path = Path::new(".").join(path);
+    path.canonicalize()
+        .or_else(|error| match path.parent().zip(path.file_name()) {
+            Some((parent, name)) if error.kind() == ErrorKind::NotFound => Ok(parent.canonicalize()?.join(name)),
+            _ => Err(error),
+        })
+}
+
+fn name(id: u32, path: &Path) -> Packet {
+    let files = vec![protocol::File::dummy(path.to_string_lossy())];
+    Name { id, files }.into()
+}
+
+fn decode<T: serde::de::DeserializeOwned>(data: Vec<u8>) -> io::Result<T> {
+    russh_sftp::de::from_bytes(&mut data.into()).map_err(io::Error::other)
+}
+
+impl Server {
+    fn file(&self, handle: &str) -> io::Result<&File> {
+        Ok(self.files.get(handle).ok_or(ErrorKind::InvalidInput)?)
+    }
+
+    fn respond(&mut self, id: u32, request: Packet) -> io::Result<Packet> {
+        let stat = |found: Metadata| {
+            Attrs {
+                id,
+                attrs: attributes(&found),
+            }
+            .into()
+        };
+        Ok(match request {
+            Packet::Init(_) => {
+                let extensions = [
+                    (POSIX_RENAME, "1"),
+                    (HARDLINK, "1"),
+                    (FSYNC, "1"),
+                    (EXPAND_PATH, "1"),
+                    (STATVFS, "2"),
+                ];
+                let extensions = extensions
+                    .map(|(name, version)| (name.to_owned(), version.to_owned()))
+                    .into();
+                Version {
+                    extensions,
+                    ..Version::new()
+                }
+                .into()
+            }
+            Packet::Open(open) => {
+                // `OpenOptions` rejects truncating a file that it appends to.
+                let append = if open.pflags.contains(OpenFlags::APPEND) {
+                    OFlags::APPEND
+                } else {
+                    OFlags::empty()
+                };
+                let file = OpenOptions::from(open.pflags - OpenFlags::APPEND)
+                    .custom_flags(append.bits().cast_signed())
+                    .mode(open.attrs.permissions.unwrap_or(0o666))
+                    .open(new_name(&open.filename)?)?;
+                let handle = self.next_handle();
+                self.files.insert(handle.clone(), file);
+                Handle { id, handle }.into()
+            }
+            Packet::OpenDir(open) => {
+                let handle = self.next_handle();
+                self.directories.insert(handle.clone(), fs::read_dir(open.path)?);
+                Handle { id, handle }.into()
+            }
+            Packet::Read(read) => {
+                let mut data = vec![0; read.len.min(READ_BYTES_MAX) as usize];
+                let count = self.file(&read.handle)?.read_at(&mut data, read.offset)?;
+                data.truncate(count);
+                if count == 0 && read.len > 0 {
+                    Packet::error(id, StatusCode::Eof)
+                } else {
+                    Data { id, data }.into()
+                }
+            }
+            Packet::ReadDir(read) => self.list(id, &read.handle)?,
+            Packet::Stat(of) => stat(fs::metadata(of.path)?),
+            Packet::Lstat(of) => stat(fs::symlink_metadata(of.path)?),
+            Packet::Fstat(of) => stat(self.file(&of.handle)?.metadata()?),
+            Packet::RealPath(of) => name(id, &resolve(&of.path)?),
+            Packet::ReadLink(of) => name(id, &fs::read_link(of.path)?),
+            Packet::Extended(extended) => self.extension(id, &extended.request, extended.data)?,
+            change => self.change(change).map(|()| Packet::error(id, StatusCode::Ok))?,
+        })
+    }
+
+    fn next_handle(&mut self) -> String {
+        self.opened += 1;
+        self.opened.to_string()
+    }
+
+    fn change(&mut self, request: Packet) -> io::Result<()> {
+        match request {
+            Packet::Close(close) => {
+                let closed =
+                    self.files.remove(&close.handle).is_some() || self.directories.remove(&close.handle).is_some();
+                Ok(closed.then_some(()).ok_or(ErrorKind::InvalidInput)?)
+            }
+            Packet::Write(write) => self.file(&write.handle)?.write_all_at(&write.data, write.offset),
+            Packet::SetStat(set) => set_attributes(set.path.as_ref(), None, &set.attrs),
+            Packet::FSetStat(set) => {
+                let file = self.file(&set.handle)?;
+                set_attributes(
+                    format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref(),
+                    Some(file),
+                    &set.attrs,
+                )
+            }
+            Packet::Remove(remove) => fs::remove_file(remove.filename),
+            Packet::MkDir(make) => DirBuilder::new()
+                .mode(make.attrs.permissions.unwrap_or(0o777))
+                .create(new_name(&make.path)?),
+            Packet::RmDir(remove) => fs::remove_dir(remove.path),
+            Packet::Rename(rename) if fs::symlink_metadata(&rename.newpath).is_ok() => {
+                Err(ErrorKind::AlreadyExists.into())
+            }
+            Packet::Rename(rename) => fs::rename(rename.oldpath, new_name(&rename.newpath)?),
+            // OpenSSH swapped the draft's two arguments, and clients follow it.
+            Packet::Symlink(link) => symlink(new_name(&link.linkpath)?, new_name(&link.targetpath)?),
+            _ => Err(ErrorKind::Unsupported.into()),
+        }
+    }
+
+    fn list(&mut self, id: u32, handle: &str) -> io::Result<Packet> {
+        let entries = self.directories.get_mut(handle).ok_or(ErrorKind::InvalidInput)?;
+        let mut files = Vec::new();
+        while files.len() < ENTRIES_MAX
+            && let Some(entry) = entries.next().transpose()?
+        {
+            let found = match entry.metadata() {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                found => found?,
+            };
+            let mut file = protocol::File::new(entry.file_name().to_string_lossy(), attributes(&found));
+            if found.is_symlink() {
+                file.longname.replace_range(..1, "l");
+            }
+            files.push(file);
+        }
+        Ok(if files.is_empty() {
+            Packet::error(id, StatusCode::Eof)
+        } else {
+            Name { id, files }.into()
+        })
+    }
+
+    fn extension(&self, id: u32, request: &str, data: Vec<u8>) -> io::Result<Packet> {
+        match request {
+            POSIX_RENAME => decode(data)
+                .and_then(|HardlinkExtension { oldpath, newpath }| fs::rename(oldpath, new_name(&newpath)?))?,
+            HARDLINK => decode(data)
+                .and_then(|HardlinkExtension { oldpath, newpath }| fs::hard_link(oldpath, new_name(&newpath)?))?,
+            FSYNC => self.file(&decode::<String>(data)?)?.sync_all()?,
+            EXPAND_PATH => {
+                let path: String = decode(data)?;
+                let in_home = path
+                    .strip_prefix('~')
+                    .filter(|rest| rest.is_empty() || rest.starts_with('/'));
+                return Ok(name(
+                    id,
+                    &resolve(in_home.map_or(&path, |rest| rest.trim_start_matches('/')))?,
+                ));
+            }
+            STATVFS => {
+                let disk = rustix::fs::statvfs(decode::<String>(data)?)?;
+                let blocks = [disk.f_bsize, disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail];
+                // The protocol has two flags: read-only and nosuid.
+                let rest = [
+                    disk.f_files,
+                    disk.f_ffree,
+                    disk.f_favail,
+                    disk.f_fsid,
+                    disk.f_flag.bits() & 3,
+                    disk.f_namemax,
+                ];
+                let data = blocks.into_iter().chain(rest).flat_map(u64::to_be_bytes).collect();
+                return Ok(ExtendedReply { id, data }.into());
+            }
+            _ => return Err(ErrorKind::Unsupported.into()),
+        }
+        Ok(Packet::error(id, StatusCode::Ok))
+    }
+}
