@@ -136,6 +136,22 @@ def test_rdma_in_a_sandbox_takes_whole_nodes_and_is_filtered(site):
     assert not filters(site)
 
 
+def test_forwards_of_a_sandbox_on_the_hosts_network_reach_only_its_own_ports(site):
+    cluster, blue = site.nodes, tenant_of(site, "blue")
+    lease = blue.start("exec /usr/bin/python3 -m http.server 8000", "--rdma", "--grace=1s", gpus="16xh100")
+    cluster.prints(lease, "[0] Serving")
+    with site.on(cluster.node_of(lease).machine):
+        marker = site.marker("127.0.0.1")
+    assert "200 OK" in blue.ok("port-forward", lease, 8000, "--stdio", stdin=b"GET / HTTP/1.0\r\n\r\n")
+    assert "does not listen" in blue.fails("port-forward", lease, address(marker).split(":")[1], "--stdio")[1]
+    (config := blue.project / "config").write_text(blue.ok("ssh-config", lease))
+    request = f"printf 'GET / HTTP/1.0\\r\\n\\r\\n' | ssh -F {config} {lease} -W"
+    assert "200 OK" in call("sh", "-c", f"{request} 127.0.0.1:8000")
+    assert "open failed" in call("sh", "-c", f"! {request} {address(marker)} 2>&1")
+    assert marker.connections == 0
+    cluster.reset()
+
+
 def memory_has(pid, text):
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
