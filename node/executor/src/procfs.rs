@@ -50,8 +50,24 @@ pub fn command_line(pid: i32) -> Vec<u8> {
     line
 }
 
-/// Whether these processes hold every socket that takes connections to a loopback port.
-pub(crate) fn listen_on(pids: impl IntoIterator<Item = i32>, port: u16) -> bool {
+/// A process's listening socket.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Listener {
+    pid: i32,
+    fd: i32,
+    inode: u64,
+}
+
+impl Listener {
+    /// Whether the process still has it.
+    pub(crate) fn is_open(self) -> bool {
+        let file = Process::new(self.pid).and_then(|process| process.fd_from_fd(self.fd));
+        file.is_ok_and(|file| matches!(file.target, FDTarget::Socket(inode) if inode == self.inode))
+    }
+}
+
+/// Returns the sockets that take connections to a loopback port, if these processes hold all of them.
+pub(crate) fn listen_on(pids: impl IntoIterator<Item = i32>, port: u16) -> Option<Vec<Listener>> {
     let sockets = [procfs::net::tcp(), procfs::net::tcp6()]
         .into_iter()
         .flatten()
@@ -62,14 +78,18 @@ pub(crate) fn listen_on(pids: impl IntoIterator<Item = i32>, port: u16) -> bool 
         .filter(|socket| is_local(socket.local_address.ip()))
         .map(|socket| socket.inode)
         .collect();
-    let has_any = !listeners.is_empty();
-    let files = pids.into_iter().flat_map(|pid| Process::new(pid)?.fd());
-    for file in files.flatten().flatten() {
-        if let FDTarget::Socket(inode) = file.target {
-            listeners.remove(&inode);
+    let mut held = Vec::new();
+    for pid in pids {
+        let files = Process::new(pid).and_then(|process| process.fd());
+        for file in files.into_iter().flatten().flatten() {
+            if let (FDTarget::Socket(inode), fd) = (file.target, file.fd)
+                && listeners.remove(&inode)
+            {
+                held.push(Listener { pid, fd, inode });
+            }
         }
     }
-    has_any && listeners.is_empty()
+    (!held.is_empty() && listeners.is_empty()).then_some(held)
 }
 
 /// The pids that `/proc` shows.

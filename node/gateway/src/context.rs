@@ -50,6 +50,8 @@ pub struct Parts {
 /// One gateway's last report: when it arrived, and the load of each service that has any.
 pub(crate) type LoadReport = (u64, Vec<(ServiceName, Load)>);
 
+pub(crate) type TenantSlots = Mutex<BTreeMap<(TenantId, bool), Arc<Semaphore>>>;
+
 pub(crate) struct Context {
     pub(crate) parts: Parts,
     pub(crate) spool: Arc<Spool>,
@@ -58,7 +60,9 @@ pub(crate) struct Context {
     /// The cluster CA, which signs link tickets.
     pub(crate) authority: OnceLock<CertificateDer<'static>>,
     /// The connections left to each tenant's public links, and to its private ones.
-    pub(crate) link_slots: Mutex<BTreeMap<(TenantId, bool), Arc<Semaphore>>>,
+    pub(crate) link_slots: TenantSlots,
+    /// The same for the connections that are being opened.
+    pub(crate) link_dials: TenantSlots,
     routes: RwLock<Arc<Routes>>,
     /// Keeps an older state from overwriting the routes of a newer one.
     refreshing: Mutex<()>,
@@ -72,6 +76,7 @@ impl Context {
             loads: Mutex::default(),
             authority: OnceLock::new(),
             link_slots: Mutex::default(),
+            link_dials: Mutex::default(),
             routes: RwLock::default(),
             refreshing: Mutex::default(),
         }

@@ -30,7 +30,7 @@ pub use self::host::{Domain, Owner};
 pub use self::loopback::Loopback;
 use self::page::Page;
 use crate::auth::valid_token;
-use crate::context::Context;
+use crate::context::{Context, TenantSlots};
 use crate::headers::FORWARDED_FOR;
 use crate::upstream::{BUFFER_BYTES, Body, blocking, handshake};
 use crate::{lock, tunnel};
@@ -39,6 +39,8 @@ use crate::{lock, tunnel};
 const COOKIE: &str = "__Host-holdfast-link";
 /// Open requests and WebSockets of one tenant on one node. Public links have as many again, so visitors cannot lock it out.
 const CONNECTIONS_MAX: usize = 512;
+/// Of those, how many may be connecting. Each blocks a thread for seconds if the program's backlog is full.
+const DIALS_MAX: usize = 8;
 /// How long a rejected request waits for this replica to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for another node to connect to the port.
@@ -65,6 +67,13 @@ struct Target {
     fence: Fence,
     port: u16,
     public: bool,
+}
+
+impl Target {
+    fn share_of(&self, slots: &TenantSlots, size: usize) -> Arc<Semaphore> {
+        let (key, new) = ((self.tenant.clone(), self.public), || Arc::new(Semaphore::new(size)));
+        lock(slots).entry(key).or_insert_with(new).clone()
+    }
 }
 
 impl Visit {
@@ -160,9 +169,7 @@ async fn admit(context: &Context, visit: &mut Visit, vouched: bool) -> Result<(T
         visit.target(&context.parts.source.state())
     };
     let target = caught_up(context, look).await?;
-    let mut slots = lock(&context.link_slots);
-    let own = slots.entry((target.tenant.clone(), target.public));
-    let own = own.or_insert_with(|| Arc::new(Semaphore::new(CONNECTIONS_MAX))).clone();
+    let own = target.share_of(&context.link_slots, CONNECTIONS_MAX);
     Ok((target, own.try_acquire_owned().map_err(|_| Page::Busy)?))
 }
 
@@ -193,7 +200,16 @@ async fn handle(context: &Arc<Context>, label: String, request: Request<Incoming
 
 async fn dial(context: &Context, target: &Target) -> Result<TcpStream, Page> {
     let (connect, &Target { lease, fence, port, .. }) = (context.parts.connect.clone(), target);
-    let connected = blocking(move || connect(lease, fence, port)).await.and_then(|stream| {
+    let turn = target.share_of(&context.link_dials, DIALS_MAX).acquire_owned();
+    let turn = tokio::time::timeout(RELAY_TIMEOUT / 2, turn)
+        .await
+        .map_err(|_| Page::Busy)?;
+    let connecting = blocking(move || {
+        // The thread outlasts a visitor who leaves.
+        let _turn = turn;
+        connect(lease, fence, port)
+    });
+    let connected = connecting.await.and_then(|stream| {
         // A template's Unix socket has no such option.
         let _ = stream.set_nodelay(true);
         stream.set_nonblocking(true).and_then(|()| TcpStream::from_std(stream))
