@@ -167,6 +167,12 @@ async fn copy(
     if kind == VolumeKind::Image {
         defaults.start = WorkspaceStart::default();
     }
+    // Nobody has asked to publish the copy.
+    if let Some(serde_json::Value::Array(mut ports)) = defaults.start.0.remove("public_ports") {
+        let private = defaults.start.0.get("ports").and_then(|ports| ports.as_array());
+        ports.extend(private.into_iter().flatten().cloned());
+        defaults.start.0.insert("ports".to_owned(), ports.into());
+    }
     let name = VolumeName::new(&source.tenant, kind, &name);
     let source = Some(VolumeSource {
         kind: source.kind,

@@ -60,6 +60,8 @@ impl WorkspaceStart {
         let is_replaced = |name: &str| {
             (GPUS.contains(&name) && start.0.contains_key("devices"))
                 || (TERMS.contains(&name) && start.has_no_gpus())
+                // Naming a port as private must not leave it public.
+                || (name == "public_ports" && start.0.get("ports").is_some_and(Value::is_array))
                 || (name == "spot_ceiling_micros" && start.0.contains_key("plan"))
         };
         merged.retain(|name, _| !is_replaced(name));
