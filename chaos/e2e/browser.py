@@ -14,11 +14,11 @@ QUIET = ["--disable-quic", "--disable-background-networking", "--disable-compone
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(*flags: str) -> Iterator[Browser]:
     expect.set_options(timeout=TIMEOUT * 500)
     with sync_playwright() as playwright:
         path = os.environ.get("CHROMIUM") or shutil.which("chromium")
-        yield playwright.chromium.launch(executable_path=path, args=["--disable-gpu", *QUIET])
+        yield playwright.chromium.launch(executable_path=path, args=["--disable-gpu", *QUIET, *flags])
 
 
 def new_page(browser: Browser, node: Node) -> Page:
