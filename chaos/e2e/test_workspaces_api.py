@@ -50,6 +50,8 @@ def test_a_start_repeats_the_last_one_and_flags_override_it(user, image_archive)
     assert dev.do("stop") == dev.do("stop")
     assert "workspace dev is stopped" in user.fails("exec", "dev", "--", "true")[1]
     user.ok("logs", "dev")
+    user.start("sleep 600", "--name", "dev")
+    assert json.loads(user.ok("--json", "show", "dev"))["id"] == dev.view()["last_lease"]
 
     assert "no GPU" in dev.do("start", "--no-gpu", "-e", "B=2")
     dev.do("stop", "--detach")
@@ -174,16 +176,16 @@ def test_the_default_duration_ends_before_a_reservation(pair, user):
     pair.ok("unreserve", pair.json("reservations")["reservations"][0]["id"])
 
 
-def test_a_fork_waits_for_a_slow_snapshot(pair, user):
+def test_a_fork_waits_for_a_slow_snapshot(user):
     (dev := Workspace(user)).do("create", "1xh100", "--zone", "b")
     dev.sh("echo newest >note")
+    fork, once = ("POST", "/v1/workspaces/dev/fork", {"name": "copy"}), new_request_id()
     (daemon := dev.node().daemon.process).send_signal(signal.SIGSTOP)
     try:
-        fork = pair.spawn("workspace", "fork", "dev", "copy", env=user.env)
-        fork.expect("waiting for a snapshot of workspace dev")
+        assert request(user, *fork, request_id=once)[1]["code"] == "snapshot-pending"
     finally:
         daemon.send_signal(signal.SIGCONT)
-    fork.expect("workspace copy created")
+    wait(lambda: request(user, *fork, request_id=once)[0] == 201, "the fork")
     assert user.run("cat note", "--from", "copy") == "newest\n"
 
 
