@@ -150,10 +150,14 @@ pub(crate) async fn sync(
 ) -> Result<Arc<State>, Failure> {
     let (reading, committed) = (fresh(api).await?, &api.parts().committed);
     let (before, now) = (find(&reading.state, name)?, reading.now);
-    if before.status.dirty.is_none() || outcome(&reading.state, caller, request).is_some() {
+    let step = Step::Snapshot(before.id()).of(request);
+    // A rollback between two tries of one request is as new as one during a try.
+    let is_retry = outcome(&reading.state, caller, step).is_some();
+    let rollback = before.status.rollback;
+    let known = rollback.filter(|lost| !is_retry || lost.at.0 < request.client_ms);
+    if (before.status.dirty.is_none() && !is_retry) || outcome(&reading.state, caller, request).is_some() {
         return Ok(reading.state.clone());
     }
-    let step = Step::Snapshot(before.id()).of(request);
     let index = act(api, caller, step, name, VolumeAction::RequestSnapshot).await?.index;
     let failed = |why: &str| {
         Failure::new(
@@ -166,11 +170,7 @@ pub(crate) async fn sync(
     loop {
         let state = committed.state();
         let volume = find(&state, name)?;
-        if let Some(lost) = volume
-            .status
-            .rollback
-            .filter(|new| before.status.rollback != Some(*new))
-        {
+        if let Some(lost) = volume.status.rollback.filter(|new| known != Some(*new)) {
             return Err(failed(&format!(
                 "its node was lost; try again to use the files from {}",
                 lost.files_from
@@ -237,9 +237,22 @@ pub(crate) fn take_mounts(
     let mut mounts = Vec::from_iter(root.or_else(|| saved_root(state, tenant, order.job.image.as_ref()?)));
     if let Some(root) = mounts.first() {
         order.job.image = find(state, &root.of(tenant))?.image();
-        if order.job.image.iter().flat_map(|image| &image.archive).any(|archive| !state.is_stored(archive)) {
-            let detail = format!("{} has lost every replica of its image; restore its mirror", root.of(tenant));
-            return Err(Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "image-unavailable", detail));
+        if order
+            .job
+            .image
+            .iter()
+            .flat_map(|image| &image.archive)
+            .any(|archive| !state.is_stored(archive))
+        {
+            let detail = format!(
+                "{} has lost every replica of its image; restore its mirror",
+                root.of(tenant)
+            );
+            return Err(Failure::new(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                "image-unavailable",
+                detail,
+            ));
         }
     }
     let spans_nodes = order.nodes.is_some_and(|nodes| nodes > 1) || order.spread == Spread::Zones;

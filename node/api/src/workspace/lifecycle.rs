@@ -234,6 +234,21 @@ pub(crate) async fn create(
     Ok(accepted(&started?))
 }
 
+/// Stores the defaults of the next start, with one more try in case of an election.
+async fn remember(
+    api: Api,
+    caller: Caller,
+    request: RequestId,
+    name: VolumeName,
+    defaults: String,
+) -> Result<Done, Failure> {
+    let (step, action) = (Step::Remember.of(request), VolumeAction::SetRequest(defaults));
+    match act(&api, &caller, step, &name, action.clone()).await {
+        Err(failure) if failure.problem().status >= 500 => act(&api, &caller, step, &name, action).await,
+        decided => decided,
+    }
+}
+
 /// Starts a stopped workspace, by default as it was last started.
 #[utoipa::path(post, path = "/v1/workspaces/{name}/start", tag = "workspaces", request_body = WorkspaceStart,
     params(("name" = String, Path, description = "Its name"),
@@ -261,14 +276,13 @@ pub(crate) async fn start(
     let done = launch(&api, &caller, request, &state, &name, &members).await?;
     // A late retry must not replace the defaults of a newer start.
     if next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {
-        act(
-            &api,
-            &caller,
-            Step::Remember.of(request),
-            &name,
-            VolumeAction::SetRequest(next),
-        )
-        .await?;
+        let lease = LeaseId::from_index(done.index);
+        // A task of its own outlives a client that disconnects.
+        if let Ok(Err(failure)) = tokio::spawn(remember(api, caller, request, name, next)).await {
+            return Err(failure.saying(&format!(
+                "; the workspace starts as {lease}, but may not remember these options"
+            )));
+        }
     }
     Ok(accepted(&done))
 }
