@@ -170,12 +170,8 @@ def test_the_copied_ssh_command_works_after_storing_a_key(page, tenant, image, t
     expect(page.get_by_text("No SSH keys yet")).to_be_visible()
 
 
-def test_open_jupyter_signs_a_new_tab_in(page, tenant, cluster, public, tmp_path):
-    call("umoci", "init", "--layout", layout := tmp_path / "layout")
-    call("umoci", "new", "--image", f"{layout}:1")
-    call("umoci", "raw", "add-layer", "--image", f"{layout}:1", os.environ["DEBIAN_ROOT"])
-    flags = ["--image", public.push(f"{layout}:1", "team/notebook:1"), *links.offline_pip(cluster)]
-    tenant.ok("workspace", "create", "dev", "1xh100", "--template", "jupyter", *flags, "--yes")
+def test_open_jupyter_signs_a_new_tab_in(page, tenant, cluster):
+    tenant.ok("workspace", "create", "dev", "1xh100", "--template", "jupyter", *links.offline_pip(cluster), "--yes")
     reaches(page, "dev", "running")
     assert inspect(page, "workspaces-jupyter") == []
     with page.context.expect_page() as opened:
