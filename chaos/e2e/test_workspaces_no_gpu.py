@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Iterator
 
 import pytest
+
 from cluster import Cluster, wait
 from tenancy import Tenant, await_sandboxes, configure, run_args
 
@@ -79,10 +80,11 @@ def test_its_cpu_and_memory_are_limits(cluster: Cluster) -> None:
 
 def test_a_full_pool_delays_no_gpu_lease(cluster: Cluster) -> None:
     tenant = Tenant(cluster, "filling")
-    cluster.reaches(first := tenant.start("sleep 600", "--cpu", "8", gpus=NO_GPU), "active")
+    cluster.reaches(first := tenant.start("sleep 600", "--cpu", "4", gpus=NO_GPU), "active")
     waiting = [tenant.start("true", gpus=NO_GPU) for _ in range(7)]
     assert "at most 8 per tenant" in tenant.fails(*run_args("true", gpus=NO_GPU))[1]
     wait(lambda: "can spare 1000m CPU and 2048 MiB" in tenant.ok("why", waiting[0]), "the reason")
+    cluster.reaches(Tenant(cluster, "other").start("sleep 600", "--cpu", "4", gpus=NO_GPU), "active")
     assert tenant.run("echo whole", "--cpu", "8", gpus="8xh100") == "whole\n"
     tenant.ok("release", first)
     for lease in waiting:

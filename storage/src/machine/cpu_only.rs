@@ -91,6 +91,26 @@ impl State {
         })
     }
 
+    /// Returns how much of a pool one tenant may hold: if sandboxed, half of it, or one lease of the default size.
+    fn cpu_allowance(&self, pool: MachineLeft, tenant: &TenantId) -> MachineLeft {
+        let half = MachineLeft {
+            cpu_milli: pool.cpu_milli.max(POOL_MIN.0) / 2,
+            memory_mib: pool.memory_mib.max(POOL_MIN.1) / 2,
+        };
+        self.sandbox_uid(tenant).map_or(pool, |_| pool.min(half))
+    }
+
+    /// Whether a request may write a volume over the storage quota, in order to delete files: one without GPUs, or any if the
+    /// tenant cannot have such a lease.
+    pub(super) fn may_clean_up(&self, tenant: &TenantId, request: &ResourceRequest) -> bool {
+        let has_room = |pool: MachineLeft| pool.cpu_milli >= REQUEST_MIN.0 && pool.memory_mib >= REQUEST_MIN.1;
+        let mut pools = self.present_nodes().filter_map(|node| self.cpu_pool(node, tenant));
+        request.is_cpu_only()
+            || self.current_policy().cpu.leases_max == Some(0)
+            || self.cpu_price(self.cluster.tariff, request).is_none()
+            || !pools.any(has_room)
+    }
+
     /// Returns what a tenant's lease without GPUs can have of a node during a window. What it holds already counts as free.
     #[doc(hidden)]
     #[must_use]
@@ -121,7 +141,14 @@ impl State {
                 excess(part.memory_mib, whole.memory_mib - pool.memory_mib),
             ));
         }
-        left
+        let mut allowed = self.cpu_allowance(pool, tenant);
+        for other in self.leases_on(id).iter().filter_map(|other| self.leases.get(other)) {
+            let request = &other.requested.request;
+            if request.is_cpu_only() && other.requested.tenant == *tenant && other.id() != lease {
+                allowed.take((request.cpu_milli_per_device, request.memory_mib_per_device));
+            }
+        }
+        left.min(allowed)
     }
 
     /// Checks a new request without GPUs, and returns its hourly price before the tenant's discount.
@@ -159,7 +186,7 @@ impl State {
             .present_nodes()
             .filter(|node| request.zones.is_empty() || request.zones.contains(&node.spec.zone))
             .filter(|node| has_all(self.labels_of(node.spec.node), condition::labels(conditions)))
-            .filter_map(|node| self.cpu_pool(node, tenant));
+            .filter_map(|node| Some(self.cpu_allowance(self.cpu_pool(node, tenant)?, tenant)));
         match pools.max_by_key(|pool| (pool.holds(request), pool.memory_mib, pool.cpu_milli)) {
             Some(pool) if pool.holds(request) => Ok(price),
             Some(pool) => Err(wrong_size(format!(

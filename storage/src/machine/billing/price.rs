@@ -215,7 +215,9 @@ impl State {
                 .filter(|_| lease.expires.is_none());
             // A reservation is billed while it prepares.
             let cause = *holds.find(|cause| !is_free || **cause != Cause::Preparation)?;
-            (cause != Cause::Storage || !self.is_instance(lease)).then_some(cause)
+            let can_delete = self.mounts_of(lease.id()).iter().any(|mount| mount.writable)
+                && self.may_clean_up(&requested.tenant, &requested.request);
+            (cause != Cause::Storage || !(can_delete || self.is_instance(lease))).then_some(cause)
         })
     }
 
