@@ -179,6 +179,11 @@ pub(crate) async fn update(
         if !is_pinned || gains_rdma || order.models != before.lease.request.models || order.folder.is_some() {
             admitted = crate::image::admit(&api, &name.tenant, &mut order, None).await?;
         } else {
+            admitted
+                .mounts
+                .iter_mut()
+                .flatten()
+                .for_each(|mount| mount.snapshot = None);
             let job = admitted.job.take().unwrap_or_default();
             (order.job.image, order.job.volumes) = (job.image, job.volumes);
         }

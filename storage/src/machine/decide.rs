@@ -106,11 +106,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),
         Command::ChangeCheckpoints { lease, change } => checkpoint::decide(draft, who, *lease, change),
-        Command::Set { setting } if let Setting::Fleet(action) = &**setting => fleet::decide(draft, action),
-        Command::Set { setting } if let Setting::Volume(name, action) = &**setting => {
-            volume::decide(draft, project, name, action)
-        }
-        Command::Set { setting } => job::set(draft, who, setting),
+        Command::Set { setting } => route_setting(draft, envelope, setting),
         Command::ResizeLease { lease, devices } => displace::resize(draft, who, *lease, *devices),
         Command::CreateSubscription(_) | Command::AcknowledgeEvents { .. } | Command::RemoveSubscription { .. } => {
             subscription::decide(draft, command)
@@ -129,5 +125,14 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         Command::ReportPrepared { .. } | Command::ReportStarted { .. } | Command::ReportExited { .. } => {
             attempt::decide(draft, command, fields.run_time)
         }
+    }
+}
+
+fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> Result<(), Rejection> {
+    let (who, project) = (&envelope.principal, envelope.project.as_ref());
+    match setting {
+        Setting::Fleet(action) => fleet::decide(draft, action),
+        Setting::Volume(name, action) => volume::decide(draft, project, name, action),
+        _ => job::set(draft, who, setting),
     }
 }

@@ -125,11 +125,15 @@ fn create(
 }
 
 fn revision(draft: &Draft, number: u32, template: &InstanceTemplate) -> Revision {
+    let mut template = template.clone();
+    if let Some(mounts) = &mut template.fields.mounts {
+        super::volume::mount::resolve(draft.state(), &template.lease.tenant, mounts);
+    }
     Revision {
         number,
         index: draft.index(),
         created: draft.at(),
-        template: template.clone(),
+        template,
     }
 }
 

@@ -8,7 +8,7 @@ pub(super) mod unpaid;
 use holdfast_proto::billing::account::Cause;
 use holdfast_proto::checkpoint::{CheckpointSet, Shard};
 use holdfast_proto::fields::{Entity, Fields};
-use holdfast_proto::id::{LeaseId, ProjectId};
+use holdfast_proto::id::{LeaseId, Name, ProjectId};
 use holdfast_proto::image::Image;
 use holdfast_proto::job::split_url;
 use holdfast_proto::rejection::Rejection;
@@ -301,11 +301,28 @@ pub(super) fn check_unused(state: &State, volume: VolumeRef<'_>) -> Result<(), R
     reader.map_or(Ok(()), |(lease, _)| Err(volume.conflict(VolumeProblem::Read(lease))))
 }
 
+/// The snapshots that services' revisions mount, each with its service.
+fn served<'a>(state: &'a State, volume: &'a VolumeName) -> impl Iterator<Item = (&'a Name, u64)> {
+    state.services_of(&volume.tenant).flat_map(move |(name, service)| {
+        let mounts = service
+            .revisions
+            .iter()
+            .flat_map(|revision| &revision.template.fields.mounts)
+            .flatten();
+        mounts
+            .filter(|mount| mount.of(&volume.tenant) == *volume)
+            .filter_map(|mount| Some((&name.name, mount.snapshot?)))
+    })
+}
+
 fn check_unused_snapshot(state: &State, volume: VolumeRef<'_>, id: u64) -> Result<(), Rejection> {
     let problem = match state.readers_of(volume.name).find(|(_, read)| *read == Some(id)) {
         _ if volume.snapshot(id).is_none() => VolumeProblem::SnapshotUnknown(id),
         _ if volume.status.head == Some(id) => VolumeProblem::SnapshotCurrent(id),
         Some((lease, _)) => VolumeProblem::Read(lease),
+        None if let Some((service, _)) = served(state, volume.name).find(|(_, read)| *read == id) => {
+            VolumeProblem::Served(service.clone())
+        }
         None => return Ok(()),
     };
     Err(volume.conflict(problem))

@@ -53,9 +53,10 @@ pub(in crate::machine::decide) fn check(draft: &Draft, create: &CreateLease, fie
         } else {
             shape::within("number of snapshots in use", volume.files.list.len(), 0..=SNAPSHOTS_MAX)?;
         }
-        if let Some(head) = volume
-            .status
-            .head
+        if let Some(head) = mount
+            .snapshot
+            .filter(|_| !mount.writable)
+            .or(volume.status.head)
             .filter(|_| !mount.writable || state.unsaved_node(volume).is_none())
         {
             stored(state, volume, head)?;
@@ -140,18 +141,17 @@ fn check_writer(state: &State, volume: VolumeRef<'_>, create: &CreateLease, moun
     }) {
         return Err(other.conflict(VolumeProblem::OverLimit));
     }
-    match create.request.devices_max {
-        // This is how a tenant deletes files to get below its quota.
-        0 => Ok(()),
-        _ => check_quota(state, volume.name, 0),
+    match state.may_clean_up(&create.tenant, &create.request) {
+        true => Ok(()),
+        false => check_quota(state, volume.name, 0),
     }
 }
 
-/// Fixes the snapshots that a new lease reads.
+/// Fixes the snapshots that a new lease or revision reads. An instance keeps those of its revision.
 pub(in crate::machine::decide) fn resolve(state: &State, tenant: &TenantId, mounts: &mut [Mount]) {
     for mount in mounts {
         let read = state.volume(&mount.of(tenant)).ok().filter(|_| !mount.writable);
-        mount.snapshot = read.and_then(|volume| volume.status.head);
+        mount.snapshot = read.and_then(|volume| mount.snapshot.or(volume.status.head));
     }
 }
 

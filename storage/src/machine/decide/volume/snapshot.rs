@@ -25,10 +25,12 @@ use crate::machine::volume::history;
 const OVER_QUOTA_BYTES: u64 = 64 << 20;
 
 impl Change {
-    /// The current snapshot, and those that leases read.
+    /// The current snapshot, and those that leases and services read.
     pub(super) fn needed(&self, state: &State) -> BTreeSet<u64> {
         let read = state.readers_of(&self.name).filter_map(|(_, snapshot)| snapshot);
-        read.chain(self.status.head).collect()
+        read.chain(super::served(state, &self.name).map(|(_, id)| id))
+            .chain(self.status.head)
+            .collect()
     }
 
     /// Adds a snapshot under this entry's index, and drops those that are no longer kept.
