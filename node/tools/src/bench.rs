@@ -18,6 +18,7 @@ mod log;
 mod replica;
 mod scheduler;
 mod transfer;
+mod workspace;
 
 use holdfast_client::ClientError;
 use procfs::process::Process;
@@ -54,6 +55,8 @@ enum Bench {
     Replica(replica::ReplicaFlags),
     /// Measure checkpoint replication against rsync, over a lossy link, and in a failover.
     Transfer(transfer::TransferFlags),
+    /// Measure the start, stop, fork and idle CPU of a workspace, and its move against rsync.
+    Workspace(workspace::WorkspaceFlags),
     /// Measure the time to invoice a month of leases, and the ledger's size.
     Invoice(invoice::InvoiceFlags),
     /// Measure the gateway against nginx: throughput, added latency, memory for open streams, and the time to scale out.
@@ -115,6 +118,7 @@ pub async fn run(flags: BenchFlags, json: bool) -> u8 {
             Bench::Events(flags) => events::measure(&program, flags, json).await,
             Bench::Replica(flags) => replica::measure(&program, flags, json).await,
             Bench::Transfer(flags) => transfer::measure(&program, flags, json).await,
+            Bench::Workspace(flags) => workspace::measure(&program, flags).await,
             Bench::Invoice(flags) => invoice::measure(flags, json),
             Bench::Gateway(flags) => gateway::measure(&program, flags).await,
             Bench::Cluster(flags) => cluster::measure(&program, flags).await,

@@ -1,6 +1,6 @@
 //! Checkpoint replication between real daemons, from a complete directory to its commit in the log.
 
-mod data;
+pub(super) mod data;
 mod gang;
 
 use std::error::Error;
@@ -25,9 +25,11 @@ const MIB: u64 = 1 << 20;
 const SMALL_FILES: u64 = 5_000;
 /// The large file is treated as this many tensors, of which every twentieth changes.
 const TENSORS: u64 = 300;
+/// The options with which rsync does what a replication does.
+const DURABLY: &[&str] = &["-rt", "--fsync"];
 const WITHIN_S: f64 = 900.0;
 
-type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
+pub(super) type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Case {
@@ -106,7 +108,7 @@ pub(super) async fn measure(program: &Path, flags: &TransferFlags, json: bool) -
     Ok(summary)
 }
 
-fn seconds_since(began_us: u64) -> f64 {
+pub(super) fn seconds_since(began_us: u64) -> f64 {
     (OsClock.boot_us() - began_us) as f64 / 1e6
 }
 
@@ -216,7 +218,7 @@ async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
     let (seconds, cpu_s, transfer) = job.commit(1).await?;
     Ok(match case {
         Case::Large => {
-            let (rsync_s, tensor) = (data::rsync(&job.staged).await?, mib * MIB / TENSORS);
+            let (rsync_s, tensor) = (data::rsync(&job.staged, DURABLY).await?, mib * MIB / TENSORS);
             data::fill(&large, 1, (0..TENSORS).step_by(20).map(|at| (at * tensor, tensor)))?;
             let (delta_s, _, delta) = job.commit(2).await?;
             let overhead = number(&delta, "quic_bytes")? / (tensor * TENSORS / 20) as f64;
@@ -231,7 +233,7 @@ async fn one(program: &Path, case: Case, mib: u64) -> Result<Figures> {
             ]
         }
         Case::Small => {
-            let rsync_s = data::rsync(&job.staged).await?;
+            let rsync_s = data::rsync(&job.staged, DURABLY).await?;
             vec![
                 ("small_s", seconds),
                 ("small_rsync_s", rsync_s),

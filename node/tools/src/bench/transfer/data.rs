@@ -12,7 +12,7 @@ use holdfast_base::env::OsClock;
 use tokio::process::Command;
 
 /// Writes noise, which differs for each `seed`, to the ranges of a file. The rest is kept, or is a hole.
-pub(super) fn fill(path: &Path, seed: u64, ranges: impl IntoIterator<Item = (u64, u64)>) -> io::Result<()> {
+pub(in crate::bench) fn fill(path: &Path, seed: u64, ranges: impl IntoIterator<Item = (u64, u64)>) -> io::Result<()> {
     fs::create_dir_all(path.parent().unwrap_or(path))?;
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     let mut noise = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
@@ -25,12 +25,12 @@ pub(super) fn fill(path: &Path, seed: u64, ranges: impl IntoIterator<Item = (u64
 }
 
 /// Flushes the file system, so that no measurement pays for earlier writes.
-pub(super) fn settle(directory: &Path) -> io::Result<()> {
+pub(in crate::bench) fn settle(directory: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(directory)?)?)
 }
 
-/// Seconds that `rsync --fsync` takes to copy a directory to a daemon on loopback.
-pub(super) async fn rsync(source: &Path) -> io::Result<f64> {
+/// Seconds that rsync takes to copy a directory to a daemon on loopback.
+pub(in crate::bench) async fn rsync(source: &Path, options: &[&str]) -> io::Result<f64> {
     let target = tempfile::tempdir_in(source.parent().unwrap_or(source))?;
     let config = target.path().join("rsyncd.conf");
     // A root daemon would otherwise become `nobody`.
@@ -70,7 +70,7 @@ pub(super) async fn rsync(source: &Path) -> io::Result<f64> {
     settle(source)?;
     let began_us = OsClock.boot_us();
     let status = Command::new("rsync")
-        .args(["-rt", "--fsync"])
+        .args(options)
         .arg(source)
         .arg(format!("rsync://{address}/to/"))
         .kill_on_drop(true)

@@ -1,0 +1,203 @@
+//! A workspace's start, stop, fork and idle cost on three real daemons, timed around the CLI commands.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use holdfast_base::env::OsClock;
+use holdfast_base::error::chain;
+use procfs::process::Process;
+use serde_json::{Value, json};
+
+use super::BenchError;
+use super::transfer::{Result, data, seconds_since};
+use crate::demo::{ready, three_zones};
+use crate::local::LocalCluster;
+
+const MIB: u64 = 1 << 20;
+/// As in a Python environment, one file in this many is a large library. These have three quarters of the data.
+const LARGE_EVERY: u64 = 1_000;
+const FILES_PER_DIRECTORY: u64 = 20;
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct WorkspaceFlags {
+    /// Size of the workspace.
+    #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    mib: u64,
+    /// Number of files.
+    #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(2..=1_000_000))]
+    files: u64,
+    /// Runs of each measurement; medians are reported.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
+    runs: u64,
+    /// Seconds over which idle CPU is measured, with and without the workspace.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    idle_seconds: u64,
+    /// Run it in this image, which needs a shell, in place of a plain process.
+    #[arg(long)]
+    image: Option<String>,
+}
+
+struct Bench {
+    cluster: LocalCluster,
+    samples: BTreeMap<&'static str, Vec<f64>>,
+}
+
+pub(super) async fn measure(program: &Path, flags: &WorkspaceFlags) -> Result<Value, BenchError> {
+    let cluster = LocalCluster::start(program, &three_zones()).await?;
+    ready(&cluster).await?;
+    let mut bench = Bench {
+        cluster,
+        samples: BTreeMap::new(),
+    };
+    bench
+        .run(flags)
+        .await
+        .map_err(|error| BenchError::Void(chain(&*error)))?;
+    let mut summary = json!({ "mib": flags.mib, "files": flags.files, "runs": flags.runs });
+    for (name, mut values) in bench.samples {
+        values.sort_by(f64::total_cmp);
+        summary[name] = ((values[values.len() / 2] * 100.0).round() / 100.0).into();
+    }
+    Ok(summary)
+}
+
+fn plant(tree: &Path, flags: &WorkspaceFlags) -> std::io::Result<()> {
+    let (quarter, large) = (flags.mib * MIB / 4, flags.files.div_ceil(LARGE_EVERY));
+    (0..flags.files).try_for_each(|at| {
+        let bytes = if at % LARGE_EVERY == 0 {
+            3 * quarter / large
+        } else {
+            quarter / (flags.files - large)
+        };
+        let path = tree.join(format!("{}/{}/{at}", at / LARGE_EVERY, at / FILES_PER_DIRECTORY));
+        data::fill(
+            &path,
+            at,
+            (0..bytes)
+                .step_by(MIB as usize)
+                .map(|offset| (offset, MIB.min(bytes - offset))),
+        )
+    })
+}
+
+impl Bench {
+    async fn run(&mut self, flags: &WorkspaceFlags) -> Result<()> {
+        let (tree, without) = (
+            self.cluster.path().join("tree"),
+            self.cpu_percent(flags.idle_seconds).await,
+        );
+        plant(&tree, flags)?;
+        let mut create = vec!["workspace", "create", "dev", "1xany", "--yes", "--zone=a"];
+        create.extend(flags.image.iter().flat_map(|image| ["--image", image]));
+        self.cli(&create).await?;
+        self.cli(&["cp", &tree.to_string_lossy(), "dev:"]).await?;
+        self.cli(&["workspace", "stop", "dev"]).await?;
+        for _ in 0..flags.runs {
+            self.time("start_warm_s", &["start", "dev", "--yes"]).await?;
+            self.cli(&[
+                "exec",
+                "dev",
+                "--",
+                "sh",
+                "-c",
+                "head -c 10485760 /dev/urandom >changed",
+            ])
+            .await?;
+            self.time("stop_s", &["stop", "dev"]).await?;
+        }
+        for _ in 0..flags.runs {
+            self.start_elsewhere(&tree, flags.files).await?;
+        }
+        self.cli(&["workspace", "start", "dev", "--yes"]).await?;
+        // Past the first snapshot.
+        tokio::time::sleep(Duration::from_secs(flags.idle_seconds.min(15))).await;
+        self.record("idle_node_cpu_percent", without);
+        self.record("idle_cpu_percent", self.cpu_percent(flags.idle_seconds).await - without);
+        Ok(())
+    }
+
+    /// Starts a fork on the node with the second replica and on the node with none.
+    async fn start_elsewhere(&mut self, tree: &Path, files: u64) -> Result<()> {
+        let (rsync_s, shown) = (
+            data::rsync(tree, &["-a"]).await?,
+            self.cluster.json(&["workspace", "show", "dev"]).await?,
+        );
+        self.record("rsync_s", rsync_s);
+        for zone in ["b", "c"] {
+            let (seconds, ratio) = match shown["snapshot"]["zones"]
+                .as_array()
+                .ok_or("no snapshot")?
+                .contains(&zone.into())
+            {
+                true => ("start_replica_s", "ratio_rsync_replica"),
+                false => ("start_cold_s", "ratio_rsync"),
+            };
+            self.time("fork_s", &["fork", "dev", "copy"]).await?;
+            let start_s = self.time(seconds, &["start", "copy", "--yes", "--zone", zone]).await?;
+            self.record(ratio, rsync_s / start_s);
+            self.cli(&[
+                "exec",
+                "copy",
+                "--",
+                "sh",
+                "-c",
+                &format!("test $(find tree -type f | wc -l) = {files} && rm -r tree"),
+            ])
+            .await?;
+            self.cli(&["workspace", "stop", "copy"]).await?;
+            self.cli(&["workspace", "delete", "copy", "--yes"]).await?;
+            // The next cold start must find no chunks, which the node collects within seconds.
+            tokio::time::sleep(Duration::from_secs(7)).await;
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, name: &'static str, value: f64) {
+        self.samples.entry(name).or_default().push(value);
+    }
+
+    async fn cli(&self, arguments: &[&str]) -> Result<()> {
+        let output = self.cluster.command(arguments).output().await?;
+        let failure = || {
+            format!(
+                "`{}` failed: {}",
+                arguments.join(" "),
+                String::from_utf8_lossy(&output.stderr)
+            )
+            .into()
+        };
+        output.status.success().then_some(()).ok_or_else(failure)
+    }
+
+    async fn time(&mut self, name: &'static str, verb: &[&str]) -> Result<f64> {
+        // A stop pays for the workload's own writes.
+        if verb[0] != "stop" {
+            data::settle(self.cluster.path())?;
+        }
+        let began_us = OsClock.boot_us();
+        self.cli(&[&["workspace"], verb].concat()).await?;
+        let seconds = seconds_since(began_us);
+        self.record(name, seconds);
+        Ok(seconds)
+    }
+
+    /// The share of a core that the first node takes, with its supervisors and the programs that it runs.
+    async fn cpu_percent(&self, seconds: u64) -> f64 {
+        let pids = Vec::from_iter(
+            self.cluster
+                .supervisors(0)
+                .into_iter()
+                .chain(self.cluster.nodes()[0].pid()),
+        );
+        let ticks = || {
+            let stats = pids.iter().filter_map(|pid| Process::new(*pid).ok()?.stat().ok());
+            stats
+                .map(|stat| (stat.utime + stat.stime) as f64 + (stat.cutime + stat.cstime) as f64)
+                .sum::<f64>()
+        };
+        let before = ticks();
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        (ticks() - before) * 100.0 / (procfs::ticks_per_second() * seconds) as f64
+    }
+}
