@@ -177,9 +177,9 @@ impl ShapeArgs {
 /// A model or a zone, and how much it is preferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preference {
-    zone: bool,
-    name: Name,
-    weight: u16,
+    pub(super) zone: bool,
+    pub(super) name: Name,
+    pub(super) weight: u16,
 }
 
 /// Reads `9.0`, times ten.
@@ -204,7 +204,7 @@ fn kind(text: &str) -> Result<DeviceKind, String> {
     }
 }
 
-fn prefer(text: &str) -> Result<Preference, String> {
+pub(super) fn prefer(text: &str) -> Result<Preference, String> {
     let wrong = || "expected a preference such as a100=3 or zone:a=2, weights 1 to 1000".to_owned();
     let (what, weight) = text.split_once('=').ok_or_else(wrong)?;
     let (zone, name) = match what.strip_prefix("zone:") {

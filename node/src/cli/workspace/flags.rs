@@ -19,7 +19,7 @@ use crate::cli::error::CliError;
 use crate::cli::lease::{self, PlanWord};
 use crate::cli::link::LinkArgs;
 use crate::cli::resource::Devices;
-use crate::cli::{amount, job};
+use crate::cli::{amount, job, shape};
 
 #[derive(Debug, Args)]
 #[command(arg = lease::spot())]
@@ -32,9 +32,12 @@ pub(super) struct StartFlags {
     /// Stop it after this long; its files stay [default: 7d, or until a reservation needs its node].
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     pub(super) length: Option<Span>,
-    /// Restrict to this zone; repeatable.
+    /// Restrict this start to a zone, also after a failover; repeatable.
     #[arg(long)]
     zone: Vec<Name>,
+    /// Soft preference: `MODEL=WEIGHT` or `zone:ZONE=WEIGHT`, weights 1 to 1000; repeatable.
+    #[arg(long, value_name = "TARGET=WEIGHT", value_parser = shape::prefer)]
+    prefer: Vec<shape::Preference>,
     /// Require this node label; repeatable.
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<Label>,
@@ -99,6 +102,10 @@ impl StartFlags {
             .into_iter()
             .chain(self.env.clone());
         let (secrets, volumes) = (self.secret.clone(), self.volume.clone());
+        let preferred = |zone| {
+            let chosen = self.prefer.iter().filter(|one| one.zone == zone);
+            BTreeMap::from_iter(chosen.map(|one| (&one.name, one.weight)))
+        };
         let given = json!({
             "devices": devices.map(|devices| devices.count).or(self.no_gpu.then_some(0)),
             "devices_max": devices.and_then(|devices| devices.most),
@@ -106,6 +113,8 @@ impl StartFlags {
             "models": devices.map(|devices| &devices.models),
             "duration_ms": self.length.map(|span| span.0),
             "zones": self.zone,
+            "prefer_zones": preferred(true),
+            "prefer_models": preferred(false),
             "labels": self.label,
             "cpu_milli_per_device": self.cpu,
             "memory_mib_per_device": self.memory,
