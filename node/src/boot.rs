@@ -25,6 +25,7 @@ mod restore;
 mod settings;
 mod shutdown;
 mod sockets;
+mod ssh;
 mod storage;
 mod workloads;
 

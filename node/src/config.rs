@@ -52,6 +52,8 @@ pub struct Config {
     pub tenant_limits: holdfast_api::TenantLimits,
     /// The gateway in front of services.
     pub gateway: holdfast_gateway::Config,
+    /// SSH access to leases.
+    pub ssh: holdfast_ssh::Config,
     /// Single sign-on.
     pub oidc: holdfast_api::sign_in::Config,
     /// The event log.
@@ -274,6 +276,7 @@ impl Default for Config {
             https: HttpsConfig::default(),
             tenant_limits: holdfast_api::TenantLimits::default(),
             gateway: holdfast_gateway::Config::default(),
+            ssh: holdfast_ssh::Config::default(),
             oidc: holdfast_api::sign_in::Config::default(),
             events: EventConfig::default(),
             backup: holdfast_job::backup::Config::default(),

@@ -39,6 +39,7 @@ mod invitation;
 pub mod join;
 pub mod lane;
 pub mod lease;
+mod link;
 mod list;
 pub mod log;
 #[doc(hidden)]
@@ -73,16 +74,21 @@ mod session;
 #[doc(hidden)]
 pub mod sign_in;
 pub mod source;
+mod ssh;
 pub mod state;
 mod storage;
 pub mod subscription;
 mod telemetry;
+mod template;
 pub mod tenant;
 pub mod token;
 mod unauthenticated;
 mod upload;
+mod volume;
+mod volume_files;
 pub mod webhook;
 mod worker;
+mod workspace;
 
 #[cfg(any(test, feature = "testing"))]
 #[doc(hidden)]
@@ -232,6 +238,7 @@ pub struct Api {
     checkpoints: Option<Arc<dyn Checkpoints>>,
     jobs: Option<Arc<dyn Jobs>>,
     backups: Arc<backup::Backups>,
+    link_domain: Option<Arc<holdfast_gateway::link::Domain>>,
     oidc: Option<Arc<sign_in::Provider>>,
     /// Set on the clone that serves a request for one output stream.
     log_stream: Option<(Stream, Arc<dyn Logs>)>,
@@ -263,6 +270,7 @@ impl Api {
             checkpoints: None,
             jobs: None,
             backups: Arc::default(),
+            link_domain: None,
             oidc: None,
             log_stream: None,
             parts: Arc::new(parts),
@@ -310,6 +318,14 @@ impl Api {
     pub fn with_check_logs(self, directory: std::path::PathBuf) -> Self {
         self.peers.check_logs.get_or_init(|| directory);
         self
+    }
+
+    /// Gives links addresses, if the gateway has a domain for them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_links(self, config: &holdfast_gateway::Config) -> Self {
+        let link_domain = holdfast_gateway::link::Domain::of(config).map(Arc::new);
+        Self { link_domain, ..self }
     }
 
     /// Offers single sign-on, if it is configured.

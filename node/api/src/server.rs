@@ -70,7 +70,8 @@ pub async fn serve_with(
         .header_read_timeout(limits.header_timeout)
         .max_headers(HEADERS_MAX)
         .max_buf_size(HEAD_BYTES_MAX);
-    let (router, mut stop) = (api.router().merge(pages).with_state(()), pin!(stop));
+    let guard = axum::middleware::from_fn_with_state(api.clone(), crate::link::reject_link_hosts);
+    let (router, mut stop) = (api.router().merge(pages).layer(guard).with_state(()), pin!(stop));
     let (mut connections, (stopping, stopped)) = (JoinSet::new(), watch::channel(()));
     loop {
         let accepted = tokio::select! {

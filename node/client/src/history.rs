@@ -65,10 +65,7 @@ fn lease_sentence(event: &Event, named: Named<'_>, currency: &str) -> Option<Str
                 "tenant {} requested {} for {}, {}",
                 requested.tenant,
                 match request.devices_max > request.devices_min {
-                    true => format!(
-                        "{} to {} devices of {models}",
-                        request.devices_min, request.devices_max
-                    ),
+                    true => format!("{} to {} devices of {models}", request.devices_min, request.devices_max),
                     false if request.is_cpu_only() => "no GPU".to_owned(),
                     false => format!("{} of {models}", devices(request.devices_min as usize)),
                 },

@@ -19,6 +19,8 @@ pub mod job;
 pub mod lane;
 pub mod lease;
 #[doc(hidden)]
+pub mod link;
+#[doc(hidden)]
 pub mod log;
 pub mod node;
 pub mod offer;
@@ -34,12 +36,15 @@ pub mod report;
 pub mod reservation;
 pub mod service;
 pub mod session;
+pub mod ssh;
 pub mod state;
 pub mod storage;
 pub mod subscription;
 pub mod telemetry;
 pub mod token;
 pub mod webhook;
+#[doc(hidden)]
+pub mod workspace;
 
 /// Header that names a request, so that it can be sent again without being executed twice.
 pub const REQUEST_ID: &str = "holdfast-request-id";

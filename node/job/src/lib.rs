@@ -4,11 +4,15 @@
 //! `secret`s from a voter, and writes the `oci` configuration. While it runs, `access` serves `exec` and ports, `output` uploads
 //! results, and `scratch` guards the disk. [`Jobs`] is the entry point.
 //!
+//! `volume` captures and restores the directories of workspaces and volumes.
+//!
 //! `devices` verifies the `cdi` specs of GPUs, and `probe` reports what is broken on the node, as found by `trial` containers.
 //!
 //! Images, inputs and each Hugging Face `model` pass through `download`, which copies them from another node's `download_cache` if it can.
 //!
 //! `fpga` programs and resets the declared [`boards`], and [`mpi`] runs inside a workload so that `mpirun` reaches all its nodes.
+//!
+//! `volume_files` copies files to and from a volume's snapshots, and `mirror` keeps the current one in a bucket.
 //!
 //! [`backup`] shares the bucket client to store scheduled backups of the cluster state.
 //!
@@ -34,6 +38,7 @@ mod files;
 mod fpga;
 mod image;
 mod manifest;
+mod mirror;
 mod model;
 pub mod mpi;
 mod network;
@@ -52,6 +57,8 @@ mod tool;
 pub mod tree;
 mod trial;
 mod upload;
+mod volume;
+mod volume_files;
 pub mod voter;
 
 pub use context::{Config, Parts};

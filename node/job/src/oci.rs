@@ -5,6 +5,7 @@
 pub(crate) mod config;
 pub(crate) mod host;
 mod seccomp;
+pub(crate) mod tools;
 pub(crate) mod user;
 
 use std::fs;
@@ -276,6 +277,9 @@ impl Plan {
                 .is_file()
                 .then(|| Bind::new(host.program, Path::new(PROGRAMS).join("holdfast"), false)),
         );
+        if let Some(image) = &self.image {
+            binds.extend(tools::binds(&public, image)?);
+        }
         for (name, text) in self.etc() {
             let file = self.directory.join(format!("etc-{name}"));
             fs::write(&file, text).and_then(|()| set_mode(&file, 0o644))?;

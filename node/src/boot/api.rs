@@ -71,6 +71,7 @@ pub(super) fn start(
     let built = build(config, beginning, shared, storage, devices, gateway.clone())?
         .with_checkpoints(Arc::new(checkpoints))
         .with_jobs(jobs)
+        .with_links(&config.gateway)
         .with_oidc(&config.oidc)
         .with_tenant_limits(config.tenant_limits)
         .with_check_logs(devices.checks.logs.clone())
@@ -78,6 +79,7 @@ pub(super) fn start(
     link.responder
         .connect(&built, shared.transport.clone(), devices.telemetry());
     link.router.open_door(Arc::new(LaneService::new(&built)));
+    super::ssh::start(beginning, shared, link, &built);
     dispatcher::start(&built);
     holdfast_api::metrics::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
@@ -320,6 +322,10 @@ impl AuthorityHere {
 }
 
 impl Signing for AuthorityHere {
+    fn sign(&self, statement: &str) -> Option<Vec<u8>> {
+        self.load().ok()?.sign(statement).ok()
+    }
+
     fn secret(&self, salt: &Digest) -> Option<SigningSecret> {
         let authority = self.load().ok()?;
         Some(SigningSecret::new(

@@ -77,16 +77,8 @@ pub(super) async fn one(api: &Api, caller: &Caller, reading: &Reading, volume: V
 }
 
 fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volume: VolumeRef<'_>) -> VolumeView {
-    let (
-        state,
-        VolumeRef {
-            name,
-            record,
-            status,
-            files,
-            ..
-        },
-    ) = (&*reading.state, volume);
+    let (state, name, record) = (&*reading.state, volume.name, volume.record);
+    let (status, files) = (volume.status, volume.files);
     let is_workspace = name.kind == VolumeKind::Workspace;
     let mut start = Defaults::of(record).start;
     let next = body::parse_value::<LeaseRequest>(&start.clone().lease_request()).ok();

@@ -21,6 +21,11 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             format!("secret {name} of {tenant} was removed")
         }
         Entity::Secret(tenant, name) => format!("secret {name} of {tenant} was set"),
+        Entity::Template(name) => format!("template {name} was changed"),
+        Entity::SshKey(tenant, name) => match fields.ssh_key.as_ref().and_then(|key| key.token) {
+            Some(token) => format!("SSH key {name} of {tenant} was added by {token}"),
+            None => format!("SSH key {name} of {tenant} was removed"),
+        },
         Entity::Image(name) => format!("catalog image {name} was changed"),
         Entity::Token(token) if let Some(parent) = fields.parent => format!("token {token} was created by {parent}"),
         Entity::Token(token) if let Some(person) = &fields.person => format!("{person} signed in with token {token}"),
@@ -42,6 +47,8 @@ pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
             }
             None => "the health policy was changed".to_owned(),
         },
+        Entity::Volume(name) => super::volume::told(name, fields),
+        _ if let Some(name) = &fields.snapshots_of => super::volume::told(name, fields),
         _ => of_node_or_lease(fields, node),
     }
 }

@@ -64,6 +64,14 @@ options! {
         stall_ms: u64 => stall_ms;
         /// Charges nothing for its GPU time. Only an operator may set this, and the lease cannot be spot or be renewed.
         unbilled: bool => unbilled;
+        /// Runs in a private copy of this workspace's current files, in its image.
+        from_workspace: holdfast_proto::id::Name;
+        /// Ports of rank 0 that get private links.
+        ports: Vec<u16>;
+        /// Ports of rank 0 that get links which need no sign-in.
+        public_ports: Vec<u16>;
+        /// Templates to run beside the command, each with a link. If unset, a workspace gets the defaults of its catalog image.
+        templates: Vec<holdfast_proto::id::Name>;
     }
 }
 

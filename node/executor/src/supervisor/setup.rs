@@ -44,6 +44,12 @@ pub const STAGE: &str = "/run/holdfast-container";
 pub const ROOT_MOUNT: &str = "rootfs";
 /// The working directory over the image's own, in [`STAGE`].
 pub const WORKSPACE_MOUNT: &str = "workspace";
+/// Where a plain process sees its workspace, if [`WORKSPACE_VARIABLE`] says so.
+#[doc(hidden)]
+pub const WORKSPACE_PATH: &str = "/run/holdfast-workspace";
+/// See [`WORKSPACE_PATH`].
+#[doc(hidden)]
+pub const WORKSPACE_VARIABLE: &str = "HOLDFAST_WORKSPACE_DIR";
 /// What the workload has written over its image, in [`LAYER_DIR`].
 pub const UPPER_DIR: &str = "upper";
 /// Stands in a spec for the empty command of a lease that runs its image's.

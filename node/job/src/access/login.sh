@@ -1,6 +1,7 @@
+# shellcheck shell=sh
 # Starts the user's shell as sshd would. Arguments: the command line, or an empty one; then the words that start the SSH tool.
 # Its variables have a prefix, so that it changes none of the workload's.
-cd 2>/dev/null
+cd 2>/dev/null || :
 hf_command=$1 hf_uid=$(id -u 2>/dev/null) hf_shell=
 shift
 [ -r /etc/passwd ] && while IFS=: read -r hf_name _ hf_id _ _ _ hf_listed; do
@@ -27,6 +28,7 @@ esac
 [ -s /etc/profile.d/00-holdfast.sh ] || case ${SHELL##*/} in
 # Nothing restores PATH while the profile is read, so do it afterwards.
 sh | ash | bash | dash | ksh | zsh)
+    # shellcheck disable=SC2016 # The login shell expands it.
     exec "$SHELL" -l -c 'case :$PATH: in *:"$HOLDFAST_PATH":*) ;; *) PATH=$HOLDFAST_PATH:$PATH ;; esac; exec "$SHELL"'
     ;;
 esac

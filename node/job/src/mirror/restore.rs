@@ -206,17 +206,11 @@ pub(crate) fn fetch(
         }
         writer.add_chunk(data).map(drop).map_err(into_io)
     })?;
-    let (written, id) = (
-        writer.finish_snapshot(&rows).map_err(into_io)?,
-        volume.map(VolumeRef::id),
-    );
+    let id = volume.map(VolumeRef::id);
+    let written = writer.finish_snapshot(&rows).map_err(into_io)?;
     let replicate = |shard| {
-        permit().and_then(|()| {
-            parts
-                .runtime
-                .block_on(engine.replicate_bundle(id, tenant, shard))
-                .map_err(into_io)
-        })
+        let copy = permit().map(|()| engine.replicate_bundle(id, tenant, shard))?;
+        parts.runtime.block_on(copy).map_err(into_io)
     };
     let shared = id.zip(head).and_then(|(id, head)| {
         parts

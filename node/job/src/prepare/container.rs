@@ -128,7 +128,15 @@ impl Wanted {
             .then(|| scratch::file_bytes_max(parts));
         let cwd = Path::new(plan.cwd.as_deref().unwrap_or(oci::WORKSPACE));
         let (inputs, checkpoints) = (self.inputs(cwd)?, self.checkpoints(cwd)?);
-        plan.binds = [vec![Bind::new(cache, oci::CACHE, true)], volumes, inputs, checkpoints].concat();
+        self.replace_driver_files(&plan)?;
+        plan.binds = [
+            vec![Bind::new(cache, oci::CACHE, true)],
+            plan.binds,
+            volumes,
+            inputs,
+            checkpoints,
+        ]
+        .concat();
         let environment = image.map(|image| image.config.environment());
         let docker = self.as_docker(image);
         if let Some(image) = docker {
