@@ -63,3 +63,14 @@ def archive(tmp_path_factory):
         f"oci-archive:{directory}/image.tar",
     )
     return directory / "image.tar"
+
+
+@pytest.fixture(scope="module")
+def debian(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("debian")
+    layout = f"{directory}/layout:1"
+    services.call("umoci", "init", "--layout", directory / "layout")
+    services.call("umoci", "new", "--image", layout)
+    services.call("umoci", "raw", "add-layer", "--image", layout, os.environ["DEBIAN_ROOT"])
+    services.call("skopeo", "copy", "--quiet", f"oci:{layout}", f"oci-archive:{directory}/debian.tar")
+    return directory / "debian.tar"

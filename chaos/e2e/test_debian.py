@@ -1,6 +1,5 @@
 """A sandboxed tenant administers a real Debian image."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -21,23 +20,10 @@ SCRIPT = """
     useradd -m -G sudo ada; echo '%sudo ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/all
     su ada -c 'id -un; cat /etc/shadow || echo denied; sudo id -un; echo mine >~/note'
     stat -c %U /home/ada/note /var/lib/greeter
-    ping -c1 127.0.0.1 >/dev/null
 """
 
 
-@pytest.fixture(scope="module")
-def debian(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("debian")
-    layout = f"{directory}/layout:1"
-    call("umoci", "init", "--layout", directory / "layout")
-    call("umoci", "new", "--image", layout)
-    call("umoci", "raw", "add-layer", "--image", layout, os.environ["DEBIAN_ROOT"])
-    call("skopeo", "copy", "--quiet", f"oci:{layout}", f"oci-archive:{directory}/debian.tar")
-    return directory / "debian.tar"
-
-
-@pytest.mark.parametrize("idmapped", ["true", "false"])
-def test_apt_useradd_and_sudo_work(tmp_path, debian, idmapped):
+def publish_package(tmp_path, directory):
     files = {
         "DEBIAN/control": CONTROL,
         "DEBIAN/postinst": "#!/bin/sh -e\nuseradd --system greeter\ninstall -d -o greeter /var/lib/greeter\n",
@@ -47,20 +33,26 @@ def test_apt_useradd_and_sudo_work(tmp_path, debian, idmapped):
         (path := tmp_path / "package" / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
         path.chmod(0o755)
+    (repository := directory / "repository").mkdir()
+    call("dpkg-deb", "--build", tmp_path / "package", repository)
+    call("sh", "-c", f"cd {repository} && dpkg-scanpackages . >Packages")
+    return repository
+
+
+@pytest.mark.parametrize("idmapped", ["true", "false"])
+def test_apt_useradd_and_sudo_work(tmp_path, debian, idmapped):
     with Cluster() as cluster:
         cluster.add(*configure(cluster, workloads=f"idmapped_mounts = {idmapped}"))
         await_sandboxes(cluster)
         tenant = Tenant(cluster, "stranger")
-        (repository := tenant.project / "repository").mkdir()
-        call("dpkg-deb", "--build", tmp_path / "package", repository)
-        call("sh", "-c", f"cd {repository} && dpkg-scanpackages . >Packages")
-        seen = tenant.run(f"set -e; {SCRIPT}", "--image", debian).split()
+        publish_package(tmp_path, tenant.project)
+        seen = tenant.run(f"set -e; {SCRIPT} ping -c1 127.0.0.1 >/dev/null", "--image", debian).split()
         assert seen == ["hello", "ada", "denied", "root", "ada", "greeter"]
         assert tenant.run("command -v greeter || echo gone", "--image", debian) == "gone\n"
 
 
 def test_the_manuals_ssh_server_lets_root_in(tmp_path, debian):
-    manual = (Path(__file__).parents[2] / "docs/interactive.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/ssh.md").read_text()
     [recipe] = re.findall(r"--name box --detach -- sh -c \\\n +'(.*?)'\n```", manual, re.DOTALL)
     with Cluster() as cluster:
         cluster.add(*configure(cluster))

@@ -2,6 +2,7 @@
 
 import json
 import os
+from pathlib import Path
 import stat
 import subprocess
 import uuid
@@ -46,7 +47,7 @@ def listing(root):
         found = path.lstat()
         if stat.S_ISREG(found.st_mode):
             return found.st_mode, int(found.st_mtime), path.read_bytes()
-        return os.readlink(path) if path.is_symlink() else found.st_mode
+        return str(path.readlink()) if path.is_symlink() else found.st_mode
 
     return {str(path.relative_to(root)): describe(path) for path in root.rglob("*")}
 
@@ -144,7 +145,7 @@ def test_a_copy_that_fails_changes_nothing(tenant, cluster):
 
 
 def bytes_read(pid):
-    with open(f"/proc/{pid}/io") as counters:
+    with Path(f"/proc/{pid}/io").open() as counters:
         return int(counters.readline().split()[1])
 
 

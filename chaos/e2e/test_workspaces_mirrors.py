@@ -167,7 +167,8 @@ def test_a_damaged_or_forbidden_mirror_creates_nothing(endpoint, bucket):
         sign_in(other := Tenant(tenant.cluster, "other", "--storage", "1MiB"), endpoint)
         assert "storage quota" in other.fails(*create)[1]
         tenant.cluster.ok("tenant", "set", "other", "--storage", "1GiB")
-        for key in (key for key in bucket.keys() if "packs" in key or key not in old):
+        listed = bucket.keys()
+        for key in (key for key in listed if "packs" in key or key not in old):
             intact = bucket.get(key)
             for damaged in (b"x" * 8 + intact[8:], intact[:-8] + b"x" * 8, intact[:-1]):
                 bucket.put(key, damaged)

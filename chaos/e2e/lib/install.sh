@@ -60,3 +60,16 @@ need_programs() {
         export PATH=$PATH:$directory/usr/bin:$directory/usr/sbin
     done
 }
+
+# need_debian NAME PACKAGES: builds a root file system of this Debian release with these packages, and exports it as DEBIAN_ROOT.
+need_debian() {
+    export DEBIAN_ROOT=$CACHE/debian-$1.tar
+    [[ ! -f $DEBIAN_ROOT ]] || return 0
+    need_apt mmdebstrap
+    # shellcheck disable=SC2016
+    apt-get indextargets --format 'deb $(REPO_URI) $(RELEASE) main' 'Origin: Debian' 'Identifier: Packages' | sort -u >"$DEBIAN_ROOT.list"
+    # shellcheck source=/dev/null
+    unshare --mount mmdebstrap --variant=apt --include="$2" --format=tar \
+        "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$DEBIAN_ROOT.partial" "$DEBIAN_ROOT.list"
+    mv "$DEBIAN_ROOT.partial" "$DEBIAN_ROOT"
+}
