@@ -24,7 +24,7 @@ pub(super) fn command(world: &mut World, words: &Words, request: Option<Command>
     };
     let template = match request {
         Some(Command::CreateLease(lease)) if words.opt("devices").is_some() => {
-            let fields = json!({ "job": parse("job")?, "unbilled": parse("unbilled")? });
+            let fields = json!({ "job": parse("job")?, "unbilled": parse("unbilled")?, "mounts": parse("mounts")? });
             json!({ "lease": lease, "conditions": [], "fields": fields, "health": { "start_timeout_ms": 60_000 } })
         }
         _ => Value::Null,

@@ -269,9 +269,7 @@ impl World {
                 super::service::command(self, words, lease)
             }
             "volume" => super::volume::command(self, words),
-            "set" => Ok(Command::Set {
-                setting: serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?,
-            }),
+            "set" => self.setting_command(words),
             "displace-lease" | "resize-lease" => self.displacing_command(words),
             "commit-placement" | "defer-placement" | "report-prepared" | "report-started" | "report-exited" => {
                 self.placement_command(words)
@@ -284,6 +282,11 @@ impl World {
             }
             other => Err(format!("unknown command `{other}`")),
         }
+    }
+
+    fn setting_command(&self, words: &Words) -> Made<Command> {
+        let setting = serde_json::from_str(&self.json(words.get("value")?)).map_err(|error| error.to_string())?;
+        Ok(Command::Set { setting })
     }
 
     fn cluster_command(&mut self, words: &Words) -> Made<Command> {
@@ -1083,7 +1086,7 @@ fn create_lease(words: &Words) -> Made<CreateLease> {
                 .map_or_else(Vec::new, |(key, value)| vec![(key.to_owned(), value.to_owned())]),
             folder: words.opt("folder").map(str::to_owned),
             image: words.opt("image").map(name).transpose()?,
-            checkpoints: true,
+            checkpoints: words.opt("checkpoints") != Some("no"),
         },
     })
 }

@@ -1,0 +1,81 @@
+//! The script line `volume`.
+
+use holdfast_proto::checkpoint::{Chunk, Shard};
+use holdfast_proto::command::Command;
+use holdfast_proto::id::Digest;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::{NewSnapshot, SaveReport, VolumeAction, VolumeKind, VolumeName, VolumeSource};
+
+use super::words::Words;
+use super::world::World;
+
+/// It is about blue's workspace `dev` by default. `snapshot` is a position in its list.
+pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, String> {
+    let kind = serde_json::from_value(words.opt("kind").unwrap_or("workspace").into()).unwrap();
+    let name = VolumeName::new(
+        &"blue".parse().unwrap(),
+        kind,
+        &words.opt("name").unwrap_or("dev").parse().unwrap(),
+    );
+    let state = world.machine.state().clone();
+    let volume = || state.volume(&name).unwrap();
+    let chosen = words
+        .number("snapshot")
+        .ok()
+        .map(|at| volume().files.list.get(at as usize).map_or(at, |found| found.id));
+    let snapshot = words.number("mib").ok().map(|mib| NewSnapshot {
+        shard: Shard {
+            rank: 0,
+            root: Chunk {
+                digest: Digest([state.applied.index as u8; 32]),
+                bytes: 1,
+            },
+            bytes: mib << 20,
+            holders: words
+                .list("holders")
+                .into_iter()
+                .map(|label| world.node(label))
+                .collect(),
+        },
+        parent: chosen.or(volume().status.head),
+        shared_bytes: 0,
+    });
+    let mut report = |report| {
+        VolumeAction::Report(
+            volume().unsaved_on(world.node(words.get("node").unwrap())).unwrap(),
+            report,
+        )
+    };
+    let action = match words.get("do")? {
+        "create" => VolumeAction::Create {
+            image: None,
+            request: String::new(),
+            source: words.opt("from").map(|name| VolumeSource {
+                kind: VolumeKind::Workspace,
+                name: name.parse().unwrap(),
+                snapshot: None,
+            }),
+        },
+        "delete" => VolumeAction::Delete,
+        "delete-snapshots" => VolumeAction::DeleteSnapshots(chosen),
+        "restore" => VolumeAction::Restore(chosen.unwrap()),
+        "import" => VolumeAction::Import(volume().id(), snapshot.unwrap()),
+        "mirror" => VolumeAction::SetMirror(words.opt("url").map(str::to_owned)),
+        "report-mirror" => VolumeAction::ReportMirror(
+            world.node(words.get("node")?),
+            words.get("url")?.to_owned(),
+            chosen.ok_or("denied".to_owned()),
+        ),
+        "restore-archive" => VolumeAction::RestoreArchive(snapshot.unwrap().shard),
+        "fail" => report(SaveReport::Failed("disk full".to_owned())),
+        verb @ ("save" | "save-last") => report(SaveReport::Saved {
+            since: words.number_or("since", state.applied.index)?,
+            taken: Timestamp(u64::MAX),
+            is_final: verb == "save-last",
+            snapshot,
+            warning: None,
+        }),
+        other => return Err(format!("unknown action `{other}`")),
+    };
+    Ok(action.on(name))
+}
