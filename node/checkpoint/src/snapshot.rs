@@ -328,6 +328,6 @@ mod tests {
         list[1].attributes.push(("user.a".into(), "b".into()));
         let segment = encode(&list).next().unwrap().unwrap();
         assert_eq!(decode(&segment).unwrap(), list);
-        assert_eq!(chunk_of(&segment).digest.to_string(), "PIN");
+        assert_eq!(chunk_of(&segment).digest.to_string(), "deeeaec269d54c435e3785304f259f0754cc44ed4eb9940d9a0eaa32590d05fc");
     }
 }
