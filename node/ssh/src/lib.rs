@@ -6,7 +6,7 @@
 pub mod backend;
 mod channel;
 mod config;
-mod handler;
+mod connection;
 pub mod key;
 pub mod server;
 pub mod tool;

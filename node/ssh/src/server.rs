@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::Cluster;
 use crate::channel::CHANNELS_MAX;
-use crate::handler::Client;
+use crate::connection::Client;
 use crate::key::KeyPair;
 
 /// Connections that have not logged in.

@@ -132,7 +132,7 @@ impl KeyLogin {
         token.ok_or_else(|| format!("the token of SSH key {name} was revoked or has expired"))
     }
 
-    /// Each channel looks its target up anew, so a tunnel follows a workspace that moves.
+    /// Each channel resolves its target again, so a tunnel follows a workspace that moves.
     fn target(&self) -> Result<(LeaseId, u32, NodeId), String> {
         let parsed = match self.user.split('+').collect::<Vec<_>>()[..] {
             [name] if self.tenant.as_str() == DEFAULT_TENANT => name.parse::<Name>().ok().zip(Some(0)),

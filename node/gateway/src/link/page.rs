@@ -60,7 +60,7 @@ impl Page {
     }
 }
 
-/// Takes the ticket out of the address bar. After an old one, a browser that is signed in continues, and any other is told what to do.
+/// Removes the ticket from the URL. If it has expired, a signed-in browser continues, and any other gets sign-in instructions.
 pub(super) fn home(cookie: Option<String>) -> Response<Body> {
     let mut head = Response::builder().status(StatusCode::SEE_OTHER).header(LOCATION, "/");
     if let Some(cookie) = cookie {
