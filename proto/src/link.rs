@@ -20,14 +20,14 @@ pub const DEFAULT_IMAGES_MAX: usize = 32;
 #[non_exhaustive]
 pub struct Template {
     /// What people call the program, such as `Jupyter`.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default)]
     pub title: String,
     /// The port of its link.
     pub port: u16,
     /// Serves HTTP on `127.0.0.1:$PORT`, in the foreground. Empty in the event that removes the template.
     pub command: String,
     /// Runs before each start of `command`, and installs the program if it is missing.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(default)]
     pub setup: String,
     /// Where `$SOCKET` is set, `command` listens on that Unix socket instead. A lease on the host's network requires this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
