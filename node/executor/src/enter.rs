@@ -25,7 +25,7 @@ use crate::supervisor::setup::{
     BUNDLE_DIR, CONTAINER_NAME, Container, NETWORK_FILE, NOTICE_FILE, SETUP_FILE, STAGE, STDIN_LINK, Setup,
 };
 use crate::supervisor::spec::Spec;
-use crate::supervisor::{container, process, rlimits};
+use crate::supervisor::{container, pause, process, rlimits};
 
 /// Loopback answers at once, unless the server's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -240,6 +240,8 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
             runc.arg("--log")
                 .arg(&log)
                 .args(["--root", "state", "exec"])
+                // The command then waits for the end of a snapshot's pause.
+                .args(folder.join(pause::MARKER_FILE).exists().then_some("--ignore-paused"))
                 .args(terminal.then_some("--tty"));
             runc.args(term.map(|name| format!("--env=TERM={name}")))
                 .args(["--", CONTAINER_NAME])

@@ -30,9 +30,12 @@ pub(crate) mod clock;
 pub(crate) mod container;
 pub mod control;
 mod guard;
+mod identity;
 pub mod lifecycle;
 mod oom;
 pub mod output;
+#[doc(hidden)]
+pub mod pause;
 #[doc(hidden)]
 pub mod placeholders;
 pub(crate) mod process;
@@ -46,17 +49,17 @@ pub mod spec;
 mod streams;
 mod termination;
 
-use holdfast_base::env::{Entropy, OsEntropy};
-
 use self::control::{Answer, ControlServer, Status};
 use self::guard::{FromGuard, Guard, NEVER, ToGuard};
+use self::identity::{identity, nonce};
 use self::lifecycle::{Act, Course, EndCause, Phase};
 use self::oom::OomWatch;
+use self::pause::PauseServer;
 use self::placeholders::Gate;
 use self::process::Side;
 use self::process_tree::Reach;
 use self::progress::{Progress, Recorder};
-use self::record::{ExitRecord, Identity, Namespace};
+use self::record::{ExitRecord, Namespace};
 use self::setup::{NOTICE_FILE, SECRETS_FILE, Setup};
 use self::spec::Spec;
 use self::streams::Streams;
@@ -160,6 +163,7 @@ struct Supervisor {
     setup: Setup,
     streams: Streams,
     control: ControlServer,
+    pause: PauseServer,
     signals: SignalFd,
     timer: clock::Timer,
     tell_ready: Option<File>,
@@ -234,6 +238,7 @@ impl Supervisor {
         Ok(Self {
             folder: folder.to_owned(),
             course: Course::new(&spec),
+            pause: PauseServer::bind(folder, &group).map_err(system("bind the pause socket"))?,
             spec,
             reach: Reach {
                 namespaced: namespace != Namespace::None,
@@ -279,8 +284,9 @@ impl Supervisor {
             self.serve();
             self.gate.serve(|line| self.streams.report(line));
             self.streams.copy(clock::boot_ms());
-            let act = self.course.tick(clock::boot_ms());
-            self.carry_out(act);
+            self.tick(clock::boot_ms());
+            self.pause.serve(&self.reach.group, self.course.phase());
+            self.tick(clock::boot_ms());
             // Frozen before its program executes: the daemon must stop waiting for the launch, because only it can thaw.
             if matches!(self.course.phase(), Phase::Frozen { .. }) {
                 self.ready();
@@ -312,6 +318,7 @@ impl Supervisor {
                 scan,
                 self.progress.next_ms,
                 self.gate.next_ms(),
+                self.pause.next_ms(),
             ];
             wakes.into_iter().flatten().min()
         };
@@ -323,6 +330,7 @@ impl Supervisor {
         fds.extend(self.streams.fds());
         fds.extend(self.control.fds());
         fds.extend(self.gate.fd());
+        fds.extend(self.pause.fd());
         process::wait_readable(&fds, PollTimeout::NONE);
     }
 
@@ -363,12 +371,13 @@ impl Supervisor {
                         self.carry_out(act);
                     }
                 }
-                FromGuard::Froze => self.course.frozen_by_guard(now),
-                // It acts only when we are late, so time itself names the cause.
-                FromGuard::Killed => {
-                    let act = self.course.tick(now);
-                    self.carry_out(act);
+                FromGuard::Froze => {
+                    self.course.frozen_by_guard(now);
+                    // The end of a pause may have undone it.
+                    self.carry_out(matches!(self.course.phase(), Phase::Frozen { .. }).then_some(Act::Freeze));
                 }
+                // It acts only when we are late, so time itself names the cause.
+                FromGuard::Killed => self.tick(now),
             }
         }
     }
@@ -406,8 +415,7 @@ impl Supervisor {
         for (from, order) in self.control.requests() {
             let now = clock::boot_ms();
             // The deadline comes first: an order that arrives with it does not overtake it.
-            let due = self.course.tick(now);
-            self.carry_out(due);
+            self.tick(now);
             let refused = match order.map(|order| self.course.order(order, now)) {
                 Some(Ok(act)) => {
                     // Carried out before the answer, so that an answer never says what is not yet so.
@@ -438,6 +446,11 @@ impl Supervisor {
         }
     }
 
+    fn tick(&mut self, now: u64) {
+        let act = self.course.tick(now);
+        self.carry_out(act);
+    }
+
     fn carry_out(&mut self, act: Option<Act>) {
         let Some(act) = act else { return };
         match act {
@@ -450,6 +463,7 @@ impl Supervisor {
             Act::Thaw => {
                 // The guard learns of the new deadline first, or it would freeze again at the old one.
                 self.tell_watch();
+                self.pause.cancel();
                 self.reach.thaw();
             }
             Act::Terminate => self.terminate(),
@@ -560,27 +574,6 @@ impl Supervisor {
             let _ = ready.write_all(b"1");
         }
     }
-}
-
-fn identity(spec: &Spec, pid: i32, guard_pid: i32, nonce: String, namespace: Namespace, group: &Group) -> Identity {
-    let start = |pid| procfs::stat(pid).map_or(0, |stat| stat.start_ticks);
-    Identity {
-        run: spec.run.clone(),
-        boot_id: procfs::boot_id(),
-        pid,
-        start_ticks: start(pid),
-        guard_pid,
-        guard_start_ticks: start(guard_pid),
-        nonce,
-        namespace,
-        group: group.clone(),
-    }
-}
-
-fn nonce() -> String {
-    let mut bytes = [0; 16];
-    OsEntropy.fill(&mut bytes);
-    hex::encode(bytes)
 }
 
 fn make_work_dir(folder: &Path) -> io::Result<()> {

@@ -6,6 +6,7 @@ use std::os::unix::fs::{chown, symlink};
 use std::path::{Path, PathBuf};
 
 use holdfast_checkpoint::Error;
+use holdfast_executor::supervisor::pause;
 use holdfast_executor::supervisor::record::WORK_DIR;
 use holdfast_executor::supervisor::setup::{LAYER_DIR, Setup, UPPER_DIR, WORKSPACE_PATH, WORKSPACE_VARIABLE};
 use holdfast_proto::volume::Mount;
@@ -94,6 +95,9 @@ impl Wanted {
             }
         };
         scratch::claim(&directory, &link)?;
+        if mount.writable {
+            fs::write(run.join(pause::MARKER_FILE), "")?;
+        }
         let work = directory.join(WORK_DIR);
         // An image's USER must be able to write a new volume.
         if mount.writable && owner.is_some() && work.read_dir()?.next().is_none() {

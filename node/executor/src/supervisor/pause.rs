@@ -1,0 +1,120 @@
+//! Pauses a workload briefly, so that a snapshot sees its files at one moment.
+//!
+//! A pause lasts while its connection is open, so it ends with the daemon. Only the supervisor thaws, because only it knows whether
+//! the run has been fenced meanwhile.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::time::Duration;
+
+use super::clock::boot_ms;
+use super::lifecycle::Phase;
+use super::record::{self, Identity};
+use crate::cgroup::Group;
+
+/// A run can be paused if its directory has this file at its launch.
+pub const MARKER_FILE: &str = "pausable";
+/// The supervisor ends a longer pause. Collectives and clients time out much later.
+pub const PAUSE_MS_MAX: u64 = 5_000;
+const SOCKET_FILE: &str = "pause.sock";
+
+/// A socket's path holds at most 107 bytes.
+fn short_path(directory: &File) -> String {
+    format!("/proc/self/fd/{}/{SOCKET_FILE}", directory.as_raw_fd())
+}
+
+fn is_open(mut stream: &UnixStream) -> bool {
+    stream
+        .read(&mut [0])
+        .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// Keeps a workload paused until it is dropped.
+#[derive(Debug)]
+pub struct Pause(UnixStream);
+
+impl Pause {
+    /// Blocks until no process of a run executes.
+    pub fn begin(directory: &Path) -> io::Result<Self> {
+        let run: Identity = record::read(directory, record::IDENTITY_FILE)?.ok_or(io::ErrorKind::NotFound)?;
+        let mut stream = UnixStream::connect(short_path(&File::open(directory)?))?;
+        // The snapshot of another volume may come first.
+        stream.set_read_timeout(Some(Duration::from_millis(2 * PAUSE_MS_MAX)))?;
+        stream.read_exact(&mut [0])?;
+        stream.set_nonblocking(true)?;
+        let deadline_ms = boot_ms() + PAUSE_MS_MAX / 2;
+        while !run.group.is_frozen() {
+            if boot_ms() > deadline_ms {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(Self(stream))
+    }
+
+    /// Whether the workload has been paused ever since.
+    pub fn is_held(&self) -> bool {
+        is_open(&self.0)
+    }
+}
+
+/// The supervisor's side. It serves one pause at a time.
+pub(super) struct PauseServer {
+    listener: Option<UnixListener>,
+    /// The current pause and its deadline.
+    held: Option<(UnixStream, u64)>,
+}
+
+impl PauseServer {
+    /// Without a freezer there are no pauses: shells would take SIGSTOP for job control.
+    pub(super) fn bind(directory: &Path, group: &Group) -> io::Result<Self> {
+        let bind = || {
+            let listener = UnixListener::bind(short_path(&File::open(directory)?))?;
+            listener.set_nonblocking(true).map(|()| listener)
+        };
+        let listener = (group.can_freeze() && directory.join(MARKER_FILE).exists())
+            .then(bind)
+            .transpose()?;
+        Ok(Self { listener, held: None })
+    }
+
+    pub(super) fn fd(&self) -> Option<BorrowedFd<'_>> {
+        let held = self.held.as_ref().map(|(stream, _)| stream.as_fd());
+        held.or(self.listener.as_ref().map(AsFd::as_fd))
+    }
+
+    pub(super) fn next_ms(&self) -> Option<u64> {
+        self.held.as_ref().map(|(_, until_ms)| *until_ms)
+    }
+
+    /// Tells the client that its pause is over. Call it before any thaw.
+    pub(super) fn cancel(&mut self) {
+        self.held = None;
+    }
+
+    /// Begins or ends a pause. The caller enforces the run's deadline before and after, as the guard may freeze at any time.
+    pub(super) fn serve(&mut self, group: &Group, phase: Phase) {
+        let is_running = phase == Phase::Running;
+        if let Some((stream, until_ms)) = &self.held {
+            if !is_running || boot_ms() >= *until_ms || !is_open(stream) {
+                self.cancel();
+                if matches!(phase, Phase::Running | Phase::Stopping { .. }) {
+                    let _ = group.thaw();
+                }
+            }
+        } else if let Some(Ok((mut stream, _))) = self.listener.as_ref().map(UnixListener::accept)
+            && is_running
+            && stream
+                .set_nonblocking(true)
+                .and_then(|()| stream.write_all(b"1"))
+                .is_ok()
+        {
+            // The client waits for it to take hold.
+            let _ = group.freeze(0);
+            self.held = Some((stream, boot_ms() + PAUSE_MS_MAX));
+        }
+    }
+}
