@@ -45,6 +45,8 @@ pub struct Capture {
     pub tenant: TenantId,
     /// The workload may be changing it.
     pub is_live: bool,
+    /// The run that writes it.
+    pub run: RunKey,
     /// The root of the current snapshot.
     pub head: Option<Chunk>,
 }

@@ -88,7 +88,8 @@ impl Directories for Local {
                 rustix::fs::syncfs(&directory)?;
                 fs::remove_file(volatile).and_then(|()| directory.sync_all())?;
             }
-            capture::run(capture, owners_of(&capture.directory)?, writer)
+            let run = self.0.upgrade().ok_or(io::ErrorKind::NotFound)?.directory(capture.run);
+            capture::run(capture, &run, owners_of(&capture.directory)?, writer)
         };
         run().map_err(|error| error.downcast().unwrap_or_else(Error::Read))
     }

@@ -150,6 +150,7 @@ impl Volumes {
             directory: self.directory(id),
             tenant: tenant.clone(),
             is_live,
+            run: run_of(copy),
             head,
         };
         let (engine, directories) = (self.engine.clone(), self.directories.clone());

@@ -1,8 +1,9 @@
-//! Stores a working copy as a snapshot, without pausing its workload.
+//! Stores a working copy as a snapshot of one moment.
 //!
-//! Each pass scans the tree and reads what has changed since the last. Passes get shorter, until one sees no change.
+//! Each pass scans the tree and reads what has changed since the last. Passes get shorter, until one sees at most one file grow. If the
+//! tree never rests, the workload is paused for the last one, as in a live migration.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -12,6 +13,7 @@ use std::path::Path;
 use holdfast_checkpoint::bundle::Writer;
 use holdfast_checkpoint::snapshot::{self, Content, ROW_BYTES_MAX, Row};
 use holdfast_checkpoint::volume::{Capture, Captured};
+use holdfast_executor::supervisor::pause::{PAUSE_MS_MAX, Pause};
 use holdfast_executor::supervisor::setup::LAYER_DIR;
 use holdfast_proto::checkpoint::Chunk;
 use holdfast_proto::job::CHUNK_BYTES;
@@ -22,16 +24,19 @@ use super::index::{self, Index, Rows};
 use super::into_io;
 use super::owners::Owners;
 use super::path::{Cursor, at, shown};
-use super::scan::{self, Entry, Listing, Stat};
+use super::scan::{self, Entry, Listing, Stamp, Stat};
 use crate::scratch::volumes::set_stored;
 
-/// Passes after which a tree that never rests is taken as it is, and the most while older entries keep disappearing.
-const PASSES: u32 = 3;
+/// Passes before the workload is paused, and the most while older entries keep disappearing.
+const PASSES: u32 = 2;
 const PASSES_MAX: u32 = 8;
 /// Up to this many changed entries are synced one by one. More are cheaper to sync with their whole file system.
 const SYNCED_SINGLY_MAX: usize = 64;
-/// A larger file that is being written is read only once.
-const REREAD_BYTES_MAX: u64 = 64 << 20;
+/// A new or growing file of this size is only opened during a pause, and read afterwards.
+const DEFERRED_BYTES_MIN: u64 = 16 << 20;
+const DEFERRED_MAX: usize = 256;
+/// So is any larger file, which would outlast the pause. While it keeps changing, the passes in between skip it.
+const REREAD_BYTES_MAX: u64 = 512 << 20;
 /// A write stamps its file when it begins. Files that changed this recently are read again by the next capture.
 const WRITE_SECONDS_MAX: i64 = 30;
 /// Bounds an extended attribute's value, and the list of their names, in Linux.
@@ -45,23 +50,33 @@ struct Capturer<'a> {
     /// The last pass, or the last capture.
     index: Index,
     buffer: Vec<u8>,
-    /// The large files that changed while they were read, by inode, and whether each kept its earlier version.
-    busy: HashMap<u64, bool>,
+    /// The inodes of the large files that changed while they were read.
+    busy: HashSet<u64>,
+    /// The inodes of the files that had only grown when they were last read.
+    appended: HashSet<u64>,
     pass: Pass,
+    pause: Option<Pause>,
 }
 
 #[derive(Default)]
 struct Pass {
-    is_synced: bool,
+    syncs_all: bool,
+    /// The files that were read during a pause, which does not wait for the disk.
+    unsynced: Vec<File>,
+    deferred: Vec<(File, Entry)>,
     /// Something changed between the beginning of the scan and its reading.
     is_torn: bool,
+    /// Something changed other than `growing`.
+    needs_pause: bool,
+    /// The inode of one file that is being appended to. Two could refer to each other.
+    growing: Option<u64>,
     /// The files that kept an earlier version.
     outdated: Vec<String>,
     stored_bytes: u64,
     row_bytes: u64,
 }
 
-pub(super) fn run(capture: &Capture, owners: Owners, writer: Writer) -> io::Result<Captured> {
+pub(super) fn run(capture: &Capture, run: &Path, owners: Owners, writer: Writer) -> io::Result<Captured> {
     let (directory, root) = (&capture.directory, &File::open(&capture.directory)?);
     let mut listing = scan::run(root, None)?;
     if capture
@@ -82,31 +97,14 @@ pub(super) fn run(capture: &Capture, owners: Owners, writer: Writer) -> io::Resu
         writer,
         index,
         buffer,
-        busy: HashMap::new(),
+        busy: HashSet::new(),
+        appended: HashSet::new(),
         pass: Pass::default(),
+        pause: None,
     };
-    let (mut passes, mut older_before) = (0, 0);
-    let mut rows = loop {
-        let rows = capturer.read_all(&mut listing)?;
-        // A directory that is moved during a scan can be missed in both places.
-        let older = listing
-            .entries
-            .iter()
-            .filter(|entry| entry.stat.stamp.changed < began)
-            .count();
-        passes += 1;
-        if !capture.is_live
-            || !capturer.pass.is_torn
-            || passes >= if older < older_before { PASSES_MAX } else { PASSES }
-        {
-            break rows;
-        }
-        let is_restored = capturer.index.is_restored;
-        (capturer.index, older_before) = (Index::new(rows), older);
-        capturer.index.is_restored = is_restored;
-        capturer.writer.flush().map_err(into_io)?;
-        listing.entries.clear();
-        listing = scan::run(root, Some(*listing.period.start()))?;
+    let (mut rows, is_consistent) = match capture.is_live {
+        true => capturer.converge(run, &mut listing)?,
+        false => (capturer.read_all(&mut listing)?, true),
     };
     let Capturer { writer, pass, .. } = capturer;
     let written = writer.finish_snapshot(&rows.0).map_err(into_io)?;
@@ -123,6 +121,9 @@ pub(super) fn run(capture: &Capture, owners: Owners, writer: Writer) -> io::Resu
     let warning = outdated.map(|names| {
         format!("the snapshot has an earlier or a partial version of files that are being rewritten: {names}")
     });
+    let unpaused =
+        "the snapshot has files from different moments: they kept changing, and could not be read in one pause";
+    let warning = warning.or((!is_consistent).then(|| unpaused.to_owned()));
     Ok(Captured {
         written: Some(written),
         warning,
@@ -130,6 +131,71 @@ pub(super) fn run(capture: &Capture, owners: Owners, writer: Writer) -> io::Resu
 }
 
 impl Capturer<'_> {
+    /// Returns the rows of the last pass, and whether they are of one moment.
+    fn converge(&mut self, run: &Path, listing: &mut Listing) -> io::Result<(Rows, bool)> {
+        let (began, mut passes, mut older_before, mut has_paused) = (*listing.period.start(), 0, 0, false);
+        loop {
+            let mut rows = self.read_all(listing)?;
+            if self.resume(&mut rows.0)? || !self.pass.is_torn {
+                return Ok((rows, true));
+            }
+            // A directory that is moved during a scan can be missed in both places.
+            let older = listing
+                .entries
+                .iter()
+                .filter(|entry| entry.stat.stamp.changed < began)
+                .count();
+            let resting = (!self.pass.needs_pause).then(|| Vec::from_iter(self.resting(listing)));
+            // An appended line may refer to a file that was written after the scan, so only a second scan proves the rest.
+            if let Some(resting) = resting {
+                listing.refresh(self.root)?;
+                if self.resting(listing).eq(resting) {
+                    return Ok((rows, true));
+                }
+            }
+            passes += 1;
+            if passes > if older < older_before { PASSES_MAX } else { PASSES + 1 } {
+                return Ok((rows, false));
+            }
+            let is_restored = self.index.is_restored;
+            (self.index, older_before) = (Index::new(rows), older);
+            self.index.is_restored = is_restored;
+            self.writer.flush().map_err(into_io)?;
+            if passes >= PASSES && !has_paused && listing.duration_ms() < PAUSE_MS_MAX {
+                self.pause = Pause::begin(run).ok();
+                has_paused = true;
+            }
+            listing.refresh(self.root)?;
+        }
+    }
+
+    fn resting<'a>(&'a self, listing: &'a Listing) -> impl Iterator<Item = Stamp> + 'a {
+        let stamps = listing.entries.iter().map(|entry| entry.stat.stamp);
+        stamps.filter(|stamp| self.pass.growing != Some(stamp.inode))
+    }
+
+    /// Ends the pause and does what was deferred. Returns whether a pause has covered the whole pass.
+    fn resume(&mut self, rows: &mut [Row]) -> io::Result<bool> {
+        let Some(was_held) = self.pause.take().map(|pause| pause.is_held()) else {
+            return Ok(false);
+        };
+        if self.pass.syncs_all {
+            fs::syncfs(self.root)?;
+        }
+        self.pass.unsynced.drain(..).try_for_each(|file| file.sync_data())?;
+        self.busy.clear();
+        for (file, mut entry) in std::mem::take(&mut self.pass.deferred) {
+            let row = rows
+                .iter_mut()
+                .find(|row| row.path == entry.path)
+                .ok_or(io::ErrorKind::NotFound)?;
+            *row = self.read_file(&file, &mut entry).map_err(at(&entry.path))?;
+        }
+        // Writes through a mapping may have followed without a new stamp, so the next capture must not be skipped.
+        self.pass.is_torn = true;
+        Ok(was_held)
+    }
+
     fn is_stored(&self, row: &Row) -> bool {
         row.extents().iter().all(|(_, chunk)| self.writer.keep(*chunk))
     }
@@ -150,7 +216,7 @@ impl Capturer<'_> {
         // After a crash, the working copy must not be older than its snapshot. A sync also makes the next write through a
         // mapping change the file's stamp.
         if known.len() - sizes.count() > SYNCED_SINGLY_MAX {
-            self.pass.is_synced = fs::syncfs(self.root).is_ok();
+            self.pass.syncs_all = self.pause.is_some() || fs::syncfs(self.root).is_ok();
         }
         let (mut rows, mut stamps) = (vec![Row::new(LAYER_DIR, Content::Directory, 0o755)], vec![None]);
         let (mut cursor, mut originals) = (Cursor::new(self.root), HashMap::<_, usize>::new());
@@ -169,6 +235,12 @@ impl Capturer<'_> {
             };
             let is_settled = row.is_some() && entry.stat.stamp == listed && !listing.period.contains(&listed.changed);
             self.pass.is_torn |= !is_settled;
+            if !is_settled {
+                self.pass.needs_pause |= row.is_none()
+                    || entry.stat.stamp.inode != listed.inode
+                    || !self.appended.contains(&listed.inode)
+                    || self.pass.growing.replace(listed.inode).is_some();
+            }
             let Some(row) = row else { continue };
             let attributes = row
                 .attributes
@@ -178,7 +250,9 @@ impl Capturer<'_> {
             if is_linked && entry.stat.stamp.inode == listed.inode {
                 originals.entry(listed).or_insert(rows.len());
             }
-            stamps.push((is_settled && !matches!(row.content, Content::HardLink(_))).then_some(listed));
+            // Until a file is synced, a write through a mapping may leave its stamp as it is.
+            let is_vouched = is_settled && (is_known || self.pause.is_none());
+            stamps.push((is_vouched && !matches!(row.content, Content::HardLink(_))).then_some(listed));
             rows.push(row);
         }
         set_stored(
@@ -236,57 +310,73 @@ impl Capturer<'_> {
     }
 
     fn read_file(&mut self, file: &File, entry: &mut Entry) -> io::Result<Row> {
-        let before = entry.stat.stamp;
-        let earlier = |this: &Self| {
-            let row = snapshot::find(&this.index.rows, &entry.path);
-            row.filter(|row| {
-                matches!(row.content, Content::File(..)) && (this.index.is_restored || this.is_stored(row))
-            })
-            .cloned()
-        };
-        let (row, is_outdated) = match self
-            .busy
-            .get(&before.inode)
-            .and_then(|outdated| Some((earlier(self)?, *outdated)))
-        {
-            Some(unchanged) => unchanged,
-            None => {
-                if !self.pass.is_synced {
-                    file.sync_data()?;
-                }
-                let content = Content::File(before.bytes, self.store(file, before.bytes)?);
-                let row = Row {
-                    attributes: self.attributes(file)?,
-                    ..self.row(entry, content)
-                };
-                entry.stat.stamp = Stat::from(fs::fstat(file)?).stamp;
-                if (entry.stat.stamp.bytes, entry.stat.stamp.modified) == (before.bytes, before.modified) {
-                    return Ok(row);
-                }
-                // Any prefix of a log or a download is valid, but a file that is being rewritten may be torn.
-                match earlier(self).filter(|earlier| !self.begins_with(file, &row, earlier)) {
-                    Some(earlier) => (earlier, true),
-                    None => (row, entry.stat.stamp.bytes <= before.bytes),
-                }
-            }
-        };
-        self.busy
-            .extend((before.bytes > REREAD_BYTES_MAX).then_some((before.inode, is_outdated)));
-        self.pass.outdated.extend(is_outdated.then(|| shown(&entry.path)));
+        let (before, is_large) = (entry.stat.stamp, entry.stat.stamp.bytes > REREAD_BYTES_MAX);
+        let earlier = snapshot::find(&self.index.rows, &entry.path)
+            .filter(|row| matches!(row.content, Content::File(..)) && (self.index.is_restored || self.is_stored(row)))
+            .cloned();
+        let has_grown = self.appended.remove(&before.inode) || earlier.is_none();
+        let may_wait = is_large || (has_grown && before.bytes >= DEFERRED_BYTES_MIN);
+        if self.pause.is_some() && may_wait && self.pass.deferred.len() < DEFERRED_MAX {
+            let later = Entry {
+                path: entry.path.clone(),
+                stat: entry.stat,
+                target: Vec::new(),
+                held: None,
+            };
+            self.pass.deferred.push((file.try_clone()?, later));
+            return Ok(self.row(entry, Content::File(0, Vec::new())));
+        }
         entry.stat.stamp.changed = (0, 0);
-        Ok(row)
+        if let Some(earlier) = earlier.as_ref().filter(|_| self.busy.contains(&before.inode)) {
+            self.pass.outdated.push(shown(&entry.path));
+            return Ok(earlier.clone());
+        }
+        match self.pause {
+            _ if self.pass.syncs_all => {}
+            Some(_) => self.pass.unsynced.push(file.try_clone()?),
+            None => file.sync_data()?,
+        }
+        let content = Content::File(before.bytes, self.store(file, before.bytes)?);
+        let row = Row {
+            attributes: self.attributes(file)?,
+            ..self.row(entry, content)
+        };
+        let after = Stat::from(fs::fstat(file)?).stamp;
+        // Any prefix of a log or a download is valid, but a file that is being rewritten may be torn.
+        let is_append = after.bytes >= before.bytes
+            && match &earlier {
+                Some(earlier) => self.extends(file, &row, earlier, after.bytes),
+                None => after.bytes > before.bytes && row.extents().first().is_none_or(|first| self.has(file, *first)),
+            };
+        self.appended
+            .extend((is_append && earlier.is_some()).then_some(before.inode));
+        if (after.bytes, after.modified) == (before.bytes, before.modified) {
+            entry.stat.stamp = after;
+            return Ok(row);
+        }
+        self.busy.extend(is_large.then_some(before.inode));
+        self.pass.outdated.extend((!is_append).then(|| shown(&entry.path)));
+        Ok(earlier.filter(|_| !is_append).unwrap_or(row))
     }
 
-    fn begins_with(&mut self, file: &File, row: &Row, earlier: &Row) -> bool {
-        let Some(((offset, last), others)) = earlier.extents().split_last() else {
-            return true;
+    /// Whether a file of this size, which was read as `row`, is an earlier version and more.
+    fn extends(&mut self, file: &File, row: &Row, earlier: &Row, size: u64) -> bool {
+        let end = |row: &Row| {
+            row.extents()
+                .last()
+                .map(|(offset, chunk)| offset + u64::from(chunk.bytes))
         };
-        let end = |(offset, chunk): &(u64, Chunk)| offset + u64::from(chunk.bytes);
-        let data = &mut self.buffer[..last.bytes as usize];
-        row.extents().starts_with(others)
-            && row.extents().last().map(end) >= Some(end(&(*offset, *last)))
-            && file.read_exact_at(data, *offset).is_ok()
-            && blake3::hash(data) == last.digest.0
+        matches!(earlier.content, Content::File(bytes, _) if bytes < size)
+            && end(row) >= end(earlier)
+            && earlier
+                .extents()
+                .split_last()
+                .is_none_or(|(last, others)| row.extents().starts_with(others) && self.has(file, *last))
+    }
+
+    fn has(&mut self, file: &File, (offset, chunk): (u64, Chunk)) -> bool {
+        let data = &mut self.buffer[..chunk.bytes as usize];
+        file.read_exact_at(data, offset).is_ok() && blake3::hash(data) == chunk.digest.0
     }
 
     /// Stores a file's data up to `size`, without its holes.
@@ -317,7 +407,7 @@ impl Capturer<'_> {
 
     fn attributes(&mut self, file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let (names, value) = self.buffer[..2 * ATTRIBUTE_BYTES_MAX].split_at_mut(ATTRIBUTE_BYTES_MAX);
-        let listed = match fs::flistxattr(file, &mut names[..0]) {
+        let listed = match fs::flistxattr_query(file) {
             Ok(0) | Err(Errno::NOTSUP) => 0,
             _ => fs::flistxattr(file, &mut *names)?,
         };
@@ -334,7 +424,7 @@ impl Capturer<'_> {
     }
 }
 
-/// Opens a file or a directory, and describes it anew. `None` if nothing of that type is there any more.
+/// Opens a file or a directory, and refreshes its metadata. `None` if nothing of that type is there any more.
 fn open(cursor: &mut Cursor<'_>, entry: &mut Entry) -> io::Result<Option<File>> {
     let by_path = || {
         cursor

@@ -75,6 +75,19 @@ pub(super) struct Listing {
     pub(super) period: RangeInclusive<Time>,
 }
 
+impl Listing {
+    /// Scans again, and holds the files open that have changed since the last scan.
+    pub(super) fn refresh(&mut self, root: &File) -> io::Result<()> {
+        self.entries = Vec::new();
+        run(root, Some(*self.period.start())).map(|listing| *self = listing)
+    }
+
+    pub(super) fn duration_ms(&self) -> u64 {
+        let ms = |time: &Time| time.0 * 1_000 + i64::from(time.1 / 1_000_000);
+        ms(self.period.end()).abs_diff(ms(self.period.start()))
+    }
+}
+
 struct Scanner {
     entries: Vec<Entry>,
     hold_from: Option<Time>,
