@@ -55,7 +55,12 @@ impl Owners {
 
     /// Returns an extended attribute for a snapshot, unless it is the host's business.
     pub(super) fn attribute_inside(self, name: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-        translate(name, value, |id| self.inside(id), None)
+        translate(
+            name,
+            value,
+            |id| if self == Self::Daemon { id } else { self.inside(id) },
+            None,
+        )
     }
 
     /// The inverse.

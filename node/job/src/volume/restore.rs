@@ -204,9 +204,15 @@ impl Target {
             fs::ftruncate(&file, bytes)?;
         }
         fs::fchown(&file, uid, gid)?;
-        for (name, value) in &row.attributes {
+        // `user.*` sorts last, and needs the write permission that an ACL may remove.
+        for (name, value) in row.attributes.iter().rev() {
             if let Some(value) = self.owners.attribute_on_host(name, value) {
-                fs::fsetxattr(&file, &name[..], &value, XattrFlags::empty())?;
+                fs::fsetxattr(&file, &name[..], &value, XattrFlags::empty()).map_err(|errno| {
+                    io::Error::other(format!(
+                        "this node cannot store its attribute {}: {errno}",
+                        name.escape_ascii()
+                    ))
+                })?;
             }
         }
         fs::fchmod(&file, Mode::from_raw_mode(row.mode & 0o7777))?;
