@@ -155,6 +155,16 @@ pub fn decode(segment: &[u8]) -> Result<Vec<Row>> {
     frame::decode_payload(segment).map_err(|error| Error::Tree(error.to_string()))
 }
 
+/// Returns about how much memory [`decode`] would take, which can be several times the size of the segment.
+pub fn decoded_bytes(segment: &[u8]) -> Result<u64> {
+    let mut aligned = rkyv::util::AlignedVec::<16>::new();
+    aligned.extend_from_slice(segment);
+    let rows = rkyv::access::<rkyv::Archived<Vec<Row>>, rkyv::rancor::Error>(&aligned);
+    let rows = rows.map_err(|error| Error::Tree(error.to_string()))?.iter();
+    let headers = rows.map(|row| size_of::<Row>() + row.attributes.len() * size_of::<(Vec<u8>, Vec<u8>)>());
+    Ok((segment.len() + headers.sum::<usize>()) as u64)
+}
+
 /// Groups items, each with a chunk of this size, so that a group is one [`Snapshot::read`].
 pub fn read_batches<T>(items: impl IntoIterator<Item = T>, bytes: impl Fn(&T) -> u32) -> Vec<Vec<T>> {
     batches(items, READ_BYTES, bytes)
@@ -328,6 +338,9 @@ mod tests {
         list[1].attributes.push(("user.a".into(), "b".into()));
         let segment = encode(&list).next().unwrap().unwrap();
         assert_eq!(decode(&segment).unwrap(), list);
-        assert_eq!(chunk_of(&segment).digest.to_string(), "deeeaec269d54c435e3785304f259f0754cc44ed4eb9940d9a0eaa32590d05fc");
+        assert_eq!(
+            chunk_of(&segment).digest.to_string(),
+            "deeeaec269d54c435e3785304f259f0754cc44ed4eb9940d9a0eaa32590d05fc"
+        );
     }
 }

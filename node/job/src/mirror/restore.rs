@@ -26,6 +26,8 @@ use crate::volume_files::{admit, admit_list, take_turn};
 
 /// Ample for the chunks of the largest upload.
 const ARCHIVE_LIST_BYTES_MAX: u64 = 4 << 20;
+/// A list of many short attributes grows by this factor when it is decoded.
+const LIST_GROWTH: u64 = 6;
 /// Progress is reported at every 64 MiB.
 const PROGRESS_SHIFT: u32 = 26;
 
@@ -138,8 +140,13 @@ impl Reader<'_> {
             },
         )?;
         let joined = |chunks: &[Chunk]| Vec::from_iter(chunks.iter().map(|chunk| &data[chunk][..])).concat();
-        for segment in &manifest.rows {
-            rows.extend(snapshot::decode(&joined(segment)).map_err(damaged)?);
+        let mut decoded_bytes = 0;
+        for segment in manifest.rows.iter().map(|chunks| joined(chunks)) {
+            decoded_bytes += snapshot::decoded_bytes(&segment).map_err(damaged)?;
+            if decoded_bytes > 2 * ROW_BYTES_MAX {
+                return Err(damaged("its file list is too large"));
+            }
+            rows.extend(snapshot::decode(&segment).map_err(damaged)?);
             if rows.len() > ROWS_MAX {
                 return Err(damaged(format!("it has more than {ROWS_MAX} entries")));
             }
@@ -179,7 +186,10 @@ pub(crate) fn fetch(
     };
     let (_turn, (remote, manifest, _)) = (take_turn(tenant, permit)?, open(parts, tenant, url)?);
     let table_bytes: u64 = manifest.packs.iter().map(|pack| pack.table_bytes() as u64).sum();
-    let _memory = admit_list(tenant, table_bytes + packed_bytes(manifest.rows.iter().flatten()))?;
+    let _memory = admit_list(
+        tenant,
+        table_bytes + LIST_GROWTH * packed_bytes(manifest.rows.iter().flatten()),
+    )?;
     let mut tables = Tables::new();
     remote.load(&mut tables, manifest.packs.iter().copied().collect(), permit)?;
     let reader = Reader { remote, tables, permit };
