@@ -193,7 +193,8 @@ impl View {
             .roots
             .iter()
             .filter_map(|(seen, place)| Some((place, wanted.strip_prefix(normal(seen)).ok()?)));
-        let innermost = inside.min_by_key(|(_, rest)| rest.as_os_str().len());
+        // Of two mounts at one path, the later hides the earlier.
+        let innermost = inside.rev().min_by_key(|(_, rest)| rest.as_os_str().len());
         let Some((Some((root, below)), rest)) = innermost else {
             let (path, copied) = (
                 wanted.display(),
@@ -279,7 +280,8 @@ pub(crate) fn left_in_image(parts: &Parts, run: RunKey, path: &str) -> Option<Pa
     found
 }
 
-/// As [`Dir::walk`] for one of a run's paths, with the inputs and the checkpoint directory that are mounted below it.
+/// As [`Dir::walk`] for one of a run's paths, with the inputs and the checkpoint directory that are mounted below it. With all
+/// layers, writable named volumes are included too.
 pub(crate) fn walk<'a>(
     parts: &'a Parts,
     run: RunKey,
@@ -296,10 +298,17 @@ pub(crate) fn walk<'a>(
         .iter()
         .find(|(seen, place)| *place == protected && seen != oci::CHECKPOINTS);
     let checkpoints = checkpoints.map(|(seen, _)| normal(seen));
+    let is_volume = |(root, _): &Place| layers == Layers::All && root.starts_with(parts.runs.join(VOLUMES_DIR));
+    let volumes = view
+        .roots
+        .iter()
+        .filter(|(_, place)| place.as_ref().is_some_and(is_volume));
+    let volumes: Vec<_> = volumes.map(|(seen, _)| normal(seen)).collect();
     let mut mounts: Vec<_> = view
         .inputs
         .iter()
         .chain(&checkpoints)
+        .chain(&volumes)
         .filter(|input| input.starts_with(&top))
         .chain([&top])
         .collect();

@@ -184,6 +184,12 @@ impl JobArgs {
         archive(self.image.as_deref()?)
     }
 
+    /// Returns the volume that is mounted over all of `/workspace`.
+    pub(super) fn covering_volume(&self) -> Option<&str> {
+        let covers = |volume: &&Volume| volume.target.trim_end_matches('/') == "/workspace";
+        self.volume.iter().find(covers).map(|volume| volume.source.as_str())
+    }
+
     /// How the image is run, and the stall timeout.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         let has_image = self.image.is_some() || self.workspace.is_some();

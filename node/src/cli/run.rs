@@ -57,6 +57,16 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
     let uploads = args.upload || !(args.no_upload || args.from.is_some());
     args.lease.job.workspace = args.from;
     let project = (uploads && args.lease.folder.is_none()).then(std::env::current_dir);
+    if let Some(volume) = args
+        .lease
+        .job
+        .covering_volume()
+        .filter(|_| project.is_some() && !args.quiet)
+    {
+        console.tell(&format!(
+            "warning: {volume} at /workspace hides the uploaded files; mount it elsewhere, or pass --no-upload"
+        ));
+    }
     let run = Run {
         // Before the prompt, so that an oversized directory is rejected at once.
         project: project

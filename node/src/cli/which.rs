@@ -97,7 +97,11 @@ impl Which {
         }
         let ended = labelled(label, true, client).await?;
         let newest = ended.iter().max_by_key(|lease| lease.since_ms).map(|lease| lease.id);
-        newest.ok_or_else(|| CliError::LeaseUnknown(format!("no lease named {label}; see `holdfast leases`")))
+        newest.ok_or_else(|| {
+            CliError::LeaseUnknown(format!(
+                "no lease named {label}; see `holdfast leases`, `holdfast workspace list` or `holdfast volume list`"
+            ))
+        })
     }
 }
 
