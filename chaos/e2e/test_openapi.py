@@ -62,6 +62,7 @@ RELATIONAL = re.compile(
     "|^(time zone|first invoice number|SLA (tier|credit) in parts per million) is "
     "|^no template is named|^(template|number of ports|bytes of the (title|command|setup)) is "
     "|other than a lease ID$|^(volume|workspace) .* is (mounted|written|used) |is mounted twice$"
+    "|for a lease without GPUs$|^the (size|number of leases) without GPUs is |^priority for tenant "
     "|^SSH key is |^invalid field `public_key`"
     "|^stall timeout .* for a session or a service$|on-demand for an unbilled lease$|^an unbilled lease has no price"
 )

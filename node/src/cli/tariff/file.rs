@@ -462,6 +462,9 @@ mod tests {
             [
                 "- commitments.36 = \"50%\"",
                 "+ commitments.6 = \"35%\"",
+                "~ cpu.leases_per_tenant = 8 -> 2",
+                "~ cpu.per_core_hour = \"default\" -> 0.03",
+                "~ cpu.per_gib_hour = \"default\" -> 0.004",
                 "- gpus.a100.spot = 0.72",
                 "~ gpus.h100.on_demand = 2.90 -> 3.10",
                 "~ gpus.rtx4090.on_demand = 0.45 -> 1000.00",
