@@ -94,7 +94,8 @@ def test_a_bad_bucket_fails_before_any_charge_and_a_lost_one_fails_the_job(tenan
     lease = tenant.start("echo 1 >out; until [ -e finish ]; do sleep 0.1; done", "--output", f"out:{bucket.url}/out")
     rental.reaches(lease, "active")
     tenant.ok("secret", "set", "AWS_SECRET_ACCESS_KEY", "wrong")
-    tenant.ok("exec", lease, "touch", "finish")
+    # The end of the job may kill this command.
+    assert tenant.cli("exec", lease, "touch", "finish").returncode in (0, 137)
     shown = rental.reaches(lease, "ended")
     assert shown["exit_code"] == 74 and "cannot upload out" in shown["progress"]
     tenant.ok("cp", f"{lease}:out", ".")
