@@ -101,6 +101,9 @@ pub struct Contents {
     /// For a volume's snapshot, the one that `shared_bytes` refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<u64>,
+    /// For a volume's snapshot, what it lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 impl ShardedCheckpoint {

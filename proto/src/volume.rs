@@ -174,6 +174,9 @@ pub struct VolumeStatus {
     /// The last rollback, until a later lease writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<Rollback>,
+    /// What the snapshot of that rollback lacked. Later snapshots inherit the damage, but not the warning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_warning: Option<String>,
     /// Why the last attempt to save the dirty working copy failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,

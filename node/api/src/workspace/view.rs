@@ -237,8 +237,15 @@ fn warnings(state: &State, volume: VolumeRef<'_>, view: &VolumeView) -> Vec<Stri
             lost.files_from
         )
     }));
+    let inherited = volume.status.rollback.and(volume.status.rollback_warning.as_ref());
+    warnings.extend(inherited.map(|warning| format!("check the restored files; {warning}")));
     let (kind, name) = (view.kind, &view.name);
-    warnings.extend(view.recovered.iter().map(|id| {
+    let parents = volume.files.list.iter().filter_map(|one| one.contents.as_ref()?.parent);
+    let unused = view
+        .recovered
+        .iter()
+        .filter(|id| parents.clone().all(|parent| parent != **id));
+    warnings.extend(unused.map(|id| {
         format!("snapshot {id} has files that a lost node brought back; `holdfast {kind} restore {name} {id}` makes them current")
     }));
     let mut stores = state.present_nodes().filter(|node| node.spec.role != NodeRole::Witness);

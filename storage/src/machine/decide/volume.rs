@@ -149,7 +149,7 @@ fn create(
             .iter()
             .try_for_each(|shard| checkpoint::check_holders(draft, shard))?;
     }
-    let mut copied = None;
+    let (mut copied, mut warning) = (None, None);
     if let Some(source) = source {
         let original = state.volume(&VolumeName::new(&name.tenant, source.kind, &source.name))?;
         if (source.kind == VolumeKind::Volume) != (name.kind == VolumeKind::Volume) {
@@ -160,11 +160,10 @@ fn create(
             ));
         }
         record.image = original.image();
-        copied = source
-            .snapshot
-            .or(original.status.head)
-            .map(|id| stored(state, original, id))
-            .transpose()?;
+        if let Some(id) = source.snapshot.or(original.status.head) {
+            copied = Some(stored(state, original, id)?);
+            warning = snapshot::warning_of(&original.files.list, id);
+        }
     }
     check_growth(state, name, project, copied.map_or(0, |shard| shard.bytes))?;
     let mut files = CheckpointSet::new(name.tenant.clone());
@@ -179,16 +178,13 @@ fn create(
     };
     if let Some(shard) = copied.cloned() {
         change.replace_head(draft, draft.index());
-        change.add(
-            draft,
-            &NewSnapshot {
-                shard,
-                parent: None,
-                shared_bytes: 0,
-            },
-            COPIED,
-            draft.at(),
-        );
+        change.status.warning = warning;
+        let copy = NewSnapshot {
+            shard,
+            parent: None,
+            shared_bytes: 0,
+        };
+        change.add(draft, &copy, COPIED, draft.at());
     }
     change.emit(draft);
     Ok(())

@@ -73,7 +73,7 @@ pub(super) fn command(world: &mut World, words: &Words) -> Result<Command, Strin
             taken: Timestamp(u64::MAX),
             is_final: verb == "save-last",
             snapshot,
-            warning: None,
+            warning: words.opt("warning").map(str::to_owned),
         }),
         other => return Err(format!("unknown action `{other}`")),
     };

@@ -24,6 +24,15 @@ use crate::machine::volume::history;
 /// How much a volume may grow while its tenant is over the quota: enough to log in and delete files.
 const OVER_QUOTA_BYTES: u64 = 64 << 20;
 
+pub(super) fn warning_of(list: &[ShardedCheckpoint], id: u64) -> Option<String> {
+    list.iter()
+        .find(|snapshot| snapshot.id == id)?
+        .contents
+        .as_ref()?
+        .warning
+        .clone()
+}
+
 impl Change {
     /// The current snapshot, and those that leases and services read.
     pub(super) fn needed(&self, state: &State) -> BTreeSet<u64> {
@@ -39,6 +48,7 @@ impl Change {
         (contents.total_bytes, contents.shared_bytes, contents.parent) =
             (bytes, new.shared_bytes.min(bytes), new.parent);
         contents.added_bytes = vec![bytes - contents.shared_bytes];
+        contents.warning = self.status.warning.clone().filter(|_| self.status.head == Some(id));
         self.files.committed = id;
         self.files.list.push(ShardedCheckpoint {
             id,
@@ -60,7 +70,7 @@ impl Change {
         self.mark_final();
         let status = &mut self.status;
         (status.head, status.saved, status.saved_index) = (Some(id), draft.at(), draft.index());
-        (status.clean_on, status.warning) = (None, None);
+        (status.clean_on, status.warning) = (None, warning_of(&self.files.list, id));
         status
             .rollback
             .take_if(|rollback| id < draft.index() || rollback.at < draft.at());
@@ -86,6 +96,8 @@ impl Change {
         status
             .superseded
             .retain(|copy| draft.state().status_of(copy.node) != NodeStatus::Removed);
+        let inherited = status.rollback.and(status.rollback_warning.take());
+        status.rollback_warning = status.warning.clone().or(inherited);
         status.rollback = Some(Rollback {
             node: copy.node,
             at: draft.at(),
