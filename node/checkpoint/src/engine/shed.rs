@@ -102,6 +102,16 @@ async fn shed_one(context: &Arc<Context>, lease: LeaseId, root: Chunk, level: Pr
     let Some(shard) = set.shards().find(is_own) else {
         return Ok(false);
     };
+    // The next save would need the room again, and an unsaved working copy cannot leave.
+    let written = state
+        .volume_by_id(lease)
+        .filter(|volume| volume.unsaved_on(context.node).is_some());
+    if written
+        .and_then(|volume| volume.head())
+        .is_some_and(|head| head.root == root)
+    {
+        return Ok(false);
+    }
     let stays = |node: &NodeId| *node != context.node && state.is_in_service(*node);
     let others: Vec<_> = shard.holders.iter().copied().filter(stays).collect();
     let verified = match (level, &others[..]) {

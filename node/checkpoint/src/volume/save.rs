@@ -126,9 +126,8 @@ impl Volumes {
 
     /// The caller holds the directory's lock.
     pub(super) async fn save(&self, id: LeaseId, copy: WorkingCopy, mode: Mode) -> Result<()> {
-        let tenant = self
-            .engine
-            .context
+        let context = &self.engine.context;
+        let tenant = context
             .state()
             .volume_by_id(id)
             .ok_or(Error::Fenced)?
@@ -136,7 +135,7 @@ impl Volumes {
             .tenant
             .clone();
         let _turn = self.turn(&tenant).await;
-        let (context, state) = (&self.engine.context, self.engine.context.state());
+        let state = context.state();
         let (volume, taken) = (
             state.volume_by_id(id).ok_or(Error::Fenced)?,
             Timestamp(context.clock.wall_ms()),
@@ -185,18 +184,14 @@ impl Volumes {
             None => None,
         };
         let (since, warning) = (state.applied.index, warning.as_deref().map(printable));
-        self.report(
-            volume,
-            copy,
-            SaveReport::Saved {
-                since,
-                taken,
-                is_final: !is_live,
-                snapshot,
-                warning,
-            },
-        )
-        .await
+        let saved = SaveReport::Saved {
+            since,
+            taken,
+            is_final: !is_live,
+            snapshot,
+            warning,
+        };
+        self.report(volume, copy, saved).await
     }
 }
 

@@ -37,6 +37,14 @@ pub(crate) fn shared_directory(parts: &Parts, volume: VolumeRef<'_>, snapshot: O
         .with_extension(format!("{uid}-{root}"))
 }
 
+/// Returns the size of a volume's current snapshot if this node has no replica of it. The next save stores all of it.
+pub(crate) fn remote_bytes(parts: &Parts, volume: VolumeRef<'_>) -> u64 {
+    volume
+        .head()
+        .filter(|head| !head.holders.contains(&parts.node))
+        .map_or(0, |head| head.bytes)
+}
+
 /// The volumes of a run.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Mounted {
@@ -58,9 +66,15 @@ pub(super) fn measure(parts: &Parts, disk: Disk, run: RunKey, mut is_first: impl
             disk.usage(&directory)
         };
         mounted.bytes += bytes;
+        // Without a replica here, the store may have collected what the last capture added.
+        let state = (parts.state)();
+        let volume = volume_of(&directory).and_then(|id| state.volume_by_id(id));
+        let most = volume
+            .filter(|volume| remote_bytes(parts, *volume) > 0)
+            .map_or(u64::MAX, |volume| parts.engine.stored_bytes(&volume.name.tenant));
         mounted.unstored += lock(&STORED)
             .get(&directory)
-            .map_or(0, |stored| bytes.saturating_sub(*stored));
+            .map_or(0, |stored| bytes.saturating_sub(most.min(*stored)));
     }
     mounted
 }
