@@ -97,6 +97,8 @@ impl Wanted {
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
         let unrestored = self.restore_written(parts)?;
         let preparation = Preparation::new(parts, self.tenant(), self.order.run, self.order.work.allocation.rank);
+        // A first start that fills the disk may just be too large, but a workspace's files have fit somewhere.
+        let may_move = !self.first || (self.root_mount().is_some() && !self.has_failed_here(parts));
         let mut tries = 0;
         let filled = loop {
             if let Some(error) = unrestored {
@@ -110,8 +112,8 @@ impl Wanted {
                 parts.clock.boot_ms() < preparation.began_ms + RESTART_PATIENCE_MS
             };
             match filled {
-                // Another node may do better. A first start that fills the disk may just be too large.
-                Err(error) if error.kind() == NODE_LACKS || (preparation.is_disk_full.get() && !self.first) => {
+                // Another node may do better.
+                Err(error) if error.kind() == NODE_LACKS || (preparation.is_disk_full.get() && may_move) => {
                     return Err(error);
                 }
                 Err(error) if patient && !preparation.is_final.get() && preparation.check(0).is_ok() => {

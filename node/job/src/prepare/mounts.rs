@@ -53,13 +53,16 @@ impl Wanted {
         Ok(Some(error))
     }
 
-    /// A failed restore moves the lease. A first start ends once it is sent back to a node that has failed it.
-    fn blame(&self, parts: &Parts, error: &io::Error) -> io::Error {
-        let has_failed = (parts.state)()
+    pub(super) fn has_failed_here(&self, parts: &Parts) -> bool {
+        (parts.state)()
             .leases
             .get(&self.order.run.lease)
-            .is_some_and(|lease| lease.failed_on.contains(&parts.node));
-        let kind = if self.first && has_failed {
+            .is_some_and(|lease| lease.failed_on.contains(&parts.node))
+    }
+
+    /// A failed restore moves the lease. A first start ends once it is sent back to a node that has failed it.
+    fn blame(&self, parts: &Parts, error: &io::Error) -> io::Error {
+        let kind = if self.first && self.has_failed_here(parts) {
             io::ErrorKind::Other
         } else {
             NODE_LACKS
@@ -97,6 +100,10 @@ impl Wanted {
         scratch::claim(&directory, &link)?;
         if mount.writable {
             fs::write(run.join(pause::MARKER_FILE), "")?;
+        }
+        let unstored = scratch::volumes::remote_bytes(parts, volume);
+        if mount.writable && unstored > 0 && volume.unsaved_on(parts.node).is_none() {
+            scratch::admit_stored(parts, self.tenant(), unstored)?;
         }
         let work = directory.join(WORK_DIR);
         // An image's USER must be able to write a new volume.

@@ -350,6 +350,15 @@ impl Meter {
             .max()
             .filter(|(bytes, _)| needed > available && *bytes > disk.floor() / 2)
         {
+            // Only once, so that a runaway writer does not fill one node after another.
+            let state = (parts.state)();
+            let has_others = state
+                .nodes
+                .keys()
+                .any(|node| *node != parts.node && state.is_in_service(*node));
+            if has_others && state.lease_fields(run.lease).disk_evictions.is_none() {
+                parts.engine.evict(run);
+            }
             kill_and_report(
                 parts,
                 run,
