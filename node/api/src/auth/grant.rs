@@ -96,7 +96,7 @@ pub(crate) async fn exchange(
             .iter()
             .filter(|voter| state.status_of(**voter) == NodeStatus::Ready)
         {
-            secret = call(api, *voter, &message, 2 * CALL_TIMEOUT).await;
+            secret = call(api, *voter, &message, 3 * CALL_TIMEOUT).await;
             if secret.is_some() {
                 break;
             }
@@ -116,9 +116,14 @@ pub(crate) async fn vouch(api: &Api, token: TokenId, node: NodeId, lease: LeaseI
 }
 
 async fn issue_for(api: &Api, token: TokenId, node: NodeId, lease: LeaseId) -> Option<String> {
-    match node == api.parts().node {
-        true => Some(store(api, token, lease)),
-        false => call(api, node, &Message::Issue { token, lease }, CALL_TIMEOUT).await,
+    if node == api.parts().node {
+        return Some(store(api, token, lease));
+    }
+    let message = Message::Issue { token, lease };
+    match call(api, node, &message, CALL_TIMEOUT).await {
+        // The connection may date from before the node's restart.
+        None => call(api, node, &message, CALL_TIMEOUT).await,
+        secret => secret,
     }
 }
 
