@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use holdfast_client::wire::job::{Control, CopyReport};
 use holdfast_client::wire::lease::LeaseView;
+use holdfast_client::wire::workspace::VolumeState;
 use holdfast_client::{Client, segment};
 use holdfast_job::tree::{Dir, top_name};
 use holdfast_proto::id::{LeaseId, Name};
@@ -116,7 +117,8 @@ impl CopyArgs {
                 Which::Label(label)
                     if self.rank.is_none()
                         && let Some(found) = stored(label.clone()).await?
-                        && which::labelled(label, false, client).await?.is_empty() =>
+                        && (found.view.state == VolumeState::Queued
+                            || which::labelled(label, false, client).await?.is_empty()) =>
                 {
                     found
                 }
@@ -129,6 +131,7 @@ impl CopyArgs {
             .as_ref()
             .filter(|lease| found.view.kind == VolumeKind::Workspace && lease.end_reason.is_none() && !is_snapshot);
         Ok(start
+            .filter(|_| found.view.state != VolumeState::Queued)
             .map(|lease| lease.id)
             .map_or_else(|| Remote::Stored(Box::new(found)), Remote::Lease))
     }

@@ -238,6 +238,9 @@ pub async fn lease(args: LeaseArgs, client: &Client, console: &mut Console<'_>) 
     submit(args, None, client, console).await.map(|(_, code)| code)
 }
 
+const NO_COMMAND: &str =
+    "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]`";
+
 /// What `holdfast run` adds to a lease.
 pub(super) struct Run {
     /// The files to upload.
@@ -255,9 +258,7 @@ pub(super) async fn submit(
     let (yes, detach, source) = (args.yes, args.detach, args.resume_from.clone());
     let is_session = matches!(args.kind, KindWord::Session);
     if args.command.is_empty() && !is_session && args.job.image.is_none() {
-        return Err(CliError::Usage(
-            "a command is required after `--`, such as `-- python train.py`; in a job file, put `command` above `[env]`".to_owned(),
-        ));
+        return Err(CliError::Usage(NO_COMMAND.to_owned()));
     }
     let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
@@ -278,6 +279,7 @@ pub(super) async fn submit(
         order.resume_from = Some(source.find(client).await?);
     }
     warn_of_mig(&order, lease_options.stall_ms.is_some(), console);
+    super::workspace::warn_unmounted(&order, &lease_options, client, console).await;
     optional.warn(client, console).await;
     resource::rank_by_fp64(&mut order, fp64, client).await?;
     if !yes {

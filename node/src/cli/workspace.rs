@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use holdfast_base::interrupt::Interrupts;
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
-use holdfast_client::wire::lease::{LeaseAccepted, Quote};
-use holdfast_client::wire::options::LeaseRequest;
+use holdfast_client::wire::lease::{LeaseAccepted, LeaseOrder, Quote};
+use holdfast_client::wire::options::{LeaseOptions, LeaseRequest};
 use holdfast_client::wire::workspace::{
     CopyOrder, DURATION_MS_DEFAULT, VolumeState, VolumeView, WorkspaceOrder, WorkspaceStart,
 };
@@ -236,6 +236,43 @@ fn warn(view: &VolumeView, console: &mut Console<'_>) {
         .for_each(|warning| console.tell(&format!("warning: {warning}")));
 }
 
+/// Returns the source and the path of each volume that a workspace mounts.
+pub(super) fn volumes(view: &VolumeView) -> impl Iterator<Item = (&str, &str)> {
+    let volumes = view
+        .request
+        .as_ref()
+        .and_then(|request| request.0.get("job")?["volumes"].as_array());
+    volumes
+        .into_iter()
+        .flatten()
+        .filter_map(|volume| volume["source"].as_str().zip(volume["target"].as_str()))
+}
+
+/// Warns of the volumes that a workspace has, and that a job in its copy lacks.
+pub(super) async fn warn_unmounted(
+    order: &LeaseOrder,
+    options: &LeaseOptions,
+    client: &Client,
+    console: &mut Console<'_>,
+) {
+    let Some(name) = options.from_workspace.clone() else {
+        return;
+    };
+    let target = Target {
+        name,
+        tenant: order.tenant.clone(),
+    };
+    // The submission reports any error.
+    let Ok(view) = target.view(KIND, client).await else {
+        return;
+    };
+    for (source, path) in volumes(&view).filter(|(_, path)| order.job.volumes.iter().all(|own| own.target != *path)) {
+        console.tell(&format!(
+            "warning: the job does not get the workspace's volume at {path}; pass --volume {source}:{path}"
+        ));
+    }
+}
+
 fn failure(exit_code: u8, reason: String) -> CliError {
     CliError::Daemon(DaemonError { reason, exit_code })
 }
@@ -323,6 +360,12 @@ async fn stop(target: &Target, detach: bool, client: &Client, console: &mut Cons
     }
     let view = wait::saved(target, done.index, client, console).await?;
     if let Some(why) = &view.unsaved {
+        if view.state == VolumeState::Unsaved {
+            console.tell(&format!(
+                "To delete files, run `holdfast workspace start {} --no-gpu`",
+                target.words()
+            ));
+        }
         return Err(failure(
             code::FAILED,
             format!("workspace {name} is no longer billed for its lease, but {why}"),
@@ -378,6 +421,11 @@ pub(super) async fn copy(
     let (original, view) = tokio::try_join!(source.view(KIND, client), copy.view(kind, client))?;
     // The copy lacks whatever the original's snapshot lacks.
     warn(&original, console);
+    for (volume, _) in volumes(&view).filter(|(source, _)| !source.starts_with('/')) {
+        console.tell(&format!(
+            "It also mounts {volume}, which only one lease can write; `start --reset volume` drops it"
+        ));
+    }
     console.show(&view, |_, view| {
         format!(
             "{kind} {} created from {} ({}); {advice}",

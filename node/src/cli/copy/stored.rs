@@ -88,14 +88,8 @@ impl Stored {
     /// Fails for a path that a workspace's volume hides while it runs. Returns a warning for each volume below the path.
     fn check_mounts(&self, path: &Path) -> Result<Vec<String>, CliError> {
         let path = normal(&Path::new("/workspace").join(path.strip_prefix("~").unwrap_or(path)));
-        let volumes = self
-            .view
-            .request
-            .as_ref()
-            .and_then(|request| request.0.get("job")?["volumes"].as_array());
         let mut warnings = Vec::new();
-        for volume in volumes.into_iter().flatten() {
-            let [source, target] = ["source", "target"].map(|member| volume[member].as_str().unwrap_or_default());
+        for (source, target) in crate::cli::workspace::volumes(&self.view) {
             let text = format!(
                 "{target} is the volume {source}, which is not part of workspace {}",
                 self.view.name

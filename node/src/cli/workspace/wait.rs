@@ -19,7 +19,7 @@ fn status(view: &VolumeView) -> String {
     let doing = match view.state {
         VolumeState::Queued => "Waiting".to_owned(),
         VolumeState::Frozen => format!("Waiting: node {} is unreachable", show::node(view)),
-        VolumeState::Stopping => "Stopping".to_owned(),
+        VolumeState::Stopping => return "Stopping".to_owned(),
         VolumeState::Saving | VolumeState::Unsaved => "Saving its files".to_owned(),
         _ => format!("Starting on {}", show::node(view)),
     };
