@@ -13,6 +13,8 @@ from services import call
 from tenancy import Tenant, await_sandboxes, configure, run_args
 from workspace import OFTEN, Workspace
 
+FILL = "for n in $(seq 200); do head -c 5M /dev/urandom >$n && sha1sum $n; sleep 0.1; done"
+
 
 @pytest.fixture
 def dev(tenant):
@@ -86,7 +88,8 @@ def test_a_stale_writer_cannot_replace_newer_files():
         dev.do("stop")
         dev.do("restore", recovered)
         dev.do("start")
-        assert dev.sh("cat note") == "stale\n"
+        assert dev.sh("cat note; touch more") == "stale\n"
+        assert "brought back" not in str(dev.saved()["warnings"])
 
 
 def test_a_stop_is_finished_when_its_node_returns(dev):
@@ -152,8 +155,7 @@ def test_a_full_quota_stops_growth_and_leaves_a_way_out(alone):
 def test_a_workspace_that_fills_the_disk_is_stopped_with_its_files(alone):
     neighbour = Tenant(alone.cluster, "neighbour").start("while date >now; do sleep 0.1; done")
     (dev := Workspace(alone)).do("create", "1xh100")
-    script = "for n in $(seq 200); do head -c 5M /dev/urandom >$n && sha1sum $n; sleep 0.1; done"
-    sums = alone.cli("exec", "dev", "--", "sh", "-c", script).stdout
+    sums = alone.cli("exec", "dev", "--", "sh", "-c", FILL).stdout
     assert 250 << 20 < dev.reaches("stopped")["bytes"] < 500 << 20
     assert "no room to save" in alone.ok("logs", "dev")
     dev.do("start")
@@ -163,6 +165,36 @@ def test_a_workspace_that_fills_the_disk_is_stopped_with_its_files(alone):
     dev.do("delete")
     data = alone.cluster.nodes[0].data
     wait(lambda: not [*data.glob("executor/volumes/*"), *data.glob("checkpoints/*/stranger/*.pack")], "free space")
+
+
+def test_a_workspace_that_outgrows_its_node_moves(alone):
+    (dev := Workspace(alone)).do("create", "1xh100")
+    alone.cluster.add(*(small := dev.node()).serve_flags)
+    await_sandboxes(alone.cluster)
+    sums = alone.cli("exec", "dev", "--", "sh", "-c", FILL).stdout
+    assert not dev.leaves(small).get("rollback")
+    alone.ok("exec", "dev", "--", "sha1sum", "--check", stdin=sums)
+
+
+def test_the_first_command_after_a_reboot_works(dev):
+    (node := dev.node()).power_off()
+    node.start()
+    wait(lambda: len([*node.data.glob(f"executor/*-{dev.view()['last_lease'][6:]}-*/pause.sock")]) > 1, "the restart")
+    dev.reaches("running")
+    assert dev.sh("echo ran") == "ran\n"
+
+
+def test_idleness_stops_it_with_its_files():
+    with Cluster() as cluster:
+        (script := cluster.root / "faults").write_text("0s gpu0 idle")
+        cluster.add("--simulate=1xh100", "--simulate-script", script)
+        cluster.ok("workspace", "create", "dev", "1xh100", "--yes")
+        cluster.ok("exec", "dev", "--", "sh", "-c", "echo first >note")
+        cluster.ok("health", "policy", "--idle-warn=1s", "--idle-release=1s")
+        view = wait(lambda: (view := cluster.json("workspace", "show", "dev"))["state"] == "stopped" and view, "a stop")
+        assert "idle" in view["stopped_because"]
+        cluster.ok("cp", "dev:note", cluster.root)
+        assert (cluster.root / "note").read_text() == "first\n"
 
 
 def test_a_driver_leaves_no_empty_files_behind(image_archive):

@@ -2,16 +2,16 @@
 
 import json
 import os
-from pathlib import Path
 import stat
 import subprocess
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from cluster import Cluster, wait
-from tenancy import Tenant, await_sandboxes, configure
+from tenancy import Tenant, await_sandboxes, configure, run_args
 
 
 @pytest.fixture(scope="module")
@@ -168,3 +168,15 @@ def test_a_stopped_workspace_has_its_home_tmp_and_layer(tenant, image_archive):
     tenant.ok("workspace", "start", "dev", "--yes")
     seen = tenant.ok("exec", "dev", "--", "sh", "-ec", "cat one new /tmp/new /opt/new /bin/vi; stat -c %u:%g /opt/new")
     assert seen.split() == ["1", "4", "4", "4", "4", "7:8"]
+
+
+def test_a_queued_workspace_can_be_copied_and_a_job_is_told_of_its_volumes(tenant):
+    tenant.ok("workspace", "create", "dev", "1xh100", "--yes", "--volume=data:/data")
+    tenant.ok("exec", "dev", "--", "sh", "-c", "echo kept >note")
+    assert b"pass --volume data:/data" in tenant.cli(*run_args("true", "--from=dev")).stderr
+    assert b"--reset volume" in tenant.cli("workspace", "fork", "dev", "copy").stderr
+    zone = "abc"[tenant.cluster.nodes.index(tenant.cluster.node_of(show(tenant, "dev", "workspace")["last_lease"]))]
+    gpus = len(tenant.cluster.json("gpus")["gpus"]) // 3
+    tenant.ok("workspace", "start", "copy", f"{gpus}xh100", "--zone", zone, "--reset=volume", "--yes", "--detach")
+    tenant.ok("cp", "copy:note", ".")
+    assert (show(tenant, "copy", "workspace")["state"], (tenant.project / "note").read_text()) == ("queued", "kept\n")
