@@ -374,7 +374,9 @@ impl Supervisor {
                 FromGuard::Froze => {
                     self.course.frozen_by_guard(now);
                     // The end of a pause may have undone it.
-                    self.carry_out(matches!(self.course.phase(), Phase::Frozen { .. }).then_some(Act::Freeze));
+                    if self.pause.fd().is_some() && matches!(self.course.phase(), Phase::Frozen { .. }) {
+                        self.carry_out(Some(Act::Freeze));
+                    }
                 }
                 // It acts only when we are late, so time itself names the cause.
                 FromGuard::Killed => self.tick(now),
