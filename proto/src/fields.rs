@@ -21,6 +21,7 @@ use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::link::{Port, Template};
+use crate::service::ServiceOptions;
 use crate::setting::Sealed;
 use crate::ssh::SshKey;
 use crate::stall::{QuietRanks, Stall};
@@ -194,6 +195,10 @@ fields! {
     template: Box<Template> = version::WORKSPACES;
     /// SSH key: the key, and who added it.
     ssh_key: Box<SshKey> = version::WORKSPACES;
+    /// A service's creation or update: the options that it sets.
+    service_options: Box<ServiceOptions> = version::UNATTENDED;
+    /// Lease: the instance whose place in the queue it inherits.
+    replaces: LeaseId = version::UNATTENDED;
 }
 
 impl Fields {

@@ -113,7 +113,7 @@ pub fn allowed(command: &Command) -> Allowed<'_> {
 
 fn of_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
     match action {
-        ServiceAction::Scale { .. } | ServiceAction::Reconcile => Allowed::Voter,
+        ServiceAction::Scale { .. } | ServiceAction::Reconcile | ServiceAction::Rebalance(_) => Allowed::Voter,
         ServiceAction::Report { node, .. } => Allowed::Node(*node),
         ServiceAction::Meter(rollup) => Allowed::Node(rollup.node),
         _ => Allowed::TenantOf(tenant),

@@ -4,6 +4,8 @@
 
 mod action;
 mod event;
+mod options;
+mod probation;
 mod settings;
 mod traffic;
 
@@ -18,11 +20,14 @@ pub use self::event::{
     InstanceChanged, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered, ServiceScaled,
     ServiceStatusChanged,
 };
+pub use self::options::{ORIGINS_MAX, ScalingSignal, ServiceOptions};
+pub use self::probation::Probation;
 pub use self::settings::{HealthCheck, Schedule, ServiceSettings};
 pub use self::traffic::{
     KeyUsage, LATENCY_BOUNDS_MS, Minute, RequestCounts, Rollup, Traffic, latency_bucket, latency_quantile,
 };
 use crate::condition::Condition;
+use crate::displacement::Cause;
 use crate::fields::Fields;
 use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, TenantId, TokenId, ZoneId};
 use crate::json_archive::{self, archive_as_json};
@@ -127,6 +132,15 @@ pub struct ServiceStatus {
     pub retry_at: Timestamp,
     /// The last failure.
     pub problem: Option<String>,
+    /// The revisions that were rolled out, and were neither given up nor rolled back, in ascending order.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub served: Vec<u32>,
+    /// The revisions up to this one are not on probation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proven: Option<u32>,
+    /// The probation of the revision that serves.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub probation: Probation,
 }
 
 /// What its node has found out about one start of an instance.
@@ -161,6 +175,21 @@ pub struct Instance {
     pub draining: Option<Timestamp>,
     /// Why it was stopped as unhealthy.
     pub failure: Option<String>,
+    /// Who gets its GPUs once it has drained.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub eviction: Option<Eviction>,
+}
+
+/// A preemption that waits for an instance's open requests.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Eviction {
+    /// This lease takes its spot GPUs.
+    Spot(LeaseId),
+    /// A reservation or a higher priority takes them.
+    Displaced(Cause),
 }
 
 /// A key that may call one service and do nothing else.
@@ -201,6 +230,12 @@ pub struct Service {
     pub spent_micros: u64,
     /// Its metered requests.
     pub traffic: Traffic,
+    /// Its further options.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: ServiceOptions,
+    /// Instances that had GPUs and whose replacements are not launched yet, oldest first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub vacancies: Vec<LeaseId>,
 }
 
 impl Service {
@@ -224,6 +259,10 @@ impl Service {
         let status = &self.status;
         self.revision(status.stable.filter(|_| status.halted).unwrap_or(status.revision))
     }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 mod shared {

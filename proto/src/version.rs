@@ -43,8 +43,10 @@ pub const TENANCY: u32 = 18;
 pub const ACCOUNTING: u32 = 19;
 /// Workspaces, volumes, saved images, leases without GPUs, SSH keys and links.
 pub const WORKSPACES: u32 = 20;
+/// Probation for revisions, replacements that keep their place, rebalancing, drains before preemption, and options of services.
+pub const UNATTENDED: u32 = 21;
 /// The newest version that this build supports.
-pub const LATEST: u32 = WORKSPACES;
+pub const LATEST: u32 = UNATTENDED;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

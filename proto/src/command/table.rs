@@ -6,7 +6,7 @@ use crate::condition::Condition;
 use crate::fleet::FleetAction;
 use crate::id::Name;
 use crate::lease::EndReason;
-use crate::service::ServiceAction;
+use crate::service::{Finding, ServiceAction};
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
 use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN, TENANCY};
@@ -132,6 +132,11 @@ impl Command {
                     template: Some(template),
                     ..
                 } => Some(template.fields.version()),
+                ServiceAction::Rebalance(_)
+                | ServiceAction::Report {
+                    finding: Finding::Serving | Finding::Failing(..),
+                    ..
+                } => Some(crate::version::UNATTENDED),
                 _ => None,
             },
             Self::Billing { action } => match &**action {

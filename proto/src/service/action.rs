@@ -61,6 +61,8 @@ pub enum ServiceAction {
     },
     /// A gateway reports the requests since its last rollup.
     Meter(Rollup),
+    /// The leader has an instance replaced, because a less crowded zone or node has room.
+    Rebalance(LeaseId),
 }
 
 /// What a node reports about an instance.
@@ -73,6 +75,10 @@ pub enum Finding {
     Unhealthy(String),
     /// It has no open requests and takes no more.
     Drained,
+    /// It is on probation, and most of its recent requests succeeded.
+    Serving,
+    /// It is on probation, and failed so many of so many recent requests.
+    Failing(u32, u32),
 }
 
 archive_as_json!(ServiceAction, json_archive::exact);

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ApiKey, Instance, Revision, Rollup, ServiceName, ServiceSettings, ServiceStatus};
+use super::{
+    ApiKey, Instance, Revision, Rollup, ServiceName, ServiceOptions, ServiceSettings, ServiceStatus, is_default,
+};
 use crate::id::{LeaseId, ProjectId, TokenId};
 use crate::json_archive::archive_as_json;
 
@@ -20,6 +22,9 @@ pub struct ServiceConfigured {
     pub revision: Option<Revision>,
     /// Old revisions that are no longer kept.
     pub dropped: Vec<u32>,
+    /// All its further options.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: ServiceOptions,
 }
 
 /// A rollout began, ended or was halted, or a failure was counted.

@@ -1,0 +1,59 @@
+//! The options of a service that the frozen [`super::ServiceSettings`] lacks.
+
+use serde::{Deserialize, Serialize};
+
+use crate::time::Span;
+
+/// Most origins that one service lists; gateways search them for each request from a browser.
+pub const ORIGINS_MAX: usize = 32;
+const PROBATION_DEFAULT: Span = Span::seconds(600);
+
+/// What the autoscaler sizes a service by.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ScalingSignal {
+    /// Open requests, divided by `target_concurrency`.
+    Concurrency,
+    /// The load that one instance has served within the latency goal.
+    Latency,
+}
+
+/// Changing these restarts no instance.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ServiceOptions {
+    /// The origins whose pages may call it; any if this is unset or has `*`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origins: Option<Vec<String>>,
+    /// By default `concurrency`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scale_on: Option<ScalingSignal>,
+    /// The time to the first byte that scaling on latency aims for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latency_goal_ms: Option<u64>,
+    /// How long a new revision must serve requests before it is trusted; by default 10 minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probation_ms: Option<u64>,
+}
+
+impl ServiceOptions {
+    /// Fills the unset options from `older`.
+    #[must_use]
+    pub fn or(self, older: &Self) -> Self {
+        Self {
+            origins: self.origins.or_else(|| older.origins.clone()),
+            scale_on: self.scale_on.or(older.scale_on),
+            latency_goal_ms: self.latency_goal_ms.or(older.latency_goal_ms),
+            probation_ms: self.probation_ms.or(older.probation_ms),
+        }
+    }
+
+    /// Returns the length of a probation.
+    #[must_use]
+    pub fn probation(&self) -> Span {
+        self.probation_ms.map_or(PROBATION_DEFAULT, Span)
+    }
+}

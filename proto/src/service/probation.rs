@@ -1,0 +1,38 @@
+//! Which revisions have served, and which one a service returns to.
+
+use serde::{Deserialize, Serialize};
+
+use super::Service;
+use crate::time::{Span, Timestamp};
+
+/// What real requests have shown about the revision that serves.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Probation {
+    /// Since when it has served requests without a failure.
+    pub since: Option<Timestamp>,
+    /// Crashes, and periods in which an instance failed most requests.
+    pub failures: u32,
+    /// The time of the last of them.
+    pub failed_at: Option<Timestamp>,
+}
+
+impl Service {
+    /// Returns the last revision that served before the stable one.
+    #[must_use]
+    pub fn previous(&self) -> Option<u32> {
+        self.status.served.iter().rev().nth(1).copied()
+    }
+
+    /// Returns the revision that takes over if the serving one keeps failing; `None` unless that is on probation.
+    #[must_use]
+    pub fn fallback(&self) -> Option<u32> {
+        let serving = self.serving()?.number;
+        match self.status.stable {
+            _ if self.options.probation() == Span(0) => None,
+            stable if stable != Some(serving) => stable,
+            _ => self.previous().filter(|_| self.status.proven < Some(serving)),
+        }
+    }
+}
