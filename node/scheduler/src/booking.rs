@@ -73,7 +73,7 @@ fn in_the_way(state: &State, one: &Reserved, now: Timestamp) -> Vec<Arc<Lease>> 
     let holders = devices.flat_map(|device| state.holders(*device));
     let leases = holders.filter_map(|holder| state.leases.get(&holder.lease));
     let (claimed, from) = (Some(one.made.reservation), one.made.window.from);
-    let stay = leases.filter(|lease| lease.stays() && lease.outstays(from, now));
+    let stay = leases.filter(|lease| lease.stays() && state.must_leave(lease, from, now));
     stay.filter(|lease| state.claim_of(lease.id()) != claimed)
         .cloned()
         .collect()

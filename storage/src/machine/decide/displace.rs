@@ -14,6 +14,7 @@ use holdfast_proto::limits::DISPLACED_RUN_MS_MIN;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::reservation::LEVEL;
+use holdfast_proto::service::Eviction;
 use holdfast_proto::tenant::Principal;
 use holdfast_proto::time::Span;
 use holdfast_proto::version;
@@ -22,6 +23,7 @@ use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::attempt::{in_epoch, wrong_state};
 use super::preempt::{has_had, yields};
+use super::service::evict::drain_first;
 use super::settle::{migrate, preempt};
 use super::{fees, lease, shape};
 
@@ -32,6 +34,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     if !lease.stays() {
         return Err(wrong_state(&lease, "only a lease that has its devices leaves them"));
     }
+    let mut may_drain = matches!(cause, Cause::Outranked(_));
     let reason = match cause {
         Cause::Reserved(cause) => {
             let reservation = cause.reservation;
@@ -41,7 +44,8 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let has = |part: &Allocation| reserved.has_any(part.node, &part.devices);
             let claims = draft.state().claim_of(id) == Some(reservation);
             let on_it = !claims && members.map(|member| &member.allocation).any(has);
-            if !on_it || !lease.outstays(reserved.made.window.from, draft.at()) {
+            may_drain = !lease.outstays(reserved.made.window.from, draft.at());
+            if !on_it || !draft.state().must_leave(&lease, reserved.made.window.from, draft.at()) {
                 return Err(wrong_state(&lease, "it is in nobody's way, or ends in time"));
             }
             format!("its devices are reserved from {} on", reserved.made.window.from)
@@ -77,6 +81,9 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     let reclaims = lease.requested.terms.plan == Plan::Spot && !matches!(cause, Cause::Resized(_));
     if reclaims {
         fees::warn(draft, &lease, account::Cause::Reclaimed, draft.at());
+    }
+    if may_drain && drain_first(draft, &lease, Eviction::Displaced(cause.clone())) {
+        return Ok(());
     }
     let leave = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {
         preempt

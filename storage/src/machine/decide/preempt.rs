@@ -11,11 +11,13 @@ use holdfast_proto::id::{Epoch, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::preemption::{LEVEL, Preemption, RUN_MS_MAX, RUN_MS_MIN};
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::Eviction;
 use holdfast_proto::time::Span;
 
 use super::super::draft::Draft;
 use super::super::state::Lease;
 use super::attempt::{in_epoch, wrong_state};
+use super::service::evict::drain_first;
 use super::{fees, settle, shape};
 
 /// Takes the devices of a spot lease.
@@ -42,6 +44,7 @@ pub(super) fn preempt(draft: &mut Draft, id: LeaseId, epoch: Epoch, by: LeaseId)
         .state()
         .notice_of(&lease)
         .is_some_and(|given| draft.at() < given.stop)
+        || drain_first(draft, &lease, Eviction::Spot(by))
     {
         return Ok(());
     }

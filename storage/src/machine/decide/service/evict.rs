@@ -1,0 +1,76 @@
+//! Decides how a healthy instance leaves its GPUs: for a better spread, or drained ahead of a preemption.
+
+use holdfast_proto::event::Event;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::Eviction;
+use holdfast_proto::version::UNATTENDED;
+
+use super::{Subject, check};
+use crate::machine::decide::{fees, settle, shape};
+use crate::machine::draft::Draft;
+use crate::machine::state::Lease;
+
+/// Drains a lease that may have open requests. Returns whether its preemption must wait for that.
+pub(in crate::machine::decide) fn drain_first(draft: &mut Draft, lease: &Lease, eviction: Eviction) -> bool {
+    let state = draft.state();
+    let Some(name) = state.service_of(lease).filter(|_| state.may_have_requests(lease)) else {
+        return false;
+    };
+    let pending = state
+        .services
+        .get(&name)
+        .filter(|service| service.instances[&lease.id()].eviction.is_none());
+    if let Some(service) = pending.cloned() {
+        let (subject, now) = (Subject { name: &name, service }, draft.at());
+        subject.change(draft, lease.id(), "draining: it is preempted".to_owned(), |instance| {
+            (instance.draining, instance.eviction) = (Some(now), Some(eviction));
+        });
+    }
+    true
+}
+
+impl Subject<'_> {
+    /// Stops an instance. One that was preempted gets the event and the credit of any preempted lease.
+    pub(super) fn release(&self, draft: &mut Draft, lease: LeaseId) {
+        let epoch = draft
+            .lease(lease)
+            .ok()
+            .filter(|found| found.stays())
+            .map(|found| found.epoch);
+        let event = match (self.service.instances[&lease].eviction.clone(), epoch) {
+            (Some(Eviction::Spot(by)), Some(epoch)) => Some(Event::LeasePreempted { lease, epoch, by }),
+            (Some(Eviction::Displaced(cause)), Some(epoch)) => Some(Event::LeaseDisplaced { lease, epoch, cause }),
+            _ => None,
+        };
+        if let Some(event) = event {
+            draft.emit(event);
+            settle::preempt(draft, lease, "it was preempted");
+            fees::first_hour(draft, lease);
+        }
+        settle::end(draft, lease, EndReason::Released);
+    }
+
+    /// A stale or repeated proposal changes nothing.
+    pub(super) fn rebalance(&self, draft: &mut Draft, lease: LeaseId) -> Result<(), Rejection> {
+        shape::level(draft.level(), UNATTENDED, "rebalancing")?;
+        let (state, service) = (draft.state(), &*self.service);
+        let is_due = state.is_steady(service) && service.instances.contains_key(&lease);
+        // Without a secret, funds or an upload, the instance could not be replaced.
+        if let Some(revision) = service.serving().filter(|_| is_due)
+            && check::template(
+                draft,
+                service.project.as_ref(),
+                self.name,
+                &state.template_of(revision),
+                &[lease],
+            )
+            .is_ok()
+        {
+            let reason = "will be replaced: a less crowded zone or node has room";
+            self.change(draft, lease, reason.to_owned(), |instance| instance.retired = true);
+        }
+        Ok(())
+    }
+}
