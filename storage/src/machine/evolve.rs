@@ -158,6 +158,13 @@ impl State {
             fields.merge(&set.fields);
             self.fields.insert(set.entity.clone(), Arc::new(fields));
         }
+        if let Some(lease) = set.fields.replaces.and(set.lease()).and_then(|id| self.leases.get(&id))
+            && let Some(key) = lease.queue_key()
+        {
+            self.index.leave(key, &lease.requested.tenant);
+            let key = self.inherited_key(key);
+            self.index.enter(key, &lease.requested.tenant);
+        }
     }
 
     /// Changes a lease, if it is there, and keeps the queue in step.
@@ -170,10 +177,10 @@ impl State {
         let after = lease.queue_key();
         if before != after {
             let tenant = lease.requested.tenant.clone();
-            if let Some(key) = before {
+            if let Some(key) = before.map(|key| self.inherited_key(key)) {
                 self.index.leave(key, &tenant);
             }
-            if let Some(key) = after {
+            if let Some(key) = after.map(|key| self.inherited_key(key)) {
                 self.index.enter(key, &tenant);
             }
         }

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
 use holdfast_proto::condition::LEVEL;
-use holdfast_proto::id::{Epoch, LeaseId, TenantId};
+use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::time::Timestamp;
 
@@ -144,6 +144,11 @@ impl State {
         self.usage.get(tenant).copied().unwrap_or_default()
     }
 
+    /// Moves a replacement to the class of leases that have lost their place; see [`queue_class`].
+    pub(super) fn inherited_key(&self, (class, lease): (u16, LeaseId)) -> (u16, LeaseId) {
+        (class & !u16::from(self.lease_fields(lease).replaces.is_some()), lease)
+    }
+
     fn ordered(&self, now: Timestamp, most: usize, next: Option<(u16, &TenantId)>) -> Order {
         let mut order = Order {
             leases: Vec::new(),
@@ -182,7 +187,7 @@ impl State {
     fn aged(&self, class: u16, now: Timestamp, order: &mut Order) -> (LeaseId, bool) {
         let first = LeaseId { cell: 0, index: 0 };
         for ((other, id), ()) in self.index.waiting.iter_from(&(class, first)) {
-            let aged = |lease: &Arc<Lease>| lease.epoch > Epoch(0) || now.since(lease.requested_at).0 >= AGED_MS;
+            let aged = |lease: &Arc<Lease>| self.had_place(lease) || now.since(lease.requested_at).0 >= AGED_MS;
             if *other != class || !self.leases.get(id).is_some_and(aged) {
                 return (if *other == class { *id } else { NEXT }, true);
             }

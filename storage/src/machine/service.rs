@@ -1,5 +1,6 @@
 //! Queries over services: what each instance is doing, what they cost, and the next step towards the desired state.
 
+mod place;
 mod step;
 
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, ZoneId};

@@ -15,7 +15,7 @@ impl State {
         let mut index = Index::default();
         for (id, lease) in &self.leases {
             if let Some(key) = lease.queue_key() {
-                index.enter(key, &lease.requested.tenant);
+                index.enter(self.inherited_key(key), &lease.requested.tenant);
             }
             index.share(self.milli_of(*id), lease);
             for member in lease.placements().flat_map(|placement| &placement.members) {

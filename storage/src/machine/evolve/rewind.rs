@@ -189,6 +189,8 @@ impl Rewind {
 
     fn service(self, service: &mut Service) {
         back([&mut service.status.retry_at], self.by);
+        let probation = &mut service.status.probation;
+        self.clamp(probation.since.iter_mut().chain(&mut probation.failed_at));
         self.clamp(
             service
                 .decisions

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use holdfast_proto::event::{Event, EventRecord};
 use holdfast_proto::service::{RequestCounts, Service, ServiceConfigured};
 use holdfast_proto::time::Timestamp;
+use holdfast_proto::version::UNATTENDED;
 
 use super::super::state::State;
 
@@ -24,12 +25,14 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     }
     let lease = record.event.lease().and_then(|lease| state.leases.get(&lease));
     let charged = lease.map_or(0, |lease| lease.meter.charged_micros);
+    let had_place = state.cluster.level >= UNATTENDED && lease.is_some_and(|lease| state.had_place(lease));
     let Some(service) = state.services.get_mut(name).map(Arc::make_mut) else {
         return;
     };
     match &record.event {
         Event::ServiceConfigured(configured) => {
             service.settings.clone_from(&configured.settings);
+            service.options.clone_from(&configured.options);
             let revisions = Arc::make_mut(&mut service.revisions);
             revisions.retain(|revision| !configured.dropped.contains(&revision.number));
             revisions.extend(configured.revision.clone());
@@ -46,6 +49,7 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
             Some(instance) => drop(service.instances.insert(changed.lease, instance.clone())),
             None => {
                 service.instances.remove(&changed.lease);
+                service.vacancies.extend(had_place.then_some(changed.lease));
                 service.spent_micros = service.spent_micros.saturating_add(charged);
             }
         },
@@ -62,6 +66,19 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
         Event::ServiceMetered(metered) => service.traffic.add(&metered.rollup, record.at),
         _ => {}
     }
+    if !service.vacancies.is_empty() {
+        let staying = service
+            .instances
+            .values()
+            .filter(|instance| instance.draining.is_none())
+            .count();
+        let missing = service
+            .serving()
+            .map_or(0, |_| (service.desired as usize).saturating_sub(staying));
+        service
+            .vacancies
+            .drain(..service.vacancies.len().saturating_sub(missing));
+    }
 }
 
 fn created(configured: &ServiceConfigured, at: Timestamp) -> Service {
@@ -77,5 +94,7 @@ fn created(configured: &ServiceConfigured, at: Timestamp) -> Service {
         keys: Default::default(),
         spent_micros: 0,
         traffic: Default::default(),
+        options: Default::default(),
+        vacancies: Vec::new(),
     }
 }
