@@ -101,7 +101,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
         | Command::CancelReservation { .. }
         | Command::MoveReservation(_)
         | Command::EndReservation { .. } => reservation::decide(draft, who, project, command, fields),
-        Command::Service { service, action } => service::decide(draft, project, service, action),
+        Command::Service { service, action } => service::decide(draft, project, service, action, fields),
         Command::Billing { action } => billing::decide(draft, action, fields.tax_ppm),
         Command::DisplaceLease { lease, epoch, cause } => displace::displace(draft, *lease, *epoch, cause),
         Command::MigrateLease { lease, from } => displace::on_request(draft, who, *lease, *from),

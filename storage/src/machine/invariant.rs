@@ -59,7 +59,14 @@ fn services(state: &State, found: &mut Found) {
         let in_range = (settings.instances_min..=settings.instances_max).contains(&service.desired);
         found.unless(in_range, 2, || format!("{name} wants {} instances", service.desired));
         let used = service.instances.values().map(|instance| instance.revision);
-        for number in used.chain(status.stable).chain([status.revision]) {
+        let is_ordered =
+            status.served.is_sorted() && status.served.last().is_none_or(|last| Some(*last) == status.stable);
+        found.unless(is_ordered, 2, || format!("{name} has served {:?}", status.served));
+        for number in used
+            .chain(status.stable)
+            .chain(status.served.iter().copied())
+            .chain([status.revision])
+        {
             found.unless(service.revision(number).is_some(), 2, || {
                 format!("{name} has lost revision {number}")
             });

@@ -13,6 +13,7 @@ use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::limits::{NODE_DEVICES_MAX, STORAGE_BYTES_MAX};
 use holdfast_proto::placement::master_port;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::ServiceAction;
 use holdfast_proto::time::Span;
 use holdfast_proto::{stall, version};
 
@@ -85,6 +86,11 @@ pub(super) fn check(draft: &Draft, command: &Command) -> Result<(), Rejection> {
         // Their rules read these, and nothing stores them.
         Command::ReportStarted { .. } | Command::ReportExited { .. } => &["run_time"],
         Command::CancelReservation { .. } => &["waive_fee"],
+        Command::Service { action, .. }
+            if matches!(**action, ServiceAction::Create { .. } | ServiceAction::Update { .. }) =>
+        {
+            &["service_options"]
+        }
         Command::Billing { action } if matches!(**action, Action::Post(_)) => &["tax_ppm"],
         _ => target(draft, base).map_or(&[][..], |(_, accepted)| accepted),
     };

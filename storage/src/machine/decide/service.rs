@@ -1,24 +1,26 @@
 //! Decides commands about services.
 
 mod check;
+pub(super) mod evict;
+mod probation;
 mod reconcile;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Fence, LeaseId, NodeId, ProjectId, TokenId};
-use holdfast_proto::lease::EndReason;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::{
     ApiKey, Finding, Instance, InstanceChanged, InstanceHealth, InstanceTemplate, KEYS_MAX, REVISIONS_KEPT, Revision,
-    SERVICES_MAX, Service, ServiceAction, ServiceConfigured, ServiceKeyChanged, ServiceMetered, ServiceName,
-    ServiceScaled, ServiceSettings, ServiceStatus, ServiceStatusChanged,
+    SERVICES_MAX, ScalingSignal, Service, ServiceAction, ServiceConfigured, ServiceKeyChanged, ServiceMetered,
+    ServiceName, ServiceOptions, ServiceScaled, ServiceSettings, ServiceStatus, ServiceStatusChanged,
 };
-use holdfast_proto::version::SERVICES;
+use holdfast_proto::version::{SERVICES, UNATTENDED};
 
 use super::super::draft::Draft;
-use super::{checkpoint, settle, shape};
+use super::{checkpoint, shape};
 
 /// Bounds a service's size when it is updated faster than its instances drain.
 const RUNNING_REVISIONS_MAX: usize = 10;
@@ -34,11 +36,14 @@ pub(super) fn decide(
     project: Option<&ProjectId>,
     name: &ServiceName,
     action: &ServiceAction,
+    fields: &Fields,
 ) -> Result<(), Rejection> {
     shape::level(draft.level(), SERVICES, "services")?;
+    let options = fields.service_options.as_deref().cloned().unwrap_or_default();
+    check::options(&options)?;
     let Some(service) = draft.state().services.get(name).cloned() else {
         return match action {
-            ServiceAction::Create { settings, template } => create(draft, project, name, settings, template),
+            ServiceAction::Create { settings, template } => create(draft, project, name, settings, options, template),
             _ => Err(Rejection::ServiceUnknown {
                 service: name.to_string(),
             }),
@@ -47,6 +52,7 @@ pub(super) fn decide(
     let subject = Subject { name, service };
     match action {
         ServiceAction::Reconcile => subject.reconcile(draft),
+        ServiceAction::Rebalance(lease) => subject.rebalance(draft, *lease)?,
         ServiceAction::Report {
             node,
             lease,
@@ -81,7 +87,7 @@ pub(super) fn decide(
             });
         }
         ServiceAction::Update { settings, template } => {
-            subject.update(draft, settings.as_ref(), template.as_deref())?
+            subject.update(draft, settings.as_ref(), options, template.as_deref())?
         }
         ServiceAction::Rollback(to) => subject.roll_back(draft, *to)?,
         ServiceAction::CreateKey { key, secret, note } => {
@@ -99,6 +105,7 @@ fn create(
     project: Option<&ProjectId>,
     name: &ServiceName,
     settings: &ServiceSettings,
+    options: ServiceOptions,
     template: &InstanceTemplate,
 ) -> Result<(), Rejection> {
     shape::name(draft.level(), "service", &name.name)?;
@@ -111,6 +118,7 @@ fn create(
         project: project.cloned(),
         settings: settings.clone(),
         revision: Some(revision(draft, 1, template)),
+        options,
         dropped: Vec::new(),
     };
     configure(draft, configured);
@@ -191,16 +199,22 @@ impl Subject<'_> {
         &self,
         draft: &mut Draft,
         settings: Option<&ServiceSettings>,
+        mut options: ServiceOptions,
         template: Option<&InstanceTemplate>,
     ) -> Result<(), Rejection> {
         let (service, status) = (&*self.service, &self.service.status);
         let settings = settings.unwrap_or(&service.settings);
         check::settings(draft.state(), self.name, settings)?;
+        // A client that knows no options expects its new target to apply.
+        if settings.target_concurrency != service.settings.target_concurrency && service.options.scale_on.is_some() {
+            options.scale_on.get_or_insert(ScalingSignal::Concurrency);
+        }
         let mut configured = ServiceConfigured {
             service: self.name.clone(),
             project: service.project.clone(),
             settings: settings.clone(),
             revision: None,
+            options: options.or(&service.options),
             dropped: Vec::new(),
         };
         let mut number = status.revision;
@@ -216,7 +230,7 @@ impl Subject<'_> {
             number = service.revisions.last().map_or(0, |last| last.number).saturating_add(1);
             configured.revision = Some(revision(draft, number, template));
             for old in service.revisions.iter().rev().skip(REVISIONS_KEPT - 1) {
-                if !running.contains(&old.number) && status.stable != Some(old.number) {
+                if !running.contains(&old.number) && !probation::needs(service, old.number) {
                     configured.dropped.push(old.number);
                     checkpoint::drop_revision(draft, old.index);
                 }
@@ -245,9 +259,16 @@ impl Subject<'_> {
         let status = &self.service.status;
         let numbers = || self.service.revisions.iter().map(|revision| revision.number);
         let stable = status.stable.filter(|stable| *stable != status.revision);
-        let target = to
-            .or(stable)
-            .or_else(|| numbers().rfind(|number| *number < status.revision));
+        // Below cluster version 21, nothing recorded which revisions served.
+        let lower = || numbers().rfind(|number| *number < status.revision && status.served.is_empty());
+        let target = to.or(stable).or(self.service.previous()).or_else(lower);
+        if target.is_none() && numbers().any(|number| number < status.revision) {
+            return Err(shape::out_of_range(
+                "revision",
+                "the first that served",
+                "named, to return to one that did not",
+            ));
+        }
         let Some(number) = target.filter(|number| self.service.revision(*number).is_some()) else {
             let kept: Vec<String> = numbers().map(|number| number.to_string()).collect();
             let given = to.map_or("the oldest one".to_owned(), |to| to.to_string());
@@ -263,11 +284,20 @@ impl Subject<'_> {
     /// Makes a revision the wanted one, and forgets what held the service back.
     fn roll_out(&self, draft: &mut Draft, revision: u32) {
         let before = &self.service.status;
-        let status = ServiceStatus {
+        let mut status = ServiceStatus {
             revision,
             stable: before.stable,
+            served: before.served.clone(),
+            proven: before.proven,
             ..ServiceStatus::default()
         };
+        let updated = draft.state().services.get(self.name);
+        status
+            .served
+            .retain(|number| updated.is_some_and(|service| service.revision(*number).is_some()));
+        if revision == before.revision && !before.halted {
+            status.probation.clone_from(&before.probation);
+        }
         let reason = match revision == before.revision {
             true => "resumed".to_owned(),
             false => format!("rolling out revision {revision}"),
@@ -318,9 +348,14 @@ impl Subject<'_> {
         let problem = match finding {
             Finding::Healthy => None,
             Finding::Unhealthy(problem) => shape::text("problem", problem).map(|()| Some(problem.clone()))?,
+            Finding::Serving | Finding::Failing(..) => {
+                shape::level(draft.level(), UNATTENDED, "probation")?;
+                self.count_requests(draft, lease, finding);
+                return Ok(());
+            }
             Finding::Drained => {
                 if instance.draining.is_some() {
-                    settle::end(draft, lease, EndReason::Released);
+                    self.release(draft, lease);
                 }
                 return Ok(());
             }

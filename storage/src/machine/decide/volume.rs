@@ -284,7 +284,9 @@ pub(super) fn check_unused(state: &State, volume: VolumeRef<'_>) -> Result<(), R
     let tenant = &volume.name.tenant;
     // A service that is scaled to zero has no lease.
     for (name, service) in state.services_of(tenant) {
-        let is_active = |number| number == service.status.revision || Some(number) == service.status.stable;
+        let is_active = |number| {
+            number == service.status.revision || [service.status.stable, service.fallback()].contains(&Some(number))
+        };
         let revisions = service.revisions.iter().filter(|revision| is_active(revision.number));
         let mut mounts = revisions
             .flat_map(|revision| &revision.template.fields.mounts)

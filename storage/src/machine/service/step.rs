@@ -5,18 +5,20 @@
 
 use std::cmp::Reverse;
 
-use holdfast_proto::billing::account::Status;
+use holdfast_proto::billing::account::{Cause, Notice, Status};
 use holdfast_proto::billing::policy::billed_grace;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::service::{Revision, Service, ServiceName};
 use holdfast_proto::tariff::amount_micros;
 use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::UNATTENDED;
 
 use super::super::State;
+use super::place::EVICTION_DRAIN;
 use super::{InstanceRef, Phase};
 
-/// Failures after which a revision that was never rolled out completely is given up.
+/// Failures after which a revision is given up, during its rollout or its probation.
 const FAILURES_MAX: u32 = 3;
 /// How long a new instance must be healthy before it replaces an old one.
 const SETTLE: Span = Span::seconds(3);
@@ -44,9 +46,9 @@ pub enum Step {
     Renew(LeaseId),
     /// Launch an instance beside so many.
     Launch(usize),
-    /// The rollout is complete.
+    /// The rollout or the probation is complete.
     Promote,
-    /// The rollout has failed.
+    /// The rollout or the probation has failed.
     Halt,
     /// Forget earlier failures.
     Recover,
@@ -77,12 +79,11 @@ impl State {
             let drain = live.map(|member| Step::Drain(member.id, "the service is stopping"));
             return drain.or((service.status.deleting && all.is_empty()).then_some(Step::Remove));
         };
-        let is_current = |member: &InstanceRef<'_>| {
-            let evicted = member.node().is_some_and(|node| self.drains.contains_key(&node));
-            member.instance.revision == revision.number && !member.instance.retired && !evicted
-        };
+        if let Some(member) = all.iter().find(|member| self.is_priced_out(member, now)) {
+            return Some(Step::Drain(member.id, "the spot price will pass its ceiling"));
+        }
         let live = all.iter().copied().filter(|member| member.phase() > Phase::Draining);
-        let (current, old) = live.partition(is_current);
+        let (current, old) = live.partition(|member| self.is_current_instance(service, member));
         let fleet = Fleet {
             state: self,
             service,
@@ -96,6 +97,15 @@ impl State {
             .or_else(|| fleet.launch())
             .or_else(|| fleet.replace())
             .or_else(|| fleet.shrink())
+    }
+
+    fn is_priced_out(&self, member: &InstanceRef<'_>, now: Timestamp) -> bool {
+        let is_near =
+            |notice: Notice| notice.cause == Some(Cause::PriceCeiling) && notice.stop <= now.plus(EVICTION_DRAIN);
+        let lease = member
+            .lease
+            .filter(|_| self.cluster.level >= UNATTENDED && member.phase() == Phase::Ready);
+        lease.and_then(|lease| self.notice_of(lease)).is_some_and(is_near)
     }
 
     fn limit_step(&self, name: &ServiceName, service: &Service, now: Timestamp) -> Option<Step> {
@@ -128,7 +138,7 @@ fn instance_step(service: &Service, member: &InstanceRef<'_>, now: Timestamp) ->
         // Waiting for open requests would exceed the cap or the end time.
         _ if service.status.stopped => return Some(Step::Release(id)),
         Phase::Draining => {
-            let overdue = now.since(instance.draining?).0 >= service.settings.drain_timeout_ms;
+            let overdue = now >= member.drain_deadline(service)?;
             return (overdue || !health.is_some_and(|health| health.has_passed)).then_some(Step::Release(id));
         }
         Phase::Starting
@@ -175,6 +185,15 @@ impl Fleet<'_> {
 
     fn progress(&self) -> Option<Step> {
         let status = &self.service.status;
+        if self.service.fallback().is_some() {
+            if status.probation.failures >= FAILURES_MAX {
+                return Some(Step::Halt);
+            }
+            let served = status.probation.since.map(|since| self.now.since(since));
+            if status.stable == Some(self.revision.number) && served >= Some(self.service.options.probation()) {
+                return Some(Step::Promote);
+            }
+        }
         if !status.halted && status.stable != Some(status.revision) {
             let is_alone = self
                 .old
@@ -225,7 +244,11 @@ impl Fleet<'_> {
                     .is_some_and(|lease| self.now.since(lease.since) >= ROOM_WAIT)
         };
         let is_stuck = self.service.status.blocked || self.current.iter().any(waits);
-        let makes_room = is_stuck && available >= self.desired().max(2);
+        // The last instance keeps serving, unless its revision was given up.
+        let has_failed = self.state.cluster.level >= UNATTENDED
+            && self.service.status.halted
+            && victim.instance.revision > self.revision.number;
+        let makes_room = is_stuck && available >= self.desired().max(if has_failed { 1 } else { 2 });
         (victim.phase() != Phase::Ready || available > self.desired() || makes_room)
             .then_some(Step::Drain(victim.id, reason))
     }

@@ -7,8 +7,8 @@ use holdfast_proto::lease::EndReason;
 use holdfast_proto::limits::CAP_MICROS_MAX;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::service::{
-    CONCURRENCY_MAX, INSTANCES_MAX, InstanceTemplate, SCHEDULES_MAX, ServiceName, ServiceSettings, TERM_MIN,
-    TIMEOUT_MAX,
+    CONCURRENCY_MAX, INSTANCES_MAX, InstanceTemplate, ORIGINS_MAX, SCHEDULES_MAX, ServiceName, ServiceOptions,
+    ServiceSettings, TERM_MIN, TIMEOUT_MAX,
 };
 use holdfast_proto::time::Span;
 
@@ -57,6 +57,37 @@ pub(super) fn settings(state: &State, name: &ServiceName, settings: &ServiceSett
         )),
         None => Ok(()),
     }
+}
+
+pub(super) fn options(options: &ServiceOptions) -> Result<(), Rejection> {
+    shape::within("probation", options.probation(), Span(0)..=TIMEOUT_MAX)?;
+    shape::within(
+        "latency goal",
+        Span(options.latency_goal_ms.unwrap_or(1)),
+        Span(1)..=TIMEOUT_MAX,
+    )?;
+    let origins = options.origins.as_deref().unwrap_or_default();
+    shape::within("number of origins", origins.len(), 0..=ORIGINS_MAX)?;
+    let is_plain = |part: &str| {
+        !part.is_empty()
+            && part
+                .bytes()
+                .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b':' | b'.' | b'-' | b'[' | b']'))
+    };
+    for origin in origins.iter().filter(|origin| *origin != "*") {
+        shape::text("origin", origin)?;
+        if !origin
+            .split_once("://")
+            .is_some_and(|(scheme, host)| is_plain(scheme) && is_plain(host))
+        {
+            return Err(shape::out_of_range(
+                "origin",
+                origin,
+                "* or a scheme and a host, such as https://app.example.com",
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn timeout(field: &str, ms: u64) -> Result<(), Rejection> {

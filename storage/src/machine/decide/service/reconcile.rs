@@ -5,16 +5,18 @@ use std::ops::Range;
 
 use holdfast_proto::condition::{Condition, PREFERRED_MAX, Prefer, WEIGHT_MAX, Weight};
 use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, ZoneId};
 use holdfast_proto::lease::EndReason;
-use holdfast_proto::service::{Instance, InstanceTemplate, PORT_VARIABLE, ServiceDeleted, ServiceStatus};
+use holdfast_proto::service::{Instance, InstanceTemplate, PORT_VARIABLE, Probation, ServiceDeleted, ServiceStatus};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::UNATTENDED;
 
 use super::super::super::State;
 use super::super::super::draft::Draft;
 use super::super::super::service::{Phase, Step};
-use super::super::{checkpoint, lease, settle};
-use super::{Subject, check, set_status};
+use super::super::{checkpoint, fields, lease, settle};
+use super::{Subject, check, probation, set_status};
 
 /// Between the rendezvous ports and the kernel's ephemeral ones.
 const PORTS: Range<u16> = 26_000..31_000;
@@ -35,7 +37,7 @@ impl Subject<'_> {
             Step::Drain(id, reason) => self.change(draft, id, format!("draining: {reason}"), |instance| {
                 instance.draining = Some(now)
             }),
-            Step::Release(id) => settle::end(draft, id, EndReason::Released),
+            Step::Release(id) => self.release(draft, id),
             Step::Renew(id) => self.renew(draft, id),
             Step::Launch(_) => self.launch(draft),
             Step::Delete => self.delete(draft, "its tenant was closed"),
@@ -54,14 +56,25 @@ impl Subject<'_> {
     /// Takes a step that changes only the status.
     fn advance(&self, draft: &mut Draft, step: Step) {
         let mut status = self.service.status.clone();
-        let (revision, problem) = (status.revision, status.problem.clone().unwrap_or_default());
+        let revision = self.service.serving().map_or(status.revision, |serving| serving.number);
+        let (problem, has_probation) = (status.problem.clone().unwrap_or_default(), draft.level() >= UNATTENDED);
         let reason = match step {
+            Step::Promote if status.stable == Some(revision) => {
+                (status.proven, status.probation) = (Some(revision), Probation::default());
+                format!("revision {revision} has passed its probation")
+            }
             Step::Promote => {
+                if has_probation {
+                    probation::begin(&self.service, &mut status);
+                }
                 status.stable = Some(revision);
                 format!("revision {revision} is rolled out")
             }
             Step::Halt => {
                 (status.halted, status.failures) = (true, 0);
+                if has_probation {
+                    probation::fail(&self.service, &mut status, draft.at());
+                }
                 format!("revision {revision} failed repeatedly and was given up; {problem}")
             }
             Step::Recover => {
@@ -84,7 +97,7 @@ impl Subject<'_> {
         set_status(draft, self.name, status, reason);
     }
 
-    fn change(&self, draft: &mut Draft, id: LeaseId, reason: String, change: impl FnOnce(&mut Instance)) {
+    pub(super) fn change(&self, draft: &mut Draft, id: LeaseId, reason: String, change: impl FnOnce(&mut Instance)) {
         let mut instance = self.service.instances[&id].clone();
         change(&mut instance);
         self.set_instance(draft, id, Some(instance), reason);
@@ -165,7 +178,11 @@ impl Subject<'_> {
             BACKOFF_MAX
         });
         (status.blocked, status.retry_at) = (blocked, draft.at().plus(delay));
-        if !status.halted {
+        let counts = !blocked && draft.level() >= UNATTENDED && self.service.fallback().is_some();
+        if counts {
+            probation::count_failure(&mut status.probation, draft.at());
+        }
+        if counts || !status.halted {
             status.problem = Some(problem.clone());
         }
         set_status(draft, self.name, status, format!("{problem}; next launch in {delay}"));
@@ -185,10 +202,17 @@ impl Subject<'_> {
                 .environment
                 .push((PORT_VARIABLE.to_owned(), port.to_string()));
         }
-        let zone = self.spread(draft.state(), &mut template);
+        let (mut zone, mut inherited) = (None, Fields::default());
+        // The scheduler spreads instances at each placement. Leaders below this version need a preference.
+        if draft.level() < UNATTENDED {
+            zone = self.spread(draft.state(), &mut template);
+        } else {
+            inherited.replaces = draft.state().predecessor(&self.service, &template);
+        }
         if let Err(rejection) = check::request(draft, self.service.project.as_ref(), &template.command()) {
             return self.back_off(draft, format!("cannot launch an instance: {rejection}"), true);
         }
+        fields::set(draft, Entity::Lease(LeaseId::from_index(draft.index())), inherited);
         let instance = Instance {
             revision: revision.number,
             port,
@@ -197,6 +221,7 @@ impl Subject<'_> {
             retired: false,
             draining: None,
             failure: None,
+            eviction: None,
         };
         let reason = format!("launched with revision {}", revision.number);
         self.set_instance(draft, LeaseId::from_index(draft.index()), Some(instance), reason);
