@@ -82,10 +82,10 @@ pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &Reserved) {
 }
 
 /// When a lease is over for whoever asks: spot leaves for a reservation, and not for another lease.
-type End = fn(&Lease, Timestamp) -> Timestamp;
+pub(crate) type End<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
 
 /// The cluster in a window of time: without leases that are over by then, and without what is reserved.
-fn during(state: &State, window: Window, now: Timestamp, end: End) -> Picture {
+fn during(state: &State, window: Window, now: Timestamp, end: End<'_>) -> Picture {
     let mut picture = Picture::of(state);
     let over = |lease: &LeaseId| {
         let lease = state.leases.get(lease);
@@ -119,17 +119,25 @@ pub fn book(
     now: Timestamp,
 ) -> Result<Vec<Allocation>, Instead> {
     let ask = request::of_order(state, asked, Plan::OnDemand);
-    let picture = during(state, window, now, Lease::lasts_until);
+    let picture = during(state, window, now, &Lease::lasts_until);
     find(&picture, None, &ask).ok_or_else(|| Instead {
         devices: most_fitting(&picture, &ask),
-        from: later(state, &ask, window, now, Lease::lasts_until),
+        from: later(state, &ask, window, now, &Lease::lasts_until),
     })
 }
 
 /// A begin after that of `window` at which what is asked for fits: when leases or reservations end.
-pub(crate) fn later(state: &State, ask: &Demand<'_>, window: Window, now: Timestamp, end: End) -> Option<Timestamp> {
+pub(crate) fn later(
+    state: &State,
+    ask: &Demand<'_>,
+    window: Window,
+    now: Timestamp,
+    end: End<'_>,
+) -> Option<Timestamp> {
     let leases = state.live_leases().filter(|lease| lease.placement.is_some());
-    let ends = leases.map(|lease| end(lease, now));
+    let ends = leases
+        .map(|lease| end(lease, now))
+        .filter(|at| *at < crate::reserve::NEVER);
     let reserved = state.reservations.values().map(|one| one.made.window.until);
     let begins: BTreeSet<Timestamp> = ends.chain(reserved).filter(|at| *at > window.from).collect();
     let each = begins.len().div_ceil(BEGINS_TRIED_MAX).max(1);

@@ -29,7 +29,7 @@ use crate::packing::{Packing, counted};
 use crate::plan::find;
 use crate::preempt::{Whom, outranked, victims};
 use crate::reason::{Reason, most_fitting};
-use crate::reserve::{Reserved, earliest_for, end};
+use crate::reserve::{Reserved, earliest_for, end_for};
 use crate::{PLANNED_MAX, RESERVE_TRIES_MAX, calendar, cpu_only, forecast, limits, queue, request};
 
 /// What would come of a request.
@@ -284,7 +284,7 @@ fn after_reservations(
 ) -> Option<Timestamp> {
     let helps = claim.is_none() && !state.reservations.is_empty();
     helps
-        .then(|| calendar::later(state, ask, window, window.from, end))
+        .then(|| calendar::later(state, ask, window, window.from, &end_for(state, ask.lease)))
         .flatten()
 }
 

@@ -17,7 +17,7 @@ use holdfast_storage::machine::state::Lease;
 use crate::cluster_view::Picture;
 use crate::demand::Demand;
 use crate::limits::Limits;
-use crate::reserve::{after, end, ends, fewest};
+use crate::reserve::{NEVER, after, end_for, ends, fewest};
 use crate::{calendar, request};
 
 /// Leases at most that are looked at: each takes a dozen looks at all nodes.
@@ -57,7 +57,8 @@ struct Forecast {
 }
 
 fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
-    let (mut picture, mut ends) = (calendar::beside(state, now), ends(state, now));
+    let end = &end_for(state, request::NOBODY);
+    let (mut picture, mut ends) = (calendar::beside(state, now), ends(state, now, end));
     let (mut limits, mut from, mut starts) = (Limits::default(), now, BTreeMap::new());
     let mut claims = BTreeMap::new();
     for (place, lease) in queue.iter().enumerate() {
@@ -92,7 +93,9 @@ fn simulate(state: &State, now: Timestamp, queue: &[&Arc<Lease>]) -> Forecast {
         picture.grant(ask.lease, ask.milli, &allocations);
         limits.granted(state, lease, &allocations);
         let over = (from.plus(lease.duration), lease.id());
-        ends.insert(ends.partition_point(|end| *end < over), over);
+        if end(lease, now) < NEVER {
+            ends.insert(ends.partition_point(|end| *end < over), over);
+        }
         starts.insert(lease.id(), from);
     }
     Forecast {

@@ -51,7 +51,7 @@ pub(crate) fn of<'a>(state: &'a State, lease: &'a Lease) -> Demand<'a> {
 }
 
 /// No lease ever has this id, so nothing that is held counts as its own.
-const NOBODY: LeaseId = LeaseId {
+pub(crate) const NOBODY: LeaseId = LeaseId {
     cell: u32::MAX,
     index: u64::MAX,
 };

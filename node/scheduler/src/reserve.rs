@@ -4,16 +4,23 @@
 //! a time that is over before it is needed (EASY backfill; Lifka, 1995). The one rule: what is kept delays nobody who is
 //! before the lease in the queue, and is given up as soon as the lease has a placement.
 
+use std::collections::BTreeMap;
+
 use holdfast_proto::id::LeaseId;
-use holdfast_proto::lease::LeaseStatus;
+use holdfast_proto::lease::{LeaseStatus, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::State;
+use holdfast_storage::machine::service::Phase;
 use holdfast_storage::machine::state::Lease;
+use holdfast_storage::machine::{Right, State};
 
+use crate::calendar::End;
 use crate::cluster_view::Picture;
 use crate::demand::Demand;
 use crate::plan::{Ask, find};
+
+/// The end of a service that renews its leases.
+pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Devices that are kept for a lease from some time on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +50,7 @@ pub fn earliest(state: &State, picture: &Picture, ask: &Ask<'_>, now: Timestamp)
 
 /// As [`earliest`], honouring optional fields.
 pub(crate) fn earliest_for(state: &State, picture: &Picture, ask: &Demand<'_>, now: Timestamp) -> Option<Reserved> {
-    let ends = ends(state, now);
+    let ends = ends(state, now, &end_for(state, ask.lease));
     let (ended, allocations) = fewest(picture, &ends, ask)?;
     let from = ended.checked_sub(1).map_or(now, |last| ends[last].0);
     Some(Reserved {
@@ -84,19 +91,50 @@ pub(crate) fn after(picture: &Picture, ended: &[(Timestamp, LeaseId)]) -> Pictur
 
 /// Leases that hold devices, by when they end: by their terms; if they have not started, as if they did now; and now if
 /// they were told to stop.
-pub(crate) fn ends(state: &State, now: Timestamp) -> Vec<(Timestamp, LeaseId)> {
+pub(crate) fn ends(state: &State, now: Timestamp, end: End<'_>) -> Vec<(Timestamp, LeaseId)> {
     let holding = state.live_leases().filter(|lease| {
         lease
             .placements()
             .any(|placement| placement.members.iter().any(|member| !member.released))
     });
     let mut ends: Vec<_> = holding.map(|lease| (end(lease, now), lease.id())).collect();
+    ends.retain(|(at, _)| *at < NEVER);
     ends.sort_unstable();
     ends
 }
 
+/// As [`end`], but an instance lasts as long as its service, unless the lease `waiting` may preempt it.
+pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timestamp) -> Timestamp {
+    let ordinary = Right {
+        plan: Plan::OnDemand,
+        priority: 0,
+    };
+    let right = state.leases.get(&waiting).map_or(ordinary, |lease| lease.right());
+    let mut instances = BTreeMap::new();
+    for service in state.services.values() {
+        for member in state.instances(service) {
+            let Some(lease) = member.lease else { continue };
+            let yields = state.yields_after(lease, right).is_some();
+            let until = match member.phase() {
+                // As for a lease that was told to stop, so that no other is preempted meanwhile.
+                Phase::Draining if member.instance.eviction.is_some() => Some(Timestamp(0)),
+                Phase::Draining => member.drain_deadline(service),
+                Phase::Stopping => None,
+                _ if yields || member.instance.retired || lease.status == LeaseStatus::Migrating => None,
+                _ => Some(service.settings.until_ms.map_or(NEVER, Timestamp)),
+            };
+            instances.extend(until.map(|until| (member.id, until)));
+        }
+    }
+    move |lease, now| {
+        instances
+            .get(&lease.id())
+            .map_or_else(|| end(lease, now), |until| now.max(*until))
+    }
+}
+
 /// When a lease that holds devices ends, for those that wait for them.
-pub(crate) fn end(lease: &Lease, now: Timestamp) -> Timestamp {
+fn end(lease: &Lease, now: Timestamp) -> Timestamp {
     let ending = matches!(lease.status, LeaseStatus::Ending(_));
     match ending || lease.placements().all(|placement| placement.given_up) {
         true => now,
