@@ -46,6 +46,7 @@ pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Deman
         return None;
     }
     let plan = find_safest(picture, packing, ask)?;
+    let plan = crate::spread::improve(picture, ask, plan);
     if !plan.iter().any(|member| ask.failed_on.contains(&member.node)) {
         return Some(plan);
     }
@@ -55,7 +56,11 @@ pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Deman
     find_safest(&picture.with(others), None, ask).or(Some(plan))
 }
 
-fn find_safest(picture: &Picture, packing: Option<&mut Packing>, ask: &Demand<'_>) -> Option<Vec<Allocation>> {
+pub(crate) fn find_safest(
+    picture: &Picture,
+    packing: Option<&mut Packing>,
+    ask: &Demand<'_>,
+) -> Option<Vec<Allocation>> {
     let plan = find_any(picture, packing, ask)?;
     if !ask.is_risky(&plan) {
         return Some(plan);

@@ -1,0 +1,89 @@
+//! Spreads a service's instances at each placement: evenly over zones, and over at least two nodes.
+//!
+//! Beyond that they are packed, because one lasting instance on every node would leave no node for a gang.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::condition::preferred;
+use holdfast_proto::id::{NodeId, ZoneId};
+use holdfast_proto::lease::{LeaseKind, Spread};
+use holdfast_proto::placement::Allocation;
+use holdfast_storage::machine::service::Phase;
+
+use crate::cluster_view::{NodePicture, Picture, Takes};
+use crate::demand::{Avoiding, Demand};
+use crate::fit::within;
+use crate::plan::find_safest;
+
+/// Where the other instances of a lease's service are, including placements in flight.
+pub(crate) struct Peers<'a> {
+    /// Instances that stay, and instances that are being replaced, which only break ties. Empty if the tenant chooses the zones.
+    zones: BTreeMap<&'a ZoneId, (usize, usize)>,
+    nodes: BTreeSet<NodeId>,
+}
+
+impl<'a> Peers<'a> {
+    pub(crate) fn of(picture: &'a Picture, ask: &Demand<'_>) -> Option<Self> {
+        let Avoiding(state, lease) = ask.avoiding.filter(|own| own.1.requested.kind == LeaseKind::Service)?;
+        let (service, own) = state.as_instance(lease)?;
+        let others = state
+            .instances(service)
+            .filter(|member| member.id != own.id && member.phase() > Phase::Draining);
+        let mut others: BTreeMap<_, _> = others
+            .map(|member| (member.id, state.is_current_instance(service, &member)))
+            .collect();
+        let (mut zones, mut nodes) = (BTreeMap::<_, (usize, usize)>::new(), BTreeSet::new());
+        for (id, node) in picture.each().filter(|(_, node)| node.takes != Takes::Unheard) {
+            let (current, old) = zones.entry(&node.zone).or_default();
+            for stays in node.grants.keys().filter_map(|lease| others.remove(lease)) {
+                *(if stays { &mut *current } else { &mut *old }) += 1;
+                nodes.extend(stays.then_some(*id));
+            }
+        }
+        let prefer = preferred(&service.revision(own.instance.revision)?.template.conditions);
+        if ask.request.spread == Spread::Zones || prefer.is_some_and(|prefer| !prefer.zones.is_empty()) {
+            zones.clear();
+        }
+        Some(Self { zones, nodes })
+    }
+
+    fn in_zone(&self, node: &NodePicture) -> (usize, usize) {
+        self.zones.get(&node.zone).copied().unwrap_or_default()
+    }
+
+    /// The peers in a node's zone, and whether the node has all of them. Less is better.
+    pub(crate) fn crowding(&self, picture: &Picture, node: NodeId) -> ((usize, usize), bool) {
+        let zone = picture.nodes.get(&node).map(|node| self.in_zone(node));
+        (zone.unwrap_or_default(), self.nodes.iter().eq([&node]))
+    }
+}
+
+/// Returns the least crowded placement that is as large and as safe as `plan`.
+pub(crate) fn improve(picture: &Picture, ask: &Demand<'_>, plan: Vec<Allocation>) -> Vec<Allocation> {
+    let Some(peers) = Peers::of(picture, ask) else {
+        return plan;
+    };
+    let size = |plan: &[Allocation]| plan.iter().map(|part| part.devices.len()).sum::<usize>();
+    let among = |ask: &Demand<'_>, may: &dyn Fn(NodeId, &NodePicture) -> bool| {
+        let nodes = picture
+            .each()
+            .filter(|(id, node)| may(**id, node) && !ask.failed_on.contains(id));
+        let found = find_safest(&within(picture, &Vec::from_iter(nodes.map(|(id, _)| *id))), None, ask);
+        found.filter(|found| size(found) >= size(&plan) && (ask.is_risky(&plan) || !ask.is_risky(found)))
+    };
+    let (first, counts) = (&plan[0], BTreeSet::from_iter(peers.zones.values().copied()));
+    let (node, (crowd, has_all)) = (&picture.nodes[&first.node], peers.crowding(picture, first.node));
+    let other_zone = counts
+        .range(..crowd)
+        .find_map(|count| among(ask, &|_, node| peers.in_zone(node) == *count));
+    let other_node = || {
+        // Only another zone is worth a more expensive model.
+        let mut same = has_all.then(|| ask.clone())?;
+        let devices = || node.devices.iter().filter(|device| first.devices.contains(&device.id));
+        same.models
+            .retain(|model| devices().any(|device| device.model == *model));
+        same.alike = 1;
+        among(&same, &|id, other| id != first.node && other.zone == node.zone)
+    };
+    other_zone.or_else(other_node).unwrap_or(plan)
+}
