@@ -1,6 +1,6 @@
 //! The working state of one scheduling pass: free capacity, tenant limits and the place kept for the first waiting lease.
 
-use holdfast_proto::id::{Epoch, LeaseId};
+use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::Plan;
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::time::Timestamp;
@@ -58,6 +58,23 @@ impl Board {
         if lease.requested.request.is_cpu_only() {
             return;
         }
+        self.take(id, milli, allocations);
+    }
+
+    /// Holds what is still free of an ended instance's GPUs.
+    pub(crate) fn hold(&mut self, state: &State, lease: &Lease) {
+        let (id, milli) = (lease.id(), state.milli_of(lease.id()));
+        for member in lease.placement.iter().flat_map(|placement| &placement.members) {
+            let (part, picture) = (&member.allocation, &self.current.side.picture);
+            let devices = picture.nodes.get(&part.node).into_iter().flat_map(|node| &node.devices);
+            let free = devices.filter(|device| part.devices.contains(&device.id) && device.left(id) >= milli);
+            if member.released && free.count() == part.devices.len() {
+                self.take(id, milli, std::slice::from_ref(part));
+            }
+        }
+    }
+
+    fn take(&mut self, id: LeaseId, milli: u16, allocations: &[Allocation]) {
         self.current.side.grant(id, milli, allocations);
         if let Some(kept) = &mut self.kept {
             kept.beside.grant(id, milli, allocations);
@@ -82,7 +99,7 @@ impl Board {
         // priority has none where an operator lets the higher one take it.
         let first = state.leases.get(&kept.place.lease);
         let yields = first.is_some_and(|first| state.yields_after(lease, first.right()).is_some());
-        if lease.epoch > Epoch(0) && lease.requested.terms.plan != Plan::Spot && !yields {
+        if state.had_place(lease) && lease.requested.terms.plan != Plan::Spot && !yields {
             return place(state, &mut self.current.side, &mut self.limits, lease, stamp);
         }
         let beside = place(state, &mut kept.beside, &mut self.limits, lease, stamp);

@@ -31,12 +31,14 @@ pub mod power;
 mod preempt;
 pub mod queue;
 pub mod reason;
+mod rebalance;
 pub mod replicas;
 pub mod request;
 pub mod reserve;
 mod retention;
 mod room;
 mod services;
+mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -142,6 +144,7 @@ pub struct Scheduler {
     holds: holds::Holds,
     billing: Billing,
     services: Services,
+    rebalancer: rebalance::Rebalancer,
     fleet: fleet::Fleet,
     /// When spot leases were told last to give way.
     preempted_ms: Option<u64>,
@@ -173,6 +176,8 @@ impl Scheduler {
         commands.extend(self.retention.step(now_ms, stamp, state));
         commands.extend(self.holds.step(now_ms, state));
         commands.extend(self.services.step(now_ms, stamp, state));
+        let kept = self.reserved.values().filter_map(|(_, place)| place.as_ref());
+        commands.extend(self.rebalancer.step(now_ms, stamp, state, kept));
         commands.extend(self.fleet.step(now_ms, stamp, state));
         if self.planned != Some(state.applied.index) {
             commands.extend(self.placements(now_ms, stamp, state));
@@ -276,7 +281,18 @@ impl Scheduler {
         let mut board = Board::new(current);
         let (mut commands, mut tries, mut asks_left) = (Vec::new(), 0, GIVE_WAY_TRIES_MAX);
         self.reasons_left = (REASON_NODES_MAX / state.nodes.len().max(1)).max(1);
+        let mut vacancies = Vec::from_iter(
+            state
+                .services
+                .values()
+                .flat_map(|service| state.vacancies(service, stamp)),
+        );
         for &lease in &waiting {
+            for vacancy in vacancies.extract_if(.., |vacancy| services::goes_before(state, vacancy, lease)) {
+                board.hold(state, vacancy);
+                self.stale.extend(vacancy.nodes());
+                self.look_again(now_ms + TIMED_MS);
+            }
             let id = lease.id();
             if self.placing.contains_key(&id) || self.held_back(now_ms, id) {
                 continue;

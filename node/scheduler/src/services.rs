@@ -7,8 +7,15 @@ use holdfast_proto::service::{ServiceAction, ServiceName};
 use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::Step;
+use holdfast_storage::machine::state::{Lease, queue_class};
 
 use crate::FLIGHT_MS;
+
+/// Whether the replacement of an ended instance will be ahead of a waiting lease.
+pub(crate) fn goes_before(state: &State, ended: &Lease, waiting: &Lease) -> bool {
+    let class = |lease: &Lease| queue_class(lease.right().plan, lease.right().priority, state.had_place(lease));
+    class(ended) < class(waiting)
+}
 
 /// The step for which each service's last proposal was made, and when.
 #[derive(Debug, Default)]

@@ -1,0 +1,93 @@
+//! Replaces one instance at a time while a service could be spread better, as after a zone has returned.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::command::Command;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::service::{Service, ServiceAction, ServiceName};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::UNATTENDED;
+use holdfast_storage::machine::State;
+
+use crate::cluster_view::Picture;
+use crate::pack::WHOLE;
+use crate::plan::find;
+use crate::reserve::Reserved;
+use crate::spread::Peers;
+use crate::{calendar, request};
+
+/// Time between two rounds, and the services in one: each costs a plan over all nodes.
+const ROUND_MS: u64 = 5_000;
+const SERVICES_MAX: usize = 16;
+/// How long a node must have been back, so that a flapping zone attracts no instance.
+const NODE_SETTLE: Span = Span::seconds(30);
+/// The tenant pays for each start, so the delay after a move that did not help doubles up to about six hours.
+const BACKOFF_DOUBLINGS_MAX: u32 = 12;
+
+#[derive(Debug, Default)]
+pub(crate) struct Rebalancer {
+    next_ms: u64,
+    services: BTreeMap<ServiceName, Attempts>,
+}
+
+#[derive(Debug, Default)]
+struct Attempts {
+    next_ms: u64,
+    /// The sum of the squares of its instances per zone before the last move, and the moves since that changed.
+    skew: usize,
+    fruitless: u32,
+}
+
+impl Rebalancer {
+    pub(crate) fn step<'a>(
+        &mut self,
+        now_ms: u64,
+        stamp: Timestamp,
+        state: &State,
+        kept: impl Iterator<Item = &'a Reserved>,
+    ) -> Option<Command> {
+        if state.cluster.level < UNATTENDED || now_ms < self.next_ms {
+            return None;
+        }
+        self.next_ms = now_ms + ROUND_MS;
+        self.services.retain(|name, _| state.services.contains_key(name));
+        let next_ms = |name| self.services.get(name).map_or(0, |attempts| attempts.next_ms);
+        let mut due = Vec::from_iter(state.services.iter());
+        due.retain(|(name, service)| next_ms(*name) <= now_ms && service.desired > 1 && state.is_steady(service));
+        due.sort_by_key(|(name, _)| next_ms(*name));
+        let mut picture = due.first().map(|_| calendar::beside(state, stamp))?;
+        kept.for_each(|place| drop(picture.grant(place.lease, WHOLE, &place.allocations)));
+        // One move in a round, because two could count on the same GPUs.
+        due.into_iter().take(SERVICES_MAX).find_map(|(name, service)| {
+            let attempts = self.services.entry(name.clone()).or_default();
+            attempts.next_ms = now_ms;
+            let (lease, skew) = misplaced(state, &picture, service, stamp)?;
+            let is_same = std::mem::replace(&mut attempts.skew, skew) == skew;
+            attempts.fruitless = if is_same {
+                BACKOFF_DOUBLINGS_MAX.min(attempts.fruitless + 2)
+            } else {
+                0
+            };
+            attempts.next_ms += ROUND_MS << attempts.fruitless;
+            Some(ServiceAction::Rebalance(lease).on(name.clone()))
+        })
+    }
+}
+
+/// Returns the newest instance of the most crowded zone if its replacement would be placed better, and the service's skew.
+fn misplaced(state: &State, picture: &Picture, service: &Service, now: Timestamp) -> Option<(LeaseId, usize)> {
+    let mut zones = BTreeMap::<_, Vec<_>>::new();
+    for member in state.instances(service) {
+        zones.entry(state.zone_of(&member)).or_default().push(member);
+    }
+    let member = zones.values().max_by_key(|members| members.len())?.last()?;
+    let lease = member
+        .lease
+        .filter(|lease| state.claim_of(lease.id()).is_none() && state.account_hold(lease).is_none())?;
+    let mut ask = request::of(state, lease);
+    ask.lease = request::NOBODY;
+    let (peers, target) = (Peers::of(picture, &ask)?, find(picture, None, &ask)?.first()?.node);
+    let is_better = peers.crowding(picture, target) < peers.crowding(picture, member.node()?);
+    let skew = zones.values().map(|members| members.len().pow(2)).sum();
+    (is_better && now.since(state.nodes.get(&target)?.since) >= NODE_SETTLE).then_some((member.id, skew))
+}
