@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::service::{Finding, InstanceHealth, ServiceAction};
+use holdfast_proto::version::UNATTENDED;
 use holdfast_storage::machine::service::Phase;
 use http_body_util::{BodyExt, Empty};
 use hyper::Request;
@@ -54,7 +55,7 @@ pub(crate) async fn watch(context: Arc<Context>, local: Arc<Local>) {
         } else {
             None
         };
-        if let Some(finding) = finding {
+        if let Some(finding) = finding.or_else(|| probation(&context, &local)) {
             let (node, lease, fence) = (context.parts.node, local.lease, local.fence);
             context
                 .propose(
@@ -84,6 +85,18 @@ fn look(context: &Context, local: &Arc<Local>) -> Option<(Phase, Option<String>,
     let member = state.instances(service).find(|member| member.id == local.lease)?;
     let path = service.revision(member.instance.revision)?.template.health.path.clone();
     Some((member.phase(), path, member.health().cloned()))
+}
+
+/// Returns what recent requests say about an instance on probation, if that is news.
+fn probation(context: &Context, local: &Local) -> Option<Finding> {
+    let finding = crate::lock(&local.outcomes).judge(OsClock.boot_ms())?;
+    let state = context.parts.source.state();
+    let service = state
+        .services
+        .get(&local.service)
+        .filter(|_| state.cluster.level >= UNATTENDED)?;
+    let is_tried = service.fallback().and(service.serving())?.number == service.instances.get(&local.lease)?.revision;
+    (is_tried && (finding != Finding::Serving || service.status.probation.since.is_none())).then_some(finding)
 }
 
 async fn check(local: &Local, path: Option<&str>) -> Result<(), String> {

@@ -20,6 +20,7 @@ mod health;
 pub mod link;
 mod metering;
 mod payload;
+mod probation;
 mod proxy;
 mod relay;
 mod response;

@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::lock;
+use crate::probation::Outcomes;
 
 /// Servers close idle connections after 2 s at the earliest, and a `POST` that crosses such a close cannot be repeated.
 pub(crate) const IDLE_MS_MAX: u64 = 1_000;
@@ -40,6 +41,7 @@ pub(crate) struct Local {
     pub(crate) service: ServiceName,
     pub(crate) lease: LeaseId,
     pub(crate) fence: Fence,
+    pub(crate) outcomes: Mutex<Outcomes>,
     dial: Dial,
     is_watched: AtomicBool,
     pool: Mutex<Pool>,
@@ -63,6 +65,7 @@ impl Local {
             dial,
             is_watched: AtomicBool::new(false),
             pool: Mutex::default(),
+            outcomes: Mutex::default(),
         }
     }
 
@@ -156,6 +159,12 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(crate) async fn send(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
+        let response = self.exchange(request).await;
+        lock(&self.local.outcomes).count(response.as_ref().ok().map(Response::status));
+        response
+    }
+
+    async fn exchange(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
         self.is_reusable = false;
         let sender = self.sender.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         let mut error = match sender.try_send_request(request).await {
