@@ -8,13 +8,15 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use holdfast_base::bearer::Bearer;
 use holdfast_client::wire::cluster::Applied;
+use holdfast_client::wire::options::{ServiceRequestOptions, WithOptions};
 use holdfast_client::wire::service::{
     KeyCreated, KeyOrder, RollbackOrder, ServiceList, ServiceOrder, ServiceUpdate, ServiceView,
 };
+use holdfast_proto::fields::Fields;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::rejection::Rejection;
-use holdfast_proto::service::{ServiceAction, ServiceName, ServiceSettings};
+use holdfast_proto::service::{ServiceAction, ServiceName, ServiceOptions, ServiceSettings};
 use serde::Deserialize;
 
 use crate::Api;
@@ -49,6 +51,14 @@ fn unknown(name: &ServiceName) -> Failure {
     )
 }
 
+fn fields_of(given: ServiceRequestOptions) -> Fields {
+    let (mut options, mut fields) = (ServiceOptions::default(), Fields::default());
+    (options.origins, options.probation_ms) = (given.origins, given.probation_ms);
+    (options.scale_on, options.latency_goal_ms) = (given.scale_on, given.latency_goal_ms);
+    fields.service_options = (options != ServiceOptions::default()).then(|| options.into());
+    fields
+}
+
 /// The state machine has no time zone database.
 fn check_time_zones(settings: &ServiceSettings) -> Result<(), Failure> {
     match settings
@@ -70,7 +80,7 @@ pub(crate) async fn create(
     State(api): State<Api>,
     caller: Caller,
     Named(request): Named,
-    Resolved(order): Resolved<ServiceOrder>,
+    Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceOrder, ServiceRequestOptions>>,
 ) -> Result<Response, Failure> {
     let ServiceOrder {
         name,
@@ -93,7 +103,9 @@ pub(crate) async fn create(
         &api,
         &caller,
         request,
-        ServiceAction::Create { settings, template }.on(name),
+        ServiceAction::Create { settings, template }
+            .on(name)
+            .with_fields(fields_of(options)),
     )
     .await?;
     Ok(done.answer(StatusCode::CREATED, &Applied { index: done.index }))
@@ -155,12 +167,13 @@ pub(crate) async fn update(
     Named(request): Named,
     Path(name): Path<String>,
     Query(of): Query<OfTenant>,
-    Resolved(ServiceUpdate {
+    Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceUpdate, ServiceRequestOptions>>,
+) -> Result<Response, Failure> {
+    let ServiceUpdate {
         instance,
         health,
         settings,
-    }): Resolved<ServiceUpdate>,
-) -> Result<Response, Failure> {
+    } = order;
     let name = name_of(&caller, of.tenant, &name)?;
     settings.iter().try_for_each(check_time_zones)?;
     let mut template = None;
@@ -202,7 +215,9 @@ pub(crate) async fn update(
         &api,
         &caller,
         request,
-        ServiceAction::Update { settings, template }.on(name),
+        ServiceAction::Update { settings, template }
+            .on(name)
+            .with_fields(fields_of(options)),
     )
     .await?
     .applied())

@@ -1,7 +1,9 @@
 //! Adds to the OpenAPI document the rules that the Rust types do not express: patterns, ranges and lengths.
 
 use holdfast_client::wire::account::NoticeView;
-use holdfast_client::wire::options::{ComparisonOptions, LeaseOptions, TenantOptions, TransactionOptions};
+use holdfast_client::wire::options::{
+    ComparisonOptions, LeaseOptions, ServiceRequestOptions, TenantOptions, TransactionOptions,
+};
 use holdfast_client::wire::pricing::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX};
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::billing::money::WHOLE_PPM;
@@ -22,7 +24,7 @@ use holdfast_proto::link::{DEFAULT_IMAGES_MAX, PORTS_MAX};
 use holdfast_proto::node::NodeRole;
 use holdfast_proto::preemption::{RUN_MS_MAX, RUN_MS_MIN};
 use holdfast_proto::reservation::{WINDOW_MS_MAX, WINDOW_MS_MIN};
-use holdfast_proto::service::{CONCURRENCY_MAX, INSTANCES_MAX, SCHEDULES_MAX, TIMEOUT_MAX};
+use holdfast_proto::service::{CONCURRENCY_MAX, INSTANCES_MAX, ORIGINS_MAX, SCHEDULES_MAX, TIMEOUT_MAX};
 use holdfast_proto::setting::{SECRET_BYTES_MAX, SECRETS_MAX};
 use holdfast_proto::stall::TIMEOUTS;
 use holdfast_proto::tariff::Tariff;
@@ -162,6 +164,9 @@ fn service_rules() -> Vec<Rule> {
         ("ServiceSettings", "cap_micros", range(1, CAP_MICROS_MAX)),
         ("ServiceSettings", "schedules", json!({ "maxItems": SCHEDULES_MAX })),
         ("ServiceSettings", "model", text()),
+        ("ServiceOrder ServiceUpdate", "probation_ms", range(0, TIMEOUT_MAX)),
+        ("ServiceOrder ServiceUpdate", "latency_goal_ms", range(1, TIMEOUT_MAX)),
+        ("ServiceOrder ServiceUpdate", "origins", json!({ "maxItems": ORIGINS_MAX, "items": { "type": "string", "pattern": r"^(\*|[a-z0-9:.\[\]-]+://[a-z0-9:.\[\]-]+)$" } })),
         ("Schedule", "days", range(1, 0x7f)),
         ("Schedule", "from_minute", range(0, 1_439)),
         ("Schedule", "until_minute", range(0, 1_440)),
@@ -345,6 +350,8 @@ fn add_all_options(schemas: &mut Value) {
     add_options::<TransactionOptions>(schemas, "TransactionOrder");
     add_options::<TenantOptions>(schemas, "TenantOrder");
     add_options::<ComparisonOptions>(schemas, "ComparisonOrder");
+    add_options::<ServiceRequestOptions>(schemas, "ServiceOrder");
+    add_options::<ServiceRequestOptions>(schemas, "ServiceUpdate");
     // A service's instance takes none.
     for name in add_options::<LeaseOptions>(schemas, "LeaseOrder") {
         for service in ["ServiceOrder", "ServiceUpdate"] {

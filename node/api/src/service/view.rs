@@ -80,6 +80,8 @@ pub(super) fn of(
         urls: gateways.iter().map(url).collect(),
         created_ms: service.created.0,
         settings: service.settings.clone(),
+        options: service.options.clone(),
+        fallback_revision: service.fallback(),
         revision: status.revision,
         stable_revision: status.stable,
         revisions: service.revisions.iter().map(|revision| revision.number).collect(),

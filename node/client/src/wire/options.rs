@@ -103,6 +103,20 @@ options! {
     }
 }
 
+options! {
+    /// The options of a service that its order and its update lack. What is left out stays as it is.
+    pub struct ServiceRequestOptions {
+        /// The origins whose pages may call it, such as `https://app.example.com`. By default `*`, which stands for any.
+        origins: Vec<String>;
+        /// What the autoscaler goes by. By default, and after a change of `target_concurrency`, it is `concurrency`.
+        scale_on: holdfast_proto::service::ScalingSignal;
+        /// The time to the first byte that scaling on latency aims for.
+        latency_goal_ms: u64;
+        /// How long a new revision must serve requests before it is trusted: by default 10 minutes, and 0 for no probation.
+        probation_ms: u64;
+    }
+}
+
 /// The body of `PUT /v1/tenants/{tenant}`.
 pub type TenantRequest = WithOptions<TenantOrder, TenantOptions>;
 

@@ -1,7 +1,7 @@
 //! Services as clients create and see them.
 
 use holdfast_proto::id::{LeaseId, Name, TokenId};
-use holdfast_proto::service::{HealthCheck, RequestCounts, ServiceSettings};
+use holdfast_proto::service::{HealthCheck, RequestCounts, ServiceOptions, ServiceSettings};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -45,7 +45,7 @@ pub struct ServiceUpdate {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RollbackOrder {
-    /// By default the last one that was rolled out completely, or else the previous one.
+    /// By default the last one that served before the current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u32>,
 }
@@ -97,6 +97,12 @@ pub struct ServiceView {
     pub created_ms: u64,
     /// Scaling and limits.
     pub settings: ServiceSettings,
+    /// Its further options.
+    #[serde(default)]
+    pub options: ServiceOptions,
+    /// While the serving revision is on probation, the one that takes over if it keeps failing.
+    #[serde(default)]
+    pub fallback_revision: Option<u32>,
     /// The revision that was asked for last.
     pub revision: u32,
     /// The last revision that was rolled out completely.
