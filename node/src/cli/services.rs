@@ -1,5 +1,6 @@
 //! `holdfast service`: creates, changes and inspects services.
 
+mod change;
 mod deploy;
 mod logs;
 mod model;

@@ -11,13 +11,13 @@ use holdfast_base::interrupt::Interrupts;
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseOrder, Quote};
+use holdfast_client::wire::options::{ServiceRequestOptions, WithOptions};
 use holdfast_client::wire::service::{ServiceOrder, ServiceUpdate, TERM_MS_DEFAULT};
 use holdfast_proto::id::Name;
-use holdfast_proto::lease::Isolation;
-use holdfast_proto::service::{HealthCheck, ServiceSettings};
+use holdfast_proto::service::{HealthCheck, ScalingSignal, ServiceOptions, ServiceSettings};
 use holdfast_proto::time::Span;
+use holdfast_proto::version::UNATTENDED;
 use reqwest::Method;
-use serde_json::Value;
 
 use super::super::console::Console;
 use super::super::error::{CliError, code};
@@ -26,6 +26,7 @@ use super::super::interrupt::interrupted;
 use super::super::lease::LeaseArgs;
 use super::super::show::money;
 use super::super::upload::Upload;
+use super::change::{Removals, difference, overlay};
 use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
@@ -42,18 +43,6 @@ const UNFIT: [(&str, &str); 10] = [
     ("port", "--port"),
     ("public_port", "--public-port"),
     ("template", "--template"),
-];
-/// The members of an order that a flag sets even when its value is the default.
-const MEMBERS: [(&str, &[&str]); 9] = [
-    ("nodes", &["nodes", "single_node"]),
-    ("devices", &["devices", "devices_max", "share_milli", "models"]),
-    ("plan", &["plan", "spot_ceiling_micros"]),
-    ("isolation", &["isolation"]),
-    ("priority", &["priority"]),
-    ("grace", &["grace_ms"]),
-    ("retries", &["retries"]),
-    ("command", &["command"]),
-    ("zone", &["zones"]),
 ];
 
 /// The flags of `lease`, and which of them were given.
@@ -127,6 +116,13 @@ struct DeployArgs {
     /// Longest wait for open requests before an instance is stopped [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     drain_timeout: Option<Span>,
+    /// Fall back if a new revision keeps failing before it has served requests for this long; 0s turns that off [default: 10m].
+    #[arg(long, value_name = "DURATION", value_parser = probation)]
+    probation: Option<Span>,
+    /// Let only pages of these origins call it, such as https://app.example.com; `none` allows none [default: *].
+    #[arg(long, value_name = "ORIGIN", value_delimiter = ',')]
+    #[allow(rustdoc::bare_urls, reason = "this is help text")]
+    allow_origin: Vec<String>,
     /// A value of `model` in OpenAI-style requests that selects this service, besides its name.
     #[arg(long, value_name = "MODEL")]
     served_model_name: Option<String>,
@@ -165,7 +161,24 @@ pub struct UpdateArgs {
     #[arg(long, requires = "command")]
     replace: bool,
     #[command(flatten)]
+    removals: Removals,
+    #[command(flatten)]
     deploy: DeployArgs,
+}
+
+fn probation(text: &str) -> Result<Span, String> {
+    match text {
+        "0" | "0s" | "0m" | "off" | "none" => Ok(Span(0)),
+        _ => duration::parse(text).map_err(|error| error.to_string()),
+    }
+}
+
+/// Spells an origin as browsers send it.
+fn origin(text: &str) -> String {
+    let url = reqwest::Url::parse(text)
+        .ok()
+        .filter(|url| url.path() == "/" && url.origin().is_tuple());
+    url.map_or_else(|| text.to_owned(), |url| url.origin().ascii_serialization())
 }
 
 impl DeployArgs {
@@ -243,6 +256,31 @@ impl DeployArgs {
         Ok(settings)
     }
 
+    /// With `defaults`, also sets the options that no flag names, if the cluster knows them.
+    async fn options(&self, defaults: bool, client: &Client) -> Result<ServiceRequestOptions, CliError> {
+        let mut options = ServiceRequestOptions::default();
+        let origins = self
+            .allow_origin
+            .iter()
+            .filter(|text| *text != "none")
+            .map(|text| origin(text));
+        options.origins = (!self.allow_origin.is_empty()).then(|| origins.collect());
+        options.probation_ms = self.probation.map(|span| span.0);
+        options.latency_goal_ms = self.scaling.latency_goal().map(|span| span.0);
+        let cluster: serde_json::Value = client.get("/v1/cluster").await?.body;
+        if cluster["machine_level"].as_u64() >= Some(UNATTENDED.into()) {
+            options.scale_on = self.scaling.signal();
+            if defaults {
+                options.scale_on.get_or_insert(ScalingSignal::Latency);
+                options.origins.get_or_insert_with(|| vec!["*".to_owned()]);
+                options
+                    .probation_ms
+                    .get_or_insert(ServiceOptions::default().probation().0);
+            }
+        }
+        Ok(options)
+    }
+
     fn health(&self, before: HealthCheck) -> HealthCheck {
         let absolute = |path: &String| format!("/{}", path.trim_start_matches('/'));
         HealthCheck {
@@ -310,41 +348,6 @@ fn price_terms(order: &LeaseOrder) -> impl PartialEq {
     )
 }
 
-/// Returns `before` with what the flags have set: the members that differ from their defaults, and those in [`MEMBERS`].
-fn overlay(before: &LeaseOrder, flags: &LeaseOrder, given: &BTreeSet<String>) -> Result<LeaseOrder, CliError> {
-    let defaults = LeaseOrder {
-        isolation: Isolation::Keep,
-        ..LeaseOrder::new(1, TERM_MS_DEFAULT, Vec::new())
-    };
-    let [mut merged, flags, defaults] = [before, flags, &defaults].map(|order| match serde_json::to_value(order) {
-        Ok(Value::Object(members)) => members,
-        _ => Default::default(),
-    });
-    for member in MEMBERS
-        .iter()
-        .filter(|(id, _)| given.contains(*id))
-        .flat_map(|(_, members)| *members)
-    {
-        merged.remove(*member);
-        merged.extend(
-            flags
-                .get_key_value(*member)
-                .map(|(name, value)| (name.clone(), value.clone())),
-        );
-    }
-    for (name, value) in flags
-        .into_iter()
-        .filter(|(name, value)| defaults.get(name) != Some(value))
-    {
-        match (merged.get_mut(&name), value) {
-            (Some(Value::Object(old)), Value::Object(new)) => old.extend(new),
-            (_, value) => drop(merged.insert(name, value)),
-        }
-    }
-    serde_json::from_value(merged.into())
-        .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))
-}
-
 async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     if !console.is_terminal {
         let wrong =
@@ -377,6 +380,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         args.settings(ServiceSettings::default(), console)?,
         args.health(HealthCheck::default()),
     );
+    let options = args.options(true, client).await?;
     let instance = args
         .order(None, (true, settings.instances_max), client, console)
         .await?;
@@ -386,7 +390,9 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         health,
         settings,
     };
-    client.command::<Applied>(Method::POST, "/v1/services", &order).await?;
+    client
+        .command::<Applied>(Method::POST, "/v1/services", &WithOptions::new(order, options))
+        .await?;
     follow(&target, detach, client, console).await
 }
 
@@ -394,6 +400,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     let UpdateArgs {
         upload,
         replace,
+        removals,
         deploy: mut args,
     } = args;
     args.expand_model(client, console).await?;
@@ -419,7 +426,9 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     } else {
         before.health.clone()
     });
-    let base = Some(&before.instance).filter(|_| !replace);
+    let (options, mut kept) = (args.options(replace, client).await?, before.instance.clone());
+    removals.apply(&mut kept)?;
+    let base = Some(&kept).filter(|_| !replace);
     let instance = args
         .order(base, (upload || has_command, settings.instances_max), client, console)
         .await?;
@@ -431,10 +440,16 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         settings: Some(settings),
     };
     client
-        .command::<Applied>(Method::POST, &target.path("/update"), &update)
+        .command::<Applied>(
+            Method::POST,
+            &target.path("/update"),
+            &WithOptions::new(update, options),
+        )
         .await?;
+    let after = target.get(client).await?;
+    difference(&before, &after).iter().for_each(|line| console.tell(line));
     if rolls {
-        console.tell(&format!("rolling out revision {}", before.revision + 1));
+        console.tell(&format!("rolling out revision {}", after.revision));
     }
     follow(
         &target,
@@ -495,38 +510,5 @@ pub(super) async fn follow(
                 format!("the rollout continues; see `holdfast service show {}`", view.name),
             ));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn an_update_keeps_what_its_flags_leave_out() {
-        let order = |members: Value| {
-            let mut order = json!({ "devices": 1, "duration_ms": TERM_MS_DEFAULT, "command": [], "isolation": "keep" });
-            order
-                .as_object_mut()
-                .unwrap()
-                .extend(members.as_object().unwrap().clone());
-            serde_json::from_value::<LeaseOrder>(order).unwrap()
-        };
-        let before = order(
-            json!({ "share_milli": 400, "models": ["t4"], "command": ["a"], "priority": 7,
-            "environment": { "A": "1", "B": "1" }, "job": { "secrets": ["S"] } }),
-        );
-        assert_eq!(overlay(&before, &order(json!({})), &BTreeSet::new()).unwrap(), before);
-        let flags = order(json!({ "environment": { "B": "2" }, "job": { "image": { "name": "i" } } }));
-        let after = order(
-            json!({ "command": ["a"], "environment": { "A": "1", "B": "2" }, "job": { "secrets": ["S"], "image": { "name": "i" } } }),
-        );
-        assert_eq!(
-            overlay(&before, &flags, &["devices", "priority"].map(str::to_owned).into()).unwrap(),
-            after
-        );
     }
 }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use clap::Args;
 use holdfast_base::duration;
-use holdfast_proto::service::{Schedule, ServiceSettings};
+use holdfast_proto::service::{ScalingSignal, Schedule, ServiceSettings};
 use holdfast_proto::time::Span;
 
 const DAYS: [&str; 7] = [
@@ -69,6 +69,16 @@ pub(super) struct ScalingArgs {
 }
 
 impl ScalingArgs {
+    pub(super) fn latency_goal(&self) -> Option<Span> {
+        None
+    }
+
+    /// The signal that the flags choose.
+    pub(super) fn signal(&self) -> Option<ScalingSignal> {
+        let concurrency = self.target_concurrency.map(|_| ScalingSignal::Concurrency);
+        concurrency.or(self.latency_goal().map(|_| ScalingSignal::Latency))
+    }
+
     pub(super) fn apply(&self, settings: &mut ServiceSettings) {
         self.instances.iter().for_each(|instances| instances.apply(settings));
         settings.target_concurrency = self.target_concurrency.unwrap_or(settings.target_concurrency);

@@ -96,6 +96,16 @@ fn revision(view: &ServiceView) -> String {
     )
 }
 
+fn origins(view: &ServiceView) -> String {
+    match view.options.origins.as_deref() {
+        Some([]) => "none".to_owned(),
+        origins => origins
+            .filter(|origins| *origins != ["*"])
+            .unwrap_or_default()
+            .join(", "),
+    }
+}
+
 fn summary(console: &Console<'_>, view: &ServiceView) -> String {
     let (settings, price) = (&view.settings, |micros| money(micros, &view.currency));
     let variables = view
@@ -124,6 +134,13 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
         ("environment", command(&Vec::from_iter(variables))),
         ("health check", view.health.path.clone().unwrap_or_default()),
         ("revision", revision(view)),
+        (
+            "probation",
+            view.fallback_revision
+                .map(|number| format!("returns to revision {number} if it keeps failing"))
+                .unwrap_or_default(),
+        ),
+        ("origins", origins(view)),
         ("instances", size(view)),
         (
             "concurrency",

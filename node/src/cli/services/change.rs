@@ -1,0 +1,227 @@
+//! What an update changes: merges its flags into a service's order, and describes the difference.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::service::{ServiceView, TERM_MS_DEFAULT};
+use holdfast_proto::lease::Isolation;
+use serde_json::{Value, json};
+
+use crate::cli::error::CliError;
+use crate::cli::render;
+
+/// The members of an order that a flag sets even when its value is the default.
+const MEMBERS: [(&str, &[&str]); 9] = [
+    ("nodes", &["nodes", "single_node"]),
+    ("devices", &["devices", "devices_max", "share_milli", "models"]),
+    ("plan", &["plan", "spot_ceiling_micros"]),
+    ("isolation", &["isolation"]),
+    ("priority", &["priority"]),
+    ("grace", &["grace_ms"]),
+    ("retries", &["retries"]),
+    ("command", &["command"]),
+    ("zone", &["zones"]),
+];
+
+#[derive(Debug, Default, Args)]
+pub(super) struct Removals {
+    /// Remove this environment variable; repeatable.
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_delimiter = ',',
+        alias = "env-rm",
+        conflicts_with = "replace"
+    )]
+    remove_env: Vec<String>,
+    /// Stop passing this secret; repeatable.
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_delimiter = ',',
+        alias = "secret-rm",
+        conflicts_with = "replace"
+    )]
+    remove_secret: Vec<String>,
+    /// Remove the volume, input or output at this path; repeatable.
+    #[arg(long, value_name = "PATH", conflicts_with = "replace")]
+    remove_path: Vec<String>,
+}
+
+impl Removals {
+    pub(super) fn apply(&self, order: &mut LeaseOrder) -> Result<(), CliError> {
+        let missing = |what: &str, name: &str| CliError::Usage(format!("the service has no {what} {name:?}"));
+        let job = &mut order.job;
+        for name in &self.remove_env {
+            order
+                .environment
+                .remove(name)
+                .ok_or_else(|| missing("variable", name))?;
+        }
+        for name in &self.remove_secret {
+            job.secrets
+                .extract_if(.., |secret| secret == name)
+                .last()
+                .ok_or_else(|| missing("secret", name))?;
+        }
+        for path in &self.remove_path {
+            let removed = job.volumes.extract_if(.., |one| is_same(&one.target, path)).count()
+                + job.inputs.extract_if(.., |one| is_same(&one.path, path)).count()
+                + job.outputs.extract_if(.., |one| is_same(&one.path, path)).count();
+            (removed > 0)
+                .then_some(())
+                .ok_or_else(|| missing("volume, input or output at", path))?;
+        }
+        Ok(())
+    }
+}
+
+fn is_same(path: &str, other: &str) -> bool {
+    let parts = |path| std::path::Path::new("/workspace").join(path);
+    parts(path) == parts(other)
+}
+
+/// Returns `before` with the entries of `named`, which replace those that they match.
+fn merge<T: Clone + PartialEq>(before: &[T], named: &[T], matches: impl Fn(&T, &T) -> bool) -> Vec<T> {
+    let kept = before
+        .iter()
+        .filter(|old| named.contains(old) || !named.iter().any(|new| matches(old, new)));
+    kept.chain(named.iter().filter(|new| !before.contains(new)))
+        .cloned()
+        .collect()
+}
+
+/// Returns `before` with what the flags have set: the members that differ from their defaults, and those in [`MEMBERS`].
+pub(super) fn overlay(
+    before: &LeaseOrder,
+    flags: &LeaseOrder,
+    given: &BTreeSet<String>,
+) -> Result<LeaseOrder, CliError> {
+    let mut flags = flags.clone();
+    let (old, new) = (&before.job, &mut flags.job);
+    new.secrets = merge(&old.secrets, &new.secrets, PartialEq::eq);
+    new.volumes = merge(&old.volumes, &new.volumes, |old, new| {
+        is_same(&old.target, &new.target) || old.source == new.source
+    });
+    new.inputs = merge(&old.inputs, &new.inputs, |old, new| is_same(&old.path, &new.path));
+    new.outputs = merge(&old.outputs, &new.outputs, |old, new| is_same(&old.path, &new.path));
+    let defaults = LeaseOrder {
+        isolation: Isolation::Keep,
+        ..LeaseOrder::new(1, TERM_MS_DEFAULT, Vec::new())
+    };
+    let [mut merged, flags, defaults] = [before, &flags, &defaults].map(|order| match serde_json::to_value(order) {
+        Ok(Value::Object(members)) => members,
+        _ => Default::default(),
+    });
+    for member in MEMBERS
+        .iter()
+        .filter(|(id, _)| given.contains(*id))
+        .flat_map(|(_, members)| *members)
+    {
+        merged.remove(*member);
+        merged.extend(
+            flags
+                .get_key_value(*member)
+                .map(|(name, value)| (name.clone(), value.clone())),
+        );
+    }
+    for (name, value) in flags
+        .into_iter()
+        .filter(|(name, value)| defaults.get(name) != Some(value))
+    {
+        match (merged.get_mut(&name), value) {
+            (Some(Value::Object(old)), Value::Object(new)) => old.extend(new),
+            (_, value) => drop(merged.insert(name, value)),
+        }
+    }
+    serde_json::from_value(merged.into())
+        .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))
+}
+
+/// Returns one line for each option that differs.
+pub(super) fn difference(before: &ServiceView, after: &ServiceView) -> Vec<String> {
+    let [old, new] = [before, after].map(|view| {
+        let mut leaves = BTreeMap::new();
+        for part in [
+            json!(view.instance),
+            json!(view.settings),
+            json!(view.options),
+            json!({ "health": view.health }),
+        ] {
+            flatten("", part, &mut leaves);
+        }
+        leaves
+    });
+    let names = BTreeSet::from_iter(
+        old.keys()
+            .chain(new.keys())
+            .filter(|name| old.get(*name) != new.get(*name)),
+    );
+    let line = |name: &String| {
+        // Variables may hold credentials, and this goes into the logs of CI systems.
+        let is_opaque = name.starts_with("environment.") || is_upload(name);
+        let duration = name.strip_suffix("_ms").filter(|name| !is_opaque && *name != "until");
+        let text = |value: Option<&Value>| match (value, duration.and(value).and_then(Value::as_u64)) {
+            (_, Some(ms)) => render::length(ms),
+            (value, None) => value.map_or_else(|| "unset".to_owned(), Value::to_string),
+        };
+        let change = match (old.get(name), new.get(name)) {
+            (old, new) if !is_opaque => format!("{} -> {}", text(old), text(new)),
+            (None, _) => "added".to_owned(),
+            (_, None) => "removed".to_owned(),
+            _ => "changed".to_owned(),
+        };
+        format!("{}: {change}", duration.unwrap_or(name).trim_start_matches("job."))
+    };
+    names.into_iter().map(line).collect()
+}
+
+fn is_upload(name: &str) -> bool {
+    ["job.upload", "job.image.archive"].contains(&name)
+}
+
+fn flatten(name: &str, value: Value, leaves: &mut BTreeMap<String, Value>) {
+    match value {
+        Value::Null => {}
+        _ if is_upload(name) => drop(leaves.insert(name.to_owned(), value["root"].clone())),
+        Value::Object(members) => {
+            for (member, value) in members {
+                flatten(format!("{name}.{member}").trim_start_matches('.'), value, leaves);
+            }
+        }
+        _ => drop(leaves.insert(name.to_owned(), value)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn an_update_keeps_what_its_flags_leave_out() {
+        let order = |members: Value| {
+            let mut order = json!({ "devices": 1, "duration_ms": TERM_MS_DEFAULT, "command": [], "isolation": "keep" });
+            order
+                .as_object_mut()
+                .unwrap()
+                .extend(members.as_object().unwrap().clone());
+            serde_json::from_value::<LeaseOrder>(order).unwrap()
+        };
+        let before = order(
+            json!({ "share_milli": 400, "models": ["t4"], "command": ["a"], "priority": 7,
+            "environment": { "A": "1", "B": "1" }, "job": { "secrets": ["S"] } }),
+        );
+        assert_eq!(overlay(&before, &order(json!({})), &BTreeSet::new()).unwrap(), before);
+        let flags =
+            order(json!({ "environment": { "B": "2" }, "job": { "secrets": ["T"], "image": { "name": "i" } } }));
+        let after = order(
+            json!({ "command": ["a"], "environment": { "A": "1", "B": "2" }, "job": { "secrets": ["S", "T"], "image": { "name": "i" } } }),
+        );
+        assert_eq!(
+            overlay(&before, &flags, &["devices", "priority"].map(str::to_owned).into()).unwrap(),
+            after
+        );
+    }
+}
