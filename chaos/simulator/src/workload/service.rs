@@ -55,8 +55,14 @@ pub(super) fn command(number: u64, mut lease: CreateLease) -> Command {
         _ => ServiceAction::Delete,
     };
     let name = setup::name(if digit(0) < 5 { "chat" } else { "embed" });
-    action.on(ServiceName {
-        tenant: setup::name(setup::TENANT),
-        name,
-    })
+    let mut fields = Fields::default();
+    if digit(1) <= 5 && digit(4) % 2 == 0 {
+        fields.service_options.get_or_insert_default().probation_ms = Some(500 * digit(3));
+    }
+    action
+        .on(ServiceName {
+            tenant: setup::name(setup::TENANT),
+            name,
+        })
+        .with_fields(fields)
 }

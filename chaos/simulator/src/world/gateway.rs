@@ -9,6 +9,7 @@ use holdfast_consensus::Propose;
 use holdfast_proto::command::by_node;
 use holdfast_proto::id::{NodeId, TokenId};
 use holdfast_proto::service::{Finding, KeyUsage, RequestCounts, Rollup, Service, ServiceAction};
+use holdfast_proto::version::UNATTENDED;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::Phase;
 
@@ -32,6 +33,11 @@ pub(super) async fn run(node: NodeId, live: Live, propose: Arc<dyn Propose>, mut
 
 fn actions(node: NodeId, state: &State, service: &Service, draws: &mut Stream) -> Vec<ServiceAction> {
     let mut actions = Vec::new();
+    let is_known = state.cluster.level >= UNATTENDED;
+    let is_tried = is_known && service.fallback().is_some();
+    // Runs are too short for the scheduler to rebalance often.
+    let oldest = service.instances.keys().next().filter(|_| is_known && draws.chance(10));
+    actions.extend(oldest.copied().map(ServiceAction::Rebalance));
     for member in state.instances(service) {
         let Some((_, fence)) = member.running().filter(|(host, _)| *host == node) else {
             continue;
@@ -42,6 +48,8 @@ fn actions(node: NodeId, state: &State, service: &Service, draws: &mut Stream) -
             Phase::Starting | Phase::Ready if draws.chance(20) => {
                 Finding::Unhealthy("the health check returned 503".to_owned())
             }
+            Phase::Ready if is_tried && draws.chance(300) => Finding::Serving,
+            Phase::Ready if is_tried && draws.chance(300) => Finding::Failing(5, 5),
             _ => continue,
         };
         actions.push(ServiceAction::Report {
