@@ -27,9 +27,9 @@ pub use self::traffic::{
     KeyUsage, LATENCY_BOUNDS_MS, Minute, RequestCounts, Rollup, Traffic, latency_bucket, latency_quantile,
 };
 use crate::condition::Condition;
-use crate::displacement::Cause;
+use crate::displacement::OutrankedCause;
 use crate::fields::Fields;
-use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, TenantId, TokenId, ZoneId};
+use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, ReservationId, TenantId, TokenId, ZoneId};
 use crate::json_archive::{self, archive_as_json};
 use crate::lease::CreateLease;
 use crate::time::{Span, Timestamp};
@@ -188,8 +188,10 @@ pub struct Instance {
 pub enum Eviction {
     /// This lease takes its spot GPUs.
     Spot(LeaseId),
-    /// A reservation or a higher priority takes them.
-    Displaced(Cause),
+    /// This reservation takes them.
+    Reserved(ReservationId),
+    /// A higher priority takes them.
+    Outranked(OutrankedCause),
 }
 
 /// A key that may call one service and do nothing else.

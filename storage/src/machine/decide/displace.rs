@@ -6,7 +6,7 @@
 //! never take turns.
 
 use holdfast_proto::billing::account;
-use holdfast_proto::displacement::Cause;
+use holdfast_proto::displacement::{Cause, OutrankedCause};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::{Epoch, LeaseId, NodeId};
 use holdfast_proto::lease::Plan;
@@ -34,7 +34,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     if !lease.stays() {
         return Err(wrong_state(&lease, "only a lease that has its devices leaves them"));
     }
-    let mut may_drain = matches!(cause, Cause::Outranked(_));
+    let mut eviction = None;
     let reason = match cause {
         Cause::Reserved(cause) => {
             let reservation = cause.reservation;
@@ -44,7 +44,8 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let has = |part: &Allocation| reserved.has_any(part.node, &part.devices);
             let claims = draft.state().claim_of(id) == Some(reservation);
             let on_it = !claims && members.map(|member| &member.allocation).any(has);
-            may_drain = !lease.outstays(reserved.made.window.from, draft.at());
+            let has_time = !lease.outstays(reserved.made.window.from, draft.at());
+            eviction = has_time.then_some(Eviction::Reserved(reservation));
             if !on_it || !draft.state().must_leave(&lease, reserved.made.window.from, draft.at()) {
                 return Err(wrong_state(&lease, "it is in nobody's way, or ends in time"));
             }
@@ -65,6 +66,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             let waits = draft.lease(cause.by)?;
             let needed = "only a lease that waits and has a higher priority takes devices, where operators let it";
             yields(draft, &lease, &waits, needed)?;
+            eviction = Some(Eviction::Outranked(OutrankedCause::clone(cause)));
             format!("{} has a higher priority", cause.by)
         }
         Cause::Resized(size) => {
@@ -82,7 +84,7 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
     if reclaims {
         fees::warn(draft, &lease, account::Cause::Reclaimed, draft.at());
     }
-    if may_drain && drain_first(draft, &lease, Eviction::Displaced(cause.clone())) {
+    if eviction.is_some_and(|eviction| drain_first(draft, &lease, eviction)) {
         return Ok(());
     }
     let leave = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {

@@ -295,6 +295,7 @@ impl Subject<'_> {
         status
             .served
             .retain(|number| updated.is_some_and(|service| service.revision(*number).is_some()));
+        probation::supersede(&self.service, &mut status);
         if revision == before.revision && !before.halted {
             status.probation.clone_from(&before.probation);
         }

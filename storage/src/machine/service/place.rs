@@ -108,15 +108,14 @@ impl State {
 
     /// Returns the instance that a new one replaces. A scale-up, or an update to more or other GPUs, waits its turn.
     pub(in crate::machine) fn predecessor(&self, service: &Service, template: &InstanceTemplate) -> Option<LeaseId> {
-        let live = self
+        // Until the service has all its instances, a launch fills a vacancy or adds capacity.
+        let is_full = service.instances.len() >= service.desired as usize;
+        let leaves =
+            |member: &InstanceRef<'_>| member.instance.eviction.is_some() || !self.is_current_instance(service, member);
+        let leaving = self
             .instances(service)
-            .filter(|member| member.phase() > Phase::Draining);
-        let (current, old): (Vec<_>, Vec<_>) = live.partition(|member| self.is_current_instance(service, member));
-        let succeeded = current.iter().filter(|member| member.phase() != Phase::Ready).count();
-        let draining = self
-            .instances(service)
-            .filter(|member| member.instance.eviction.is_some());
-        let leaving = old.into_iter().chain(draining).skip(succeeded).map(|member| member.id);
+            .filter(|member| is_full && leaves(member))
+            .map(|member| member.id);
         let (request, milli) = (&template.lease.request, condition::milli(&template.conditions));
         service.vacancies.iter().copied().chain(leaving).find(|id| {
             self.leases.get(id).is_some_and(|lease| {

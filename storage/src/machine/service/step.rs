@@ -244,8 +244,10 @@ impl Fleet<'_> {
                     .is_some_and(|lease| self.now.since(lease.since) >= ROOM_WAIT)
         };
         let is_stuck = self.service.status.blocked || self.current.iter().any(waits);
-        // The last instance keeps serving, unless its revision was given up.
-        let has_failed = self.state.cluster.level >= UNATTENDED
+        // The last instance keeps serving, unless its revision was given up and the fallback waits for such GPUs.
+        let inherits =
+            |member: &InstanceRef<'_>| waits(member) && self.state.lease_fields(member.id).replaces.is_some();
+        let has_failed = self.current.iter().any(inherits)
             && self.service.status.halted
             && victim.instance.revision > self.revision.number;
         let makes_room = is_stuck && available >= self.desired().max(if has_failed { 1 } else { 2 });

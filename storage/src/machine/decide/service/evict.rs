@@ -1,5 +1,6 @@
 //! Decides how a healthy instance leaves its GPUs: for a better spread, or drained ahead of a preemption.
 
+use holdfast_proto::displacement::{Cause, ReservedCause};
 use holdfast_proto::event::Event;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::lease::EndReason;
@@ -39,11 +40,15 @@ impl Subject<'_> {
             .ok()
             .filter(|found| found.stays())
             .map(|found| found.epoch);
-        let event = match (self.service.instances[&lease].eviction.clone(), epoch) {
-            (Some(Eviction::Spot(by)), Some(epoch)) => Some(Event::LeasePreempted { lease, epoch, by }),
-            (Some(Eviction::Displaced(cause)), Some(epoch)) => Some(Event::LeaseDisplaced { lease, epoch, cause }),
-            _ => None,
-        };
+        let event = epoch.and_then(|epoch| {
+            let cause = match self.service.instances[&lease].eviction.clone()? {
+                Eviction::Spot(by) => return Some(Event::LeasePreempted { lease, epoch, by }),
+                Eviction::Reserved(reservation) => Cause::Reserved(ReservedCause { reservation }.into()),
+                Eviction::Outranked(cause) => Cause::Outranked(cause.into()),
+                _ => return None,
+            };
+            Some(Event::LeaseDisplaced { lease, epoch, cause })
+        });
         if let Some(event) = event {
             draft.emit(event);
             settle::preempt(draft, lease, "it was preempted");
@@ -57,14 +62,14 @@ impl Subject<'_> {
         shape::level(draft.level(), UNATTENDED, "rebalancing")?;
         let (state, service) = (draft.state(), &*self.service);
         let is_due = state.is_steady(service) && service.instances.contains_key(&lease);
-        // Without a secret, funds or an upload, the instance could not be replaced.
+        // A better spread is not worth stopping an instance before its replacement can run.
         if let Some(revision) = service.serving().filter(|_| is_due)
             && check::template(
                 draft,
                 service.project.as_ref(),
                 self.name,
                 &state.template_of(revision),
-                &[lease],
+                &[],
             )
             .is_ok()
         {

@@ -9,6 +9,8 @@ use crate::machine::draft::Draft;
 
 /// Failures this far apart do not add up, because a service without requests stays on probation.
 const FAILURES_EXPIRE: Span = Span::seconds(86_400);
+/// All instances report the same blip, which counts once.
+const FAILING_APART: Span = Span::seconds(5);
 
 /// Whether a rollback or a chain of fallbacks could need a revision.
 pub(super) fn needs(service: &Service, number: u32) -> bool {
@@ -37,6 +39,17 @@ pub(super) fn fail(service: &Service, status: &mut ServiceStatus, now: Timestamp
     (status.probation, status.retry_at) = (Probation::default(), now);
 }
 
+/// Forgets a stable revision that is replaced while it is failing its probation, so that nothing returns to it.
+pub(super) fn supersede(service: &Service, status: &mut ServiceStatus) {
+    let (probation, serving) = (
+        &service.status.probation,
+        service.serving().map(|revision| revision.number),
+    );
+    if probation.failures > 0 && probation.since.is_none() && serving != Some(status.revision) {
+        fail(service, status, status.retry_at);
+    }
+}
+
 pub(super) fn count_failure(probation: &mut Probation, now: Timestamp) {
     let is_recent = probation.failed_at.is_some_and(|at| now.since(at) < FAILURES_EXPIRE);
     probation.failures = if is_recent {
@@ -59,6 +72,13 @@ impl Subject<'_> {
             return;
         }
         let reason = if let Finding::Failing(failed, requests) = finding {
+            if status
+                .probation
+                .failed_at
+                .is_some_and(|at| draft.at().since(at) < FAILING_APART)
+            {
+                return;
+            }
             count_failure(&mut status.probation, draft.at());
             status
                 .problem

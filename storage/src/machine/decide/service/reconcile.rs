@@ -182,7 +182,7 @@ impl Subject<'_> {
         if counts {
             probation::count_failure(&mut status.probation, draft.at());
         }
-        if counts || !status.halted {
+        if counts || !status.halted || (blocked && draft.level() >= UNATTENDED) {
             status.problem = Some(problem.clone());
         }
         set_status(draft, self.name, status, format!("{problem}; next launch in {delay}"));
@@ -232,6 +232,9 @@ impl Subject<'_> {
                 ..self.service.status.clone()
             };
             status.problem.take_if(|_| !status.halted);
+            if status.halted && draft.level() >= UNATTENDED {
+                status.problem = Some(format!("revision {} was given up", status.revision));
+            }
             set_status(draft, self.name, status, "an instance was launched".to_owned());
         }
     }
