@@ -107,7 +107,7 @@ impl Board {
             return beside;
         }
         match place(state, &mut self.current.side, &mut self.limits, lease, stamp) {
-            Try::Placed(_) if !kept.place.lets_pass(lease, stamp) => Try::Kept(Reason::Kept {
+            Try::Placed(_) if !kept.place.admits(state, lease, stamp) => Try::Kept(Reason::Kept {
                 lease: kept.place.lease,
             }),
             now => now,

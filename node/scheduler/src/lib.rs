@@ -394,7 +394,11 @@ impl Scheduler {
         };
         calendar::enter(&mut picture, state, window, stamp);
         grant_flights(&mut picture, state, &self.placing);
-        if let Some(kept) = board.kept.as_ref().filter(|kept| !kept.place.lets_pass(lease, stamp)) {
+        if let Some(kept) = board
+            .kept
+            .as_ref()
+            .filter(|kept| !kept.place.admits(state, lease, stamp))
+        {
             picture.grant(kept.place.lease, WHOLE, &kept.place.allocations);
         }
         match find(&picture, None, &ask) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use holdfast_proto::command::Command;
 use holdfast_proto::id::LeaseId;
+use holdfast_proto::placement::Allocation;
 use holdfast_proto::service::{Service, ServiceAction, ServiceName};
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::version::UNATTENDED;
@@ -86,8 +87,13 @@ fn misplaced(state: &State, picture: &Picture, service: &Service, now: Timestamp
         .filter(|lease| state.claim_of(lease.id()).is_none() && state.account_hold(lease).is_none())?;
     let mut ask = request::of(state, lease);
     ask.lease = request::NOBODY;
-    let (peers, target) = (Peers::of(picture, &ask)?, find(picture, None, &ask)?.first()?.node);
-    let is_better = peers.crowding(picture, target) < peers.crowding(picture, member.node()?);
+    let (peers, found) = (Peers::of(picture, &ask)?, find(picture, None, &ask)?);
+    let (old, new) = (&lease.placement.as_ref()?.members.first()?.allocation, found.first()?);
+    let price = |part: &Allocation| {
+        let slot = state.devices.get(part.devices.first()?)?;
+        state.price(state.cluster.tariff, &slot.device.model, lease.right().plan)
+    };
+    let is_better = peers.crowding(picture, new.node) < peers.crowding(picture, old.node) && price(new)? <= price(old)?;
     let skew = zones.values().map(|members| members.len().pow(2)).sum();
-    (is_better && now.since(state.nodes.get(&target)?.since) >= NODE_SETTLE).then_some((member.id, skew))
+    (is_better && now.since(state.nodes.get(&new.node)?.since) >= NODE_SETTLE).then_some((member.id, skew))
 }

@@ -39,6 +39,14 @@ impl Reserved {
     pub fn lets_pass(&self, lease: &Lease, now: Timestamp) -> bool {
         now.plus(lease.duration) <= self.from
     }
+
+    /// The same for a lease that may be an instance, which outlasts its term.
+    pub(crate) fn admits(&self, state: &State, lease: &Lease, now: Timestamp) -> bool {
+        match state.as_instance(lease).filter(|_| lease.right().plan != Plan::Spot) {
+            Some((service, _)) => service.settings.until_ms.is_some_and(|until| until <= self.from.0),
+            None => self.lets_pass(lease, now),
+        }
+    }
 }
 
 /// The earliest time at which a lease fits, as far as the ends of those that hold devices are known, and where. None if

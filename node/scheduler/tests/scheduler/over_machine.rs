@@ -30,6 +30,7 @@ mod launches;
 mod locality;
 mod moved;
 mod rights;
+mod services;
 
 /// A cluster of the real machine, and the clock of its leader.
 struct Cluster {

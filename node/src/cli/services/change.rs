@@ -101,9 +101,7 @@ pub(super) fn overlay(
     let mut flags = flags.clone();
     let (old, new) = (&before.job, &mut flags.job);
     new.secrets = merge(&old.secrets, &new.secrets, PartialEq::eq);
-    new.volumes = merge(&old.volumes, &new.volumes, |old, new| {
-        is_same(&old.target, &new.target) || old.source == new.source
-    });
+    new.volumes = merge(&old.volumes, &new.volumes, |old, new| is_same(&old.target, &new.target));
     new.inputs = merge(&old.inputs, &new.inputs, |old, new| is_same(&old.path, &new.path));
     new.outputs = merge(&old.outputs, &new.outputs, |old, new| is_same(&old.path, &new.path));
     let defaults = LeaseOrder {
