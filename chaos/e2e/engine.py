@@ -1,7 +1,8 @@
 """Stands in for an inference engine on $PORT, for tests that need to see what an instance gets.
 
 GET /health is 200, or 503 with $SICK. /stream?N sends N events, ten a second, and logs `cancelled` if its reader
-leaves. /crash closes the connection without a response. Any other request is described in JSON.
+leaves. /crash closes the connection without a response. With $BROKEN, a POST gets 500. Any other request is described
+in JSON.
 """
 
 import json
@@ -23,6 +24,8 @@ class Handler(BaseHTTPRequestHandler):
         elif path == "/crash":
             print("crashed on", self.command)
             self.close_connection = True
+        elif self.command == "POST" and "BROKEN" in os.environ:
+            self.describe(500, body)
         else:
             self.describe(503 if path == "/health" and "SICK" in os.environ else 200, body)
 

@@ -5,16 +5,13 @@ import os
 import shutil
 import signal
 import socket
-import ssl
 import sys
 import time
-import uuid
 import zlib
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
-from threading import Event
 from urllib.parse import urlsplit
 
 import httpx2
@@ -22,9 +19,9 @@ import openai
 import pytest
 from websockets.sync.client import connect
 
-from cluster import HOST, TIMEOUT, Cluster, wait
+from cluster import HOST, TIMEOUT, wait
+from serving import ENGINE, Service, code, errors, load, new_service, serving_cluster
 
-ENGINE = [sys.executable, Path(__file__).with_name("engine.py")]
 ECHO = """
 import os
 from websockets.sync.server import serve
@@ -33,101 +30,8 @@ serve(echo, "127.0.0.1", int(os.environ["PORT"]), max_size=None).serve_forever()
 """
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with Cluster() as cluster, socket.create_server((HOST, 0)) as taken:
-        config = cluster.root / "holdfast.toml"
-        config.write_text(f"[gateway]\nport = {taken.getsockname()[1]}\nbody_mib_max = 48\n")
-        cluster.add_voters("--simulate", "8xh100", "--config", config)
-        for node in cluster.nodes:
-            node.serve_flags = ["--config", config]
-        cluster.trust = ssl.create_default_context(cafile=cluster.nodes[0].data / "identity" / "ca.crt")
-        yield cluster
-
-
-class Service:
-    def __init__(self, cluster, name):
-        self.cluster, self.name = cluster, name
-
-    def cli(self, verb, *args):
-        return self.cluster.cli("service", verb, self.name, *args)
-
-    def ok(self, verb, *args):
-        return self.cluster.ok("service", verb, self.name, *args)
-
-    def create(self, *flags, command=ENGINE, gpus="1xh100", mode="--wait"):
-        self.ok("create", gpus, "--no-upload", "-y", mode, *flags, "--", *command)
-        return self.connect()
-
-    def connect(self):
-        self.key = self.cluster.ok("service", "key", "create", self.name).strip()
-        self.urls = self.until(lambda shown: len(shown["urls"]) == 3)["urls"]
-        headers = {"authorization": f"Bearer {self.key}"}
-        self.http = httpx2.Client(verify=self.cluster.trust, headers=headers, timeout=TIMEOUT, trust_env=False)
-        return self
-
-    def show(self):
-        return self.cluster.json("service", "show", self.name)
-
-    def until(self, condition):
-        try:
-            return wait(lambda: condition(shown := self.show()) and shown, "the service")
-        except TimeoutError as error:
-            error.add_note(self.ok("show"))
-            raise
-
-    def has(self, count):
-        return self.until(lambda shown: [one["status"] for one in shown["instances"]] == ["ready"] * count)
-
-    def url_at(self, node):
-        return self.cluster.json("--address", node.address, "service", "show", self.name)["url"]
-
-
-@pytest.fixture
-def service(cluster):
-    yield Service(cluster, f"s{uuid.uuid4().hex[:8]}")
-    for node in cluster.nodes:
-        if not node.daemon.alive():
-            node.start()
-    for left in cluster.json("service", "list")["services"]:
-        cluster.cli("service", "delete", left["name"], "--tenant", left["tenant"])
-    wait(lambda: not cluster.json("service", "list")["services"], "the services to go")
-    assert cluster.json("leases")["leases"] == []
-
-
-@contextmanager
-def load(service, urls, path="/v1/chat"):
-    """Keeps two POST requests open on each URL. Yields the outcomes: a response's JSON, or what went wrong."""
-    outcomes, stop = [], Event()
-
-    def client(url):
-        while not stop.is_set():
-            try:
-                response = service.http.post(url + path, json={}).raise_for_status()
-                outcomes.append(response.json() if "stream" not in path else {"events": response.text.count("data:")})
-            except httpx2.HTTPError as error:
-                outcomes.append({"error": repr(error)})
-            time.sleep(0.02)
-
-    with ThreadPoolExecutor(2 * len(urls)) as pool:
-        clients = [pool.submit(client, url) for url in urls * 2]
-        try:
-            wait(lambda: len(outcomes) >= len(clients), "the first responses")
-            yield outcomes
-            count = len(outcomes)
-            wait(lambda: len(outcomes) >= count + 2 * len(clients), "further responses")
-        finally:
-            stop.set()
-        for done in clients:
-            done.result()
-
-
-def errors(outcomes):
-    return [outcome["error"] for outcome in outcomes if "error" in outcome]
-
-
-def code(response):
-    return response.status_code, response.json()["error"]["code"]
+cluster = pytest.fixture(serving_cluster, scope="module", name="cluster")
+service = pytest.fixture(new_service, name="service")
 
 
 def test_the_openai_client_streams_from_llama_server_also_from_zero(cluster, service):

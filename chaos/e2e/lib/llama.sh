@@ -1,0 +1,12 @@
+# shellcheck shell=bash
+# Installs llama-server, and exports a small model as MODEL. Requires install.sh, gguf and huggingface_hub.
+
+need_conda llama-server llama.cpp '=*=cpu*'
+model=$CACHE/SmolLM2-135M-Instruct.gguf
+if [[ ! -f $model ]]; then
+    weights=$CACHE/SmolLM2-135M-Instruct
+    hf download HuggingFaceTB/SmolLM2-135M-Instruct {config,tokenizer,tokenizer_config}.json model.safetensors --local-dir "$weights"
+    python chaos/e2e/to_gguf.py "$weights" "$model.partial"
+    mv "$model.partial" "$model"
+fi
+export MODEL=$model
