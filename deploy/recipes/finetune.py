@@ -33,7 +33,7 @@ def say(text: str) -> None:
 
 
 def encode(record: dict[str, Any], tokenizer: Any) -> Example:
-    """Tokenizes an example. Of a conversation, only the assistant's turns are learned."""
+    """Tokenizes an example. Of a conversation, only the assistant's turns without weight 0 are learned."""
     if "text" in record:
         tokens = tokenizer(record["text"] + (tokenizer.eos_token or ""))["input_ids"]
         return {"input_ids": tokens, "labels": tokens}
@@ -41,7 +41,7 @@ def encode(record: dict[str, Any], tokenizer: Any) -> Example:
     text = tokenizer.apply_chat_template(messages, tokenize=False)
     spans = []
     for turn, message in enumerate(messages):
-        if turn and message["role"] == "assistant":
+        if turn and message["role"] == "assistant" and message.get("weight") != 0:
             before = tokenizer.apply_chat_template(messages[:turn], tokenize=False, add_generation_prompt=True)
             through = tokenizer.apply_chat_template(messages[: turn + 1], tokenize=False)
             start = next((at for at, (a, b) in enumerate(zip(before, text, strict=False)) if a != b), len(before))
