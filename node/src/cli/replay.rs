@@ -73,8 +73,12 @@ pub fn replay(args: ReplayArgs, console: &mut Console<'_>) -> Result<(), CliErro
         TableError::Read { path, cause } => CliError::at(&path)(cause),
         wrong => CliError::Usage(format!("holdfast replay: {}", render::plain(&wrong.to_string()))),
     };
-    let mut inventory = Inventory::read(&args.nodes).map_err(usage)?;
-    let trace = Trace::read(&args.pods, &mut inventory).map_err(usage)?;
+    let mut warnings = Vec::new();
+    let mut inventory = Inventory::read_with(&args.nodes, &mut warnings).map_err(usage)?;
+    let trace = Trace::read_with(&args.pods, &mut inventory, &mut warnings).map_err(usage)?;
+    for warning in warnings {
+        console.tell(&warning);
+    }
     for absent in inventory.absent_models() {
         console.tell(&format!(
             "warning: no node has {absent}, which {} asks for",

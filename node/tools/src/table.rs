@@ -127,6 +127,20 @@ pub(crate) fn is_column(title: &str, name: &str) -> bool {
     letters(title).eq(letters(name))
 }
 
+/// A warning that names the columns of `header` outside the positions `used`, if there are any.
+pub(crate) fn ignored<'a>(path: &Path, header: impl Iterator<Item = &'a str>, used: &[usize]) -> Option<String> {
+    let name = |(at, title): (usize, &str)| match title {
+        "" => format!("column {}", at + 1),
+        _ => shown(title),
+    };
+    let names: Vec<String> = header
+        .enumerate()
+        .filter(|(at, _)| !used.contains(at))
+        .map(name)
+        .collect();
+    (!names.is_empty()).then(|| format!("warning: {}: ignored columns: {}", path.display(), names.join(", ")))
+}
+
 impl Table {
     /// Reads a file; its first line names the columns.
     ///
@@ -197,6 +211,15 @@ impl Table {
     pub fn find(&self, name: &str) -> Option<usize> {
         let exact = self.columns.iter().position(|column| column.eq_ignore_ascii_case(name));
         exact.or_else(|| self.columns.iter().position(|column| is_column(column, name)))
+    }
+
+    /// A warning that names the columns with values other than those in `names`, if there are any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignored(&self, names: &[&str]) -> Option<String> {
+        let blank = (0..self.columns.len()).filter(|at| self.rows().flatten().all(|row| row.text(*at).is_empty()));
+        let used: Vec<usize> = names.iter().filter_map(|name| self.find(name)).chain(blank).collect();
+        ignored(&self.path, self.columns.iter().map(String::as_str), &used)
     }
 
     /// The lines after the header; empty ones are left out.

@@ -58,7 +58,15 @@ impl Inventory {
     /// # Errors
     /// When it cannot be read or holds a mistake.
     pub fn read(path: &Path) -> Result<Self, TableError> {
-        let table = Table::open_with(path, &["sn", "cpu_milli", "memory_mib", "gpu", "model"])?;
+        Self::read_with(path, &mut Vec::new())
+    }
+
+    /// Also adds a warning about ignored columns.
+    #[doc(hidden)]
+    pub fn read_with(path: &Path, warnings: &mut Vec<String>) -> Result<Self, TableError> {
+        let columns = ["sn", "cpu_milli", "memory_mib", "gpu", "model"];
+        let table = Table::open_with(path, &columns)?;
+        warnings.extend(table.ignored(&columns));
         let mut inventory = Self::default();
         let mut last = None;
         let mut milli = 0_u64;
@@ -175,8 +183,20 @@ impl Trace {
     /// # Errors
     /// When it cannot be read or holds a mistake.
     pub fn read(path: &Path, inventory: &mut Inventory) -> Result<Self, TableError> {
-        let table = Table::open_with(path, &["cpu_milli", "memory_mib", "num_gpu", "gpu_milli"])?;
+        Self::read_with(path, inventory, &mut Vec::new())
+    }
+
+    /// Also adds a warning about ignored columns.
+    #[doc(hidden)]
+    pub fn read_with(path: &Path, inventory: &mut Inventory, warnings: &mut Vec<String>) -> Result<Self, TableError> {
+        let mut columns = vec!["cpu_milli", "memory_mib", "num_gpu", "gpu_milli"];
+        let table = Table::open_with(path, &columns)?;
         let times = table.find("creation_time").zip(table.find("deletion_time"));
+        columns.extend(["name", "gpu_spec"]);
+        if times.is_some() {
+            columns.extend(["creation_time", "deletion_time"]);
+        }
+        warnings.extend(table.ignored(&columns));
         let mut trace = Self::default();
         for row in table.rows() {
             let row = row?;

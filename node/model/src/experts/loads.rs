@@ -60,6 +60,32 @@ fn groups_thousands(rows: &[sheet::Row], separator: char) -> bool {
         })
 }
 
+/// Counts the label columns before the experts and the total columns after them. Neither may hide an expert.
+fn margins(names: &[String], rows: &[sheet::Row]) -> Result<(usize, usize), LineError> {
+    let has_label = names.first().is_some_and(|name| name.is_empty() || is_layer(name));
+    let has_total = names.last().is_some_and(|name| is_total(name));
+    let (line, cells) = &rows[0];
+    // A shorter header may be a title, which says nothing about the columns.
+    let must_match = has_total || (has_label && names[0] != "layer");
+    if cells.len() < names.len() || (must_match && cells.len() > names.len()) {
+        let what = format!(
+            "{} cells, but the header has {}; name and fill every column",
+            cells.len(),
+            names.len()
+        );
+        return Err(LineError::new(*line, what));
+    }
+    let indices = rows.iter().filter_map(|(_, cells)| cells[0].trim().parse::<f64>().ok());
+    let is_index = indices.chain([LAYERS_MAX as f64]).is_sorted();
+    if names.first().is_some_and(String::is_empty) && !is_index {
+        return Err(LineError::new(
+            *line,
+            "the unnamed first column does not number the layers; name it `layer` or after its expert",
+        ));
+    }
+    Ok((usize::from(has_label), usize::from(has_total)))
+}
+
 impl Loads {
     /// Reads CSV. A header, a first column that it calls `layer` or leaves unnamed, and totals are skipped.
     pub fn parse(bytes: &[u8]) -> Result<Self, LineError> {
@@ -88,8 +114,7 @@ impl Loads {
         if names.iter().skip(1).any(|name| is_layer(name)) {
             return Err(LineError::new(line, "only the first column may name the layer"));
         }
-        let labels = usize::from(names.first().is_some_and(|name| name.is_empty() || is_layer(name)));
-        let totals = usize::from(names.last().is_some_and(|name| is_total(name)));
+        let (labels, totals) = margins(&names, rows)?;
         let grouping: Vec<char> = SEPARATORS
             .into_iter()
             .filter(|one| groups_thousands(rows, *one))
@@ -134,6 +159,19 @@ impl Loads {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_expert_is_dropped() {
+        for (text, expected) in [
+            ("layer,a,b,c\n0,5,6,\n", "3 cells, but the header has 4"),
+            ("a,b,c,total\n5,6,7,\n", "3 cells, but the header has 4"),
+            ("Layer loads, May\n5,6,7\n", "3 cells, but the header has 2"),
+            (",b,c\n50,6,7\n40,6,7\n", "the unnamed first column"),
+        ] {
+            let error = Loads::parse(text.as_bytes()).unwrap_err();
+            assert!(error.what.starts_with(expected), "{error}");
+        }
+    }
 
     #[test]
     fn layer_numbers_are_never_read_as_loads() {

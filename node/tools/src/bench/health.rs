@@ -104,6 +104,9 @@ fn synthetic(gpus: u64) -> Value {
 fn titan(path: &Path) -> Result<Value, Box<dyn std::error::Error>> {
     let table = Table::open(path)?;
     let [serial, time, event] = [table.column("SN")?, table.column("remove")?, table.column("event")?];
+    if let Some(warning) = table.ignored(&["SN", "remove", "event"]) {
+        eprintln!("{warning}");
+    }
     let mut failures: BTreeMap<String, Vec<i64>> = BTreeMap::new();
     for row in table.rows() {
         let row = row?;

@@ -30,6 +30,7 @@ const LIFE_MS_MIN: u64 = 20;
 const REQUESTS_MAX: usize = 8;
 /// Longest wait for the last lease to end.
 const WITHIN: Duration = Duration::from_secs(600);
+const COLUMNS: [&str; 3] = ["num_gpu", "creation_time", "deletion_time"];
 
 /// One arrival of the trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +54,9 @@ pub(super) async fn replay(
     };
     let text = table::read(path).map_err(|error| wrong(chain(&error)))?;
     let arrivals = parse(&text, usize::try_from(count).unwrap_or(usize::MAX)).map_err(wrong)?;
+    if let Some(warning) = ignored(path, &text) {
+        eprintln!("{warning}");
+    }
     let (first, last) = (arrivals[0].at_s, arrivals[arrivals.len() - 1].at_s);
     let speed_up = speed_up.unwrap_or_else(|| ((last - first) / ARRIVALS_S).max(1));
     let cluster = Arc::new(LocalCluster::start(program, &three_zones()).await?);
@@ -208,13 +212,22 @@ fn devices_of(placement: &Value) -> Vec<String> {
         .collect()
 }
 
+/// The header, then the rows that are not empty.
+fn records(text: &str) -> impl Iterator<Item = csv::StringRecord> {
+    let all = table::reader(text, &COLUMNS).0.into_records().flatten();
+    all.filter(|record| !record.iter().all(str::is_empty))
+}
+
+fn ignored(path: &Path, text: &str) -> Option<String> {
+    let header = records(text).next()?;
+    let position = |name| header.iter().position(|title| table::is_column(title, name));
+    let used: Vec<usize> = COLUMNS.into_iter().filter_map(position).collect();
+    table::ignored(path, header.iter(), &used)
+}
+
 /// Reads the first `count` arrivals that ask for a card and have both times, in order of arrival.
 fn parse(text: &str, count: usize) -> Result<Vec<Arrival>, String> {
-    let records = table::reader(text, &["num_gpu", "creation_time", "deletion_time"])
-        .0
-        .into_records()
-        .flatten();
-    let mut records = records.filter(|record| !record.iter().all(str::is_empty));
+    let mut records = records(text);
     let header = records.next().ok_or("the file is empty")?;
     let column = |name: &str| {
         let found = header.iter().position(|title| table::is_column(title, name));

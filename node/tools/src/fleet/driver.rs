@@ -49,7 +49,11 @@ struct Fleet {
 /// # Errors
 /// When the file is not a valid node list.
 pub fn start(path: &Path, shared: &Shared, keeper: &Arc<NodeKeeper>, lease: &Handle) -> Result<(), Box<dyn Error>> {
-    let listed = Inventory::read(path)?;
+    let mut warnings = Vec::new();
+    let listed = Inventory::read_with(path, &mut warnings)?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     let fleet = Arc::new(Fleet {
         hosts: hosts(&listed)?,
         me: shared.me,
