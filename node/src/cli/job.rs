@@ -61,6 +61,9 @@ pub struct JobArgs {
     /// Program the leased FPGAs with this file from the working directory.
     #[arg(long, value_name = "PATH", value_parser = path)]
     bitstream: Option<String>,
+    /// Print no status lines, so that stderr is the workload's alone.
+    #[arg(long, short)]
+    pub(super) quiet: bool,
     /// Set by `run --from`.
     #[arg(skip)]
     pub(super) workspace: Option<Name>,

@@ -260,7 +260,7 @@ pub(super) async fn submit(
     if args.command.is_empty() && !is_session && args.job.image.is_none() {
         return Err(CliError::Usage(NO_COMMAND.to_owned()));
     }
-    let (archive, quiet) = (args.job.archive(), run.as_ref().is_some_and(|run| run.quiet));
+    let (archive, quiet) = (args.job.archive(), run.as_ref().map_or(args.job.quiet, |run| run.quiet));
     let (optional, fp64) = (args.shape.place.optional_models(), args.shape.place.fp64);
     let mut lease_options = args.job.options(&args.command)?;
     args.links.apply(&mut lease_options);

@@ -40,9 +40,6 @@ pub struct RunArgs {
     /// With --from, also upload the current directory over the copy.
     #[arg(long, conflicts_with_all = ["no_upload", "folder"])]
     upload: bool,
-    /// Print no status lines, so that stderr is the workload's alone.
-    #[arg(long, short)]
-    quiet: bool,
     #[command(flatten)]
     lease: LeaseArgs,
 }
@@ -61,7 +58,7 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         .lease
         .job
         .covering_volume()
-        .filter(|_| project.is_some() && !args.quiet)
+        .filter(|_| project.is_some() && !args.lease.job.quiet)
     {
         console.tell(&format!(
             "warning: {volume} at /workspace hides the uploaded files; mount it elsewhere, or pass --no-upload"
@@ -72,7 +69,7 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         project: project
             .map(|directory| Upload::of_project(&directory.map_err(CliError::Io)?, console))
             .transpose()?,
-        quiet: args.quiet,
+        quiet: args.lease.job.quiet,
     };
     lease::submit(args.lease, Some(run), client, console)
         .await
