@@ -7,9 +7,12 @@ use holdfast_proto::service::ServiceName;
 use holdfast_proto::tenant::{AccessToken, Role};
 use holdfast_storage::machine::State;
 use hyper::HeaderMap;
-use hyper::header::AUTHORIZATION;
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 
 use crate::error::Error;
+
+/// Where Anthropic's clients send their key.
+pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// What a caller may call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,15 +48,28 @@ impl Caller {
 
 pub(crate) const INVALID: Error = Error::Unauthorized("the API key or token is wrong, revoked or expired");
 
+/// Returns the first credential that has Holdfast's format. The other header may hold a placeholder, or the app's own key.
 pub(crate) fn bearer(headers: &HeaderMap) -> Result<Bearer, Error> {
-    let missing = Error::Unauthorized("send an API key or access token as `Authorization: Bearer KEY`");
-    let value = headers
+    let mut error =
+        Error::Unauthorized("send an API key or access token as `Authorization: Bearer KEY` or `x-api-key: KEY`");
+    let token = headers
         .get(AUTHORIZATION)
-        .and_then(|value| value.to_str().ok()?.split_once(' '));
-    let (_, text) = value
-        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-        .ok_or(missing)?;
-    Bearer::from_key_or_token(text).map_err(|_| INVALID)
+        .and_then(|value| value.to_str().ok()?.split_once(' '))
+        .and_then(|(scheme, text)| scheme.eq_ignore_ascii_case("bearer").then_some(text));
+    let keys = headers.get_all(API_KEY).iter().filter_map(|value| value.to_str().ok());
+    for text in token.into_iter().chain(keys) {
+        match Bearer::from_key_or_token(text) {
+            Ok(bearer) => return Ok(bearer),
+            Err(_) => error = INVALID,
+        }
+    }
+    Err(error)
+}
+
+/// Whether a header contains a key or token, even one that is quoted, truncated or part of a list.
+pub(crate) fn has_credential(value: &HeaderValue) -> bool {
+    let is_start = |text: &[u8]| matches!(text, [b'h', b'f', b'a' | b'k', b'.', id @ .., b'.'] if id.iter().all(u8::is_ascii_hexdigit));
+    value.as_bytes().windows("hfk.0123456789abcdef.".len()).any(is_start)
 }
 
 /// Returns an access token that is neither revoked nor expired.

@@ -11,14 +11,18 @@ pub(crate) enum Error {
     Unauthorized(&'static str),
     #[error("this key or token may not call this service")]
     Forbidden,
+    #[error("this service does not allow requests from this origin; see `holdfast service update --allow-origin`")]
+    Origin,
     #[error("unknown path; use a service's URL, or /v1/... with `model` in the body")]
     Path,
     #[error("there is no such service; see `holdfast service list`")]
     Service,
     #[error("no service has the name or model {0:?}; see GET /v1/models")]
     Model(String),
-    #[error("the body must be a JSON object whose `model` names a service; or use the service's own URL")]
+    #[error("`model` in the JSON body, form or query must name a service; or use the service's own URL or API key")]
     NoModel,
+    #[error("no running service returned an object with this ID; name its service with `?model=NAME`")]
+    Object,
     #[error("the request body exceeds {0} MiB")]
     TooLarge(u64),
     #[error("the request body arrives too slowly")]
@@ -45,10 +49,12 @@ impl Error {
         match self {
             Self::Unauthorized(_) => (StatusCode::UNAUTHORIZED, "invalid_api_key", None),
             Self::Forbidden => (StatusCode::FORBIDDEN, "forbidden", None),
+            Self::Origin => (StatusCode::FORBIDDEN, "origin_not_allowed", None),
             Self::Path => (StatusCode::NOT_FOUND, "unknown_path", None),
             Self::Service => (StatusCode::NOT_FOUND, "service_not_found", None),
             Self::Model(_) => (StatusCode::NOT_FOUND, "model_not_found", None),
             Self::NoModel => (StatusCode::BAD_REQUEST, "model_missing", None),
+            Self::Object => (StatusCode::NOT_FOUND, "object_not_found", None),
             Self::TooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", None),
             Self::SlowBody => (StatusCode::REQUEST_TIMEOUT, "body_timeout", None),
             Self::BrokenBody => (StatusCode::BAD_REQUEST, "body_malformed", None),

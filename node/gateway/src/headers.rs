@@ -9,6 +9,8 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Version};
 
+use crate::auth::{API_KEY, has_credential};
+
 /// Browsers send the console's cookies to every port of its host.
 const CONSOLE_COOKIE: &[u8] = b"__Host-holdfast-";
 static HOP_BY_HOP: [HeaderName; 6] = [
@@ -52,13 +54,24 @@ pub(crate) fn client_address(ip: IpAddr) -> Option<HeaderValue> {
     HeaderValue::try_from(ip.to_canonical().to_string()).ok()
 }
 
+/// The host that a request is addressed to. HTTP/1.0 clients may name none.
+pub(crate) fn host(headers: &HeaderMap) -> &str {
+    headers
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or("localhost")
+}
+
 /// Turns a client's request into one for an instance. No credential of the cluster is left in it.
 pub(crate) fn prepare_request(head: &mut Parts, client: &HeaderValue, body_bytes: u64) {
     let headers = &mut head.headers;
-    let has_body = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
+    let has_body = body_bytes > 0 || headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
     remove_hop_by_hop(headers);
     for name in [AUTHORIZATION, PROXY_AUTHORIZATION, EXPECT] {
         headers.remove(name);
+    }
+    if headers.get_all(API_KEY).iter().any(has_credential) {
+        headers.remove(API_KEY);
     }
     if headers.contains_key(COOKIE) {
         let pairs = headers
@@ -91,6 +104,9 @@ pub(crate) fn prepare_request(head: &mut Parts, client: &HeaderValue, body_bytes
 /// Turns an instance's response into one for the client. It cannot sign a browser in to the console.
 pub(crate) fn prepare_response(headers: &mut HeaderMap) {
     remove_hop_by_hop(headers);
+    if !headers.contains_key(SET_COOKIE) {
+        return;
+    }
     let is_harmless = |line: &&HeaderValue| memchr::memmem::find(line.as_bytes(), CONSOLE_COOKIE).is_none();
     let kept: Vec<HeaderValue> = headers
         .get_all(SET_COOKIE)

@@ -3,6 +3,8 @@
 //! So a slow client occupies no instance, a request can be sent again, and `model` is found even at the end of a long prompt.
 //! Large bodies go to an unnamed file.
 
+pub(crate) mod multipart;
+
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufReader, Seek};
@@ -179,23 +181,28 @@ impl Payload {
         StreamBody::new(pieces).boxed_unsync()
     }
 
-    /// Returns the `model` of a JSON body.
-    pub(crate) async fn model(&self) -> Option<String> {
+    /// Returns the `model` of a JSON body, or of a form with this boundary.
+    pub(crate) async fn model(&self, boundary: Option<&str>) -> Option<String> {
         #[derive(Deserialize)]
         struct Request {
             model: String,
         }
-        let request: Request = match &self.spooled {
-            None => serde_json::from_slice(&self.memory).ok()?,
-            Some(spooled) => {
+        let model = match (&self.spooled, boundary.map(str::to_owned)) {
+            (None, None) => serde_json::from_slice::<Request>(&self.memory).ok()?.model,
+            (None, Some(boundary)) => multipart::model(&self.memory[..], &boundary)?,
+            (Some(spooled), boundary) => {
                 let (_permit, file) = (spooled.spool.parses.acquire().await, spooled.file.clone());
                 let parse = move || {
                     (&*file).rewind()?;
-                    Ok(serde_json::from_reader(BufReader::with_capacity(MEMORY_BYTES, &*file))?)
+                    let reader = BufReader::with_capacity(MEMORY_BYTES, &*file);
+                    Ok(match boundary {
+                        Some(boundary) => multipart::model(reader, &boundary),
+                        None => Some(serde_json::from_reader::<_, Request>(reader)?.model),
+                    })
                 };
-                blocking(parse).await.ok()?
+                blocking(parse).await.ok()??
             }
         };
-        Some(request.model).filter(|model| model.len() <= MODEL_CHARS_MAX)
+        Some(model).filter(|model| model.len() <= MODEL_CHARS_MAX)
     }
 }

@@ -1,6 +1,9 @@
 //! Serves one request: finds its caller and its service, and sends it to an instance.
 
-use std::borrow::Cow;
+mod cors;
+mod mount;
+mod openai;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +15,14 @@ use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, Response, Uri};
-use serde_json::json;
+use hyper::{Method, Request, Response, StatusCode};
 
+use self::mount::Mount;
 use crate::auth::{self, Caller, Scope};
 use crate::balance::BYTES_PER_TOKEN;
 use crate::context::Context;
 use crate::endpoint::{Endpoint, Pick, Target, Ticket};
-use crate::error::{Error, json_response};
+use crate::error::Error;
 use crate::payload::Payload;
 use crate::routes::Routes;
 use crate::upstream::{Body, Refusal, Slot};
@@ -35,45 +38,73 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const FAILURES_MAX: u32 = 2;
 
 pub(crate) async fn serve(context: &Context, client: &HeaderValue, request: Request<Incoming>) -> Response<Body> {
-    handle(context, client, request)
-        .await
-        .unwrap_or_else(|error| own(error.response()))
+    let origin = cors::foreign_origin(request.headers());
+    let mut response = match handle(context, client, origin.as_ref(), request).await {
+        Ok(response) => response,
+        Err(Error::Origin) => return own(Error::Origin.response()),
+        Err(error) => own(error.response()),
+    };
+    if let Some(origin) = origin {
+        cors::allow(response.headers_mut(), origin);
+    }
+    response
 }
 
 fn own(response: Response<Bytes>) -> Response<Body> {
     response.map(|body| Full::new(body).map_err(|never| match never {}).boxed_unsync())
 }
 
-async fn handle(context: &Context, client: &HeaderValue, request: Request<Incoming>) -> Result<Response<Body>, Error> {
+async fn handle(
+    context: &Context,
+    client: &HeaderValue,
+    origin: Option<&HeaderValue>,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Error> {
     let (mut head, body) = request.into_parts();
-    if head.uri.path() == "/healthz" {
-        return Ok(own(json_response(&json!({ "status": "ok" }))));
+    if origin.is_some()
+        && let Some(response) = cors::preflight(&head)
+    {
+        // Under `/v1/`, only the request itself will show its service.
+        let named = mount::service(&head.uri).and_then(|name| context.routes().endpoints.get(&*name).cloned());
+        named.map_or(Ok(()), |endpoint| cors::check(&endpoint, origin))?;
+        return Ok(own(response));
     }
     let bearer = auth::bearer(&head.headers)?;
     let caller = find(context, |routes| identify(context, routes, &bearer)).await?;
-    let (endpoint, payload) = match head.uri.path() {
-        "/v1/models" if head.method == Method::GET => return Ok(own(models(&context.routes(), &caller))),
+    let (endpoint, payload, mount) = match head.uri.path() {
+        "/v1/models" if head.method == Method::GET => return models(&context.routes(), &caller, origin).map(own),
         path if path.starts_with("/v1/") => {
             let payload = context.spool.receive(body, caller.tenant()).await?;
-            let model = payload.model().await;
-            (
-                find(context, |routes| by_model(routes, &caller, model.as_deref())).await?,
-                payload,
-            )
+            (openai::route(context, &caller, &head, &payload).await?, payload, None)
         }
         _ => {
-            let (name, rest) = split(&head.uri).ok_or(Error::Path)?;
+            let Some(name) = mount::service(&head.uri) else {
+                return mount::return_to_referrer(&head).map(own).ok_or(Error::Path);
+            };
             let endpoint = find(context, |routes| by_name(routes, &caller, &name)).await?;
-            head.uri = rest;
+            if let Some(redirect) = mount::add_slash(&head) {
+                return Ok(own(redirect));
+            }
+            let mount = Mount::enter(&mut head, context.parts.config.url.as_deref())?;
             let payload = context.spool.receive(body, endpoint.name.tenant.as_str()).await?;
-            (endpoint, payload)
+            (endpoint, payload, Some(mount))
         }
     };
+    cors::check(&endpoint, origin)?;
     let upgrade = head.extensions.remove::<OnUpgrade>();
     headers::prepare_request(&mut head, client, payload.bytes);
     let mut ticket = Ticket::open(endpoint.clone(), caller.key, payload.bytes / BYTES_PER_TOKEN);
     match dispatch(context, &endpoint, &mut ticket, &head, &payload).await {
-        Ok((response, slot)) => Ok(response::pass_on(response, upgrade, slot, Some(ticket))),
+        Ok((mut response, slot)) => {
+            if let Some(mount) = mount {
+                mount.leave(response.headers_mut());
+            } else if response.status() == StatusCode::NOT_FOUND
+                && let Some(model) = openai::model(&endpoint, &head)
+            {
+                return Ok(own(model));
+            }
+            Ok(response::pass_on(response, upgrade, slot, Some(ticket)))
+        }
         Err(error) => {
             ticket.fail(&error);
             Err(error)
@@ -102,22 +133,6 @@ fn identify(context: &Context, routes: &Routes, bearer: &Bearer) -> Result<Calle
     }
 }
 
-/// Splits `/services/TENANT/NAME/REST?QUERY` into `TENANT/NAME` and `/REST?QUERY`.
-fn split(uri: &Uri) -> Option<(Cow<'_, str>, Uri)> {
-    let target = uri.path_and_query()?.as_str().strip_prefix("/services/")?;
-    let slash = target.find('/')? + 1;
-    let (name, rest) = target.split_at(target[slash..].find(['/', '?']).map_or(target.len(), |end| slash + end));
-    let rest = if rest.starts_with('/') {
-        rest.parse()
-    } else {
-        format!("/{rest}").parse()
-    };
-    Some((
-        percent_encoding::percent_decode_str(name).decode_utf8().ok()?,
-        rest.ok()?,
-    ))
-}
-
 fn by_name(routes: &Routes, caller: &Caller, name: &str) -> Result<Arc<Endpoint>, Error> {
     // Another tenant's service looks like none.
     let is_visible =
@@ -129,35 +144,16 @@ fn by_name(routes: &Routes, caller: &Caller, name: &str) -> Result<Arc<Endpoint>
         .ok_or(Error::Forbidden)
 }
 
-fn by_model(routes: &Routes, caller: &Caller, model: Option<&str>) -> Result<Arc<Endpoint>, Error> {
-    let name = match (model, &caller.scope) {
-        (Some(model), _) => {
-            &routes
-                .by_model(caller.tenant(), model)
-                .ok_or_else(|| Error::Model(model.to_owned()))?
-                .name
-        }
-        (None, Scope::Service(own)) => own,
-        (None, _) => return Err(Error::NoModel),
-    };
-    by_name(routes, caller, &name.to_string())
-}
-
 /// Lists the values of `model` that the caller can use, without waking any service.
-fn models(routes: &Routes, caller: &Caller) -> Response<Bytes> {
+fn models(routes: &Routes, caller: &Caller, origin: Option<&HeaderValue>) -> Result<Response<Bytes>, Error> {
     let own = routes
         .of_tenant(caller.tenant())
         .filter(|endpoint| caller.may_call(&endpoint.name));
-    let entries = own.map(|endpoint| {
-        let id = endpoint
-            .service()
-            .settings
-            .model
-            .clone()
-            .unwrap_or_else(|| endpoint.name.name.to_string());
-        json!({ "id": id, "object": "model", "created": endpoint.created.0 / 1_000, "owned_by": endpoint.name.tenant })
-    });
-    json_response(&json!({ "object": "list", "data": Vec::from_iter(entries) }))
+    let (allowed, denied): (Vec<_>, Vec<_>) = own.partition(|endpoint| cors::check(endpoint, origin).is_ok());
+    if allowed.is_empty() && !denied.is_empty() {
+        return Err(Error::Origin);
+    }
+    Ok(openai::models(allowed.into_iter()))
 }
 
 /// Tries instances until one responds. A request is repeated only if it was never sent, or if its method is idempotent.
@@ -222,27 +218,4 @@ async fn send(
     let response =
         response.inspect_err(|error| tracing::debug!(lease = %target.lease, ?error, "an instance failed a request"));
     Ok(response.ok().map(|response| (response, slot)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_url_is_split_into_the_service_and_what_its_instance_gets() {
-        for (url, parts) in [
-            ("/services/blue/chat/v1/a%20b?x=/y", Some("blue/chat /v1/a%20b?x=/y")),
-            ("/services/blue/chat", Some("blue/chat /")),
-            ("/services/blue/chat?x", Some("blue/chat /?x")),
-            ("/services/%E7%A0%94/chat/", Some("研/chat /")),
-            ("/services/blue", None),
-            ("/other/blue/chat", None),
-        ] {
-            let uri = Uri::from_static(url);
-            assert_eq!(
-                split(&uri).map(|(name, rest)| format!("{name} {rest}")).as_deref(),
-                parts
-            );
-        }
-    }
 }

@@ -19,6 +19,8 @@ pub(crate) struct Routes {
     /// By `TENANT/NAME`.
     pub(crate) endpoints: BTreeMap<String, Arc<Endpoint>>,
     pub(crate) keys: HashMap<TokenId, (Digest, ServiceName)>,
+    /// One ready instance of each service that has any.
+    pub(crate) first_targets: BTreeMap<ServiceName, Target>,
     /// Instances whose rank 0 runs on this node.
     pub(crate) locals: HashMap<LeaseId, Arc<Local>>,
 }
@@ -68,6 +70,8 @@ impl Routes {
                     });
                 }
             }
+            next.first_targets
+                .extend(targets.first().map(|target| (name.clone(), target.clone())));
             endpoint.update(service.clone(), targets);
             next.keys
                 .extend(service.keys.iter().map(|(id, key)| (*id, (key.secret, name.clone()))));

@@ -15,7 +15,9 @@ static EVENT: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"data: {
 #[derive(Debug, Default)]
 pub(crate) struct TokenScanner {
     tail: Vec<u8>,
-    input: Option<u64>,
+    prompt: Option<u64>,
+    /// The parts of the prompt, which Anthropic's API reports apart: uncached, read from the cache, and written to it.
+    input: [Option<u64>; 3],
     output: Option<u64>,
     /// Counted for a stream of server-sent events only.
     events: Option<u64>,
@@ -55,7 +57,10 @@ impl TokenScanner {
         for at in COUNT.find_iter(text) {
             let (name, rest) = (&text[..at], text[at + COUNT.needle().len()..].trim_ascii_start());
             let count = match name {
-                _ if name.ends_with(b"\"prompt") || name.ends_with(b"\"input") => &mut self.input,
+                _ if name.ends_with(b"\"prompt") => &mut self.prompt,
+                _ if name.ends_with(b"\"input") => &mut self.input[0],
+                _ if name.ends_with(b"\"cache_read_input") => &mut self.input[1],
+                _ if name.ends_with(b"\"cache_creation_input") => &mut self.input[2],
                 _ if name.ends_with(b"\"completion") || name.ends_with(b"\"output") => &mut self.output,
                 _ => continue,
             };
@@ -70,7 +75,8 @@ impl TokenScanner {
 
     /// A stream that reported nothing counts one token for each event, and `prompt` for its input.
     pub(crate) fn finish(&self, prompt: u64, counts: &mut RequestCounts) {
-        (counts.input_tokens, counts.output_tokens, counts.estimated) = match (self.input, self.output, self.events) {
+        let input = self.prompt.or(self.input[0].map(|_| self.input.iter().flatten().sum()));
+        (counts.input_tokens, counts.output_tokens, counts.estimated) = match (input, self.output, self.events) {
             (None, None, Some(events @ 1..)) => (prompt, events, 1),
             (input, output, _) => (input.unwrap_or(0), output.unwrap_or(0), 0),
         };
@@ -98,6 +104,14 @@ mod tests {
                 counted("application/json; charset=utf-8", text, chunk_bytes),
                 Some([1_234, 56, 0])
             );
+        }
+    }
+
+    #[test]
+    fn cached_input_is_counted_once() {
+        for usage in [r#""input_tokens":1"#, r#""prompt_tokens":35"#] {
+            let text = format!(r#"{{{usage},"cache_read_input_tokens":30,"cache_creation_input_tokens":4}}"#);
+            assert_eq!(counted("application/json", &text, 3), Some([35, 0, 0]));
         }
     }
 
