@@ -1,7 +1,13 @@
 //! A model's shape, read from its `config.json`. Sizes are floats, so that no config can overflow them.
 
+mod format;
+mod similar;
+mod unknown;
+
+use serde::Serialize;
 use serde_json::Value;
 
+use crate::config;
 use crate::quant::Quant;
 
 /// `model_type`s whose layers are attention and a gated MLP, or experts that are such MLPs.
@@ -23,7 +29,7 @@ const LAYERS_MAX: f64 = 4_096.0;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The layers of this architecture are not modelled.
-    #[error("unknown architecture `{0}`; known model types: {GATED} {UNGATED}")]
+    #[error("unknown architecture `{0}`")]
     Unknown(String),
     /// A size is absent.
     #[error("the config is incomplete: it lacks `{0}`")]
@@ -31,6 +37,49 @@ pub enum ConfigError {
     /// A value makes no sense.
     #[error("the config has an invalid `{0}`: {1}")]
     Invalid(&'static str, String),
+}
+
+/// What a model's size is derived from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Basis {
+    /// The config of a modelled architecture.
+    Config,
+    /// Its config, read as that of a similar architecture.
+    Similar,
+    /// The sizes of its weight files.
+    Files,
+    /// Nothing.
+    Unknown,
+}
+
+impl Basis {
+    /// The fraction of the weights that must stay free for a verdict of `fits`.
+    pub fn margin(self) -> f64 {
+        match self {
+            Self::Config | Self::Unknown => 0.0,
+            Self::Similar => 0.1,
+            Self::Files => 0.2,
+        }
+    }
+
+    /// Whether the model's layers and experts are known.
+    pub fn has_layers(self) -> bool {
+        matches!(self, Self::Config | Self::Similar)
+    }
+
+    /// What to say about an estimate.
+    pub fn caveat(self) -> Option<String> {
+        let source = match self {
+            Self::Config | Self::Unknown => return None,
+            Self::Similar => "a similar architecture",
+            Self::Files => "the weight files",
+        };
+        Some(format!(
+            "an estimate from {source}, with a margin of {:.0} %",
+            self.margin() * 100.0
+        ))
+    }
 }
 
 /// What an attention layer keeps for each token.
@@ -80,6 +129,8 @@ pub(crate) struct Parameters {
 pub struct Architecture {
     /// The config's `model_type`.
     pub model_type: String,
+    /// How far its sizes can be trusted.
+    pub basis: Basis,
     /// Its layers.
     pub layers: u32,
     /// The longest context that it was trained or scaled for.
@@ -99,8 +150,7 @@ pub struct Architecture {
     pub(crate) sliding: (f64, f64),
     /// Bytes of all recurrent layers' state, for one sequence.
     pub(crate) state_bytes: f64,
-    /// The checkpoint keeps its attention matrices in 16 bits.
-    pub(crate) is_attention_kept: bool,
+    pub(crate) exceptions: format::Exceptions,
 }
 
 fn lists(names: &str, name: &str) -> bool {
@@ -139,7 +189,10 @@ impl Config<'_> {
 impl Architecture {
     /// Reads a config. A multimodal model's language model is in `text_config`.
     pub fn parse(root: &Value) -> Result<Self, ConfigError> {
-        let config = Config(root.get("text_config").filter(|text| text.is_object()).unwrap_or(root));
+        Self::read(root, &Config(&config::language_model(root)))
+    }
+
+    fn read(root: &Value, config: &Config<'_>) -> Result<Self, ConfigError> {
         let kind = config.0["model_type"]
             .as_str()
             .ok_or(ConfigError::Missing("model_type"))?;
@@ -158,11 +211,12 @@ impl Architecture {
             .iter()
             .find_map(|config| config["tie_word_embeddings"].as_bool());
         let embeddings = if is_tied.unwrap_or(lists(TIED, kind)) { 1.0 } else { 2.0 };
-        let (quant, is_attention_kept) = checkpoint_format(root, config.0)?;
+        let (quant, exceptions) = format::read(root, config.0)?;
         let mut model = Self {
             model_type: kind.to_owned(),
+            basis: Basis::Config,
             layers: layers as u32,
-            context_max: context_max(&config)?,
+            context_max: context_max(config)?,
             quant,
             experts: None,
             hidden,
@@ -176,17 +230,17 @@ impl Architecture {
             full_layers: layers,
             sliding: (0.0, 0.0),
             state_bytes: 0.0,
-            is_attention_kept,
+            exceptions,
         };
-        model.read_layer_types(&config)?;
+        model.read_layer_types(config)?;
         match lists(
             "deepseek_v2 deepseek_v3 deepseek_v32 glm4_moe_lite glm_moe_dsa kimi_k2",
             kind,
         ) {
-            true => model.read_latent_attention(&config)?,
-            false => model.read_attention(&config)?,
+            true => model.read_latent_attention(config)?,
+            false => model.read_attention(config)?,
         }
-        model.read_mlp(&config)?;
+        model.read_mlp(config)?;
         Ok(model)
     }
 
@@ -210,7 +264,7 @@ impl Architecture {
             Some(types) => {
                 let count = |name: &str| types.iter().filter(|one| *one == name).count() as f64;
                 let [full, sliding, recurrent] = ["full_attention", "sliding_attention", "linear_attention"].map(count);
-                let full = full + count("indexed_attention");
+                let full = full + count("indexed_attention") + count("deepseek_sparse_attention");
                 if full + sliding + recurrent != layers || types.len() != self.layers as usize {
                     let why = "expected full, sliding or linear attention for each layer".to_owned();
                     return Err(ConfigError::Invalid("layer_types", why));
@@ -364,55 +418,11 @@ fn vision_parameters(root: &Value) -> Result<f64, ConfigError> {
         return Ok(0.0);
     }
     let vision = Config(&root["vision_config"]);
-    let hidden = vision.size(&["embed_dim", "hidden_size"])?;
-    let layer = hidden * (4.0 * hidden + 2.0 * vision.or(&["intermediate_size"], 4.0 * hidden)?);
-    Ok(vision.size(&["num_hidden_layers", "depth"])? * layer)
-}
-
-/// Returns the checkpoint's format, and whether its attention is left out of the quantisation.
-fn checkpoint_format(root: &Value, text: &Value) -> Result<(Quant, bool), ConfigError> {
-    let Some(config) = [root, text]
-        .iter()
-        .map(|config| &config["quantization_config"])
-        .find(|config| config.is_object())
-    else {
-        // Engines load 32-bit checkpoints in 16 bits.
-        return Ok((Quant::Bf16, false));
-    };
-    let group = config["config_groups"]
-        .as_object()
-        .and_then(|groups| groups.values().next());
-    let weights = group.map_or(config, |group| &group["weights"]);
-    let bits = weights["bits"].as_u64().or(weights["num_bits"].as_u64());
-    let quant = match (
-        config["quant_method"].as_str().unwrap_or_default(),
-        bits,
-        weights["type"] == "float",
-    ) {
-        ("fp8" | "fbgemm_fp8", ..) | (_, Some(8), true) => Quant::Fp8,
-        ("mxfp4", ..) => Quant::Mxfp4,
-        (_, Some(4), true) => Quant::Nvfp4,
-        (_, Some(8), false) => Quant::Int8,
-        (_, Some(4), false) => Quant::Int4,
-        _ if config["load_in_4bit"] == true => Quant::Int4,
-        _ if config["load_in_8bit"] == true => Quant::Int8,
-        _ if config["quant_algo"] == "FP8" => Quant::Fp8,
-        _ if config["quant_algo"] == "NVFP4" => Quant::Nvfp4,
-        _ => {
-            return Err(ConfigError::Invalid(
-                "quantization_config",
-                "expected 4 or 8 bits in a known format".to_owned(),
-            ));
-        }
-    };
-    let kept = ["modules_to_not_convert", "ignore", "ignored_layers"]
-        .iter()
-        .filter_map(|key| config[key].as_array());
-    let is_attention = |name: &str| {
-        let rest = name.split_once("self_attn").map(|(_, rest)| rest);
-        !name.contains("vis") && rest.is_some_and(|rest| rest.contains("o_proj") || !rest.contains(char::is_alphabetic))
-    };
-    Ok((quant, kept.flatten().filter_map(Value::as_str).any(is_attention)))
+    // The defaults are those of CLIP and SigLIP.
+    let hidden = vision.or(&["embed_dim", "vt_hidden_size", "hidden_size", "width"], 768.0)?;
+    let width = vision.or(&["intermediate_size", "vt_intermediate_size"], 4.0 * hidden)?;
+    let layers = vision.or(&["num_hidden_layers", "vt_num_hidden_layers", "depth", "layers"], 12.0)?;
+    Ok(layers * hidden * (4.0 * hidden + 2.0 * width))
 }
 
 #[cfg(test)]

@@ -6,7 +6,9 @@
 //! The public items serve sibling crates and may change.
 
 pub mod architecture;
+pub mod config;
 pub mod dataset;
+pub mod engine;
 pub mod experts;
 mod quant;
 pub mod search;

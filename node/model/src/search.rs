@@ -130,10 +130,12 @@ impl<'a> Search<'a> {
 /// Returns the flags of `vllm serve` for a case, without those that join nodes.
 pub fn vllm_flags(case: &Case<'_>) -> Vec<String> {
     let (Layout { tp, pp, dp, cp, ep }, workload) = (case.layout, case.workload);
-    let mut flags = format!(
-        "--max-model-len {} --gpu-memory-utilization {}",
-        workload.context, workload.utilization
-    );
+    let mut flags = format!("--gpu-memory-utilization {}", workload.utilization);
+    // vLLM rejects a length beyond the model's, so the default is left to it where that is unknown.
+    let is_default = workload.context == Workload::new(case.model, workload.task).context;
+    if case.model.basis.has_layers() || case.model.context_max > Some(workload.context) || !is_default {
+        flags = format!("--max-model-len {} {flags}", workload.context);
+    }
     for (name, size) in [("tensor", tp), ("pipeline", pp), ("data", dp), ("decode-context", cp)] {
         if size > 1 {
             flags += &format!(" --{name}-parallel-size {size}");

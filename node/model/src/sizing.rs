@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
-use crate::architecture::{Architecture, Cache};
+use crate::architecture::{Architecture, Basis, Cache};
 pub use crate::quant::Quant;
 
 /// Bytes in a GiB.
@@ -157,7 +157,7 @@ impl Layout {
             _ if !copies.is_multiple_of(cp) => Err(format!(
                 "--cp {cp} must divide {copies}, the ranks that can share a sequence in this layout"
             )),
-            None if ep => Err("--ep needs a mixture-of-experts model".to_owned()),
+            None if ep && model.basis.has_layers() => Err("--ep needs a mixture-of-experts model".to_owned()),
             Some(experts) if ep && tp * dp > experts.count => Err(format!(
                 "--ep has more ranks than the model's {} experts",
                 experts.count
@@ -256,13 +256,19 @@ impl Case<'_> {
     }
 
     pub(crate) fn verdict(self) -> Verdict {
+        if self.model.basis == Basis::Unknown {
+            return Verdict::Borderline;
+        }
         let memory = self.memory();
         let (spare, overhead) = (
             self.usable() - memory.total(),
             memory.activations_bytes as f64 + memory.runtime_bytes as f64,
         );
         // Quantised checkpoints differ in what they leave in 16 bits; the largest leave all attention.
-        let is_guess = self.workload.task == Task::Inference && self.workload.quant != self.model.quant;
+        let is_guess = self.workload.task == Task::Inference
+            && self.workload.quant != self.model.quant
+            && self.model.basis.has_layers();
+        let margin = self.model.basis.margin() * memory.weights_bytes as f64;
         let unquantised = if is_guess {
             self.weights(true) - memory.weights_bytes as f64
         } else {
@@ -270,7 +276,7 @@ impl Case<'_> {
         };
         // Reported overheads exceed the estimate more often than not, so the band is wider on that side.
         match spare {
-            _ if spare >= unquantised + 0.25 * overhead + 0.05 * memory.kv_cache_bytes as f64 => Verdict::Fits,
+            _ if spare >= margin + unquantised + 0.25 * overhead + 0.05 * memory.kv_cache_bytes as f64 => Verdict::Fits,
             _ if spare >= -0.1 * overhead => Verdict::Borderline,
             _ => Verdict::No,
         }
@@ -307,7 +313,14 @@ impl Case<'_> {
         let (model, Layout { tp, pp, dp, ep, .. }, quant) = (self.model, self.layout, self.workload.quant);
         let (all, ranks) = (model.parameters, f64::from(tp));
         let is_mxfp4_moe = quant == Quant::Mxfp4 && model.experts.is_some();
-        let dense = if is_mxfp4_moe { 2.0 } else { quant.bytes() };
+        let width_of = |quant: Quant| {
+            model
+                .exceptions
+                .int4_bytes
+                .filter(|_| quant == Quant::Int4)
+                .unwrap_or(quant.bytes())
+        };
+        let dense = if is_mxfp4_moe { 2.0 } else { width_of(quant) };
         let kv_ranks = match model.cache {
             Cache::Heads { count, .. } => count.min(ranks),
             Cache::Latent { .. } => 1.0,
@@ -327,9 +340,16 @@ impl Case<'_> {
                 true => f64::from(experts.count.div_ceil(tp * dp)) / f64::from(experts.count) * padded(width) / width,
                 false => padded(width / sharing) / width,
             };
-            all.experts * share * quant.bytes()
+            all.experts * share * width_of(quant)
         });
-        let layers = attention * if is_attention_kept { 2.0 } else { dense } + all.mlp / ranks * dense + experts;
+        let bytes = |own: Option<Quant>| own.filter(|_| quant == model.quant).map_or(dense, width_of);
+        let attention = attention
+            * if is_attention_kept {
+                2.0
+            } else {
+                bytes(model.exceptions.attention)
+            };
+        let layers = attention + all.mlp / ranks * bytes(model.exceptions.mlp) + experts;
         // The first stage has the embedding, and the last one the output layer.
         let outer = if pp > 1 {
             model.vocabulary * model.hidden
@@ -363,7 +383,7 @@ impl Case<'_> {
         });
         let layer = step_tokens * 6.0 * (model.hidden + self.mlp_width() / f64::from(layout.tp));
         Memory {
-            weights_bytes: self.weights(model.is_attention_kept && workload.quant == model.quant) as u64,
+            weights_bytes: self.weights(false) as u64,
             kv_cache_bytes: (sequence * f64::from(workload.batch) * self.stage()) as u64,
             activations_bytes: (logits.max(layer) + routed) as u64,
             ..Memory::default()

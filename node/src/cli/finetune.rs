@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, Args, value_parser};
 use holdfast_client::Client;
+use holdfast_model::architecture::Basis;
 use holdfast_model::dataset::{self, Dataset};
 use holdfast_model::search::Fixed;
 use holdfast_model::sizing::{Case, Layout, Task, Verdict, Workload};
@@ -14,7 +15,7 @@ use super::error::{CliError, code};
 use super::fit::fraction;
 use super::lease::{self, LeaseArgs, Run};
 use super::model::market::{Choice, Market};
-use super::model::{self, Model, Weights};
+use super::model::{self, Model, Weights, preflight};
 use super::upload::Upload;
 use super::{copy, recipe, render, resource};
 
@@ -144,13 +145,15 @@ impl FinetuneArgs {
         };
         let asked = Some(&self.lease.shape.place.devices)
             .filter(|devices| devices.models.first().is_none_or(|model| model.as_str() != AUTO));
+        found.require_size(asked.is_some(), console)?;
         let fixed = Fixed {
             cp: Some(1),
             ..Fixed::default()
         };
         let mut choices = market.choices(&found.architecture, (workload, fixed), asked)?;
         let is_one_node = self.lease.shape.nodes.is_none_or(|nodes| nodes == 1);
-        choices.retain(|choice| is_whole(choice.case) || (choice.nodes() == 1 && is_one_node));
+        let can_spread = |choice: &Choice<'_>| choice.nodes() == 1 && is_one_node;
+        choices.retain(|choice| is_whole(choice.case) || can_spread(choice));
         let choice = Choice::first_allowed(choices, &self.lease, client).await?;
         let choice = choice.ok_or_else(|| {
             CliError::Usage("the model does not fit on one node of this cluster; try --method qlora, or see `holdfast fit --task lora`".to_owned())
@@ -160,11 +163,13 @@ impl FinetuneArgs {
             Weights::Directory(path) => Some(path.canonicalize().map_err(CliError::at(path))?.display().to_string()),
             _ => None,
         };
+        // Spreading works whatever the size.
+        let spreads = !is_whole(choice.case) || (found.architecture.basis == Basis::Unknown && can_spread(&choice));
         let settings = [
             ("MODEL", Some(name)),
             ("BASE_MODEL", base),
             ("METHOD", Some(render::word(&task))),
-            ("SPREAD", Some(u8::from(!is_whole(choice.case)).to_string())),
+            ("SPREAD", Some(u8::from(spreads).to_string())),
             ("CONTEXT", Some(workload.context.to_string())),
             ("LORA_RANK", Some(self.lora_rank.to_string())),
             ("EPOCHS", self.epochs.map(|epochs| epochs.to_string())),
@@ -197,11 +202,15 @@ fn holdout(text: &str) -> Result<f64, String> {
 
 pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) -> Result<u8, CliError> {
     args.check()?;
-    let (data, found) = (args.read_data(console)?, Model::find(&args.model, console).await?);
+    let (data, found) = (
+        args.read_data(console)?,
+        Model::find_any(&args.model, "main", console).await?,
+    );
     if found.adapter.is_some() {
         return Err(CliError::Usage("MODEL is an adapter; name its base model".to_owned()));
     }
     let ((name, mut files), client) = (found.for_workload()?, &console.client()?);
+    preflight::token(&found, &args.lease, client, console).await?;
     args.plan(&found, name, client, console).await?;
     if args.dry_run {
         let order = args.lease.order(console)?;

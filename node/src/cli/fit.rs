@@ -3,7 +3,7 @@
 use clap::{Args, value_parser};
 use holdfast_base::gpus::Devices;
 use holdfast_client::credentials::CredentialsError;
-use holdfast_model::architecture::Architecture;
+use holdfast_model::architecture::{Architecture, Basis};
 use holdfast_model::search::{Fixed, needs_other_checkpoint, vllm_flags};
 use holdfast_model::sizing::{Estimate, GIB, KvDtype, Layout, Optimizer, Quant, Task, Verdict, Workload};
 use holdfast_proto::id::Name;
@@ -26,7 +26,7 @@ const RANKS: std::ops::RangeInclusive<i64> = 1..=1_024;
 pub(super) struct EngineArgs {
     /// Tokens in one sequence, such as 8192, 128K or 1M; also --context N [default: 32K for inference, 2K for training; at most the model's].
     #[arg(long = "context-length", alias = "max-model-len", value_name = "TOKENS", value_parser = model::tokens)]
-    context_length: Option<u32>,
+    pub(super) context_length: Option<u32>,
     /// Format of the weights [default: the checkpoint's].
     #[arg(long, alias = "quantization", value_enum, ignore_case = true)]
     quant: Option<Quant>,
@@ -148,6 +148,8 @@ struct Configuration {
 struct Report {
     model: String,
     model_type: String,
+    basis: Basis,
+    margin: f64,
     parameters: u64,
     active_parameters: u64,
     model_context: Option<u32>,
@@ -188,7 +190,8 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
     if args.dp_attention {
         (args.engine.dp, args.engine.ep) = (args.engine.tp.replace(1), Some(None));
     }
-    let found = Model::find(&args.model, console).await?;
+    let found = Model::find_any(&args.model, "main", console).await?;
+    found.require_size(false, console)?;
     let (model, market) = (&found.architecture, market(&args, console).await?);
     let (mut workload, fixed) = args.engine.plan(model, args.task)?;
     workload.optimizer = args.optimizer.unwrap_or(workload.optimizer);
@@ -205,6 +208,8 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
         .collect();
     let report = Report {
         model_type: model.model_type.clone(),
+        basis: model.basis,
+        margin: model.basis.margin(),
         parameters: model.total() as u64,
         active_parameters: model.active() as u64,
         model_context: model.context_max,
@@ -225,6 +230,7 @@ fn notes(model: &Architecture, workload: &Workload, first: Option<&Choice<'_>>, 
     let quant = render::word(&workload.quant);
     let beyond = model.context_max.filter(|trained| *trained < workload.context);
     let all = [
+        model.basis.caveat().map(|caveat| format!("This is {caveat}.")),
         first.is_none().then(|| match market.is_cluster {
             true => "Nothing in the cluster fits; try a shorter context, --quant, or --catalog.".to_owned(),
             false => "Nothing fits; try a shorter context, --quant, or other parallelism.".to_owned(),

@@ -1,17 +1,18 @@
 //! What `fit`, `finetune` and `service create --model` share: finding a model's config, and the GPUs that it could run on.
 
+mod hub;
 pub(super) mod market;
+pub(super) mod preflight;
 
 use std::ffi::OsString;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use holdfast_base::{error, text};
-use holdfast_model::architecture::Architecture;
+use holdfast_base::text;
+use holdfast_model::architecture::{Architecture, Basis};
+use holdfast_model::config;
 use holdfast_model::sizing::CONTEXT_MAX;
 use holdfast_proto::download::MODELS_VARIABLE;
-use reqwest::StatusCode;
 use serde_json::Value;
 
 use super::console::Console;
@@ -20,8 +21,8 @@ use super::lease::LeaseArgs;
 
 /// Configs with a list of every quantised module reach a megabyte.
 const CONFIG_BYTES_MAX: u64 = 16 << 20;
-const HUB: &str = "https://huggingface.co";
-const HUB_TIMEOUT: Duration = Duration::from_secs(30);
+/// Where NVIDIA's checkpoints state their format.
+const QUANT_CONFIG: &str = "hf_quant_config.json";
 const ADAPTER_CONFIG: &str = "adapter_config.json";
 
 /// Where a model's weights are.
@@ -38,6 +39,9 @@ pub(super) struct Model {
     pub(super) weights: Weights,
     /// The directory and rank of a LoRA adapter, whose base model the other members describe.
     pub(super) adapter: Option<(PathBuf, u32)>,
+    config: Value,
+    /// Why the config alone gives no exact size.
+    problem: Option<String>,
 }
 
 /// A local file and its path in an upload.
@@ -104,7 +108,7 @@ pub(super) fn read(path: &Path, limit: u64) -> Result<Vec<u8>, CliError> {
 
 fn parse(name: &str, bytes: &[u8]) -> Result<Value, CliError> {
     let text = text::decode_strictly(bytes).ok_or_else(|| CliError::Usage(format!("{name} is not UTF-8 text")))?;
-    serde_json::from_str(&text).map_err(|error| CliError::Usage(format!("{name}: invalid JSON: {error}")))
+    config::from_python(&text).map_err(|error| CliError::Usage(format!("{name}: invalid JSON: {error}")))
 }
 
 pub(super) fn read_json(path: &Path, limit: u64) -> Result<Value, CliError> {
@@ -112,8 +116,32 @@ pub(super) fn read_json(path: &Path, limit: u64) -> Result<Value, CliError> {
 }
 
 impl Model {
-    /// Finds a model by a directory, a config file, or a name on the hub.
+    /// Finds a model whose architecture is modelled.
     pub(super) async fn find(name: &str, console: &Console<'_>) -> Result<Self, CliError> {
+        let mut found = Self::find_any(name, "main", console).await?;
+        found.problem.take().map_or(Ok(found), |why| Err(CliError::Usage(why)))
+    }
+
+    /// Fails if the model has no size, unless the user has named the GPUs to run it on.
+    pub(super) fn require_size(&self, has_gpus: bool, console: &mut Console<'_>) -> Result<(), CliError> {
+        match self
+            .problem
+            .as_ref()
+            .filter(|_| self.architecture.basis == Basis::Unknown)
+        {
+            Some(why) if has_gpus => console.tell(&format!("warning: cannot size {why}")),
+            Some(why) => {
+                return Err(CliError::Usage(format!(
+                    "{why}; to serve or fine-tune it without sizing, name the GPUs, such as 2xh100"
+                )));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Finds a model by a directory, a config file, or a name on the hub, and sizes it as well as possible.
+    pub(super) async fn find_any(name: &str, revision: &str, console: &Console<'_>) -> Result<Self, CliError> {
         let (adapter, base) = match Path::new(name).join(ADAPTER_CONFIG) {
             file if file.is_file() && !file.with_file_name("config.json").exists() => {
                 let config = read_json(&file, CONFIG_BYTES_MAX)?;
@@ -127,32 +155,21 @@ impl Model {
             }
             _ => (None, name.to_owned()),
         };
-        let (config, weights) = match PathBuf::from(&base) {
-            path if path.is_dir() => (
-                read_json(&path.join("config.json"), CONFIG_BYTES_MAX)?,
-                Weights::Directory(path),
-            ),
-            path if path.exists() => (read_json(&path, CONFIG_BYTES_MAX)?, Weights::Absent),
-            _ => {
-                let name = hub_name(&base).ok_or_else(|| {
-                    CliError::Usage(format!(
-                        "`{base}` is no file or directory, and no Hugging Face name such as Qwen/Qwen3-32B"
-                    ))
-                })?;
-                (
-                    parse(
-                        name,
-                        &fetch(name, &format!("{name}/resolve/main/config.json"), console).await?,
-                    )?,
-                    Weights::Hub(name.to_owned()),
-                )
-            }
+        let revision = &revision.replace('/', "%2F");
+        let (config, weights) = read_config(&base, revision, console).await?;
+        let parsed = Architecture::parse(&config);
+        let problem = parsed.as_ref().err().map(|error| format!("{base}: {error}"));
+        let architecture = match parsed.ok().or_else(|| Architecture::from_similar(&config)) {
+            Some(architecture) => architecture,
+            None => Architecture::from_files(&config, &weights.sizes(revision, console).await)
+                .unwrap_or_else(|| Architecture::without_size(&config)),
         };
-        let architecture = Architecture::parse(&config).map_err(|error| CliError::Usage(format!("{base}: {error}")))?;
         Ok(Self {
             architecture,
             weights,
             adapter,
+            config,
+            problem,
         })
     }
 
@@ -174,6 +191,68 @@ impl Model {
     }
 }
 
+impl Weights {
+    /// The names and sizes of the model's files, as far as they can be listed.
+    async fn sizes(&self, revision: &str, console: &Console<'_>) -> Vec<(String, u64)> {
+        match self {
+            Self::Hub(name) => hub::sizes(name, revision, console).await,
+            Self::Directory(directory) => {
+                let entries = directory.read_dir().into_iter().flatten().flatten();
+                entries
+                    .filter_map(|entry| {
+                        Some((
+                            entry.file_name().into_string().ok()?,
+                            entry.path().metadata().ok()?.len(),
+                        ))
+                    })
+                    .collect()
+            }
+            Self::Absent => Vec::new(),
+        }
+    }
+}
+
+/// Returns a model's config, with the `quantization` of its [`QUANT_CONFIG`].
+async fn read_config(model: &str, revision: &str, console: &Console<'_>) -> Result<(Value, Weights), CliError> {
+    let local = |file: &Path| {
+        // `NAME_config.json` goes with `NAME_hf_quant_config.json`.
+        let prefix = file.to_str().and_then(|path| path.strip_suffix("config.json"));
+        let beside = prefix
+            .map(|prefix| PathBuf::from(format!("{prefix}{QUANT_CONFIG}")))
+            .filter(|path| path.exists());
+        let quant = beside.map(|path| read_json(&path, CONFIG_BYTES_MAX)).transpose()?;
+        Ok::<_, CliError>((read_json(file, CONFIG_BYTES_MAX)?, quant))
+    };
+    let ((mut config, quant), weights) = match PathBuf::from(model) {
+        path if path.is_dir() => (local(&path.join("config.json"))?, Weights::Directory(path)),
+        path if path.exists() => (local(&path)?, Weights::Absent),
+        _ => {
+            let name = hub_name(model).ok_or_else(|| {
+                CliError::Usage(format!(
+                    "`{model}` is no file or directory, and no Hugging Face name such as Qwen/Qwen3-32B"
+                ))
+            })?;
+            let files = format!("{name}/resolve/{revision}");
+            let config = hub::json(name, &format!("{files}/config.json"), console).await?;
+            let quant = hub::optional_json(name, &format!("{files}/{QUANT_CONFIG}"), console).await?;
+            ((config, quant), Weights::Hub(name.to_owned()))
+        }
+    };
+    if let Some(quant) = quant.filter(|_| config.is_object()) {
+        let flat = quant.get("quant_algo").map(|_| &quant);
+        config["quantization"] = flat.unwrap_or(&quant["quantization"]).clone();
+    }
+    Ok((config, weights))
+}
+
+/// An offline workload brings its own copy, which may be of an older commit.
+fn is_offline(lease: &LeaseArgs) -> bool {
+    lease
+        .env
+        .iter()
+        .any(|(name, value)| name == "HF_HUB_OFFLINE" && value != "0")
+}
+
 /// Returns the variables by which a workload gets a hub model: its mirror, and the commit that `revision` has now.
 pub(super) async fn pin(
     weights: &Weights,
@@ -182,19 +261,11 @@ pub(super) async fn pin(
     console: &mut Console<'_>,
 ) -> Vec<(&'static str, String)> {
     let mut settings = Vec::from_iter(mirror(console));
-    // An offline workload brings its own copy, which may be of an older commit.
-    let is_offline = lease
-        .env
-        .iter()
-        .any(|(name, value)| name == "HF_HUB_OFFLINE" && value != "0");
     if let Weights::Hub(name) = weights
-        && !is_offline
+        && !is_offline(lease)
     {
         let path = format!("api/models/{name}/revision/{}", revision.replace('/', "%2F"));
-        let found = fetch(name, &path, console)
-            .await
-            .and_then(|bytes| parse(name, &bytes))
-            .unwrap_or_default();
+        let found = hub::json(name, &path, console).await.unwrap_or_default();
         let commit = found["sha"].as_str().unwrap_or_else(|| {
             console.tell(&format!(
                 "warning: the hub names no commit of {name}, so each start follows `{revision}`"
@@ -256,44 +327,6 @@ fn hub_name(text: &str) -> Option<&str> {
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     };
     (name.split('/').count() <= 2 && name.split('/').all(is_part) && !name.ends_with(".json")).then_some(name)
-}
-
-async fn fetch(name: &str, path: &str, console: &Console<'_>) -> Result<Vec<u8>, CliError> {
-    let hub = mirror(console).map_or(HUB.to_owned(), |(_, url)| url);
-    let failed = |why: String| CliError::Usage(format!("cannot get the config of {name} from {hub}: {why}"));
-    let unreachable = |cause: reqwest::Error| {
-        failed(format!(
-            "{}; pass the model's config.json instead",
-            error::chain(&cause.without_url())
-        ))
-    };
-    let tls = holdfast_net::tls::web_client().map_err(|cause| failed(error::chain(&cause)))?;
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .timeout(HUB_TIMEOUT)
-        .build()
-        .map_err(unreachable)?;
-    let mut request = client.get(format!("{}/{path}", hub.trim_end_matches('/')));
-    if let Some(token) = (console.env)("HF_TOKEN").filter(|token| !token.is_empty()) {
-        request = request.bearer_auth(token);
-    }
-    let (mut response, mut bytes) = (request.send().await.map_err(unreachable)?, Vec::new());
-    match response.status() {
-        StatusCode::OK => {}
-        status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-            return Err(failed(format!(
-                "{status}; check the name, and set HF_TOKEN for a gated model"
-            )));
-        }
-        status => return Err(failed(status.to_string())),
-    }
-    while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
-        bytes.extend(chunk);
-        if bytes.len() as u64 > CONFIG_BYTES_MAX {
-            return Err(failed("it is too large".to_owned()));
-        }
-    }
-    Ok(bytes)
 }
 
 #[cfg(test)]

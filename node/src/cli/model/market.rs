@@ -5,7 +5,7 @@ use holdfast_client::Client;
 use holdfast_client::wire::offer::OfferList;
 use holdfast_client::wire::preview::Preview;
 use holdfast_device::catalog::{self, Fabric, GpuModel};
-use holdfast_model::architecture::Architecture;
+use holdfast_model::architecture::{Architecture, Basis};
 use holdfast_model::search::{Fixed, Search};
 use holdfast_model::sizing::{Case, GIB, Gpu, Quant, Task, Verdict, Workload};
 use holdfast_proto::id::Name;
@@ -174,7 +174,17 @@ impl Choice<'_> {
         let (needed, usable) = (estimate.memory.total() / GIB, estimate.usable_bytes as f64 / GIB);
         let line = format!("{}: needs {needed:.1} of {usable:.1} GiB on each GPU", self.devices());
         lease.shape = self.shaped(lease.shape.clone());
+        let basis = self.case.model.basis;
+        if let Some(caveat) = basis.caveat() {
+            let doubt = if estimate.verdict == Verdict::Fits {
+                ""
+            } else {
+                ", so it may not fit"
+            };
+            return Ok(format!("warning: {line}{doubt}; this is {caveat}"));
+        }
         match estimate.verdict {
+            _ if basis == Basis::Unknown => Ok(format!("{}: not checked against the model's size", self.devices())),
             Verdict::Fits => Ok(line),
             Verdict::Borderline => Ok(format!("warning: {line}, which is borderline")),
             Verdict::No => Err(CliError::Usage(format!(

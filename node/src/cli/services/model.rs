@@ -11,7 +11,7 @@ use crate::cli::error::CliError;
 use crate::cli::fit::EngineArgs;
 use crate::cli::lease::LeaseArgs;
 use crate::cli::model::market::{Choice, Market};
-use crate::cli::model::{self, Model};
+use crate::cli::model::{self, Model, preflight};
 use crate::cli::upload::Upload;
 use crate::cli::{recipe, render, resource};
 
@@ -49,7 +49,9 @@ pub(super) async fn prepare(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Engine, CliError> {
-    let found = Model::find(wanted.model, console).await?;
+    let found = Model::find_any(wanted.model, revision(&lease.command), console).await?;
+    found.require_size(wanted.has_gpus, console)?;
+    preflight::token(&found, lease, client, console).await?;
     let ((source, files), plan) = (
         found.for_workload()?,
         wanted.flags.plan(&found.architecture, Task::Inference)?,
@@ -71,6 +73,11 @@ pub(super) async fn prepare(
         .ok_or_else(|| CliError::Usage("no GPUs of this cluster fit the model; see `holdfast fit`".to_owned()))?;
     console.tell(&choice.apply(lease)?);
     let (mut flags, mut name) = (vllm_flags(&choice.case), wanted.name.to_owned());
+    if let Some(tokens) = wanted.flags.context_length
+        && !flags.iter().any(|flag| flag == "--max-model-len")
+    {
+        flags.extend(["--max-model-len".to_owned(), tokens.to_string()]);
+    }
     if let Some((_, rank)) = found.adapter.as_ref().filter(|_| !choice.stock.is_simulated) {
         let rank = LORA_RANKS.into_iter().find(|allowed| allowed >= rank).unwrap_or(*rank);
         flags.extend([
@@ -99,6 +106,7 @@ pub(super) async fn prepare(
         lease.command.extend(flags);
         options
     };
+    preflight::engine(&found, &choice, lease, client, console).await?;
     Ok(Engine {
         upload: Upload::of_files(files)?,
         health: options.health,

@@ -1,0 +1,105 @@
+//! Failures that a model's workload would otherwise meet on billed time.
+
+use holdfast_client::Client;
+use holdfast_client::wire::job::{ImageList, SecretList};
+use holdfast_client::wire::node::NodeList;
+use holdfast_model::engine::{TooOld, too_old};
+
+use super::market::Choice;
+use super::{Model, Weights, hub};
+use crate::cli::console::Console;
+use crate::cli::error::CliError;
+use crate::cli::lease::LeaseArgs;
+
+/// Fails if the hub wants a token for the model, and the tenant has none to give to the workload.
+pub(in crate::cli) async fn token(
+    model: &Model,
+    lease: &LeaseArgs,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let Weights::Hub(name) = &model.weights else {
+        return Ok(());
+    };
+    let has_variable = lease
+        .env
+        .iter()
+        .any(|(name, value)| name == hub::TOKEN && !value.is_empty());
+    if has_variable || super::is_offline(lease) || !hub::is_gated(name, console).await {
+        return Ok(());
+    }
+    let query = lease
+        .shape
+        .place
+        .tenant
+        .as_ref()
+        .map(|tenant| format!("?tenant={tenant}"));
+    let stored: SecretList = client
+        .get(&format!("/v1/secrets{}", query.unwrap_or_default()))
+        .await?
+        .body;
+    if !stored.secrets.iter().any(|secret| secret == hub::TOKEN) {
+        return Err(CliError::Usage(format!(
+            "{name} is gated or private, and your local token does not reach the cluster; run `holdfast secret set HF_TOKEN`, \
+             and pass --secret HF_TOKEN"
+        )));
+    }
+    console.tell(&format!("{name} is gated or private; it needs --secret HF_TOKEN"));
+    Ok(())
+}
+
+/// The references that an image resolves to for these GPUs, one for each node's driver.
+async fn references(image: &str, choice: &Choice<'_>, client: &Client) -> Result<Vec<String>, CliError> {
+    let catalog: ImageList = client.get("/v1/images").await?.body;
+    let Some(listed) = catalog
+        .images
+        .iter()
+        .find(|listed| listed.name.as_str().eq_ignore_ascii_case(image))
+    else {
+        return Ok(vec![image.to_owned()]);
+    };
+    let nodes = client.get::<NodeList>("/v1/nodes").await?.body.nodes;
+    let resolved = nodes.iter().filter(|node| node.devices > 0).filter_map(|node| {
+        let cuda = node.host.as_ref().and_then(|host| host.cuda_version.as_deref());
+        listed
+            .variants
+            .iter()
+            .find(|variant| variant.fits_gpu(choice.stock.gpu.compute_capability) && variant.fits_driver(cuda))
+    });
+    Ok(resolved.map(|variant| variant.reference.clone()).collect())
+}
+
+/// Fails if the lease's vLLM is too old on every node, and warns if it may be.
+pub(in crate::cli) async fn engine(
+    model: &Model,
+    choice: &Choice<'_>,
+    lease: &LeaseArgs,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    let Some(image) = &lease.job.image else {
+        return Ok(());
+    };
+    let references = references(image, choice, client).await?;
+    let judge = |reference: &String| too_old(reference, &model.config, lease.shape.nodes.unwrap_or(1));
+    let Some((reference, why)) = references
+        .iter()
+        .find_map(|reference| Some((reference, judge(reference)?)))
+    else {
+        return Ok(());
+    };
+    // vLLM can run an architecture that it lacks through transformers.
+    let has_fallback = lease.command.iter().any(|flag| flag.starts_with("--model-impl"));
+    let is_fatal = |why| why == TooOld::Nodes || (why == TooOld::Architecture && !has_fallback);
+    let line = format!(
+        "{reference} {why}; name a newer --image, or see `holdfast image list` for the GPUs and drivers that get one"
+    );
+    if references
+        .iter()
+        .all(|reference| judge(reference).is_some_and(is_fatal))
+    {
+        return Err(CliError::Usage(line));
+    }
+    console.tell(&format!("warning: {line}"));
+    Ok(())
+}
