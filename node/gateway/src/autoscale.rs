@@ -3,6 +3,11 @@
 //! Concurrency over its target says that instances are needed, but overstates how many: during a burst, most open requests are
 //! only queueing. So the count is also bounded by how much faster work arrives than the ready instances finish it. That needs no
 //! model of the engine. The highest count is then held for the scale-down delay, because a cold start costs minutes.
+//!
+//! With a latency goal, `capacity` chooses the count, and that rule only keeps instances below their concurrency limit.
+
+mod capacity;
+mod report;
 
 use std::collections::VecDeque;
 
@@ -10,6 +15,12 @@ use holdfast_proto::service::{Schedule, ServiceSettings};
 use holdfast_proto::time::Span;
 use serde::{Deserialize, Serialize};
 
+use self::capacity::Estimator;
+pub(crate) use self::report::{Report, Timing};
+
+/// The goal for the time to the first byte, unless the service has its own.
+#[doc(hidden)]
+pub const LATENCY_GOAL_MS: u64 = 2_000;
 /// Time between two measurements.
 pub const PERIOD_MS: u64 = 500;
 /// Concurrency is averaged over this long.
@@ -66,9 +77,26 @@ pub struct Autoscaler {
     /// The desired number as last seen and when it changed, and the last decision.
     seen: Option<(u32, u64)>,
     decided: Option<u32>,
+    /// Set while the service scales on latency.
+    estimator: Option<Estimator>,
+    /// Open requests whose latency is unknown.
+    untimed: f64,
 }
 
 impl Autoscaler {
+    /// Takes one period's latencies, before [`Self::decide`]. Without a goal, that goes by concurrency alone.
+    pub(crate) fn observe(&mut self, now_ms: u64, goal_ms: Option<u64>, fleet: Fleet, report: &Report) {
+        let Some(goal_ms) = goal_ms else {
+            (self.estimator, self.untimed) = (None, 0.0);
+            return;
+        };
+        let timing = report.timing.unwrap_or_default();
+        self.untimed = timing.untimed;
+        self.estimator
+            .get_or_insert_default()
+            .observe(now_ms, goal_ms, fleet.ready, report.load, timing);
+    }
+
     /// Takes one period's load. Returns the number of instances and the reason, if that differs from `fleet.desired`.
     pub fn decide(
         &mut self,
@@ -93,24 +121,31 @@ impl Autoscaler {
         {
             self.samples.pop_front();
         }
-        let target = settings.target_concurrency.min(settings.concurrency_max);
-        let (need, concurrency) = self.need(now_ms, f64::from(target));
+        let (need, concurrency, target) = self.need_by_concurrency(now_ms, settings);
         self.hold(now_ms, need);
         self.peaks
             .retain(|(at_ms, _)| now_ms < at_ms + settings.scale_down_after_ms);
-        let peak = self.peaks.front().map_or(0, |(_, need)| *need);
+        let held = self.peaks.front().map_or(0, |(_, need)| *need);
+        let resized_ms = self.seen.map_or(now_ms, |(_, at_ms)| at_ms);
+        let (learned, goal_ms) = self.estimator.as_mut().map_or((0, 0), |estimator| {
+            let need = estimator.need(now_ms, settings.scale_down_after_ms, fleet, resized_ms);
+            (need, estimator.goal_ms())
+        });
+        let peak = held.max(learned);
         let to = peak
             .max(scheduled)
             .max(settings.instances_min)
             .min(settings.instances_max);
-        let is_cooling = self
-            .seen
-            .is_some_and(|(_, at_ms)| now_ms < at_ms + COOLDOWN_MS.min(settings.scale_down_after_ms));
+        let is_cooling = now_ms < resized_ms + COOLDOWN_MS.min(settings.scale_down_after_ms);
         let delay = Span(settings.scale_down_after_ms);
         let reason = match to {
             _ if to == fleet.desired || (to < fleet.desired && (is_cooling || fleet.starting > 0)) => return None,
             _ if to > fleet.desired && scheduled > peak => format!("a schedule keeps {scheduled} running"),
             _ if to > fleet.desired && fleet.desired == 0 => "a request arrived".to_owned(),
+            _ if to > fleet.desired && learned > held => format!(
+                "{concurrency:.0} concurrent requests on {} ready, with a goal of {goal_ms} ms to the first byte",
+                fleet.ready
+            ),
             _ if to > fleet.desired => format!(
                 "{concurrency:.0} concurrent requests on {} ready, with a target of {target} each",
                 fleet.ready
@@ -120,6 +155,23 @@ impl Autoscaler {
         };
         self.decided = Some(to);
         Some((to, reason))
+    }
+
+    /// Returns the instances that the open requests need, the concurrency, and the target that applies.
+    fn need_by_concurrency(&self, now_ms: u64, settings: &ServiceSettings) -> (u32, f64, u32) {
+        let limit = settings.concurrency_max;
+        let fixed = settings.target_concurrency.min(limit);
+        // 80 % of the limit adds instances before requests are rejected.
+        let target = if self.estimator.is_some() {
+            limit - limit / 5
+        } else {
+            fixed
+        };
+        let (need, concurrency) = self.need(now_ms, f64::from(target));
+        match (self.untimed / f64::from(fixed)).ceil() as u32 {
+            untimed if untimed > need => (untimed, self.untimed, fixed),
+            _ => (need, concurrency, target),
+        }
     }
 
     fn hold(&mut self, now_ms: u64, need: u32) {

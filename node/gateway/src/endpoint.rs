@@ -7,10 +7,11 @@ use holdfast_base::env::OsClock;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
 use holdfast_proto::service::{LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
 use holdfast_proto::time::Timestamp;
+use hyper::StatusCode;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::autoscale::Load;
+use crate::autoscale::{Load, Report, Timing};
 use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
 use crate::error::Error;
 use crate::lock;
@@ -65,6 +66,10 @@ pub(crate) struct Live {
     rejected: u32,
     arrived: u64,
     served: u64,
+    timing: Timing,
+    /// Requests on instances that have no first byte yet.
+    pending: u32,
+    sockets: u32,
     /// Ends the open requests of a key or token when it is revoked.
     pub(crate) callers: HashMap<TokenId, CancellationToken>,
     /// Since the last rollup.
@@ -109,6 +114,9 @@ impl Endpoint {
             rejected: 0,
             arrived: 0,
             served: 0,
+            timing: Timing::default(),
+            pending: 0,
+            sockets: 0,
             callers: HashMap::new(),
             usage: HashMap::new(),
             latency: Default::default(),
@@ -140,7 +148,7 @@ impl Endpoint {
     }
 
     /// Returns the load since the last call.
-    pub(crate) fn sample(&self) -> Load {
+    pub(crate) fn sample(&self) -> Report {
         let (mut live, now_us) = (lock(&self.live), OsClock.boot_us());
         let open = live.open;
         live.set_open(open, now_us);
@@ -152,7 +160,12 @@ impl Endpoint {
             served: live.served as f64 * 1e6 / elapsed_us,
         };
         (live.area, live.rejected, live.arrived, live.served, live.sampled_us) = (0, 0, 0, 0, now_us);
-        load
+        let timing = Some(Timing {
+            pending: live.pending,
+            untimed: live.sockets.into(),
+            ..std::mem::take(&mut live.timing)
+        });
+        Report { load, timing }
     }
 }
 
@@ -165,6 +178,9 @@ pub(crate) struct Ticket {
     began_us: u64,
     /// Its instance, and the work that it counts for there.
     assigned: Option<(LeaseId, u64)>,
+    /// Until its first byte: when it was assigned, and whether the instance was idle.
+    pending: Option<(u64, bool)>,
+    status: Option<StatusCode>,
     is_waiting: bool,
     has_responded: bool,
     pub(crate) revoked: CancellationToken,
@@ -191,6 +207,8 @@ impl Ticket {
             prompt,
             began_us,
             assigned: None,
+            pending: None,
+            status: None,
             is_waiting: false,
             has_responded: false,
             revoked,
@@ -224,6 +242,7 @@ impl Ticket {
             live.outstanding.entry(target.lease).or_default(),
             REQUEST_WORK + self.prompt,
         );
+        live.pending += u32::from(self.pending.replace((now_us, load.requests == 0)).is_none());
         (load.requests, load.work) = (load.requests + 1, load.work + work);
         live.waiting -= u32::from(std::mem::take(&mut self.is_waiting));
         self.assigned = Some((target.lease, work));
@@ -233,6 +252,7 @@ impl Ticket {
     /// Takes the request off its instance, which is then avoided for `avoid_us`.
     pub(crate) fn withdraw(&mut self, avoid_us: u64) {
         let mut live = lock(&self.endpoint.live);
+        live.pending -= u32::from(self.pending.take().is_some());
         if let Some(load) = unassign(&mut live, self.assigned.take()) {
             load.down_until_us = load.down_until_us.max(OsClock.boot_us() + avoid_us);
         }
@@ -266,14 +286,32 @@ impl Ticket {
         lock(&self.endpoint.live).rejected += u32::from(matches!(error, Error::Overloaded | Error::QueueFull));
     }
 
+    /// The instance has sent the head of its response.
+    pub(crate) fn set_status(&mut self, status: StatusCode) {
+        self.status = Some(status);
+        self.counts.errors = u64::from(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
+        if status == StatusCode::SWITCHING_PROTOCOLS {
+            lock(&self.endpoint.live).sockets += 1;
+        }
+    }
+
     /// The first byte of the response is there, so the instance has processed the prompt.
     pub(crate) fn respond(&mut self) {
         if std::mem::replace(&mut self.has_responded, true) {
             return;
         }
-        let latency_us = OsClock.boot_us().saturating_sub(self.began_us);
+        let now_us = OsClock.boot_us();
+        let latency_us = now_us.saturating_sub(self.began_us);
         let (mut live, bucket) = (lock(&self.endpoint.live), latency_bucket(latency_us));
         live.served += REQUEST_WORK + self.prompt;
+        if let Some((assigned_us, was_idle)) = self.pending.take() {
+            let is_served = self.counts.errors == 0;
+            let work = if is_served { REQUEST_WORK + self.prompt } else { 0 };
+            live.pending -= 1;
+            live.timing
+                .record(now_us.saturating_sub(assigned_us), work, was_idle && is_served);
+            live.timing.throttled += u32::from(self.status == Some(StatusCode::TOO_MANY_REQUESTS));
+        }
         live.latency[bucket] += 1;
         live.totals.latency[bucket] += 1;
         live.totals.latency_sum_us += latency_us;
@@ -296,7 +334,14 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         let mut live = lock(&self.endpoint.live);
         let open = live.open - 1;
-        live.set_open(open, OsClock.boot_us());
+        let now_us = OsClock.boot_us();
+        live.set_open(open, now_us);
+        live.sockets -= u32::from(self.status == Some(StatusCode::SWITCHING_PROTOCOLS));
+        if let Some((assigned_us, was_idle)) = self.pending {
+            // Clients that time out must not hide a queue.
+            live.pending -= 1;
+            live.timing.record(now_us.saturating_sub(assigned_us), 0, was_idle);
+        }
         live.waiting -= u32::from(self.is_waiting);
         live.usage.entry(self.key).or_default().add(&self.counts);
         live.totals.counts.add(&self.counts);

@@ -30,7 +30,7 @@ pub(crate) fn pass_on(
     // An HTTP/1.0 server's version would end the client's keep-alive, and with it the means to tell a cut-off response.
     *response.version_mut() = Version::HTTP_11;
     if let Some(ticket) = &mut ticket {
-        ticket.counts.errors = u64::from(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
+        ticket.set_status(status);
     }
     match upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) {
         Some(client) => drop(tokio::spawn(splice(

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::Class;
-use holdfast_proto::service::{ServiceAction, ServiceName};
+use holdfast_proto::service::{ScalingSignal, ServiceAction, ServiceName};
 use holdfast_storage::machine::service::Phase;
 
 use crate::auth::valid_token;
-use crate::autoscale::{Autoscaler, Fleet, Load, PERIOD_MS, scheduled_minimum};
+use crate::autoscale::{Autoscaler, Fleet, LATENCY_GOAL_MS, Load, PERIOD_MS, Report, scheduled_minimum};
 use crate::context::Context;
 use crate::lock;
 
@@ -31,7 +31,7 @@ pub(crate) async fn run(context: Arc<Context>) {
             .endpoints
             .values()
             .map(|endpoint| (endpoint.name.clone(), endpoint.sample()));
-        let loads: Vec<_> = loads.filter(|(_, load)| *load != Load::default()).collect();
+        let loads: Vec<_> = loads.filter(|(_, report)| report.load != Load::default()).collect();
         let has_news = std::mem::replace(&mut was_loaded, !loads.is_empty()) || was_loaded;
         if leadership.own_term_applied {
             lock(&context.loads).insert(context.parts.node, (OsClock.boot_ms(), loads));
@@ -68,7 +68,7 @@ fn end_revoked(context: &Context) {
 
 fn decide(context: &Arc<Context>, autoscalers: &mut BTreeMap<(ServiceName, u64), Autoscaler>) {
     let (state, now_ms) = (context.parts.source.state(), OsClock.boot_ms());
-    let mut totals: BTreeMap<ServiceName, Load> = BTreeMap::new();
+    let mut totals: BTreeMap<ServiceName, Report> = BTreeMap::new();
     let mut reports = lock(&context.loads);
     reports.retain(|_, (at_ms, _)| now_ms < *at_ms + REPORT_AGE_MS_MAX);
     for (name, load) in reports.values().flat_map(|(_, loads)| loads) {
@@ -93,8 +93,11 @@ fn decide(context: &Arc<Context>, autoscalers: &mut BTreeMap<(ServiceName, u64),
             starting: count(Phase::Starting),
         };
         let floor = scheduled_minimum(&service.settings.schedules, OsClock.wall_ms());
-        let load = totals.get(name).copied().unwrap_or_default();
-        if let Some((to, reason)) = autoscaler.decide(now_ms, &service.settings, floor, fleet, load) {
+        let report = totals.get(name).copied().unwrap_or_default();
+        let goal_ms = (service.options.scale_on == Some(ScalingSignal::Latency))
+            .then(|| service.options.latency_goal_ms.unwrap_or(LATENCY_GOAL_MS));
+        autoscaler.observe(now_ms, goal_ms, fleet, &report);
+        if let Some((to, reason)) = autoscaler.decide(now_ms, &service.settings, floor, fleet, report.load) {
             let (context, name) = (context.clone(), name.clone());
             tokio::spawn(async move { context.propose(&name, ServiceAction::Scale { to, reason }).await });
         }

@@ -9,7 +9,7 @@ use holdfast_proto::id::LeaseId;
 use holdfast_proto::service::ServiceSettings;
 use serde::Serialize;
 
-use crate::autoscale::{Autoscaler, Fleet, Load, PERIOD_MS};
+use crate::autoscale::{Autoscaler, Fleet, Load, PERIOD_MS, Report, Timing};
 use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
 
 /// Prompt tokens in one iteration.
@@ -77,6 +77,8 @@ struct Running {
     request: Request,
     prompt_left: u64,
     generated: u64,
+    assigned_us: u64,
+    was_idle: bool,
     first_token_us: u64,
 }
 
@@ -97,6 +99,7 @@ struct Tally {
     area: u64,
     arrived: u64,
     served: u64,
+    timing: Timing,
 }
 
 impl Instance {
@@ -141,6 +144,11 @@ impl Running {
         if self.generated == 0 {
             self.first_token_us = now_us;
             tally.served += REQUEST_WORK + self.request.input;
+            tally.timing.record(
+                now_us - self.assigned_us,
+                REQUEST_WORK + self.request.input,
+                self.was_idle,
+            );
         }
         self.generated += 1;
         let is_done = self.generated >= self.request.output;
@@ -186,6 +194,8 @@ impl World<'_> {
                     request,
                     prompt_left: request.input,
                     generated: 0,
+                    assigned_us: now_us,
+                    was_idle: instance.requests.is_empty(),
                     first_token_us: 0,
                 }),
                 None if is_cold && now_us - request.at_us < self.settings.queue_timeout_ms * 1_000 => {
@@ -227,19 +237,26 @@ impl World<'_> {
         }
     }
 
-    fn measure(&mut self) -> Load {
+    fn measure(&mut self) -> Report {
         let Tally {
             met,
             area,
             arrived,
             served,
+            mut timing,
         } = std::mem::take(&mut self.tally);
         self.tally.met = met;
         let per_second = |work: u64| work as f64 * 1e6 / PERIOD_US as f64;
-        Load {
+        let requests = self.instances.iter().flat_map(|instance| &instance.requests);
+        timing.pending = requests.filter(|running| running.generated == 0).count() as u32;
+        let load = Load {
             concurrency: area as f64 / PERIOD_US as f64 + self.waiting.len() as f64,
             arrived: per_second(arrived),
             served: per_second(served),
+        };
+        Report {
+            load,
+            timing: Some(timing),
         }
     }
 }
@@ -275,6 +292,17 @@ impl Hpa {
 /// Plays a trace that is sorted by arrival. A policy starts with its minimum, and at least one instance, ready.
 #[must_use]
 pub fn simulate(trace: &[Request], model: &Model, settings: &ServiceSettings, policy: Policy) -> Outcome {
+    play(trace, model, settings, policy, None)
+}
+
+/// Like [`simulate`] with [`Policy::Holdfast`], which scales on latency if there is a goal.
+#[doc(hidden)]
+#[must_use]
+pub fn autoscaled(trace: &[Request], model: &Model, settings: &ServiceSettings, goal_ms: Option<u64>) -> Outcome {
+    play(trace, model, settings, Policy::Holdfast, goal_ms)
+}
+
+fn play(trace: &[Request], model: &Model, settings: &ServiceSettings, policy: Policy, goal_ms: Option<u64>) -> Outcome {
     let mut world = World {
         model,
         settings,
@@ -301,13 +329,14 @@ pub fn simulate(trace: &[Request], model: &Model, settings: &ServiceSettings, po
             world.run_until(request.at_us);
         }
         world.run_until(now_us);
-        let (fleet, load) = (world.fleet(now_us), world.measure());
+        let (fleet, report) = (world.fleet(now_us), world.measure());
+        autoscaler.observe(now_us / 1_000, goal_ms, fleet, &report);
         let size = match policy {
             Policy::Holdfast => autoscaler
-                .decide(now_us / 1_000, settings, 0, fleet, load)
+                .decide(now_us / 1_000, settings, 0, fleet, report.load)
                 .map(|(to, _)| to),
             Policy::Hpa(target) => hpa
-                .decide(now_us, target, fleet, load)
+                .decide(now_us, target, fleet, report.load)
                 .map(|to| to.min(settings.instances_max).max(least)),
             Policy::Fixed(_) => None,
         };
@@ -340,6 +369,26 @@ mod tests {
             input: 2_000,
             output: 20,
         })
+    }
+
+    #[test]
+    fn on_latency_steady_chat_traffic_costs_little_more_than_a_fixed_size() {
+        let settings = ServiceSettings {
+            instances_max: 8,
+            ..ServiceSettings::default()
+        };
+        for (rate, fixed) in [(3, 1), (7, 2), (12, 3)] {
+            let trace = Vec::from_iter(steady(0, 1_200, rate).map(|request| Request {
+                input: 1_100,
+                output: 150 + request.at_us % 151,
+                ..request
+            }));
+            let ours = autoscaled(&trace, &MODEL, &settings, Some(2_000));
+            assert!(
+                ours.slo_percent > 90.0 && ours.instance_seconds <= fixed * 1_500,
+                "{rate}: {ours:?}"
+            );
+        }
     }
 
     #[test]

@@ -51,7 +51,10 @@ pub(super) struct ScalingArgs {
     /// A fixed number of instances, or a range such as 1-8 to autoscale within; 0-8 scales to zero [default: 1].
     #[arg(long, alias = "replicas", value_name = "RANGE")]
     pub(super) instances: Option<Instances>,
-    /// Add instances above this many concurrent requests on each [default: 8].
+    /// Run the fewest instances that send a response's first byte within this time [default: 2s].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "target_concurrency")]
+    latency_goal: Option<Span>,
+    /// Scale on concurrency instead: add instances above this many concurrent requests on each.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     target_concurrency: Option<u32>,
     /// Reject requests with 429 above this many on each instance [default: 256].
@@ -70,7 +73,7 @@ pub(super) struct ScalingArgs {
 
 impl ScalingArgs {
     pub(super) fn latency_goal(&self) -> Option<Span> {
-        None
+        self.latency_goal
     }
 
     /// The signal that the flags choose.

@@ -1,8 +1,9 @@
 //! Services as text.
 
 use holdfast_client::wire::service::{KeyView, ServiceList, ServiceView};
+use holdfast_gateway::autoscale::LATENCY_GOAL_MS;
 use holdfast_proto::billing::display;
-use holdfast_proto::service::RequestCounts;
+use holdfast_proto::service::{RequestCounts, ScalingSignal};
 
 use super::super::console::Console;
 use super::super::render::{command, fields, length, table, when};
@@ -11,6 +12,19 @@ use super::settings::schedule_text;
 
 /// Scaling decisions that `show` lists.
 const DECISIONS_SHOWN: usize = 5;
+
+fn latency_goal(view: &ServiceView) -> Option<String> {
+    let goal_ms = view.options.latency_goal_ms.unwrap_or(LATENCY_GOAL_MS);
+    (view.options.scale_on == Some(ScalingSignal::Latency)).then(|| format!("{goal_ms} ms to the first byte"))
+}
+
+fn concurrency(view: &ServiceView) -> String {
+    let limit = format!("at most {} per instance", view.settings.concurrency_max);
+    match view.options.scale_on {
+        Some(ScalingSignal::Latency) => limit,
+        _ => format!("target {}, {limit}", view.settings.target_concurrency),
+    }
+}
 
 fn range(view: &ServiceView) -> String {
     match (view.settings.instances_min, view.settings.instances_max) {
@@ -142,13 +156,8 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
         ),
         ("origins", origins(view)),
         ("instances", size(view)),
-        (
-            "concurrency",
-            format!(
-                "target {}, at most {} per instance",
-                settings.target_concurrency, settings.concurrency_max
-            ),
-        ),
+        ("latency goal", latency_goal(view).unwrap_or_default()),
+        ("concurrency", concurrency(view)),
         ("scale down", format!("after {}", length(settings.scale_down_after_ms))),
         (
             "schedules",

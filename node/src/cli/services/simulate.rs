@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use holdfast_base::duration;
 use holdfast_gateway::simulate::{self, Model, Outcome, Policy, Request};
-use holdfast_proto::service::{INSTANCES_MAX, ServiceSettings};
+use holdfast_proto::service::{INSTANCES_MAX, ScalingSignal, ServiceSettings};
 use holdfast_proto::time::Span;
 use holdfast_tools::table::{Table, TableError};
 use serde::Serialize;
@@ -22,7 +22,8 @@ const INSTANCES_DEFAULT_MAX: u32 = 8;
 
 const HELP: &str = "\
 TRACE is a CSV file with the columns `timestamp` (a date and time, or seconds), `input_tokens` and `output_tokens`; the Azure LLM \
-inference traces can be used as they are. --instances defaults to 1-8 here. Instances are modelled as continuous-batching engines, \
+inference and BurstGPT traces can be used as they are. --instances defaults to 1-8 here, and --latency-goal to --ttft. \
+Instances are modelled as continuous-batching engines, \
 so set --prefill-rate and --step from your own measurements.";
 
 /// The trace, the instances' speed and the objective.
@@ -63,6 +64,9 @@ struct Row {
 struct Report {
     requests: usize,
     duration_ms: u64,
+    /// Unset if the autoscaler goes by concurrency.
+    latency_goal_ms: Option<u64>,
+    warnings: Vec<String>,
     policies: Vec<Row>,
 }
 
@@ -86,17 +90,26 @@ fn time_us(text: &str) -> Option<i64> {
         .or_else(|| Some(date()?.as_microsecond()))
 }
 
-fn read(path: &Path) -> Result<Vec<Request>, TableError> {
+/// Returns the requests, and a warning about the columns that were not used.
+fn read(path: &Path) -> Result<(Vec<Request>, Option<String>), TableError> {
     let table = Table::open(path)?;
-    let column = |name, others: [&str; 2]| {
+    let name = |usual, others: &[&'static str]| {
         others
             .iter()
-            .find_map(|other| table.find(other))
-            .map_or_else(|| table.column(name), Ok)
+            .copied()
+            .find(|other| table.find(other).is_some())
+            .unwrap_or(usual)
     };
-    let time = column("timestamp", ["time", "arrived_at"])?;
-    let input = column("input_tokens", ["ContextTokens", "prompt_tokens"])?;
-    let output = column("output_tokens", ["GeneratedTokens", "completion_tokens"])?;
+    let names = [
+        name("timestamp", &["time", "arrived_at"]),
+        name("input_tokens", &["ContextTokens", "prompt_tokens", "Request tokens"]),
+        name(
+            "output_tokens",
+            &["GeneratedTokens", "completion_tokens", "Response tokens"],
+        ),
+    ];
+    let [time, input, output] = names.map(|name| table.column(name));
+    let (time, input, output) = (time?, input?, output?);
     let (mut rows, mut first, mut last) = (Vec::new(), i64::MAX, i64::MIN);
     for row in table.rows() {
         let row = row?;
@@ -113,17 +126,15 @@ fn read(path: &Path) -> Result<Vec<Request>, TableError> {
         ));
     }
     rows.sort_by_key(|(at, ..)| *at);
-    Ok(rows
-        .into_iter()
-        .map(|(at, input, output)| Request {
-            at_us: at.abs_diff(first),
-            input,
-            output,
-        })
-        .collect())
+    let requests = rows.into_iter().map(|(at, input, output)| Request {
+        at_us: at.abs_diff(first),
+        input,
+        output,
+    });
+    Ok((requests.collect(), table.ignored(&names)))
 }
 
-fn compare(trace: &[Request], model: &Model, settings: &ServiceSettings) -> Vec<Row> {
+fn compare(trace: &[Request], model: &Model, settings: &ServiceSettings, goal_ms: Option<u64>) -> Vec<Row> {
     let row = |policy, parameter, kind| Row {
         policy,
         parameter,
@@ -131,7 +142,11 @@ fn compare(trace: &[Request], model: &Model, settings: &ServiceSettings) -> Vec<
     };
     let target = settings.target_concurrency;
     let (ours, hpa) = (
-        row("holdfast", target, Policy::Holdfast),
+        Row {
+            policy: "holdfast",
+            parameter: target,
+            outcome: simulate::autoscaled(trace, model, settings, goal_ms),
+        },
         row("hpa", target, Policy::Hpa(target)),
     );
     let is_as_good = |row: &Row| row.outcome.slo_percent >= ours.outcome.slo_percent;
@@ -156,7 +171,10 @@ pub(in super::super) fn simulate(args: &SimulateArgs, console: &mut Console<'_>)
         ..ServiceSettings::default()
     };
     args.scaling.apply(&mut settings);
+    let goal = args.scaling.latency_goal().unwrap_or(args.ttft);
+    let latency_goal_ms = (args.scaling.signal() != Some(ScalingSignal::Concurrency)).then_some(goal.0);
     let spans = [
+        goal,
         args.cold_start,
         args.step,
         args.ttft,
@@ -172,7 +190,8 @@ pub(in super::super) fn simulate(args: &SimulateArgs, console: &mut Console<'_>)
             "a simulation takes 1 to {INSTANCES_MAX} instances, a step of 1ms to 10s, and durations up to a day"
         )));
     }
-    let trace = read(&args.trace).map_err(|error| CliError::Usage(holdfast_base::error::chain(&error)))?;
+    let (trace, warning) = read(&args.trace).map_err(|error| CliError::Usage(holdfast_base::error::chain(&error)))?;
+    warning.iter().for_each(|warning| console.tell(warning));
     let last = trace
         .last()
         .ok_or_else(|| CliError::Usage(format!("{} has no requests", args.trace.display())))?;
@@ -188,33 +207,40 @@ pub(in super::super) fn simulate(args: &SimulateArgs, console: &mut Console<'_>)
     let report = Report {
         requests: trace.len(),
         duration_ms: last.at_us / 1_000,
-        policies: compare(&trace, &model, &settings),
+        latency_goal_ms,
+        warnings: Vec::from_iter(warning),
+        policies: compare(&trace, &model, &settings, latency_goal_ms),
     };
-    console.show(&report, |console, report| {
-        let cells = |Row {
-                         policy,
-                         parameter,
-                         outcome,
-                     }: &Row| {
-            let name = match *policy {
-                "holdfast" => format!("Holdfast, target {parameter}"),
-                "hpa" => format!("Kubernetes HPA, target {parameter}"),
-                "hpa-tuned" => format!("cheapest HPA that does as well: target {parameter}"),
-                _ => format!("smallest fixed size that does as well: {parameter}"),
-            };
-            let hours = outcome.instance_seconds as f64 / 3_600.0;
-            vec![
-                name,
-                format!("{:.1} %", outcome.slo_percent),
-                format!("{hours:.2}"),
-                outcome.launches.to_string(),
-            ]
+    console.show(&report, text)
+}
+
+fn text(console: &Console<'_>, report: &Report) -> String {
+    let cells = |Row {
+                     policy,
+                     parameter,
+                     outcome,
+                 }: &Row| {
+        let name = match *policy {
+            "holdfast" => match report.latency_goal_ms {
+                Some(goal_ms) => format!("Holdfast, latency goal {goal_ms} ms"),
+                None => format!("Holdfast, target {parameter}"),
+            },
+            "hpa" => format!("Kubernetes HPA, target {parameter}"),
+            "hpa-tuned" => format!("cheapest HPA that does as well: target {parameter}"),
+            _ => format!("smallest fixed size that does as well: {parameter}"),
         };
-        let rows = table(
-            console.width,
-            &["POLICY", "SLO MET", "INSTANCE HOURS", "COLD STARTS"],
-            report.policies.iter().map(cells),
-        );
-        format!("{} requests in {}\n{rows}", report.requests, length(report.duration_ms))
-    })
+        let hours = outcome.instance_seconds as f64 / 3_600.0;
+        vec![
+            name,
+            format!("{:.1} %", outcome.slo_percent),
+            format!("{hours:.2}"),
+            outcome.launches.to_string(),
+        ]
+    };
+    let rows = table(
+        console.width,
+        &["POLICY", "SLO MET", "INSTANCE HOURS", "COLD STARTS"],
+        report.policies.iter().map(cells),
+    );
+    format!("{} requests in {}\n{rows}", report.requests, length(report.duration_ms))
 }

@@ -1,0 +1,316 @@
+//! Learns what one instance can serve, and sizes a service by it. Pure.
+//!
+//! Throughput equals capacity only while requests queue, so it is measured then. Recent arrivals are replayed through a fluid
+//! queue with that capacity, to find the fewest instances that would have met the latency goal. Steady traffic thus gets little
+//! headroom, and bursty traffic gets much.
+
+use std::collections::VecDeque;
+
+use super::{COOLDOWN_MS, Fleet, Load, PERIOD_MS, SUSTAINED_WINDOW_MS, Timing};
+
+/// Bounds the memory and the time that a replay takes.
+const HISTORY_MS: u64 = 600_000;
+/// Time between two replays, unless the instances are saturated.
+const REPLAY_PERIOD_MS: u64 = 5_000;
+/// The share of periods whose requests may miss the goal in a replay. Counting requests would chase spikes that are already over.
+const LATE_SHARE: f64 = 0.015;
+/// Rising traffic gets at most this factor of headroom, for its growth during a cold start.
+const TREND_MAX: f64 = 1.08;
+/// Hysteresis: a smaller size than the current one must stay below this share.
+const LATE_SHARE_TO_SHRINK: f64 = 0.002;
+/// The share of the goal that a replay allows for queueing. The rest is for the prompt, and for uneven balancing.
+const QUEUE_SHARE: f64 = 0.1;
+/// The slowest requests miss the goal when the mean is at about this share of it.
+const MEAN_SHARE: f64 = 0.5;
+/// The share of a long response's duration that a replay allows for queueing.
+const BATCH_SHARE: f64 = 0.4;
+/// An instance with less than this share of its concurrency at the goal has room, whatever the estimate of work says.
+const ROOM_SHARE: f64 = 0.8;
+/// More instances cannot beat an idle one, so the goal is at least this multiple of its latency.
+const IDLE_FACTOR: f64 = 2.0;
+/// A capacity is valid until the goal has risen by this factor.
+const GOAL_RISE_MAX: f64 = 1.5;
+/// The weight of the idle latency against a new sample of the same length.
+const IDLE_INERTIA: f64 = 4.0;
+/// Enough responses to contain a typical one.
+const BATCH_RESPONSES: u32 = 32;
+/// Saturation is judged over at least this long, and this many responses unless they take over a minute.
+const WINDOW_MS_MIN: f64 = 3_000.0;
+const WINDOW_RESPONSES_MIN: u32 = 8;
+/// Whole responses vary in length, so it also takes this multiple of the idle latency.
+const WINDOW_IDLE_TIMES: f64 = 6.0;
+/// Instances that answer 429 more often than this are saturated.
+const THROTTLED_SHARE: f64 = 0.05;
+/// Capacity is a moving average over this many periods of saturation.
+const AVERAGED_PERIODS: f64 = 60.0;
+/// Only saturation corrects a low estimate, so the estimate grows by this share per hour of traffic until it is tested.
+const DRIFT_PER_HOUR: f64 = 0.03;
+/// Limits the cost of a wrong estimate: the size is at most this multiple of the ready instances.
+const GROWTH_MAX: u32 = 8;
+
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    at_ms: u64,
+    ready: u32,
+    load: Load,
+    timing: Timing,
+}
+
+/// One saturated instance.
+#[derive(Debug, Clone, Copy, Default)]
+struct Capacity {
+    /// Work per second.
+    throughput: f64,
+    /// Open requests at which it just meets the goal.
+    concurrency: f64,
+    /// Mean time from the first byte of a response to its last.
+    streaming_s: f64,
+    /// The goal that it was measured against.
+    goal_ms: f64,
+    periods: f64,
+}
+
+/// What is known about the instances of one service.
+#[derive(Debug, Default)]
+pub(super) struct Estimator {
+    /// Oldest first.
+    samples: VecDeque<Sample>,
+    /// The time to the first byte without queueing.
+    idle_ms: Option<f64>,
+    batch: Timing,
+    capacity: Option<Capacity>,
+    goal_ms: f64,
+    /// When the instances were last saturated.
+    saturated_ms: Option<u64>,
+    /// When a queue last stood, and on how many instances. It overrules a replay.
+    too_few: Option<(u64, u32)>,
+    /// Results of replays with their times, in descending order.
+    peaks: VecDeque<(u64, u32)>,
+}
+
+impl Estimator {
+    /// The goal in force, which is higher than the user's if an idle instance is slow.
+    pub(super) fn goal_ms(&self) -> u64 {
+        self.goal_ms as u64
+    }
+
+    /// Takes one period's measurements.
+    pub(super) fn observe(&mut self, at_ms: u64, goal_ms: u64, ready: u32, load: Load, timing: Timing) {
+        self.samples.push_back(Sample {
+            at_ms,
+            ready,
+            load,
+            timing,
+        });
+        while self.samples.front().is_some_and(|old| old.at_ms + HISTORY_MS <= at_ms) {
+            self.samples.pop_front();
+        }
+        self.learn_idle_latency(at_ms, &timing);
+        self.goal_ms = (goal_ms as f64).max(IDLE_FACTOR * self.idle_ms.unwrap_or(0.0));
+        if let Some(measured) = self
+            .saturation(WINDOW_MS_MIN, MEAN_SHARE)
+            .filter(|measured| measured.throughput > 0.0)
+        {
+            self.saturated_ms = Some(at_ms);
+            let known = self.capacity.insert(self.capacity().unwrap_or_default());
+            known.periods = AVERAGED_PERIODS.min(known.periods + 1.0);
+            known.throughput += (measured.throughput - known.throughput) / known.periods;
+            known.concurrency += (measured.concurrency - known.concurrency) / known.periods;
+            known.streaming_s += (measured.streaming_s - known.streaming_s) / known.periods;
+            known.goal_ms = measured.goal_ms;
+        } else if let Some(known) = self.capacity.as_mut().filter(|_| load.concurrency > 0.0 && ready > 1) {
+            known.throughput *= 1.0 + DRIFT_PER_HOUR * PERIOD_MS as f64 / 3.6e6;
+            known.periods *= 1.0 - PERIOD_MS as f64 / HISTORY_MS as f64;
+        }
+    }
+
+    /// What looked like queueing under a much lower goal may have been slow responses.
+    fn capacity(&self) -> Option<Capacity> {
+        self.capacity
+            .filter(|known| self.goal_ms <= GOAL_RISE_MAX * known.goal_ms)
+    }
+
+    fn learn_idle_latency(&mut self, now_ms: u64, timing: &Timing) {
+        if let Some(sample_ms) = timing
+            .idle_ms
+            .filter(|ms| *ms > 0.0 && self.had_idle_instance(now_ms, *ms as u64))
+        {
+            // Weighted by duration, so that quick polls do not hide slow responses.
+            let idle_ms = self.idle_ms.get_or_insert(sample_ms);
+            *idle_ms += (sample_ms - *idle_ms) * sample_ms / (sample_ms + IDLE_INERTIA * *idle_ms);
+        }
+        if timing.responses > 0 {
+            self.batch.add(timing);
+        }
+        // Busy instances give an upper bound. It is a new leader's first estimate, and it corrects a slow warm-up request.
+        if self.batch.responses >= BATCH_RESPONSES && self.batch.total_ms >= self.idle_ms.unwrap_or(0.0) {
+            let batch = std::mem::take(&mut self.batch);
+            self.idle_ms = Some(self.idle_ms.map_or(batch.mean_ms(), |ms| ms.min(batch.slowest_ms)));
+        }
+    }
+
+    /// A gateway sees only its own requests. This checks that an instance was unused by all of them, or new.
+    fn had_idle_instance(&self, now_ms: u64, latency_ms: u64) -> bool {
+        // Reports lag by a few periods, and a new instance may get no request until a client has its previous response.
+        let before = |span_ms: u64| {
+            let aged = self
+                .samples
+                .iter()
+                .rev()
+                .skip_while(move |sample| sample.at_ms + latency_ms > now_ms + 2 * PERIOD_MS);
+            aged.take((span_ms / PERIOD_MS) as usize + 7)
+        };
+        before(0).any(|sample| sample.load.concurrency <= f64::from(sample.ready))
+            || !before(latency_ms).is_sorted_by_key(|sample| sample.ready)
+    }
+
+    /// Measures an instance, if requests have been queueing for `span_ms`, with a mean latency above a share of the goal.
+    fn saturation(&self, span_ms: f64, share: f64) -> Option<Capacity> {
+        let ready = self.samples.back()?.ready;
+        let (mut sum, mut open, mut periods) = (Timing::default(), 0.0, 0.0);
+        let mut samples = self.samples.iter().rev();
+        let span_ms = span_ms
+            .max(self.goal_ms)
+            .max(WINDOW_IDLE_TIMES * self.idle_ms.unwrap_or(0.0))
+            .min(HISTORY_MS as f64 / 2.0);
+        let is_enough = |ms: f64, responses| {
+            ms >= span_ms
+                && responses
+                    >= if ms < SUSTAINED_WINDOW_MS as f64 {
+                        WINDOW_RESPONSES_MIN
+                    } else {
+                        1
+                    }
+        };
+        while !is_enough(periods * PERIOD_MS as f64, sum.responses) {
+            let sample = samples.next().filter(|sample| sample.ready == ready && ready > 0)?;
+            let is_throttling = sample.timing.throttled > 0 && sample.load.concurrency > ROOM_SHARE * f64::from(ready);
+            let is_queueing = sample.timing.pending > 0 && sample.load.concurrency > f64::from(ready);
+            if !is_queueing && !is_throttling {
+                return None;
+            }
+            sum.add(&sample.timing);
+            (open, periods) = (open + sample.load.concurrency, periods + 1.0);
+        }
+        let is_late = self
+            .idle_ms
+            .is_some_and(|ms| sum.mean_ms() > (share * self.goal_ms).max(IDLE_FACTOR * ms));
+        if !is_late && f64::from(sum.throttled) <= THROTTLED_SHARE * f64::from(sum.responses) {
+            return None;
+        }
+        // By Little's law, the queue at the goal is shorter in proportion to the latency.
+        let excess = f64::from(sum.pending) * (1.0 - self.goal_ms / sum.mean_ms()).max(0.0);
+        let instance_periods = periods * f64::from(ready);
+        // Within the goal, the concurrency is only a lower bound.
+        let known = self
+            .capacity()
+            .filter(|_| is_late && sum.mean_ms() <= self.goal_ms)
+            .unwrap_or_default();
+        Some(Capacity {
+            throughput: sum.work * 1e3 / (instance_periods * PERIOD_MS as f64),
+            concurrency: known.concurrency.max((open - excess) / instance_periods),
+            streaming_s: (open - f64::from(sum.pending)) * PERIOD_MS as f64 / 1e3 / f64::from(sum.responses),
+            goal_ms: self.goal_ms,
+            periods,
+        })
+    }
+
+    /// Returns the instances that the load of the last `delay_ms` needs. The size last changed at `resized_ms`.
+    pub(super) fn need(&mut self, now_ms: u64, delay_ms: u64, fleet: Fleet, resized_ms: u64) -> u32 {
+        let is_due = |(at_ms, _): &(u64, u32)| at_ms + REPLAY_PERIOD_MS.min(delay_ms / 10) <= now_ms;
+        if self.saturated_ms == Some(now_ms) || self.peaks.back().is_none_or(is_due) {
+            let first = self.samples.partition_point(|sample| sample.at_ms + delay_ms < now_ms);
+            let open = self
+                .samples
+                .range(first..)
+                .map(|sample| sample.load.concurrency)
+                .fold(0.0, f64::max);
+            let need = match self.capacity() {
+                Some(capacity) => {
+                    let trend = self.trend();
+                    let allowed = |size| {
+                        if size < fleet.desired {
+                            LATE_SHARE_TO_SHRINK
+                        } else {
+                            LATE_SHARE
+                        }
+                    };
+                    let sizes = Vec::from_iter(1..fleet.desired.max(GROWTH_MAX * fleet.ready.max(1)));
+                    1 + sizes.partition_point(|size| self.late_share(first, *size, capacity, trend) > allowed(*size))
+                        as u32
+                }
+                // Nothing has queued yet, so probe with fewer instances.
+                None if resized_ms + delay_ms.min(HISTORY_MS) <= now_ms => fleet.desired * 3 / 4,
+                None => fleet.desired,
+            };
+            let standing = self.need_of_standing_queue(delay_ms, fleet.ready);
+            if standing > fleet.ready {
+                self.too_few = Some((now_ms, fleet.ready));
+            }
+            self.too_few.take_if(|(at_ms, _)| *at_ms + delay_ms <= now_ms);
+            let need = need.max(standing).max(self.too_few.map_or(0, |(_, size)| size + 1));
+            // Spare instances clear the backlog before they stop.
+            let is_recovering = self
+                .saturated_ms
+                .is_some_and(|at_ms| now_ms < at_ms + COOLDOWN_MS.min(delay_ms));
+            let need = need
+                .max(if is_recovering { fleet.desired } else { 0 })
+                .min(open.ceil() as u32);
+            // The replay covers the first part of the delay, and this holds its result for the rest.
+            self.peaks
+                .retain(|(at_ms, peak)| *peak > need && now_ms + HISTORY_MS < at_ms + delay_ms);
+            self.peaks.push_back((now_ms, need));
+        }
+        self.peaks.front().map_or(0, |(_, need)| *need)
+    }
+
+    /// Clients that wait for each response never outpace the instances, so a replay cannot see their queue.
+    fn need_of_standing_queue(&self, delay_ms: u64, ready: u32) -> u32 {
+        let span_ms = WINDOW_MS_MIN.max(SUSTAINED_WINDOW_MS.min(delay_ms) as f64);
+        let open = self.samples.back().map_or(0.0, |sample| sample.load.concurrency);
+        self.saturation(span_ms, 1.0).map_or(0, |measured| {
+            ((open / measured.concurrency).ceil() as u32).min(2 * ready)
+        })
+    }
+
+    /// The work of the later half of the history over that of the earlier half.
+    fn trend(&self) -> f64 {
+        let (work, half) = (
+            self.samples.iter().map(|sample| sample.load.arrived),
+            self.samples.len() / 2,
+        );
+        let earlier: f64 = work.clone().take(half).sum();
+        (work.rev().take(half).sum::<f64>() / earlier.max(1.0)).clamp(1.0, TREND_MAX)
+    }
+
+    /// Replays the samples from `first` on `size` instances, and returns the share of periods that miss the goal.
+    fn late_share(&self, first: usize, size: u32, capacity: Capacity, headroom: f64) -> f64 {
+        let (size, period_s) = (f64::from(size), PERIOD_MS as f64 / 1e3);
+        let rate = size * capacity.throughput / headroom;
+        let room = size * ROOM_SHARE * capacity.concurrency.max(1.0) / headroom.powi(2);
+        // Long responses share a batch, which absorbs a backlog without delaying first bytes.
+        let goal_s = self.goal_ms / 1e3;
+        let slack_s = (QUEUE_SHARE * goal_s).max(BATCH_SHARE * (capacity.streaming_s - goal_s));
+        let (mut backlog, mut late) = (0.0, 0.0);
+        for Sample {
+            load, ready, timing, ..
+        } in self.samples.range(first..)
+        {
+            let work = load.arrived * period_s;
+            // Requests stay open longer on fewer instances.
+            let is_crowded = load.concurrency * (f64::from(*ready) / size).max(1.0) > room;
+            // What fewer instances did serve in time needs no more, even if they have slowed down since.
+            let was_served = f64::from(*ready) < size
+                && timing.responses >= timing.pending.max(1)
+                && timing.slowest_ms <= MEAN_SHARE * self.goal_ms;
+            if is_crowded && !was_served && backlog > rate * slack_s {
+                late += f64::from(work > 0.0);
+            }
+            backlog = (backlog + work - rate * period_s).max(0.0);
+        }
+        late / (self.samples.len() - first).max(1) as f64
+    }
+}
+
+#[cfg(test)]
+mod tests;

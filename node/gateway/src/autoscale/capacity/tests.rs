@@ -1,0 +1,161 @@
+use holdfast_proto::service::ServiceSettings;
+
+use super::super::{Autoscaler, LATENCY_GOAL_MS, Report};
+use super::*;
+
+/// Clients that each wait for a whole response before the next request, on instances that start in 30 s.
+struct Scene {
+    autoscaler: Autoscaler,
+    now_ms: u64,
+    ready_at_ms: Vec<u64>,
+    /// Each open request's instance, arrival and end, and whether it found the instance idle.
+    open: Vec<(usize, u64, u64, bool)>,
+    /// Requests that an instance processes at once.
+    slots: usize,
+    response_ms: u64,
+    scheduled: u32,
+}
+
+impl Scene {
+    fn new(slots: usize, response_ms: u64) -> Self {
+        Self {
+            autoscaler: Autoscaler::default(),
+            now_ms: 0,
+            ready_at_ms: vec![0],
+            open: Vec::new(),
+            slots,
+            response_ms,
+            scheduled: 0,
+        }
+    }
+
+    fn ready(&self) -> usize {
+        self.ready_at_ms.partition_point(|at_ms| *at_ms <= self.now_ms)
+    }
+
+    fn decide(&mut self, report: &Report) -> usize {
+        let settings = ServiceSettings {
+            instances_min: 0,
+            instances_max: 64,
+            ..ServiceSettings::default()
+        };
+        let (desired, ready) = (self.ready_at_ms.len() as u32, self.ready() as u32);
+        let fleet = Fleet {
+            desired,
+            ready,
+            starting: desired - ready,
+        };
+        self.autoscaler
+            .observe(self.now_ms, Some(LATENCY_GOAL_MS), fleet, report);
+        if let Some((to, _)) = self
+            .autoscaler
+            .decide(self.now_ms, &settings, self.scheduled, fleet, report.load)
+        {
+            self.ready_at_ms.resize(to as usize, self.now_ms + 30_000);
+        }
+        self.now_ms += PERIOD_MS;
+        self.ready_at_ms.len()
+    }
+
+    fn step(&mut self, clients: usize) -> usize {
+        let (mut timing, mut load, now_ms) = (Timing::default(), Load::default(), self.now_ms);
+        for (_, began_ms, _, was_idle) in self.open.extract_if(.., |request| request.2 <= now_ms) {
+            timing.record((now_ms - began_ms) * 1_000, 500, was_idle);
+            load.served += 1_000.0;
+        }
+        for _ in self.open.len()..clients {
+            let on = |instance| self.open.iter().filter(move |request| request.0 == instance);
+            let Some(instance) = (0..self.ready()).min_by_key(|instance| on(*instance).count()) else {
+                break;
+            };
+            let start_ms = on(instance)
+                .nth_back(self.slots - 1)
+                .map_or(now_ms, |request| request.2);
+            let is_idle = on(instance).next().is_none();
+            self.open.push((instance, now_ms, start_ms + self.response_ms, is_idle));
+            load.arrived += 1_000.0;
+        }
+        (load.concurrency, timing.pending) = (clients.max(self.open.len()) as f64, self.open.len() as u32);
+        self.decide(&Report {
+            load,
+            timing: Some(timing),
+        })
+    }
+
+    /// Returns the highest size and the last.
+    fn play(&mut self, clients: usize, minutes: u64) -> (usize, usize) {
+        (0..minutes * 60_000 / PERIOD_MS)
+            .map(|_| self.step(clients))
+            .fold((0, 0), |(most, _), size| (most.max(size), size))
+    }
+}
+
+#[test]
+fn slow_responses_that_do_not_queue_add_no_instances_even_for_a_new_leader() {
+    for response_ms in [3_000, 30_000, 200_000] {
+        let mut scene = Scene::new(64, response_ms);
+        scene.play(0, 1);
+        assert_eq!(scene.play(40, 15), (1, 1), "{response_ms} ms");
+        scene.autoscaler = Autoscaler::default();
+        assert_eq!(scene.play(40, 15), (1, 1), "{response_ms} ms");
+    }
+}
+
+#[test]
+fn queueing_clients_get_enough_instances_from_zero_and_back() {
+    for (slots, response_ms, needed) in [(1, 500, 6), (4, 10_000, 3), (2, 100_000, 6)] {
+        let mut scene = Scene::new(slots, response_ms);
+        assert_eq!(scene.play(0, 11).1, 0);
+        let (most, last) = scene.play(24, 50);
+        assert!(last >= needed && most <= 2 * needed, "{response_ms} ms: {most} {last}");
+        assert_eq!(scene.play(0, 16).1, 0);
+    }
+}
+
+#[test]
+fn a_slower_revision_is_not_mistaken_for_overload_for_long() {
+    let mut scene = Scene::new(64, 500);
+    scene.play(40, 5);
+    scene.response_ms = 20_000;
+    let (most, last) = scene.play(40, 40);
+    assert!(most <= 4 && last == 1, "{most} {last}");
+}
+
+#[test]
+fn a_new_leader_holds_the_size_and_then_probes_down_to_the_schedule() {
+    let mut scene = Scene::new(64, 500);
+    (scene.ready_at_ms, scene.scheduled) = (vec![0; 4], 2);
+    assert_eq!([9, 10, 30].map(|minutes| scene.play(40, minutes).1), [4, 3, 2]);
+}
+
+#[test]
+fn instances_that_answer_429_get_help() {
+    let load = Load {
+        concurrency: 4.0,
+        arrived: 8_000.0,
+        served: 8_000.0,
+    };
+    let timing = Some(Timing {
+        responses: 8,
+        throttled: 3,
+        work: 2_500.0,
+        total_ms: 80.0,
+        ..Timing::default()
+    });
+    let mut scene = Scene::new(0, 0);
+    assert_eq!((0..40).map(|_| scene.decide(&Report { load, timing })).max(), Some(2));
+}
+
+#[test]
+fn reports_cross_versions_and_untimed_requests_use_the_fixed_target() -> serde_json::Result<()> {
+    let mut total = Report::default();
+    total.add(&serde_json::from_str(
+        r#"{"concurrency":20.0,"arrived":1.0,"served":1.0}"#,
+    )?);
+    assert_eq!(
+        serde_json::from_str::<Load>(&serde_json::to_string(&total)?)?,
+        total.load
+    );
+    assert_eq!(Scene::new(0, 0).decide(&total), 3);
+    Ok(())
+}

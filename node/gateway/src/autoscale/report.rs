@@ -1,0 +1,73 @@
+//! What a gateway measures for the autoscaler in one period.
+
+use serde::{Deserialize, Serialize};
+
+use super::Load;
+
+/// Times to the first byte. They start when a request is assigned to an instance, and so exclude cold starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Timing {
+    /// Requests that got their first byte, or whose client gave up before it.
+    pub(crate) responses: u32,
+    pub(crate) total_ms: f64,
+    pub(crate) slowest_ms: f64,
+    /// The time of a request that found its instance idle, as far as its gateway knows.
+    pub(crate) idle_ms: Option<f64>,
+    /// The work of the requests that got their first byte without an error.
+    pub(crate) work: f64,
+    /// Responses of instances with status 429.
+    pub(crate) throttled: u32,
+    /// Requests on instances that have no first byte at the end of the period.
+    pub(crate) pending: u32,
+    /// Open requests whose latency is unknown, such as WebSockets.
+    pub(crate) untimed: f64,
+}
+
+impl Timing {
+    pub(crate) fn record(&mut self, latency_us: u64, work: u64, was_idle: bool) {
+        let latency_ms = latency_us as f64 / 1e3;
+        self.add(&Self {
+            responses: 1,
+            total_ms: latency_ms,
+            slowest_ms: latency_ms,
+            idle_ms: was_idle.then_some(latency_ms),
+            work: work as f64,
+            ..Self::default()
+        });
+    }
+
+    pub(super) fn add(&mut self, more: &Self) {
+        self.responses += more.responses;
+        self.total_ms += more.total_ms;
+        self.slowest_ms = self.slowest_ms.max(more.slowest_ms);
+        self.idle_ms = self.idle_ms.into_iter().chain(more.idle_ms).reduce(f64::max);
+        self.work += more.work;
+        self.throttled += more.throttled;
+        self.pending += more.pending;
+        self.untimed += more.untimed;
+    }
+
+    pub(super) fn mean_ms(&self) -> f64 {
+        self.total_ms / f64::from(self.responses.max(1))
+    }
+}
+
+/// Older nodes send and read this as a plain [`Load`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    #[serde(flatten)]
+    pub(crate) load: Load,
+    pub(crate) timing: Option<Timing>,
+}
+
+impl Report {
+    /// Adds another gateway's report.
+    pub(crate) fn add(&mut self, more: &Self) {
+        self.load.add(&more.load);
+        self.timing.get_or_insert_default().add(&more.timing.unwrap_or(Timing {
+            untimed: more.load.concurrency,
+            ..Timing::default()
+        }));
+    }
+}
