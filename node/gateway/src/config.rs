@@ -15,7 +15,7 @@ const DOMAIN_BYTES_MAX: usize = 189;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// Its TCP port. If that is taken, it uses a free one.
+    /// Its TCP port. If that is taken, it uses a free one and keeps it.
     pub port: u16,
     /// The URL that tenants are given, such as that of a load balancer; by default this node's address.
     #[serde(deserialize_with = "base_url")]
@@ -29,6 +29,8 @@ pub struct Config {
     pub body_mib_max: u32,
     /// Disk space for the large bodies of open requests. One tenant gets half of it.
     pub spool_mib_max: u32,
+    /// How long a stopping daemon waits for open requests. The default fits `TimeoutStopSec` of the systemd unit.
+    pub stop_seconds_max: u32,
 }
 
 impl Default for Config {
@@ -40,6 +42,7 @@ impl Default for Config {
             threads: NonZeroU8::MIN.saturating_add(1),
             body_mib_max: 128,
             spool_mib_max: 4_096,
+            stop_seconds_max: 75,
         }
     }
 }

@@ -15,8 +15,9 @@ use holdfast_storage::source::CommittedSource;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 
-use crate::autoscale::Load;
+use crate::autoscale::Report;
 use crate::config::Config;
+use crate::lifecycle::Lifecycle;
 use crate::lock;
 use crate::payload::Spool;
 use crate::routes::Routes;
@@ -48,13 +49,14 @@ pub struct Parts {
 }
 
 /// One gateway's last report: when it arrived, and the load of each service that has any.
-pub(crate) type LoadReport = (u64, Vec<(ServiceName, Load)>);
+pub(crate) type LoadReport = (u64, Vec<(ServiceName, Report)>);
 
 pub(crate) type TenantSlots = Mutex<BTreeMap<(TenantId, bool), Arc<Semaphore>>>;
 
 pub(crate) struct Context {
     pub(crate) parts: Parts,
     pub(crate) spool: Arc<Spool>,
+    pub(crate) lifecycle: Lifecycle,
     /// Filled on the leader only.
     pub(crate) loads: Mutex<BTreeMap<NodeId, LoadReport>>,
     /// The cluster CA, which signs link tickets.
@@ -73,6 +75,7 @@ impl Context {
         Self {
             spool: Arc::new(Spool::new(parts.spool.clone(), &parts.config)),
             parts,
+            lifecycle: Lifecycle::default(),
             loads: Mutex::default(),
             authority: OnceLock::new(),
             link_slots: Mutex::default(),

@@ -7,6 +7,7 @@
 //!
 //! It also serves links to the ports of leases; see `link`.
 
+mod activity;
 mod auth;
 pub mod autoscale;
 mod balance;
@@ -16,6 +17,7 @@ mod endpoint;
 mod error;
 mod headers;
 mod health;
+mod lifecycle;
 #[doc(hidden)]
 pub mod link;
 mod metering;
@@ -81,6 +83,13 @@ impl Gateway {
     /// Appends this gateway's series in the OpenMetrics text form.
     pub fn write_metrics(&self, out: &mut String) {
         metering::write_metrics(&self.0, out);
+    }
+
+    /// Fails `/healthz`, and waits for open requests for at most [`Config::stop_seconds_max`].
+    #[doc(hidden)]
+    pub async fn stop(&self) {
+        let limit = std::time::Duration::from_secs(self.0.parts.config.stop_seconds_max.into());
+        self.0.lifecycle.stop(limit).await;
     }
 
     /// Commits the requests that have not been metered yet, as before a stop.

@@ -74,7 +74,9 @@ async fn serve(context: &Arc<Context>, from: NodeId, mut channel: Channel) -> Op
     let Ok(lease) = std::str::from_utf8(&first).ok()?.parse::<LeaseId>() else {
         return link::accept(context, from, &first, channel).await;
     };
-    let local = context.routes().locals.get(&lease).cloned();
+    // Held until the other gateway closes the channel, and so has the whole response.
+    let open = context.lifecycle.admit_relayed();
+    let local = context.routes().locals.get(&lease).filter(|_| open.is_some()).cloned();
     let admitted = async { local.ok_or(Refusal::Unreachable)?.admit().await }.await;
     let reply = match admitted {
         Ok(_) => ADMITTED,

@@ -1,27 +1,32 @@
 //! Accepts clients' TLS connections.
 
-use std::convert::Infallible;
+mod client;
+mod http1;
+mod http2;
+mod stall;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_net::connection_limit::Places;
 use holdfast_net::linger::Lingering;
-use hyper::server::conn::http1::Builder;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
+use self::client::Client;
 use crate::context::Context;
-use crate::upstream::BUFFER_BYTES;
-use crate::{headers, link, proxy};
+use crate::headers;
+
+type Stream = tokio_rustls::server::TlsStream<Lingering>;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a request's head, and so for an idle connection: above the 60 s after which load balancers close theirs.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 /// A client that has vanished, or has stopped reading, frees its instance after this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for a closing connection to deliver the end of its last response.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, such as for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -31,18 +36,14 @@ pub(crate) async fn run(
     mut tls: rustls::ServerConfig,
     connections_max: usize,
 ) {
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let (acceptor, places) = (TlsAcceptor::from(Arc::new(tls)), Places::new(connections_max));
-    let mut http = Builder::new();
-    http.timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .max_buf_size(BUFFER_BYTES);
-    loop {
-        let Ok((stream, from)) = listener.accept().await else {
+    while let Some(accepted) = context.lifecycle.closing.run_until_cancelled(listener.accept()).await {
+        let Ok((stream, from)) = accepted else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let (Some(place), Some(client)) = (places.take(from.ip()), headers::client_address(from.ip())) else {
+        let (Some(place), Some(address)) = (places.take(from.ip()), headers::client_address(from.ip())) else {
             continue;
         };
         let socket = SockRef::from(&stream);
@@ -50,24 +51,32 @@ pub(crate) async fn run(
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(STALL_TIMEOUT));
         #[cfg(target_os = "linux")]
         let _ = socket.set_tcp_user_timeout(Some(STALL_TIMEOUT));
-        let (context, http, handshake) = (context.clone(), http.clone(), acceptor.accept(Lingering::Open(stream)));
+        let client = Arc::new(Client {
+            context: context.clone(),
+            address,
+            requests: Arc::default(),
+        });
+        let (places, open) = (places.clone(), context.lifecycle.connections.open());
+        let handshake = acceptor.accept(Lingering::Open(stream));
         tokio::spawn(async move {
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else {
                 return;
             };
-            let (context, client) = (&context, &client);
-            let service = service_fn(|request| async move {
-                Ok::<_, Infallible>(match link::addressed(context, request.headers()) {
-                    Some(host) => Box::pin(link::serve(context, client, host, request)).await,
-                    None => proxy::serve(context, client, request).await,
-                })
-            });
-            drop(
-                http.serve_connection(TokioIo::new(stream), service)
-                    .with_upgrades()
-                    .await,
-            );
-            drop(place);
+            client.requests.touch();
+            match stream.get_ref().1.alpn_protocol() {
+                Some(b"h2") => Box::pin(http2::serve(stream, &client, || places.take(from.ip()))).await,
+                _ => http1::serve(stream, &client).await,
+            }
+            drop((place, open));
         });
+    }
+}
+
+/// Drives a connection whose graceful shutdown has begun. That waits for the client, which may never react.
+async fn finish(connection: impl Future, client: &Client) {
+    client.requests.touch();
+    tokio::select! {
+        _ = connection => {}
+        () = client.requests.idle(FLUSH_TIMEOUT) => {}
     }
 }

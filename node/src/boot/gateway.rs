@@ -1,10 +1,12 @@
 //! Connects the gateway with the replica, the other nodes and this node's workloads.
 
 use std::io;
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
+use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_api::backend::MetricSource;
+use holdfast_base::identity::data_dir::write_durably;
 use holdfast_control::context::Shared;
 use holdfast_executor::assignment::RunKey;
 use holdfast_executor::enter::OwnPorts;
@@ -75,12 +77,7 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
 /// Returns the gateway's URL.
 fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Result<String> {
     let (config, sockets) = (&beginning.config.gateway, &beginning.sockets);
-    let listener = TcpListener::bind((sockets.listen.ip, config.port)).or_else(|error| {
-        let listener = TcpListener::bind((sockets.listen.ip, 0))?;
-        let (wanted, used) = (config.port, listener.local_addr()?.port());
-        tracing::warn!(%error, "the gateway cannot use port {wanted} and listens on {used}; set `port` under [gateway]");
-        io::Result::Ok(listener)
-    })?;
+    let listener = bind(sockets.listen.ip, config.port, &beginning.folder.part("gateway-port"))?;
     let mut address = sockets.address.clone();
     address.main_port = listener.local_addr()?.port();
     let clients = getrlimit(Resource::Nofile)
@@ -88,4 +85,35 @@ fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Re
         .map_or(CLIENTS_MAX, |files| CLIENTS_MAX.min(files / FILES_PER_CLIENT));
     gateway.listen(listener, tls, clients as usize)?;
     Ok(config.url.clone().unwrap_or_else(|| format!("https://{address}")))
+}
+
+/// Binds the configured port or a free one. `record` holds both numbers, so that URLs last until the configuration changes.
+fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<TcpListener> {
+    let (recorded, prefix) = (
+        std::fs::read_to_string(record).unwrap_or_default(),
+        format!("{wanted} "),
+    );
+    let drawn: Option<u16> = recorded.strip_prefix(&prefix).and_then(|port| port.trim().parse().ok());
+    let known = drawn
+        .into_iter()
+        .chain([wanted])
+        .find_map(|port| TcpListener::bind((ip, port)).ok());
+    let listener = known.map_or_else(|| TcpListener::bind((ip, 0)), Ok)?;
+    let used = listener.local_addr()?.port();
+    if used == wanted {
+        let _ = std::fs::remove_file(record);
+        return Ok(listener);
+    }
+    if drawn != Some(used)
+        && let Err(error) = write_durably(record, format!("{prefix}{used}\n").as_bytes(), 0o644)
+    {
+        tracing::warn!(%error, "cannot record the gateway's port; a restart may change it");
+    }
+    if wanted != 0 {
+        tracing::warn!(
+            "the gateway could not use port {wanted} and listens on {used}; set `port` under [gateway], or delete {} to retry",
+            record.display()
+        );
+    }
+    Ok(listener)
 }

@@ -128,11 +128,9 @@ async fn live(beginning: Beginning, ready: Ready<'_>, rest: &Handle, gateway: &H
         Err(error) => tracing::error!(error = %error.told(), "cannot report node readiness"),
     }
     rest.spawn(tell_waiting(shared.state.clone(), Arc::downgrade(&shared.replica)));
-    let why = wait_stop(&mut stopped).await;
+    let mut why = wait_stop(&mut stopped).await;
     if why.is_none() {
-        super::shutdown::evacuate(&shared).await;
-        let metered = tokio::time::timeout(QUIET_WITHIN, running.gateway.0.flush());
-        let _ = tokio::join!(take_quiet(&shared, &running), metered);
+        why = prepare_stop(&shared, &running, &mut stopped).await;
     }
     stop(running, link, consensus, shared, storage).await;
     match why {
@@ -263,6 +261,28 @@ async fn wait_stop(stopped: &mut watch::Receiver<Option<Fatal>>) -> Option<Fatal
         _ = interrupt.recv() => None,
         _ = terminate.recv() => None,
     }
+}
+
+/// Finishes what a planned stop would interrupt. Another signal, or a fatal error, ends the wait for open requests.
+async fn prepare_stop(
+    shared: &Shared,
+    running: &Running,
+    stopped: &mut watch::Receiver<Option<Fatal>>,
+) -> Option<Fatal> {
+    let requests = async {
+        tokio::select! {
+            biased;
+            () = running.gateway.0.stop() => None,
+            why = wait_stop(stopped) => why,
+        }
+    };
+    // Concurrently, because each may take most of the unit's `TimeoutStopSec`.
+    let (why, ()) = tokio::join!(requests, super::shutdown::evacuate(shared));
+    if why.is_none() {
+        let metered = tokio::time::timeout(QUIET_WITHIN, running.gateway.0.flush());
+        let _ = tokio::join!(take_quiet(shared, running), metered);
+    }
+    why
 }
 
 /// A planned stop goes through the log first, so that nobody is frozen or moved by it.

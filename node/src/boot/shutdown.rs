@@ -12,7 +12,7 @@ use holdfast_proto::id::{Fence, LeaseId};
 use holdfast_proto::version;
 use tokio::time::{sleep, timeout};
 
-/// systemd kills a service after 90 s by default.
+/// systemd kills the daemon after the unit's `TimeoutStopSec`, 90 s.
 const SAVE_WITHIN: Duration = Duration::from_secs(70);
 /// For systemd's response, and for each proposal.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(4);

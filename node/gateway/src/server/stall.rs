@@ -1,0 +1,88 @@
+//! Resets an HTTP/2 stream whose client has stopped reading it.
+//!
+//! Such a client withholds flow-control credit while TCP stays healthy, so the socket's timeout never fires. hyper then stops
+//! polling the body, so the timeout has to be around the stream's task.
+
+use std::cell::Cell;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::future::Either;
+use holdfast_net::connection_limit::Place;
+use hyper::body::{Body, Frame, SizeHint};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep};
+
+use super::STALL_TIMEOUT;
+use super::client::Counted;
+
+tokio::task_local! {
+    /// When hyper took a frame, unless it has since asked for the next.
+    static TAKEN: Cell<Option<Instant>>;
+}
+
+/// Runs each stream until it ends or stalls.
+#[derive(Clone)]
+pub(super) struct Executor;
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, stream: F) {
+        tokio::spawn(TAKEN.scope(Cell::new(None), async {
+            tokio::select! {
+                biased;
+                () = stream => {}
+                () = stalled() => {}
+            }
+        }));
+    }
+}
+
+async fn stalled() {
+    let waited = || TAKEN.with(Cell::get).map(|taken| taken.elapsed()).unwrap_or_default();
+    while let Some(left) = STALL_TIMEOUT.checked_sub(waited()) {
+        sleep(left).await;
+    }
+}
+
+/// A stream's share of the connection limit: the use of its connection's place, or one of its own.
+pub(super) type Permit = Arc<Either<OwnedSemaphorePermit, Place>>;
+
+/// A response body that reports its progress to the [`Executor`].
+pub(super) struct Watched {
+    pub(super) body: Counted,
+    pub(super) permit: Option<Permit>,
+}
+
+/// Data that keeps the permit: hyper drops a body while its last data still waits for the client's window.
+struct Unsent {
+    data: Bytes,
+    _permit: Option<Permit>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Body for Watched {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let (frame, _permit) = (Pin::new(&mut self.body).poll_frame(context), self.permit.clone());
+        TAKEN.with(|taken| taken.set(frame.is_ready().then(Instant::now)));
+        frame.map_ok(|frame| frame.map_data(|data| Bytes::from_owner(Unsent { data, _permit })))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
