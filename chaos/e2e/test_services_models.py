@@ -88,7 +88,10 @@ def test_a_gated_model_needs_a_token_on_both_sides(cluster):
     for result in (create(cluster, "gated"), cluster.cli("finetune", "lab/gated", "data.jsonl", "--dry-run")):
         assert result.returncode == 64 and "holdfast secret set HF_TOKEN" in result.stderr
     cluster.ok("secret", "set", "HF_TOKEN=made-up")
-    assert create(cluster, "gated", "--secret=HF_TOKEN").returncode == 0
+    assert create(cluster, "gated").returncode == 0
+    assert ["HF_TOKEN"] in [
+        one["instance"].get("job", {}).get("secrets") for one in cluster.json("service", "list")["services"]
+    ]
 
 
 def test_an_old_engine_is_rejected(cluster):

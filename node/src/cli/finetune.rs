@@ -98,6 +98,9 @@ impl FinetuneArgs {
                 "warning: {name} is not UTF-8 and was read as {encoding}; check this example: {sample}"
             ));
         }
+        for warning in data.warnings() {
+            console.tell(&format!("warning: {name}: {warning}"));
+        }
         Ok(data)
     }
 
@@ -210,7 +213,7 @@ pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) 
         return Err(CliError::Usage("MODEL is an adapter; name its base model".to_owned()));
     }
     let ((name, mut files), client) = (found.for_workload()?, &console.client()?);
-    preflight::token(&found, &args.lease, client, console).await?;
+    preflight::token(&found, &mut args.lease, client, console).await?;
     args.plan(&found, name, client, console).await?;
     if args.dry_run {
         let order = args.lease.order(console)?;
@@ -230,7 +233,7 @@ pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) 
     let (run, detach) = (
         Run {
             project: Some(Upload::of_files(files)?),
-            quiet: false,
+            quiet: args.lease.job.quiet,
         },
         args.lease.detach,
     );

@@ -35,7 +35,7 @@ pub struct JobArgs {
     args: bool,
     /// Set this secret as an environment variable (see `holdfast secret set`); repeatable.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    secret: Vec<String>,
+    pub(super) secret: Vec<String>,
     /// Read environment variables from a file of NAME=VALUE lines; repeatable.
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,

@@ -11,10 +11,10 @@ use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::lease::LeaseArgs;
 
-/// Fails if the hub wants a token for the model, and the tenant has none to give to the workload.
+/// Gives the workload the tenant's token if the hub wants one for the model, and fails if there is none.
 pub(in crate::cli) async fn token(
     model: &Model,
-    lease: &LeaseArgs,
+    lease: &mut LeaseArgs,
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
@@ -40,11 +40,13 @@ pub(in crate::cli) async fn token(
         .body;
     if !stored.secrets.iter().any(|secret| secret == hub::TOKEN) {
         return Err(CliError::Usage(format!(
-            "{name} is gated or private, and your local token does not reach the cluster; run `holdfast secret set HF_TOKEN`, \
-             and pass --secret HF_TOKEN"
+            "{name} is gated or private, and your local token does not reach the cluster; run `holdfast secret set HF_TOKEN`"
         )));
     }
-    console.tell(&format!("{name} is gated or private; it needs --secret HF_TOKEN"));
+    if !lease.job.secret.iter().any(|secret| secret == hub::TOKEN) {
+        console.tell(&format!("{name} is gated or private, so it gets your secret HF_TOKEN"));
+        lease.job.secret.push(hub::TOKEN.to_owned());
+    }
     Ok(())
 }
 

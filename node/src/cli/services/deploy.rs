@@ -32,7 +32,8 @@ use super::{Target, model};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 10] = [
+const UNFIT: [(&str, &str); 11] = [
+    ("quiet", "--quiet"),
     ("no_gpu", "--no-gpu"),
     ("kind", "--kind"),
     ("name", "--name"),
