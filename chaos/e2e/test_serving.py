@@ -55,6 +55,7 @@ def test_the_openai_client_streams_from_llama_server_also_from_zero(cluster, ser
     service.ok("update", "--scale-down-after", "10m")
     client, second = ask(f"https://{urlsplit(service.urls[1]).netloc}/v1", "HuggingFaceTB/SmolLM2")
     assert [model.id for model in client.models.list()] == ["HuggingFaceTB/SmolLM2"]
+    client.api_key = cluster.token("tenant", "--tenant", "default")
     with pytest.raises(openai.NotFoundError, match="no service has the name or model"):
         client.chat.completions.create(model="other", messages=question)
 

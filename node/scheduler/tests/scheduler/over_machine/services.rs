@@ -305,7 +305,7 @@ fn a_service_does_not_backfill_a_place_that_is_needed_after_its_term() {
     chat.cluster.duration = Span::seconds(3 * 86_400);
     for gpus in [1, 4] {
         chat.cluster.request(gpus, None);
-        chat.pass(2);
+        chat.cluster.second(&mut chat.scheduler);
     }
     chat.cluster.duration = Span::seconds(86_400);
     assert_eq!(chat.create(1, Plan::OnDemand).in_phase(Phase::Queued).len(), 1);
