@@ -24,6 +24,14 @@ async def main():
     await server.serve_forever()
 asyncio.run(main())
 """
+CLOSING = """
+import http.server, os, time
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.wfile.write(b"HTTP/1.1 200 OK\\r\\ncontent-type: text/event-stream\\r\\ncontent-length: 1\\r\\n\\r\\n:")
+        time.sleep(0.5)
+http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
+"""
 
 cluster = pytest.fixture(serving_cluster, scope="module", name="cluster")
 service = pytest.fixture(new_service, name="service")
@@ -57,7 +65,7 @@ def test_llama_server_grows_only_when_it_queues_and_shrinks_under_load(service):
     service.create(*flags, "--env", f"PATH={os.environ['PATH']}", command=["sh", "-c", server])
 
     def complete(url):
-        body = {"prompt": "Once", "max_tokens": 6, "ignore_eos": True, "stream": True}
+        body = {"prompt": "Once", "max_tokens": 4, "ignore_eos": True, "stream": True}
         return service.http.post(f"{url}/v1/completions", json=body)
 
     complete(service.urls[0])
@@ -66,11 +74,16 @@ def test_llama_server_grows_only_when_it_queues_and_shrinks_under_load(service):
             # A target concurrency of 8 would add an instance here.
             wait(lambda: len(responses) >= 24, "responses within the goal")
             assert reasons(service) == ["created"]
-            service.ok("update", "--latency-goal=200ms")
+            service.ok("update", "--latency-goal=100ms")
             service.has(2)
             assert "to the first byte" in reasons(service)[1]
         service.has(1)
         assert reasons(service)[-1] == "at most 1 needed for 8s"
+
+
+def test_a_server_may_close_its_connection_after_a_stream_as_llama_server_does(service):
+    service.create(command=[sys.executable, "-c", CLOSING])
+    assert [service.http.post(url).status_code for url in service.urls * 2] == [200] * 6
 
 
 def test_slow_responses_add_no_instance_but_websockets_do(cluster, service):

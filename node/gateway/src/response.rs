@@ -42,7 +42,9 @@ pub(crate) fn pass_on(
         None => held = Some((slot, ticket)),
     }
     let (slot, ticket) = held.unwrap_or_default();
-    let kind = response.headers().get(CONTENT_TYPE).filter(|_| ticket.is_some());
+    let kind = response.headers().get(CONTENT_TYPE);
+    let is_event_stream = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
+    let kind = kind.filter(|_| ticket.is_some());
     let scanner = kind.and_then(|kind| TokenScanner::of(kind.as_bytes()));
     response.map(|inner| {
         Passing {
@@ -52,6 +54,7 @@ pub(crate) fn pass_on(
             scanner,
             revoked: None,
             has_ended: false,
+            is_event_stream,
         }
         .boxed_unsync()
     })
@@ -78,6 +81,7 @@ struct Passing {
     /// Created at the first wait, which most short responses never have.
     revoked: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     has_ended: bool,
+    is_event_stream: bool,
 }
 
 impl hyper::body::Body for Passing {
@@ -124,7 +128,8 @@ impl Drop for Passing {
     fn drop(&mut self) {
         let is_whole = self.has_ended || hyper::body::Body::is_end_stream(&self.inner);
         if let Some(slot) = &mut self.slot {
-            slot.is_reusable = is_whole;
+            // llama-server closes the connection after a stream despite its keep-alive, which would fail the next `POST`.
+            slot.is_reusable = is_whole && !self.is_event_stream;
         }
         let Some(ticket) = &mut self.ticket else { return };
         if is_whole {
