@@ -41,11 +41,14 @@ impl Lifecycle {
         (!self.is_stopping()).then(|| self.requests.open())
     }
 
-    /// `None` once the stop has begun. The other gateway then tries another instance, or queues the request.
-    pub(crate) fn admit_relayed(&self) -> Option<Open> {
+    /// `None` once the stop has begun, so that the other gateway tries another instance. A service's last ones serve until the end.
+    pub(crate) fn admit_relayed(&self, is_last: impl FnOnce() -> bool) -> Option<Open> {
         // Counted first, so that `stop` cannot miss an admitted request.
         let open = self.relayed.open();
-        (!self.is_stopping()).then_some(open)
+        if !self.is_stopping() {
+            return Some(open);
+        }
+        (!self.closing.is_cancelled() && is_last()).then(|| self.connections.open())
     }
 
     /// Returns once nothing is open, or after `limit`.

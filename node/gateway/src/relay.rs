@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::{Channel, Class, Service};
 use holdfast_proto::id::{LeaseId, NodeId};
+use holdfast_storage::machine::service::Phase;
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -69,13 +70,21 @@ impl Service for Responder {
     }
 }
 
+/// Whether an instance's service has none ready on another node.
+fn is_last(context: &Context, lease: LeaseId) -> bool {
+    let state = context.parts.source.state();
+    let found = state.leases.get(&lease).and_then(|lease| state.as_instance(lease));
+    let mut members = found.into_iter().flat_map(|(service, _)| state.instances(service));
+    members.all(|member| member.phase() != Phase::Ready || member.node() == Some(context.parts.node))
+}
+
 async fn serve(context: &Arc<Context>, from: NodeId, mut channel: Channel) -> Option<()> {
     let first = channel.source.next().await.ok()??;
     let Ok(lease) = std::str::from_utf8(&first).ok()?.parse::<LeaseId>() else {
         return link::accept(context, from, &first, channel).await;
     };
     // Held until the other gateway closes the channel, and so has the whole response.
-    let open = context.lifecycle.admit_relayed();
+    let open = context.lifecycle.admit_relayed(|| is_last(context, lease));
     let local = context.routes().locals.get(&lease).filter(|_| open.is_some()).cloned();
     let admitted = async { local.ok_or(Refusal::Unreachable)?.admit().await }.await;
     let reply = match admitted {
