@@ -21,7 +21,7 @@ import pytest
 
 import links
 from cluster import HOST, TIMEOUT, Cluster, wait
-from services import call
+from services import call, listens
 from serving import errors, load, new_service, serving_cluster
 
 MANUAL = Path(__file__).parents[2] / "docs/gateway-operations.md"
@@ -85,6 +85,7 @@ def test_a_stopping_daemon_finishes_its_requests_and_keeps_its_port(cluster, ser
     with client(service, http2=http2) as http, http.stream("POST", f"{url}/stream?40") as stream:
         node.daemon.process.terminate()
         wait(lambda: health(service, own) == (503, "stopping"), "the health check")
+        assert service.http.post(url, timeout=3).is_success, "the last instance serves until the end"
         assert stream.read().count(b"data:") == 40
     assert node.daemon.process.wait(30) == 0
     node.start()
@@ -177,3 +178,14 @@ def test_a_coalesced_connection_serves_every_link_and_no_other_name():
             # These links do not exist, and the gateway's own /healthz does not show through.
             for host, status in [(first, 404), (second, 404), ("console.example.test", 421)]:
                 assert http.get(url, headers={"host": host}, extensions={"sni_hostname": first}).status_code == status
+
+
+def test_a_port_that_was_taken_is_used_once_it_is_free_beside_the_drawn_one():
+    with Cluster() as alone:
+        config = alone.root / "holdfast.toml"
+        with socket.create_server((HOST, 0)) as taken:
+            config.write_text(f"[gateway]\nport = {taken.getsockname()[1]}\n")
+            node = alone.add("--simulate", "1xh100", "--config", config)
+        node.stop()
+        node.start("serve", "--config", config)
+        assert [listens(int(port)) for port in (node.data / "gateway-port").read_text().split()] == [True, True]

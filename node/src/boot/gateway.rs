@@ -77,43 +77,39 @@ pub(super) fn start(beginning: &Beginning, shared: &Shared, link: &Link, tls: Se
 /// Returns the gateway's URL.
 fn listen(beginning: &Beginning, gateway: &Gateway, tls: ServerConfig) -> io::Result<String> {
     let (config, sockets) = (&beginning.config.gateway, &beginning.sockets);
-    let listener = bind(sockets.listen.ip, config.port, &beginning.folder.part("gateway-port"))?;
+    let (listener, former) = bind(sockets.listen.ip, config.port, &beginning.folder.part("gateway-port"))?;
     let mut address = sockets.address.clone();
     address.main_port = listener.local_addr()?.port();
     let clients = getrlimit(Resource::Nofile)
         .current
         .map_or(CLIENTS_MAX, |files| CLIENTS_MAX.min(files / FILES_PER_CLIENT));
+    former.map_or(Ok(()), |former| gateway.listen(former, tls.clone(), clients as usize))?;
     gateway.listen(listener, tls, clients as usize)?;
     Ok(config.url.clone().unwrap_or_else(|| format!("https://{address}")))
 }
 
-/// Binds the configured port or a free one. `record` holds both numbers, so that URLs last until the configuration changes.
-fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<TcpListener> {
+/// Binds the configured port or a free one. `record` holds both numbers, and a port that was drawn stays open beside the configured one.
+fn bind(ip: IpAddr, wanted: u16, record: &Path) -> io::Result<(TcpListener, Option<TcpListener>)> {
     let (recorded, prefix) = (
         std::fs::read_to_string(record).unwrap_or_default(),
         format!("{wanted} "),
     );
     let drawn: Option<u16> = recorded.strip_prefix(&prefix).and_then(|port| port.trim().parse().ok());
-    let known = drawn
-        .into_iter()
-        .chain([wanted])
-        .find_map(|port| TcpListener::bind((ip, port)).ok());
-    let listener = known.map_or_else(|| TcpListener::bind((ip, 0)), Ok)?;
-    let used = listener.local_addr()?.port();
-    if used == wanted {
-        let _ = std::fs::remove_file(record);
-        return Ok(listener);
+    let former = drawn.and_then(|port| TcpListener::bind((ip, port)).ok());
+    if wanted != 0
+        && let Ok(listener) = TcpListener::bind((ip, wanted))
+    {
+        return Ok((listener, former));
     }
+    let listener = former.map_or_else(|| TcpListener::bind((ip, 0)), Ok)?;
+    let used = listener.local_addr()?.port();
     if drawn != Some(used)
         && let Err(error) = write_durably(record, format!("{prefix}{used}\n").as_bytes(), 0o644)
     {
         tracing::warn!(%error, "cannot record the gateway's port; a restart may change it");
     }
     if wanted != 0 {
-        tracing::warn!(
-            "the gateway could not use port {wanted} and listens on {used}; set `port` under [gateway], or delete {} to retry",
-            record.display()
-        );
+        tracing::warn!("the gateway cannot use port {wanted} and listens on {used}; set `port` under [gateway]");
     }
-    Ok(listener)
+    Ok((listener, None))
 }

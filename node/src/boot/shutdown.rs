@@ -42,7 +42,7 @@ pub(super) async fn evacuate(shared: &Shared) {
         .filter(|lease| lease.nodes().any(|node| node == shared.me))
         .filter_map(|lease| Some((lease.id(), lease.checkpoint_fence()?)))
         .collect();
-    if state.cluster.level >= version::ACCOUNTING && !attempts.is_empty() && is_host_stopping().await {
+    if state.cluster.level >= version::ACCOUNTING && is_host_stopping().await {
         IS_EVACUATING.store(true, Ordering::Relaxed);
         tracing::info!(
             leases = attempts.len(),
