@@ -1,24 +1,57 @@
 //! Judges an instance by its real requests, in windows that are long enough to ignore a blip or one bad client.
 
+use std::sync::Mutex;
+
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::service::Finding;
 use hyper::StatusCode;
 
 const WINDOW_MS_MIN: u64 = 5_000;
 const WINDOW_REQUESTS_MIN: u32 = 5;
+/// Overload looks the same as a hang or a constant 503, unless nothing succeeds for this long.
+const STUCK_MS_MIN: u64 = 30_000;
+/// A client that leaves sooner has changed its mind.
+const ABANDONED_MS_MIN: u64 = 2_000;
+
+/// A request on its way. If it is dropped, its client has given up.
+pub(crate) struct Pending<'a>(&'a Mutex<Outcomes>, u64);
+
+impl<'a> Pending<'a> {
+    pub(crate) fn new(outcomes: &'a Mutex<Outcomes>) -> Self {
+        Self(outcomes, OsClock.boot_ms())
+    }
+
+    pub(crate) fn finish(self, status: Option<StatusCode>) {
+        crate::lock(self.0).count(status);
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        crate::lock(self.0).unserved += u32::from(OsClock.boot_ms() >= self.1 + ABANDONED_MS_MIN);
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Outcomes {
     since_ms: Option<u64>,
     requests: u32,
     failed: u32,
+    /// Requests that got 503 or were abandoned. They are not among `requests`.
+    unserved: u32,
 }
 
 impl Outcomes {
     /// `None` stands for a request that got no response.
-    pub(crate) fn count(&mut self, status: Option<StatusCode>) {
+    fn count(&mut self, status: Option<StatusCode>) {
         match status.map(|status| status.as_u16()) {
-            // The client's mistake, or overload.
-            Some(400..=499 | 501 | 503) => return,
+            // The client's mistake.
+            Some(400..=499 | 501) => return,
+            Some(503) => {
+                self.unserved += 1;
+                return;
+            }
             Some(..400) => {}
             _ => self.failed += 1,
         }
@@ -27,7 +60,16 @@ impl Outcomes {
 
     /// Closes the window, if it is complete.
     pub(crate) fn judge(&mut self, now_ms: u64) -> Option<Finding> {
-        let since_ms = (self.requests > 0).then(|| *self.since_ms.get_or_insert(now_ms))?;
+        let since_ms = (self.requests + self.unserved > 0).then(|| *self.since_ms.get_or_insert(now_ms))?;
+        if now_ms >= since_ms + STUCK_MS_MIN && self.unserved >= WINDOW_REQUESTS_MIN {
+            let Self {
+                requests,
+                failed,
+                unserved,
+                ..
+            } = std::mem::take(self);
+            return (failed == requests).then_some(Finding::Failing(failed + unserved, requests + unserved));
+        }
         let is_complete = self.requests >= WINDOW_REQUESTS_MIN && now_ms >= since_ms + WINDOW_MS_MIN;
         let Self { requests, failed, .. } = is_complete.then(|| std::mem::take(self))?;
         Some(if failed > requests / 2 {
@@ -41,6 +83,21 @@ impl Outcomes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn overload_fails_an_instance_only_while_nothing_succeeds() {
+        for (requests, finding) in [(1, None), (0, Some(Finding::Failing(9, 9)))] {
+            let mut outcomes = Outcomes {
+                requests,
+                ..Outcomes::default()
+            };
+            (0..9).for_each(|_| outcomes.count(Some(StatusCode::SERVICE_UNAVAILABLE)));
+            assert_eq!(
+                [0, WINDOW_MS_MIN, STUCK_MS_MIN].map(|now_ms| outcomes.judge(now_ms)),
+                [None, None, finding]
+            );
+        }
+    }
 
     #[test]
     fn only_a_majority_of_its_own_errors_fails_an_instance() {

@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::lock;
-use crate::probation::Outcomes;
+use crate::probation::{Outcomes, Pending};
 
 /// Servers close idle connections after 2 s at the earliest, and a `POST` that crosses such a close cannot be repeated.
 pub(crate) const IDLE_MS_MAX: u64 = 1_000;
@@ -159,8 +159,10 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(crate) async fn send(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
+        let local = self.local.clone();
+        let pending = Pending::new(&local.outcomes);
         let response = self.exchange(request).await;
-        lock(&self.local.outcomes).count(response.as_ref().ok().map(Response::status));
+        pending.finish(response.as_ref().ok().map(Response::status));
         response
     }
 
