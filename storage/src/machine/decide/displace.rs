@@ -80,12 +80,19 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
             format!("it goes on with {} devices", size.devices)
         }
     };
+    vacate(draft, &lease, cause, &reason, eviction);
+    Ok(())
+}
+
+/// With an eviction, an instance drains first.
+fn vacate(draft: &mut Draft, lease: &Lease, cause: &Cause, reason: &str, eviction: Option<Eviction>) {
+    let (id, epoch) = (lease.id(), lease.epoch);
     let reclaims = lease.requested.terms.plan == Plan::Spot && !matches!(cause, Cause::Resized(_));
     if reclaims {
-        fees::warn(draft, &lease, account::Cause::Reclaimed, draft.at());
+        fees::warn(draft, lease, account::Cause::Reclaimed, draft.at());
     }
-    if eviction.is_some_and(|eviction| drain_first(draft, &lease, eviction)) {
-        return Ok(());
+    if eviction.is_some_and(|eviction| drain_first(draft, lease, eviction)) {
+        return;
     }
     let leave = if matches!(cause, Cause::Reserved(_) | Cause::Outranked(_)) {
         preempt
@@ -98,11 +105,10 @@ pub(super) fn displace(draft: &mut Draft, id: LeaseId, epoch: Epoch, cause: &Cau
         epoch,
         cause,
     });
-    leave(draft, id, &reason);
+    leave(draft, id, reason);
     if reclaims {
         fees::first_hour(draft, id);
     }
-    Ok(())
 }
 
 /// Checks that a lease has a state to go on from, and has had its devices for a while.
