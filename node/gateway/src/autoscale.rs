@@ -77,8 +77,8 @@ pub struct Autoscaler {
     /// The desired number as last seen and when it changed, and the last decision.
     seen: Option<(u32, u64)>,
     decided: Option<u32>,
-    /// Set while the service scales on latency.
-    estimator: Option<Estimator>,
+    /// Set while the service scales on latency: for all responses, and for event streams, which slow whole responses would hide.
+    estimators: Option<[Estimator; 2]>,
     /// Open requests whose latency is unknown.
     untimed: f64,
 }
@@ -87,14 +87,16 @@ impl Autoscaler {
     /// Takes one period's latencies, before [`Self::decide`]. Without a goal, that goes by concurrency alone.
     pub(crate) fn observe(&mut self, now_ms: u64, goal_ms: Option<u64>, fleet: Fleet, report: &Report) {
         let Some(goal_ms) = goal_ms else {
-            (self.estimator, self.untimed) = (None, 0.0);
+            (self.estimators, self.untimed) = (None, 0.0);
             return;
         };
         let timing = report.timing.unwrap_or_default();
         self.untimed = timing.untimed;
-        self.estimator
-            .get_or_insert_default()
-            .observe(now_ms, goal_ms, fleet.ready, report.load, timing);
+        let [all, streams] = self
+            .estimators
+            .get_or_insert_with(|| [Estimator::default(), Estimator::for_streams()]);
+        all.observe(now_ms, goal_ms, fleet.ready, report.load, timing);
+        streams.observe(now_ms, goal_ms, fleet.ready, report.load, timing.of_streams());
     }
 
     /// Takes one period's load. Returns the number of instances and the reason, if that differs from `fleet.desired`.
@@ -127,10 +129,11 @@ impl Autoscaler {
             .retain(|(at_ms, _)| now_ms < at_ms + settings.scale_down_after_ms);
         let held = self.peaks.front().map_or(0, |(_, need)| *need);
         let resized_ms = self.seen.map_or(now_ms, |(_, at_ms)| at_ms);
-        let (learned, goal_ms) = self.estimator.as_mut().map_or((0, 0), |estimator| {
+        let needs = self.estimators.iter_mut().flatten().map(|estimator| {
             let need = estimator.need(now_ms, settings.scale_down_after_ms, fleet, resized_ms);
-            (need, estimator.goal_ms())
+            (estimator.has_evidence(), need, estimator.goal_ms())
         });
+        let (_, learned, goal_ms) = needs.max().unwrap_or_default();
         let peak = held.max(learned);
         let to = peak
             .max(scheduled)
@@ -162,7 +165,7 @@ impl Autoscaler {
         let limit = settings.concurrency_max;
         let fixed = settings.target_concurrency.min(limit);
         // 80 % of the limit adds instances before requests are rejected.
-        let target = if self.estimator.is_some() {
+        let target = if self.estimators.is_some() {
             limit - limit / 5
         } else {
             fixed

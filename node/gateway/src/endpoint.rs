@@ -7,7 +7,7 @@ use holdfast_base::env::OsClock;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
 use holdfast_proto::service::{LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
 use holdfast_proto::time::Timestamp;
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -69,7 +69,9 @@ pub(crate) struct Live {
     timing: Timing,
     /// Requests on instances that have no first byte yet.
     pending: u32,
-    sockets: u32,
+    /// Open responses of [`Kind::Untimed`], now and at the last sample.
+    untimed: u32,
+    untimed_before: u32,
     /// Ends the open requests of a key or token when it is revoked.
     pub(crate) callers: HashMap<TokenId, CancellationToken>,
     /// Since the last rollup.
@@ -83,6 +85,14 @@ pub(crate) struct Live {
 }
 
 impl Live {
+    fn end_pending(&mut self, kind: Kind, latency_us: u64, work: u64, was_idle: bool) {
+        self.pending -= 1;
+        self.timing.record(latency_us, work, was_idle);
+        if kind == Kind::Stream {
+            self.timing.streams.record(latency_us, was_idle);
+        }
+    }
+
     fn set_open(&mut self, open: u32, now_us: u64) {
         self.area += u64::from(self.open) * now_us.saturating_sub(self.changed_us);
         (self.open, self.changed_us) = (open, now_us.max(self.changed_us));
@@ -116,7 +126,8 @@ impl Endpoint {
             served: 0,
             timing: Timing::default(),
             pending: 0,
-            sockets: 0,
+            untimed: 0,
+            untimed_before: 0,
             callers: HashMap::new(),
             usage: HashMap::new(),
             latency: Default::default(),
@@ -162,11 +173,24 @@ impl Endpoint {
         (live.area, live.rejected, live.arrived, live.served, live.sampled_us) = (0, 0, 0, 0, now_us);
         let timing = Some(Timing {
             pending: live.pending,
-            untimed: live.sockets.into(),
+            // A burst of short responses does not last for two samples.
+            untimed: live.untimed.min(live.untimed_before).into(),
             ..std::mem::take(&mut live.timing)
         });
+        live.untimed_before = live.untimed;
         Report { load, timing }
     }
+}
+
+/// What the first byte of a response says about queueing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// It may follow all of the work.
+    Whole,
+    /// It marks the start of the work.
+    Stream,
+    /// Nothing: work can queue behind an open WebSocket or response to `GET`.
+    Untimed,
 }
 
 /// One request, from the arrival of its whole body to the end of its response. Dropping it meters the request.
@@ -181,6 +205,7 @@ pub(crate) struct Ticket {
     /// Until its first byte: when it was assigned, and whether the instance was idle.
     pending: Option<(u64, bool)>,
     status: Option<StatusCode>,
+    kind: Kind,
     is_waiting: bool,
     has_responded: bool,
     pub(crate) revoked: CancellationToken,
@@ -209,6 +234,7 @@ impl Ticket {
             assigned: None,
             pending: None,
             status: None,
+            kind: Kind::Whole,
             is_waiting: false,
             has_responded: false,
             revoked,
@@ -287,11 +313,14 @@ impl Ticket {
     }
 
     /// The instance has sent the head of its response.
-    pub(crate) fn set_status(&mut self, status: StatusCode) {
+    pub(crate) fn set_status(&mut self, status: StatusCode, method: &Method, is_event_stream: bool) {
         self.status = Some(status);
         self.counts.errors = u64::from(status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS);
-        if status == StatusCode::SWITCHING_PROTOCOLS {
-            lock(&self.endpoint.live).sockets += 1;
+        if status == StatusCode::SWITCHING_PROTOCOLS || method == Method::GET {
+            self.kind = Kind::Untimed;
+            lock(&self.endpoint.live).untimed += 1;
+        } else if is_event_stream && status.is_success() {
+            self.kind = Kind::Stream;
         }
     }
 
@@ -307,9 +336,12 @@ impl Ticket {
         if let Some((assigned_us, was_idle)) = self.pending.take() {
             let is_served = self.counts.errors == 0;
             let work = if is_served { REQUEST_WORK + self.prompt } else { 0 };
-            live.pending -= 1;
-            live.timing
-                .record(now_us.saturating_sub(assigned_us), work, was_idle && is_served);
+            live.end_pending(
+                self.kind,
+                now_us.saturating_sub(assigned_us),
+                work,
+                was_idle && is_served,
+            );
             live.timing.throttled += u32::from(self.status == Some(StatusCode::TOO_MANY_REQUESTS));
         }
         live.latency[bucket] += 1;
@@ -336,17 +368,66 @@ impl Drop for Ticket {
         let open = live.open - 1;
         let now_us = OsClock.boot_us();
         live.set_open(open, now_us);
-        live.sockets -= u32::from(self.status == Some(StatusCode::SWITCHING_PROTOCOLS));
+        live.untimed -= u32::from(self.kind == Kind::Untimed);
         if let Some((assigned_us, was_idle)) = self.pending {
             // Clients that time out must not hide a queue.
-            live.pending -= 1;
-            live.timing.record(now_us.saturating_sub(assigned_us), 0, was_idle);
+            live.end_pending(self.kind, now_us.saturating_sub(assigned_us), 0, was_idle);
         }
         live.waiting -= u32::from(self.is_waiting);
         live.usage.entry(self.key).or_default().add(&self.counts);
         live.totals.counts.add(&self.counts);
         if unassign(&mut live, self.assigned).is_some() && live.waiting > 0 {
             self.endpoint.changed.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn open_responses_to_get_are_untimed_and_other_event_streams_are_timed_apart() {
+        let service = Service {
+            project: None,
+            created: Timestamp(0),
+            settings: Default::default(),
+            revisions: Arc::default(),
+            status: Default::default(),
+            desired: 1,
+            decisions: Vec::new(),
+            instances: [].into(),
+            keys: [].into(),
+            spent_micros: 0,
+            traffic: Default::default(),
+            options: Default::default(),
+            vacancies: Default::default(),
+        };
+        let endpoint = Arc::new(Endpoint::new(
+            ServiceName {
+                tenant: "team".parse().unwrap(),
+                name: "chat".parse().unwrap(),
+            },
+            Arc::new(service),
+        ));
+        for (method, status, is_event_stream, expected) in [
+            (Method::GET, StatusCode::SWITCHING_PROTOCOLS, false, (1, 0)),
+            (Method::GET, StatusCode::OK, true, (1, 0)),
+            (Method::GET, StatusCode::OK, false, (1, 0)),
+            (Method::POST, StatusCode::OK, true, (0, 1)),
+            (Method::POST, StatusCode::OK, false, (0, 0)),
+        ] {
+            let mut ticket = Ticket::open(endpoint.clone(), TokenId(1), 0);
+            (ticket.pending, lock(&endpoint.live).pending) = (Some((0, false)), 1);
+            ticket.set_status(status, &method, is_event_stream);
+            ticket.respond();
+            let timing = endpoint.sample().timing.unwrap();
+            assert_eq!(timing.untimed, 0.0);
+            let lasting = endpoint.sample().timing.unwrap().untimed as u32;
+            assert_eq!((lasting, timing.of_streams().responses), expected, "{method} {status}");
+            drop(ticket);
+            assert_eq!(endpoint.sample().timing.unwrap().untimed, 0.0);
         }
     }
 }

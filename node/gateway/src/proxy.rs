@@ -103,6 +103,7 @@ async fn handle(
             {
                 return Ok(own(model));
             }
+            ticket.set_status(response.status(), &head.method, response::is_event_stream(&response));
             Ok(response::pass_on(response, upgrade, slot, Some(ticket)))
         }
         Err(error) => {

@@ -23,15 +23,12 @@ pub(crate) fn pass_on(
     mut response: Response<Incoming>,
     upgrade: Option<OnUpgrade>,
     slot: Option<Slot>,
-    mut ticket: Option<Ticket>,
+    ticket: Option<Ticket>,
 ) -> Response<Body> {
     let (status, mut held) = (response.status(), None);
     headers::prepare_response(response.headers_mut());
     // An HTTP/1.0 server's version would end the client's keep-alive, and with it the means to tell a cut-off response.
     *response.version_mut() = Version::HTTP_11;
-    if let Some(ticket) = &mut ticket {
-        ticket.set_status(status);
-    }
     match upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS) {
         Some(client) => drop(tokio::spawn(splice(
             client,
@@ -42,9 +39,8 @@ pub(crate) fn pass_on(
         None => held = Some((slot, ticket)),
     }
     let (slot, ticket) = held.unwrap_or_default();
-    let kind = response.headers().get(CONTENT_TYPE);
-    let is_event_stream = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
-    let kind = kind.filter(|_| ticket.is_some());
+    let is_event_stream = is_event_stream(&response);
+    let kind = response.headers().get(CONTENT_TYPE).filter(|_| ticket.is_some());
     let scanner = kind.and_then(|kind| TokenScanner::of(kind.as_bytes()));
     response.map(|inner| {
         Passing {
@@ -58,6 +54,11 @@ pub(crate) fn pass_on(
         }
         .boxed_unsync()
     })
+}
+
+pub(crate) fn is_event_stream(response: &Response<Incoming>) -> bool {
+    let kind = response.headers().get(CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"))
 }
 
 /// Copies a WebSocket's bytes both ways.

@@ -144,6 +144,7 @@ impl Running {
         if self.generated == 0 {
             self.first_token_us = now_us;
             tally.served += REQUEST_WORK + self.request.input;
+            tally.timing.streams.record(now_us - self.assigned_us, self.was_idle);
             tally.timing.record(
                 now_us - self.assigned_us,
                 REQUEST_WORK + self.request.input,

@@ -41,6 +41,10 @@ const WINDOW_RESPONSES_MIN: u32 = 8;
 const WINDOW_IDLE_TIMES: f64 = 6.0;
 /// Instances that answer 429 more often than this are saturated.
 const THROTTLED_SHARE: f64 = 0.05;
+/// Throughput is compared over this many periods before and after new instances, to see whether they help against 429.
+const TRIAL_PERIODS: usize = 60;
+/// A share of 429 that new instances did not help against is ignored, until its odds have risen by this factor.
+const THROTTLED_RISE_MAX: f64 = 2.0;
 /// Capacity is a moving average over this many periods of saturation.
 const AVERAGED_PERIODS: f64 = 60.0;
 /// Only saturation corrects a low estimate, so the estimate grows by this share per hour of traffic until it is tested.
@@ -77,6 +81,13 @@ pub(super) struct Estimator {
     samples: VecDeque<Sample>,
     /// The time to the first byte without queueing.
     idle_ms: Option<f64>,
+    /// Whether `idle_ms` is known to exclude queueing.
+    is_confirmed: bool,
+    /// Since when an unconfirmed latency has exceeded the user's goal, and on how many instances.
+    doubt: Option<(u64, u32)>,
+    /// The share of 429 that is put down to the application's own rate limit.
+    rate_limited: Option<f64>,
+    ignores_throttling: bool,
     batch: Timing,
     capacity: Option<Capacity>,
     goal_ms: f64,
@@ -89,6 +100,20 @@ pub(super) struct Estimator {
 }
 
 impl Estimator {
+    /// A stream's first byte is presumed to be quick until an idle instance shows otherwise.
+    pub(super) fn for_streams() -> Self {
+        Self {
+            idle_ms: Some(0.0),
+            is_confirmed: true,
+            ..Self::default()
+        }
+    }
+
+    /// Without evidence of queueing, [`Self::need`] only probes downwards.
+    pub(super) fn has_evidence(&self) -> bool {
+        self.capacity().is_some() || self.doubt.is_some()
+    }
+
     /// The goal in force, which is higher than the user's if an idle instance is slow.
     pub(super) fn goal_ms(&self) -> u64 {
         self.goal_ms as u64
@@ -106,6 +131,9 @@ impl Estimator {
             self.samples.pop_front();
         }
         self.learn_idle_latency(at_ms, &timing);
+        let is_doubtful = !self.is_confirmed && self.idle_ms.unwrap_or(self.batch.mean_ms()) > goal_ms as f64;
+        self.doubt = is_doubtful.then_some(self.doubt.unwrap_or((at_ms, ready)));
+        self.learn_rate_limit(ready);
         self.goal_ms = (goal_ms as f64).max(IDLE_FACTOR * self.idle_ms.unwrap_or(0.0));
         if let Some(measured) = self
             .saturation(WINDOW_MS_MIN, MEAN_SHARE)
@@ -135,6 +163,11 @@ impl Estimator {
             .idle_ms
             .filter(|ms| *ms > 0.0 && self.had_idle_instance(now_ms, *ms as u64))
         {
+            // A stream says nothing about the duration of whole responses.
+            if self.doubt.is_some() && timing.of_streams().idle_ms.is_none() {
+                self.idle_ms = None;
+            }
+            self.is_confirmed = true;
             // Weighted by duration, so that quick polls do not hide slow responses.
             let idle_ms = self.idle_ms.get_or_insert(sample_ms);
             *idle_ms += (sample_ms - *idle_ms) * sample_ms / (sample_ms + IDLE_INERTIA * *idle_ms);
@@ -147,6 +180,40 @@ impl Estimator {
             let batch = std::mem::take(&mut self.batch);
             self.idle_ms = Some(self.idle_ms.map_or(batch.mean_ms(), |ms| ms.min(batch.slowest_ms)));
         }
+    }
+
+    /// Tells 429 for lack of capacity, which new instances turn into throughput, from a rate limit.
+    fn learn_rate_limit(&mut self, ready: u32) {
+        let recent = self.samples.iter().rev();
+        let sum = |skipped, periods| {
+            let mut sum = Timing::default();
+            recent
+                .clone()
+                .skip(skipped)
+                .take(periods)
+                .for_each(|sample| sum.add(&sample.timing));
+            sum
+        };
+        let growth = recent
+            .clone()
+            .take(TRIAL_PERIODS + 1)
+            .enumerate()
+            .find(|(_, sample)| sample.ready < ready);
+        if let Some((TRIAL_PERIODS, smaller)) = growth {
+            let (before, after) = (sum(TRIAL_PERIODS, TRIAL_PERIODS), sum(0, TRIAL_PERIODS));
+            let expected = before.work * f64::from(ready) / f64::from(smaller.ready.max(1));
+            let is_futile = before.throttled_share().min(after.throttled_share()) > THROTTLED_SHARE
+                && after.work <= before.work.midpoint(expected);
+            self.rate_limited = is_futile.then_some(after.throttled_share());
+            if is_futile {
+                (self.capacity, self.too_few) = (None, None);
+            }
+        }
+        self.rate_limited
+            .take_if(|_| sum(0, usize::MAX).throttled_share() < THROTTLED_SHARE / 2.0);
+        let odds = |share: f64| share / (1.0 - share);
+        let is_usual = |share| odds(sum(0, 2 * TRIAL_PERIODS).throttled_share()) <= THROTTLED_RISE_MAX * odds(share);
+        self.ignores_throttling = growth.is_some() || self.rate_limited.is_some_and(is_usual);
     }
 
     /// A gateway sees only its own requests. This checks that an instance was unused by all of them, or new.
@@ -195,7 +262,7 @@ impl Estimator {
         let is_late = self
             .idle_ms
             .is_some_and(|ms| sum.mean_ms() > (share * self.goal_ms).max(IDLE_FACTOR * ms));
-        if !is_late && f64::from(sum.throttled) <= THROTTLED_SHARE * f64::from(sum.responses) {
+        if !is_late && (self.ignores_throttling || sum.throttled_share() <= THROTTLED_SHARE) {
             return None;
         }
         // By Little's law, the queue at the goal is shorter in proportion to the latency.
@@ -249,6 +316,12 @@ impl Estimator {
             }
             self.too_few.take_if(|(at_ms, _)| *at_ms + delay_ms <= now_ms);
             let need = need.max(standing).max(self.too_few.map_or(0, |(_, size)| size + 1));
+            // The latency may be a queue that is older than this leader. A new instance shows the idle latency.
+            let need = need.max(self.doubt.map_or(0, |(at_ms, size)| {
+                fleet
+                    .desired
+                    .max(size + u32::from(at_ms + SUSTAINED_WINDOW_MS <= now_ms))
+            }));
             // Spare instances clear the backlog before they stop.
             let is_recovering = self
                 .saturated_ms

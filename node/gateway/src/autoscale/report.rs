@@ -22,6 +22,37 @@ pub(crate) struct Timing {
     pub(crate) pending: u32,
     /// Open requests whose latency is unknown, such as WebSockets.
     pub(crate) untimed: f64,
+    pub(crate) streams: Streams,
+}
+
+/// The part of a [`Timing`] that comes from event streams.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Streams {
+    responses: u32,
+    total_ms: f64,
+    slowest_ms: f64,
+    idle_ms: Option<f64>,
+}
+
+impl Streams {
+    /// Marks a response that [`Timing::record`] also gets.
+    pub(crate) fn record(&mut self, latency_us: u64, was_idle: bool) {
+        let latency_ms = latency_us as f64 / 1e3;
+        self.add(&Self {
+            responses: 1,
+            total_ms: latency_ms,
+            slowest_ms: latency_ms,
+            idle_ms: was_idle.then_some(latency_ms),
+        });
+    }
+
+    fn add(&mut self, more: &Self) {
+        self.responses += more.responses;
+        self.total_ms += more.total_ms;
+        self.slowest_ms = self.slowest_ms.max(more.slowest_ms);
+        self.idle_ms = self.idle_ms.into_iter().chain(more.idle_ms).reduce(f64::max);
+    }
 }
 
 impl Timing {
@@ -46,6 +77,23 @@ impl Timing {
         self.throttled += more.throttled;
         self.pending += more.pending;
         self.untimed += more.untimed;
+        self.streams.add(&more.streams);
+    }
+
+    /// The same work, with only the latencies of event streams.
+    pub(crate) fn of_streams(&self) -> Self {
+        Self {
+            responses: self.streams.responses,
+            total_ms: self.streams.total_ms,
+            slowest_ms: self.streams.slowest_ms,
+            idle_ms: self.streams.idle_ms,
+            throttled: 0,
+            ..*self
+        }
+    }
+
+    pub(super) fn throttled_share(&self) -> f64 {
+        f64::from(self.throttled) / f64::from(self.responses.max(1))
     }
 
     pub(super) fn mean_ms(&self) -> f64 {

@@ -14,6 +14,8 @@ struct Scene {
     slots: usize,
     response_ms: u64,
     scheduled: u32,
+    /// The clients stream, and a whole response of a minute ends every 10 s.
+    is_mixed: bool,
 }
 
 impl Scene {
@@ -26,6 +28,7 @@ impl Scene {
             slots,
             response_ms,
             scheduled: 0,
+            is_mixed: false,
         }
     }
 
@@ -61,7 +64,13 @@ impl Scene {
         let (mut timing, mut load, now_ms) = (Timing::default(), Load::default(), self.now_ms);
         for (_, began_ms, _, was_idle) in self.open.extract_if(.., |request| request.2 <= now_ms) {
             timing.record((now_ms - began_ms) * 1_000, 500, was_idle);
+            if self.is_mixed {
+                timing.streams.record((now_ms - began_ms) * 1_000, was_idle);
+            }
             load.served += 1_000.0;
+        }
+        if self.is_mixed && now_ms.is_multiple_of(10_000) {
+            timing.record(60_000_000, 500, clients == 0);
         }
         for _ in self.open.len()..clients {
             let on = |instance| self.open.iter().filter(move |request| request.0 == instance);
@@ -91,13 +100,13 @@ impl Scene {
 }
 
 #[test]
-fn slow_responses_that_do_not_queue_add_no_instances_even_for_a_new_leader() {
+fn slow_responses_that_do_not_queue_add_no_instances_except_one_trial_by_a_new_leader() {
     for response_ms in [3_000, 30_000, 200_000] {
         let mut scene = Scene::new(64, response_ms);
         scene.play(0, 1);
         assert_eq!(scene.play(40, 15), (1, 1), "{response_ms} ms");
         scene.autoscaler = Autoscaler::default();
-        assert_eq!(scene.play(40, 15), (1, 1), "{response_ms} ms");
+        assert_eq!(scene.play(40, 15), (2, 1), "{response_ms} ms");
     }
 }
 
@@ -144,6 +153,61 @@ fn instances_that_answer_429_get_help() {
     });
     let mut scene = Scene::new(0, 0);
     assert_eq!((0..40).map(|_| scene.decide(&Report { load, timing })).max(), Some(2));
+}
+
+#[test]
+fn slow_whole_responses_do_not_hide_queueing_streams() {
+    for (slots, response_ms, sizes) in [(1, 500, 6..=12), (64, 500, 1..=1), (64, 5_000, 1..=1)] {
+        let mut scene = Scene::new(slots, response_ms);
+        scene.is_mixed = true;
+        scene.play(0, 2);
+        let (most, last) = scene.play(24, 30);
+        assert!(sizes.contains(&most) && sizes.contains(&last), "{slots}: {most} {last}");
+    }
+}
+
+#[test]
+fn a_new_leader_does_not_take_a_standing_queue_for_the_idle_latency() {
+    let mut scene = Scene::new(1, 500);
+    scene.ready_at_ms = vec![0; 4];
+    for _ in 0..60 {
+        scene.step(64);
+        scene.autoscaler = Autoscaler::default();
+    }
+    assert_eq!(scene.ready_at_ms.len(), 4);
+    let (most, last) = scene.play(64, 30);
+    assert!(last >= 16 && most <= 32, "{most} {last}");
+}
+
+#[test]
+fn instances_are_added_for_429_only_while_they_help() {
+    // Of 100 requests per period, `accepted` gives those that a number of instances serves.
+    let play = |scene: &mut Scene, accepted: fn(u32, u32) -> u32| {
+        (0..7_200).fold((0, 0), |(most, _), period| {
+            let accepted = accepted(scene.ready() as u32, period).min(100);
+            let load = Load {
+                concurrency: 60.0,
+                arrived: 1e5,
+                served: 1e5,
+            };
+            let timing = Some(Timing {
+                responses: 100,
+                throttled: 100 - accepted,
+                work: f64::from(accepted) * 500.0,
+                total_ms: 30_000.0,
+                slowest_ms: 1_500.0,
+                ..Timing::default()
+            });
+            let size = scene.decide(&Report { load, timing });
+            (size.max(most), size)
+        })
+    };
+    let mut scene = Scene::new(0, 0);
+    assert_eq!(play(&mut scene, |_, period| 60 + period % 21), (2, 1));
+    for mut scene in [scene, Scene::new(0, 0)] {
+        let (most, last) = play(&mut scene, |ready, _| 8 * ready);
+        assert!(last >= 12 && most <= 16, "{most} {last}");
+    }
 }
 
 #[test]
