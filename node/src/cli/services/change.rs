@@ -27,22 +27,10 @@ const MEMBERS: [(&str, &[&str]); 9] = [
 #[derive(Debug, Default, Args)]
 pub(super) struct Removals {
     /// Remove this environment variable; repeatable.
-    #[arg(
-        long,
-        value_name = "NAME",
-        value_delimiter = ',',
-        alias = "env-rm",
-        conflicts_with = "replace"
-    )]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "replace")]
     remove_env: Vec<String>,
     /// Stop passing this secret; repeatable.
-    #[arg(
-        long,
-        value_name = "NAME",
-        value_delimiter = ',',
-        alias = "secret-rm",
-        conflicts_with = "replace"
-    )]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "replace")]
     remove_secret: Vec<String>,
     /// Remove the volume, input or output at this path; repeatable.
     #[arg(long, value_name = "PATH", conflicts_with = "replace")]

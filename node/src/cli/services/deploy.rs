@@ -120,9 +120,8 @@ struct DeployArgs {
     /// Fall back if a new revision keeps failing before it has served requests for this long; 0s turns that off [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = probation)]
     probation: Option<Span>,
-    /// Let only pages of these origins call it, such as https://app.example.com; `none` allows none [default: *].
+    /// Let only pages of these origins call it, such as `https://app.example.com`; `none` allows none [default: *].
     #[arg(long, value_name = "ORIGIN", value_delimiter = ',')]
-    #[allow(rustdoc::bare_urls, reason = "this is help text")]
     allow_origin: Vec<String>,
     /// A value of `model` in OpenAI-style requests that selects this service, besides its name.
     #[arg(long, value_name = "MODEL")]
