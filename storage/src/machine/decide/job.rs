@@ -45,10 +45,7 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
     if let Some(interval) = job.sync_interval {
         shape::within("sync interval", interval, Span::seconds(1)..=Span::seconds(86_400))?;
     }
-    for name in &job.secrets {
-        let known = draft.state().secret(&create.tenant, name).is_some();
-        require(known, "secret", name, "set first, with `holdfast secret set`")?;
-    }
+    check_secrets(draft, create, job)?;
     let inputs = job.inputs.iter().map(|input| &input.path).chain(&job.bitstream);
     for path in inputs.chain(job.outputs.iter().map(|output| &output.path)) {
         let valid = !path.is_empty() && relative_parts(path).is_some();
@@ -85,6 +82,13 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
     }
     job.uploads()
         .try_for_each(|shard| checkpoint::check_holders(draft, shard))
+}
+
+pub(super) fn check_secrets(draft: &Draft, create: &CreateLease, job: &Job) -> Result<(), Rejection> {
+    job.secrets.iter().try_for_each(|name| {
+        let known = draft.state().secret(&create.tenant, name).is_some();
+        require(known, "secret", name, "set first, with `holdfast secret set`")
+    })
 }
 
 /// Checks the options that need an image to run as Docker would.

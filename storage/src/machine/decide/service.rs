@@ -269,7 +269,7 @@ impl Subject<'_> {
                 "named, to return to one that did not",
             ));
         }
-        let Some(number) = target.filter(|number| self.service.revision(*number).is_some()) else {
+        let Some(Revision { number, template, .. }) = target.and_then(|number| self.service.revision(number)) else {
             let kept: Vec<String> = numbers().map(|number| number.to_string()).collect();
             let given = to.map_or("the oldest one".to_owned(), |to| to.to_string());
             let allowed = to.map_or("preceded by another to roll back to".to_owned(), |_| {
@@ -277,7 +277,10 @@ impl Subject<'_> {
             });
             return Err(shape::out_of_range("revision", given, &allowed));
         };
-        self.roll_out(draft, number);
+        if let Some(job) = template.fields.job.as_ref().filter(|_| draft.level() >= UNATTENDED) {
+            super::job::check_secrets(draft, &template.lease, job)?;
+        }
+        self.roll_out(draft, *number);
         Ok(())
     }
 
