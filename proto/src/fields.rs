@@ -199,6 +199,8 @@ fields! {
     service_options: Box<ServiceOptions> = version::UNATTENDED;
     /// Lease: the instance whose place in the queue it inherits.
     replaces: LeaseId = version::UNATTENDED;
+    /// Lease: it gets a network namespace even outside a sandbox, so that its fixed port is free on any node.
+    own_network: bool = version::UNATTENDED;
 }
 
 impl Fields {

@@ -20,7 +20,7 @@ pub use self::event::{
     InstanceChanged, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered, ServiceScaled,
     ServiceStatusChanged,
 };
-pub use self::options::{ORIGINS_MAX, ScalingSignal, ServiceOptions};
+pub use self::options::{Access, ORIGINS_MAX, ScalingSignal, ServiceOptions};
 pub use self::probation::Probation;
 pub use self::settings::{HealthCheck, Schedule, ServiceSettings};
 pub use self::traffic::{

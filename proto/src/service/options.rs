@@ -20,11 +20,29 @@ pub enum ScalingSignal {
     Latency,
 }
 
+/// Who may call a service.
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ServiceAccess))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Access {
+    /// Callers with an API key or an access token.
+    #[default]
+    Private,
+    /// Also browsers that the tenant has signed in.
+    SignedIn,
+    /// Anyone.
+    Public,
+}
+
 /// Changing these restarts no instance.
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ServiceOptions {
+    /// By default `private`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<Access>,
     /// The origins whose pages may call it; any if this is unset or has `*`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origins: Option<Vec<String>>,
@@ -44,6 +62,7 @@ impl ServiceOptions {
     #[must_use]
     pub fn or(self, older: &Self) -> Self {
         Self {
+            access: self.access.or(older.access),
             origins: self.origins.or_else(|| older.origins.clone()),
             scale_on: self.scale_on.or(older.scale_on),
             latency_goal_ms: self.latency_goal_ms.or(older.latency_goal_ms),

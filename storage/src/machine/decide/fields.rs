@@ -46,6 +46,7 @@ const LEASE_FIELDS: &[&str] = &[
     "image_args",
     "workspace_outputs",
     "cuda_min",
+    "own_network",
     "image_nodes",
     "unbilled",
     "stall_ms",
