@@ -1,5 +1,6 @@
 //! `/v1/services`: create, change and delete services, and manage their API keys.
 
+mod revise;
 mod template;
 mod view;
 
@@ -26,7 +27,7 @@ use crate::command::issue;
 use crate::order::alias::Resolved;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
-use crate::read::{Reading, fresh};
+use crate::read::Reading;
 use crate::volume::sync_mounts;
 
 /// Unlike [`OfTenant`], it lets the parameters of a read pass.
@@ -55,6 +56,7 @@ fn fields_of(given: ServiceRequestOptions) -> Fields {
     let (mut options, mut fields) = (ServiceOptions::default(), Fields::default());
     (options.origins, options.probation_ms) = (given.origins, given.probation_ms);
     (options.scale_on, options.latency_goal_ms) = (given.scale_on, given.latency_goal_ms);
+    options.access = given.access;
     fields.service_options = (options != ServiceOptions::default()).then(|| options.into());
     fields
 }
@@ -99,6 +101,7 @@ pub(crate) async fn create(
     crate::upload::measure(&api, &name.tenant, &mut instance.job).await?;
     let mut template = template::of_order(&name, instance, health)?;
     (template.fields.cuda_min, template.fields.mounts) = (admitted.cuda_min, admitted.mounts);
+    template.fields.own_network = options.own_network.filter(|own| *own);
     let done = issue(
         &api,
         &caller,
@@ -123,7 +126,7 @@ pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Readin
         .iter()
         .filter(|(name, _)| caller.sees(&name.tenant));
     let services = visible
-        .filter_map(|(name, service)| view::of(&reading, &caller, name, service, &gateways))
+        .filter_map(|(name, service)| view::of(&api, &reading, &caller, name, service, &gateways))
         .collect();
     reading.answer(&ServiceList { services })
 }
@@ -149,7 +152,7 @@ pub(crate) async fn show(
         .filter(|_| caller.sees(&name.tenant))
         .ok_or_else(|| unknown(&name))?;
     let gateways = view::gateways(&reading.state, api.parts().node);
-    let shown = view::of(&reading, &caller, &name, service, &gateways).ok_or_else(|| unknown(&name))?;
+    let shown = view::of(&api, &reading, &caller, &name, service, &gateways).ok_or_else(|| unknown(&name))?;
     Ok(reading.answer(&ServiceView {
         minutes: view::minutes(service, reading.now),
         ..shown
@@ -169,48 +172,9 @@ pub(crate) async fn update(
     Query(of): Query<OfTenant>,
     Resolved(WithOptions { order, options, .. }): Resolved<WithOptions<ServiceUpdate, ServiceRequestOptions>>,
 ) -> Result<Response, Failure> {
-    let ServiceUpdate {
-        instance,
-        health,
-        settings,
-    } = order;
-    let name = name_of(&caller, of.tenant, &name)?;
+    let (name, settings) = (name_of(&caller, of.tenant, &name)?, order.settings.clone());
     settings.iter().try_for_each(check_time_zones)?;
-    let mut template = None;
-    if instance.is_some() || health.is_some() {
-        let state = fresh(&api).await?.state;
-        let service = state.services.get(&name).ok_or_else(|| unknown(&name))?;
-        let before = state.template_of(service.current().ok_or_else(|| unknown(&name))?);
-        let earlier = template::to_order(&before);
-        let mut order = instance.unwrap_or_else(|| earlier.clone());
-        order.kind = LeaseKind::Service;
-        // An image that stays keeps its digest, whatever its tag names by now.
-        let is_pinned = earlier.job.image == order.job.image && earlier.job.volumes == order.job.volumes;
-        let mut admitted = before.fields.clone();
-        // A catalog image may need another variant then.
-        let gains_rdma = order.rdma && before.fields.rdma != Some(true);
-        if !is_pinned || gains_rdma || order.models != before.lease.request.models || order.folder.is_some() {
-            admitted = crate::image::admit(&api, &name.tenant, &mut order, None).await?;
-        } else {
-            admitted
-                .mounts
-                .iter_mut()
-                .flatten()
-                .for_each(|mount| mount.snapshot = None);
-            let job = admitted.job.take().unwrap_or_default();
-            (order.job.image, order.job.volumes) = (job.image, job.volumes);
-        }
-        sync_mounts(&api, &caller, request, &name.tenant, &admitted).await?;
-        if order
-            .job
-            .uploads()
-            .ne(before.fields.job.iter().flat_map(|job| job.uploads()))
-        {
-            crate::upload::measure(&api, &name.tenant, &mut order.job).await?;
-        }
-        let revised = template.insert(template::of_order(&name, order, health.unwrap_or(before.health))?);
-        (revised.fields.cuda_min, revised.fields.mounts) = (admitted.cuda_min, admitted.mounts);
-    }
+    let template = revise::next(&api, (&caller, request), &name, order, &options).await?;
     Ok(issue(
         &api,
         &caller,

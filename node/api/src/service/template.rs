@@ -6,6 +6,7 @@ use holdfast_proto::lease::{LeaseKind, Plan};
 use holdfast_proto::limits::DEVICE_MILLI;
 use holdfast_proto::service::{HealthCheck, InstanceTemplate, ServiceName};
 use holdfast_proto::version;
+use holdfast_proto::volume::Mount;
 
 use crate::order::{conditions, fields, plain, shares};
 use crate::problem::Failure;
@@ -29,6 +30,10 @@ pub(super) fn of_order(
         fields,
         health,
     }))
+}
+
+pub(super) fn path_of(mount: &Mount) -> &str {
+    if mount.is_root() { "/" } else { &mount.target }
 }
 
 /// The inverse of [`of_order`], so that a client can change one option and send the rest back.

@@ -1,9 +1,10 @@
 //! A service as clients see it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_client::segment;
 use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, MinuteView, ServiceView};
+use holdfast_gateway::link::service_label;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::service::{InstanceTemplate, Service, ServiceName, Traffic, latency_quantile};
@@ -12,7 +13,8 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::{InstanceRef, Phase};
 
-use super::template::to_order;
+use super::template::{path_of, to_order};
+use crate::Api;
 use crate::auth::Caller;
 use crate::cluster::currency_of;
 use crate::event::redact::{is_entitled, redact};
@@ -37,6 +39,7 @@ pub(super) fn gateways(state: &State, own: NodeId) -> Vec<&str> {
 }
 
 pub(super) fn of(
+    api: &Api,
     reading: &Reading,
     caller: &Caller,
     name: &ServiceName,
@@ -69,12 +72,6 @@ pub(super) fn of(
             instances,
             reason,
         });
-    let keys = service.keys.iter().map(|(id, key)| KeyView {
-        id: *id,
-        note: key.note.clone(),
-        created_ms: key.created.0,
-        usage: service.traffic.by_key.get(id).copied().unwrap_or_default(),
-    });
     Some(ServiceView {
         name: name.name.clone(),
         tenant: name.tenant.clone(),
@@ -83,6 +80,7 @@ pub(super) fn of(
         problem: problem(state, service, &template, ready),
         url: gateways.first().map(url),
         urls: gateways.iter().map(url).collect(),
+        host_url: host_url(api, name, service),
         created_ms: service.created.0,
         settings: service.settings.clone(),
         options: service.options.clone(),
@@ -91,6 +89,8 @@ pub(super) fn of(
         stable_revision: status.stable,
         revisions: service.revisions.iter().map(|revision| revision.number).collect(),
         instance: to_order(&template),
+        own_network: template.fields.own_network == Some(true),
+        snapshots: snapshots(&template),
         health: template.health,
         desired: service.desired,
         ready,
@@ -99,7 +99,7 @@ pub(super) fn of(
             .map(|member| instance(state, &member))
             .collect(),
         decisions: decisions.collect(),
-        keys: keys.collect(),
+        keys: keys(service),
         usage: service.traffic.total,
         minutes: Vec::new(),
         currency: currency_of(state, state.cluster.tariff),
@@ -108,10 +108,37 @@ pub(super) fn of(
     })
 }
 
+fn keys(service: &Service) -> Vec<KeyView> {
+    let keys = service.keys.iter().map(|(id, key)| KeyView {
+        id: *id,
+        note: key.note.clone(),
+        created_ms: key.created.0,
+        usage: service.traffic.by_key.get(id).copied().unwrap_or_default(),
+    });
+    keys.collect()
+}
+
+fn snapshots(template: &InstanceTemplate) -> BTreeMap<String, u64> {
+    let mounts = template.fields.mounts.iter().flatten();
+    mounts
+        .filter_map(|mount| Some((path_of(mount).to_owned(), mount.snapshot?)))
+        .collect()
+}
+
+fn host_url(api: &Api, name: &ServiceName, service: &Service) -> Option<String> {
+    Some(api.link_domain.as_ref()?.url(&service_label(name, service.created)))
+}
+
 fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready: u32) -> Option<String> {
     let upload = template.fields.job.as_ref().and_then(|job| job.upload.as_ref());
     if upload.is_some_and(|upload| upload.holders.is_empty()) {
         return Some("every replica of its upload is lost; run `holdfast service update NAME --upload`".to_owned());
+    }
+    let mut secrets = template.fields.job.iter().flat_map(|job| &job.secrets);
+    if let Some(name) = secrets.find(|name| state.secret(&template.lease.tenant, name).is_none()) {
+        return Some(format!(
+            "no instance can start without secret {name}; run `holdfast secret set {name}`"
+        ));
     }
     let retrying = state.instances(service).find_map(|member| retried(state, &member));
     retrying.filter(|_| ready == 0).or(service.status.problem.clone())

@@ -114,6 +114,12 @@ options! {
         latency_goal_ms: u64;
         /// How long a new revision must serve requests before it is trusted: by default 10 minutes, and 0 for no probation.
         probation_ms: u64;
+        /// Who may call it; by default `private`.
+        access: holdfast_proto::service::Access;
+        /// Gives each instance a network of its own, so that several on one node can listen on the same `PORT`.
+        own_network: bool;
+        /// The paths at which an update mounts the newest snapshot of a volume; `/` stands for a saved image.
+        refresh: Vec<String>;
     }
 }
 

@@ -1,5 +1,7 @@
 //! Services as clients create and see them.
 
+use std::collections::BTreeMap;
+
 use holdfast_proto::id::{LeaseId, Name, TokenId};
 use holdfast_proto::service::{HealthCheck, RequestCounts, ServiceOptions, ServiceSettings};
 use serde::{Deserialize, Serialize};
@@ -93,6 +95,9 @@ pub struct ServiceView {
     pub url: Option<String>,
     /// Its URL at one gateway of each zone.
     pub urls: Vec<String>,
+    /// The URL of its own host name; absent if the operator has set no link domain.
+    #[serde(default)]
+    pub host_url: Option<String>,
     /// When it was created.
     pub created_ms: u64,
     /// Scaling and limits.
@@ -111,6 +116,12 @@ pub struct ServiceView {
     pub revisions: Vec<u32>,
     /// The lease of `revision`. Only the tenant and operators see the values of its environment.
     pub instance: LeaseOrder,
+    /// Whether `instance` asks for a network of its own.
+    #[serde(default)]
+    pub own_network: bool,
+    /// The snapshot that `instance` reads at each path; `/` stands for a saved image.
+    #[serde(default)]
+    pub snapshots: BTreeMap<String, u64>,
     /// The health check of `revision`.
     pub health: HealthCheck,
     /// How many instances should run.

@@ -1,0 +1,131 @@
+//! Builds the next revision of a service. Its image and its snapshots stay pinned unless the update names them.
+
+use std::path::Path;
+
+use holdfast_client::wire::lease::LeaseOrder;
+use holdfast_client::wire::options::ServiceRequestOptions;
+use holdfast_client::wire::service::ServiceUpdate;
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::RequestId;
+use holdfast_proto::lease::LeaseKind;
+use holdfast_proto::service::{InstanceTemplate, ServiceName};
+use holdfast_proto::volume::Mount;
+
+use super::{template, unknown};
+use crate::Api;
+use crate::auth::Caller;
+use crate::image::admit;
+use crate::problem::Failure;
+use crate::read::fresh;
+use crate::volume::{find, sync_mounts};
+
+/// Returns `None` if the instances stay as they are.
+pub(super) async fn next(
+    api: &Api,
+    (caller, request): (&Caller, RequestId),
+    name: &ServiceName,
+    ServiceUpdate { instance, health, .. }: ServiceUpdate,
+    options: &ServiceRequestOptions,
+) -> Result<Option<Box<InstanceTemplate>>, Failure> {
+    let (rolls, refresh) = (
+        instance.is_some() || health.is_some(),
+        options.refresh.as_deref().unwrap_or_default(),
+    );
+    if !rolls && refresh.is_empty() && options.own_network.is_none() {
+        return Ok(None);
+    }
+    let state = fresh(api).await?.state;
+    let current = state.services.get(name).and_then(|service| service.current());
+    let before = state.template_of(current.ok_or_else(|| unknown(name))?);
+    let mut order = instance.unwrap_or_else(|| template::to_order(&before));
+    order.kind = LeaseKind::Service;
+    let mut admitted = readmit(api, &before, &mut order).await?;
+    let mounts = admitted.mounts.as_deref_mut().unwrap_or_default();
+    let is_at = |mount: &Mount, path: &String| Path::new(template::path_of(mount)) == Path::new(path);
+    if let Some(path) = refresh
+        .iter()
+        .find(|path| !mounts.iter().any(|mount| is_at(mount, path)))
+    {
+        return Err(Failure::bad_request(format!(
+            "invalid field `refresh`: no volume is mounted at {path:?}"
+        )));
+    }
+    for mount in &mut *mounts {
+        let mut earlier = before.fields.mounts.iter().flatten();
+        let same = earlier.find(|old| (old.kind, &old.name, &old.target) == (mount.kind, &mount.name, &mount.target));
+        mount.snapshot = same
+            .and_then(|old| old.snapshot)
+            .filter(|_| !refresh.iter().any(|path| is_at(mount, path)));
+    }
+    let mut unpinned = Fields::default();
+    unpinned.mounts = Some(
+        mounts
+            .iter()
+            .filter(|mount| mount.snapshot.is_none())
+            .cloned()
+            .collect(),
+    );
+    sync_mounts(api, caller, request, &name.tenant, &unpinned).await?;
+    let state = fresh(api).await?.state;
+    for mount in mounts.iter_mut().filter(|mount| mount.snapshot.is_none()) {
+        mount.snapshot = find(&state, &mount.of(&name.tenant))?.status.head;
+    }
+    let own_network = options.own_network.or(before.fields.own_network).filter(|own| *own);
+    if !rolls && (&admitted.mounts, own_network) == (&before.fields.mounts, before.fields.own_network) {
+        return Ok(None);
+    }
+    if order
+        .job
+        .uploads()
+        .ne(before.fields.job.iter().flat_map(|job| job.uploads()))
+    {
+        crate::upload::measure(api, &name.tenant, &mut order.job).await?;
+    }
+    let mut revised = template::of_order(name, order, health.unwrap_or(before.health))?;
+    (revised.fields.cuda_min, revised.fields.mounts) = (admitted.cuda_min, admitted.mounts);
+    revised.fields.own_network = own_network;
+    Ok(Some(revised))
+}
+
+/// Like [`admit`], but an image that stays keeps its digest, whatever its tag names by now.
+async fn readmit(api: &Api, before: &InstanceTemplate, order: &mut LeaseOrder) -> Result<Fields, Failure> {
+    let (earlier, tenant) = (template::to_order(before), &before.lease.tenant);
+    let host_paths = |order: &LeaseOrder| {
+        Vec::from_iter(
+            order
+                .job
+                .volumes
+                .iter()
+                .map(|volume| volume.source.clone())
+                .filter(|source| source.starts_with('/')),
+        )
+    };
+    // On other nodes, an image may need another variant or driver.
+    let has_variant = earlier.job.image.as_ref().is_some_and(|image| image.variant.is_some());
+    let moves = order.models != earlier.models
+        || (order.rdma && !earlier.rdma)
+        || (has_variant && host_paths(order) != host_paths(&earlier));
+    if order.job.image != earlier.job.image || moves {
+        return admit(api, tenant, order, None).await;
+    }
+    let mut fields = before.fields.clone();
+    let job = fields.job.take().unwrap_or_default();
+    if (&order.job.volumes, &order.folder) == (&earlier.job.volumes, &None) {
+        order.job.volumes = job.volumes;
+    } else {
+        order.job.image = None;
+        let named = admit(api, tenant, order, None).await?.mounts.unwrap_or_default();
+        let mounts = Vec::from_iter(
+            fields
+                .mounts
+                .take()
+                .into_iter()
+                .flatten()
+                .filter(Mount::is_root)
+                .chain(named),
+        );
+        fields.mounts = (!mounts.is_empty()).then_some(mounts);
+    }
+    order.job.image = job.image;
+    Ok(fields)
+}
