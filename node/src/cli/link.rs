@@ -12,7 +12,7 @@ use reqwest::Method;
 pub struct LinkArgs {
     /// Give this HTTP port a private link (see `holdfast open`); repeatable.
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
-    port: Vec<u16>,
+    pub(super) port: Vec<u16>,
     /// Give this HTTP port a link that anyone can open; repeatable.
     #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     public_port: Vec<u16>,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::service::{ServiceView, TERM_MS_DEFAULT};
+use holdfast_proto::job::Job;
 use holdfast_proto::lease::Isolation;
 use serde_json::{Value, json};
 
@@ -86,7 +87,18 @@ pub(super) fn overlay(
     flags: &LeaseOrder,
     given: &BTreeSet<String>,
 ) -> Result<LeaseOrder, CliError> {
-    let mut flags = flags.clone();
+    let (mut before, mut flags) = (before.clone(), flags.clone());
+    // A variable hides a secret of the same name, so each replaces the other.
+    before.environment.retain(|name, _| !flags.job.secrets.contains(name));
+    before.job.secrets.retain(|name| !flags.environment.contains_key(name));
+    for volume in flags
+        .job
+        .volumes
+        .iter_mut()
+        .filter(|volume| !volume.source.starts_with('/'))
+    {
+        volume.writable.get_or_insert(false);
+    }
     let (old, new) = (&before.job, &mut flags.job);
     new.secrets = merge(&old.secrets, &new.secrets, PartialEq::eq);
     new.volumes = merge(&old.volumes, &new.volumes, |old, new| is_same(&old.target, &new.target));
@@ -96,7 +108,7 @@ pub(super) fn overlay(
         isolation: Isolation::Keep,
         ..LeaseOrder::new(1, TERM_MS_DEFAULT, Vec::new())
     };
-    let [mut merged, flags, defaults] = [before, &flags, &defaults].map(|order| match serde_json::to_value(order) {
+    let [mut merged, flags, defaults] = [&before, &flags, &defaults].map(|order| match serde_json::to_value(order) {
         Ok(Value::Object(members)) => members,
         _ => Default::default(),
     });
@@ -125,6 +137,18 @@ pub(super) fn overlay(
         .map_err(|error| CliError::Usage(format!("cannot combine the options: {error}")))
 }
 
+/// Returns the paths of the volumes and the saved image that an update names again, to get their newest snapshots.
+pub(super) fn remounted(before: &ServiceView, named: &Job) -> Option<Vec<String>> {
+    let volumes = named.volumes.iter().filter(|volume| !volume.source.starts_with('/'));
+    let is_saved = before.snapshots.contains_key("/") && named.image == before.instance.job.image;
+    let paths = Vec::from_iter(
+        volumes
+            .map(|volume| volume.target.clone())
+            .chain(is_saved.then(|| "/".to_owned())),
+    );
+    (!paths.is_empty() && !before.snapshots.is_empty()).then_some(paths)
+}
+
 /// Returns one line for each option that differs.
 pub(super) fn difference(before: &ServiceView, after: &ServiceView) -> Vec<String> {
     let [old, new] = [before, after].map(|view| {
@@ -133,7 +157,7 @@ pub(super) fn difference(before: &ServiceView, after: &ServiceView) -> Vec<Strin
             json!(view.instance),
             json!(view.settings),
             json!(view.options),
-            json!({ "health": view.health }),
+            json!({ "health": view.health, "snapshot": view.snapshots, "own_network": view.own_network }),
         ] {
             flatten("", part, &mut leaves);
         }

@@ -1,38 +1,36 @@
-//! `service create` and `service update`: from flags to an order, and then following the rollout.
+//! `service create` and `service update`: from flags to an order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use holdfast_base::duration;
-use holdfast_base::interrupt::Interrupts;
 use holdfast_client::Client;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::lease::{LeaseOrder, Quote};
 use holdfast_client::wire::options::{ServiceRequestOptions, WithOptions};
 use holdfast_client::wire::service::{ServiceOrder, ServiceUpdate, TERM_MS_DEFAULT};
 use holdfast_proto::id::Name;
-use holdfast_proto::service::{HealthCheck, ScalingSignal, ServiceOptions, ServiceSettings};
+use holdfast_proto::job::Job;
+use holdfast_proto::service::{Access, HealthCheck, PORT_VARIABLE, ScalingSignal, ServiceOptions, ServiceSettings};
 use holdfast_proto::time::Span;
 use holdfast_proto::version::UNATTENDED;
 use reqwest::Method;
 
 use super::super::console::Console;
-use super::super::error::{CliError, code};
+use super::super::error::CliError;
 use super::super::fit::EngineArgs;
-use super::super::interrupt::interrupted;
 use super::super::lease::LeaseArgs;
 use super::super::show::money;
 use super::super::upload::Upload;
-use super::change::{Removals, difference, overlay};
+use super::change::{Removals, difference, overlay, remounted};
+use super::rollout::follow;
 use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
-const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 11] = [
+const UNFIT: [(&str, &str); 10] = [
     ("quiet", "--quiet"),
     ("no_gpu", "--no-gpu"),
     ("kind", "--kind"),
@@ -41,7 +39,6 @@ const UNFIT: [(&str, &str); 11] = [
     ("entrypoint", "--entrypoint"),
     ("args", "--args"),
     ("stall", "--stall"),
-    ("port", "--port"),
     ("public_port", "--public-port"),
     ("template", "--template"),
 ];
@@ -81,6 +78,7 @@ impl Args for InstanceArgs {
                 .hide_default_value(true)
                 .help("Stop the service after this long [default: never]"),
             "cap" => arg.help("Stop the service when its GPU time has cost this much in total"),
+            "port" => arg.help("The fixed port on which the server listens [default: any free one, in $PORT]"),
             "isolation" => arg.default_value("keep"),
             "detach" => arg.help("Return at once, also on a terminal"),
             "command" => arg.help("Program and arguments; it must serve HTTP on $PORT"),
@@ -120,6 +118,9 @@ struct DeployArgs {
     /// Fall back if a new revision keeps failing before it has served requests for this long; 0s turns that off [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = probation)]
     probation: Option<Span>,
+    /// Who may call it: `private` (with a key), `signed-in` (also your browser) or `public` (anyone) [default: private].
+    #[arg(long, value_name = "MODE", value_parser = access)]
+    access: Option<Access>,
     /// Let only pages of these origins call it, such as `https://app.example.com`; `none` allows none [default: *].
     #[arg(long, value_name = "ORIGIN", value_delimiter = ',')]
     allow_origin: Vec<String>,
@@ -157,6 +158,9 @@ pub struct UpdateArgs {
     /// Upload the current directory again [default: only with a new command].
     #[arg(long, conflicts_with = "no_upload")]
     upload: bool,
+    /// Replace the instances even if nothing changes, so that they read their secrets again.
+    #[arg(long)]
+    restart: bool,
     /// Give the options that are left out their defaults.
     #[arg(long, requires = "command")]
     replace: bool,
@@ -170,6 +174,15 @@ fn probation(text: &str) -> Result<Span, String> {
     match text {
         "0" | "0s" | "0m" | "off" | "none" => Ok(Span(0)),
         _ => duration::parse(text).map_err(|error| error.to_string()),
+    }
+}
+
+fn access(text: &str) -> Result<Access, &'static str> {
+    match &*text.to_lowercase().replace(['-', '_'], "") {
+        "private" | "key" => Ok(Access::Private),
+        "signedin" => Ok(Access::SignedIn),
+        "public" => Ok(Access::Public),
+        _ => Err("expected private, signed-in or public"),
     }
 }
 
@@ -265,12 +278,16 @@ impl DeployArgs {
             .filter(|text| *text != "none")
             .map(|text| origin(text));
         options.origins = (!self.allow_origin.is_empty()).then(|| origins.collect());
+        options.access = self.access;
+        options.own_network = self.instance.given.contains("port").then_some(true);
         options.probation_ms = self.probation.map(|span| span.0);
         options.latency_goal_ms = self.scaling.latency_goal().map(|span| span.0);
         let cluster: serde_json::Value = client.get("/v1/cluster").await?.body;
         if cluster["machine_level"].as_u64() >= Some(UNATTENDED.into()) {
             options.scale_on = self.scaling.signal();
             if defaults {
+                options.access.get_or_insert_default();
+                options.own_network.get_or_insert(false);
                 options.scale_on.get_or_insert(ScalingSignal::Latency);
                 options.origins.get_or_insert_with(|| vec!["*".to_owned()]);
                 options
@@ -290,20 +307,24 @@ impl DeployArgs {
     }
 
     /// Builds the instances' order on top of `before`, has its price confirmed, and uploads its files.
+    /// Also returns the job as the flags alone describe it.
     async fn order(
         self,
         before: Option<&LeaseOrder>,
         (uploads, most): (bool, u32),
         client: &Client,
         console: &mut Console<'_>,
-    ) -> Result<LeaseOrder, CliError> {
+    ) -> Result<(LeaseOrder, Job), CliError> {
         let InstanceArgs { lease, given } = self.instance;
         let (yes, archive, source) = (lease.yes, lease.job.archive(), lease.resume_from.clone());
+        let ports = lease.links.port.clone();
         let mut order = lease.order(console)?;
+        set_port(&mut order, &ports)?;
         (order.duration_ms, order.cap_micros) = (TERM_MS_DEFAULT, None);
         if let Some(source) = source {
             order.resume_from = Some(source.find(client).await?);
         }
+        let named = order.job.clone();
         if let Some(before) = before {
             order = overlay(before, &order, &given)?;
         }
@@ -333,8 +354,23 @@ impl DeployArgs {
         if let Some((image, archive)) = order.job.image.as_mut().zip(archive) {
             image.archive = Some(archive.send(order.tenant.as_ref(), false, client, console).await?);
         }
-        Ok(order)
+        Ok((order, named))
     }
+}
+
+fn set_port(order: &mut LeaseOrder, ports: &[u16]) -> Result<(), CliError> {
+    for port in ports.iter().map(u16::to_string) {
+        let set = order
+            .environment
+            .entry(PORT_VARIABLE.to_owned())
+            .or_insert_with(|| port.clone());
+        if *set != port {
+            return Err(CliError::Usage(format!(
+                "a service has one port, but both {set} and {port} were given"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn price_terms(order: &LeaseOrder) -> impl PartialEq {
@@ -381,7 +417,7 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         args.health(HealthCheck::default()),
     );
     let options = args.options(true, client).await?;
-    let instance = args
+    let (instance, _) = args
         .order(None, (true, settings.instances_max), client, console)
         .await?;
     let order = ServiceOrder {
@@ -397,12 +433,8 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
 }
 
 pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
-    let UpdateArgs {
-        upload,
-        replace,
-        removals,
-        deploy: mut args,
-    } = args;
+    let (upload, replace, restart) = (args.upload, args.replace, args.restart);
+    let (removals, mut args) = (args.removals, args.deploy);
     args.expand_model(client, console).await?;
     let (target, detach, has_command) = (
         args.target(),
@@ -413,27 +445,23 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
     if replace && !args.instance.given.contains("devices") {
         return Err(CliError::Usage("--replace needs the GPUs, such as 1xh100".to_owned()));
     }
-    let settings = args.settings(
-        if replace {
-            ServiceSettings::default()
-        } else {
-            before.settings.clone()
-        },
-        console,
-    )?;
-    let health = args.health(if replace {
-        HealthCheck::default()
-    } else {
-        before.health.clone()
-    });
-    let (options, mut kept) = (args.options(replace, client).await?, before.instance.clone());
+    let (settings, health) = match replace {
+        true => Default::default(),
+        false => (before.settings.clone(), before.health.clone()),
+    };
+    let (settings, health) = (args.settings(settings, console)?, args.health(health));
+    let (mut options, mut kept) = (args.options(replace, client).await?, before.instance.clone());
     removals.apply(&mut kept)?;
     let base = Some(&kept).filter(|_| !replace);
-    let instance = args
+    let (instance, named) = args
         .order(base, (upload || has_command, settings.instances_max), client, console)
         .await?;
+    options.refresh = remounted(&before, &named);
+    if before.own_network && !instance.environment.contains_key(PORT_VARIABLE) {
+        options.own_network = Some(false);
+    }
     // With a command, the tenant expects a restart even if nothing has changed.
-    let rolls = has_command || instance != before.instance || health != before.health;
+    let rolls = restart || has_command || instance != before.instance || health != before.health;
     let update = ServiceUpdate {
         instance: rolls.then_some(instance),
         health: rolls.then_some(health),
@@ -447,9 +475,12 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         )
         .await?;
     let after = target.get(client).await?;
-    difference(&before, &after).iter().for_each(|line| console.tell(line));
+    let (changes, rolls) = (difference(&before, &after), after.revision != before.revision);
+    changes.iter().for_each(|line| console.tell(line));
     if rolls {
         console.tell(&format!("rolling out revision {}", after.revision));
+    } else if changes.is_empty() && after.status == before.status {
+        console.tell("nothing changed; --restart replaces the instances anyway");
     }
     follow(
         &target,
@@ -458,57 +489,4 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         console,
     )
     .await
-}
-
-/// Reports on the instances until the rollout is over, and prints the service's URL.
-pub(super) async fn follow(
-    target: &Target,
-    detach: bool,
-    client: &Client,
-    console: &mut Console<'_>,
-) -> Result<u8, CliError> {
-    let (mut interrupts, mut shown, mut problem) = (Interrupts::listen(), BTreeMap::new(), None);
-    loop {
-        let view = target.get(client).await?;
-        for instance in view.instances.iter().filter(|_| !detach) {
-            let place = instance.node.iter().map(|node| format!(" on {node}"));
-            let line = format!(
-                "{} (revision {}) is {}",
-                instance.lease, instance.revision, instance.status
-            );
-            let line = line + &String::from_iter(place.chain(instance.problem.iter().map(|why| format!(": {why}"))));
-            if shown.insert(instance.lease, line.clone()).as_ref() != Some(&line) {
-                console.tell(&line);
-            }
-        }
-        if let Some(why) = view.problem.as_ref().filter(|_| !detach && view.problem != problem) {
-            console.tell(why);
-        }
-        problem.clone_from(&view.problem);
-        let has_failed = !detach && matches!(&*view.status, "failed" | "halted" | "stopped" | "deleting");
-        if has_failed {
-            let serving = view
-                .stable_revision
-                .filter(|_| view.status == "halted")
-                .map(|stable| format!("; revision {stable} keeps serving"));
-            console.tell(&format!(
-                "service {}: {}{}; see `holdfast service logs {0}`",
-                view.name,
-                view.status,
-                serving.unwrap_or_default()
-            ));
-        }
-        if detach || has_failed || matches!(&*view.status, "ready" | "idle") {
-            if console.json || !has_failed {
-                console.show(&view, |_, view| view.url.clone().unwrap_or_default())?;
-            }
-            return Ok(if has_failed { code::LEASE_ENDED } else { code::DONE });
-        }
-        if let Ok(exit_code) = tokio::time::timeout(POLL_EVERY, interrupts.next()).await {
-            return Err(interrupted(
-                exit_code,
-                format!("the rollout continues; see `holdfast service show {}`", view.name),
-            ));
-        }
-    }
 }

@@ -6,7 +6,7 @@ use holdfast_proto::billing::display;
 use holdfast_proto::service::{RequestCounts, ScalingSignal};
 
 use super::super::console::Console;
-use super::super::render::{command, fields, length, table, when};
+use super::super::render::{command, fields, length, table, when, word};
 use super::super::show::money;
 use super::settings::schedule_text;
 
@@ -120,13 +120,44 @@ fn origins(view: &ServiceView) -> String {
     }
 }
 
+fn workload(view: &ServiceView) -> [(&'static str, String); 7] {
+    let (order, job) = (&view.instance, &view.instance.job);
+    let count = order
+        .share_milli
+        .map_or(order.devices.into(), |milli| f64::from(milli) / 1e3);
+    let models = match &order.models[..] {
+        [] => "any".to_owned(),
+        models => Vec::from_iter(models.iter().map(|model| model.as_str())).join(","),
+    };
+    let snapshot = |path: &str| {
+        view.snapshots
+            .get(path)
+            .map(|id| format!(" (snapshot {id})"))
+            .unwrap_or_default()
+    };
+    let image = job
+        .image
+        .iter()
+        .map(|image| image.pinned.as_ref().unwrap_or(&image.name).clone() + &snapshot("/"));
+    let volumes = job
+        .volumes
+        .iter()
+        .map(|one| format!("{}:{}{}", one.source, one.target, snapshot(&one.target)));
+    let inputs = job.inputs.iter().map(|input| format!("{}:{}", input.url, input.path));
+    let variables = order.environment.iter().map(|(name, value)| format!("{name}={value}"));
+    [
+        ("GPUs", format!("{count}x{models} per instance, {}", word(&order.plan))),
+        ("image", image.collect()),
+        ("command", command(&order.command)),
+        ("environment", command(&Vec::from_iter(variables))),
+        ("secrets", job.secrets.join(", ")),
+        ("volumes", Vec::from_iter(volumes).join(", ")),
+        ("inputs", Vec::from_iter(inputs).join(", ")),
+    ]
+}
+
 fn summary(console: &Console<'_>, view: &ServiceView) -> String {
     let (settings, price) = (&view.settings, |micros| money(micros, &view.currency));
-    let variables = view
-        .instance
-        .environment
-        .iter()
-        .map(|(name, value)| format!("{name}={value}"));
     let latency = view
         .minutes
         .iter()
@@ -143,9 +174,9 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
                 .unwrap_or_else(|| "none: no node has a gateway".to_owned()),
         ),
         ("other zones", view.urls.get(1..).unwrap_or_default().join("  ")),
+        ("host name", view.host_url.clone().unwrap_or_default()),
+        ("access", word(&view.options.access.unwrap_or_default())),
         ("model", settings.model.clone().unwrap_or_default()),
-        ("command", command(&view.instance.command)),
-        ("environment", command(&Vec::from_iter(variables))),
         ("health check", view.health.path.clone().unwrap_or_default()),
         ("revision", revision(view)),
         (
@@ -184,7 +215,7 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
             settings.until_ms.map(|ms| when(ms, &console.zone)).unwrap_or_default(),
         ),
     ];
-    fields(&pairs)
+    fields(&[&pairs[..], &workload(view)].concat())
 }
 
 pub(super) fn service(console: &Console<'_>, view: &ServiceView) -> String {
