@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use clap::{Args, Subcommand};
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::{SecretList, SecretOrder};
+use holdfast_client::wire::service::{ServiceList, ServiceView};
 use holdfast_client::{Client, segment};
 use holdfast_proto::id::Name;
 use holdfast_proto::setting::{SECRET_BYTES_MAX, is_variable_name};
@@ -16,6 +17,7 @@ use rustix::termios::{self, LocalModes, OptionalActions};
 use super::console::Console;
 use super::error::CliError;
 use super::job::text;
+use super::services::tenant_query;
 
 /// What to do with secrets.
 #[derive(Debug, Subcommand)]
@@ -61,15 +63,30 @@ impl Owner {
                 "a secret's name must be a variable name, such as HF_TOKEN".to_owned(),
             ));
         }
-        let query = self
-            .tenant
-            .as_ref()
-            .map(|tenant| format!("?tenant={}", segment(tenant.as_str())));
         Ok(format!(
             "/v1/secrets{}{}",
             name.map(|name| format!("/{name}")).unwrap_or_default(),
-            query.unwrap_or_default()
+            tenant_query(self.tenant.as_ref())
         ))
+    }
+
+    /// Returns the services that use a secret. It is for a warning, so a failure returns none.
+    async fn services_with(&self, secret: &str, client: &Client) -> Vec<Name> {
+        let list = client.get::<ServiceList>("/v1/services").await;
+        let mut services = list.map(|list| list.body.services).unwrap_or_default();
+        services.retain(|view| view.instance.job.secrets.iter().any(|name| name == secret));
+        let mut names = Vec::new();
+        for view in services {
+            // An operator sees every tenant's services; the API knows which tenant is meant.
+            let path = format!(
+                "/v1/services/{}{}",
+                segment(view.name.as_str()),
+                tenant_query(self.tenant.as_ref())
+            );
+            let own = client.get::<ServiceView>(&path).await;
+            names.extend(own.is_ok_and(|own| own.body.tenant == view.tenant).then_some(view.name));
+        }
+        names
     }
 }
 
@@ -114,6 +131,11 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
                 console.tell(&note.replace(char::is_control, " "));
             }
             let done: Applied = client.command(Method::PUT, &path, &SecretOrder { value }).await?.body;
+            for service in of.services_with(name, client).await {
+                console.tell(&format!(
+                    "running instances keep the old value until `holdfast service update {service} --restart`"
+                ));
+            }
             console.show(&done, |_, _| format!("secret {name} set"))
         }
         SecretCommand::List(of) => {
@@ -125,6 +147,9 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
                 .command(Method::DELETE, &of.path(Some(&name))?, &serde_json::json!({}))
                 .await?
                 .body;
+            for service in of.services_with(&name, client).await {
+                console.tell(&format!("warning: service {service} cannot start instances until {name} is set again, or dropped with --remove-secret"));
+            }
             console.show(&done, |_, _| format!("secret {name} removed"))
         }
     }
