@@ -4,6 +4,8 @@ import pytest
 
 from serving import errors, load, new_service, serving_cluster
 
+UNCHANGED = "nothing changed; --restart replaces the instances anyway"
+
 cluster = pytest.fixture(serving_cluster, scope="module", name="cluster")
 service = pytest.fixture(new_service, name="service")
 
@@ -37,11 +39,53 @@ def test_an_update_changes_what_it_names_and_prints_that(cluster, service):
         'secrets: ["A"] -> ["A","B"]',
         "rolling out revision 2",
     ]
-    assert update("--secret=A") == []
+    assert update("--secret=A") == [UNCHANGED]
     assert update("--remove-secret=A") == ['secrets: ["A","B"] -> ["B"]', "rolling out revision 3"]
     assert 'has no secret "A"' in update("--remove-secret=A")[0]
     assert update("--probation=5m") == ["probation: 10m -> 5m"]
     assert service.show()["options"]["origins"] == ["https://app.example.com"]
+
+
+def test_a_secret_replaces_a_variable_and_is_rotated_and_missed(cluster, service):
+    def version():
+        service.has(1)
+        return service.http.post(service.urls[0] + "/v1/chat", json={}).json()["version"]
+
+    cluster.ok("secret", "set", "VERSION=old")
+    service.create("--env=VERSION=plain").ok("update", "--wait", "--secret=VERSION")
+    assert version() == "old"
+    assert f"service update {service.name} --restart" in cluster.cli("secret", "set", "VERSION=new").stderr
+    service.ok("update", "--wait", "--restart")
+    assert version() == "new"
+    assert f"service {service.name} cannot start" in cluster.cli("secret", "remove", "VERSION").stderr
+    assert "without secret VERSION" in service.show()["problem"]
+    service.ok("update", "--wait", "--env=VERSION=plain")
+    assert "holdfast secret set" in service.cli("rollback").stderr
+    assert (version(), service.show()["revision"]) == ("plain", 4)
+
+
+def test_a_volume_keeps_its_snapshot_until_an_update_names_it(cluster, service, tmp_path):
+    def write(volume, text):
+        (tmp_path / "file").write_text(text)
+        cluster.ok("cp", tmp_path / "file", f"{volume}:/file")
+
+    def after(verb, *flags):
+        service.ok(verb, "--wait", *flags)
+        service.has(1)
+        return service.http.get(service.urls[0] + "/file").text
+
+    for volume in ("weights", "other"):
+        cluster.ok("volume", "create", volume)
+        write(volume, "good")
+    server = ["sh", "-c", "exec python3 -m http.server -b 127.0.0.1 -d /mnt $PORT"]
+    service.create("--volume=weights:/mnt", command=server)
+    assert service.cli("update", "--volume=weights:/mnt").stderr.splitlines() == [UNCHANGED]
+    write("weights", "bad")
+    assert after("update", "--volume=other:/srv") == "good"
+    assert after("update", "--volume=weights:/mnt") == "bad"
+    assert after("rollback") == "good"
+    assert after("update", "--env=A=1") == "good"
+    assert f"weights:/mnt (snapshot {service.show()['snapshots']['/mnt']})" in service.ok("show")
 
 
 def test_only_the_requests_on_a_killed_node_fail(cluster, service):
