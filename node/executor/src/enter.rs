@@ -22,7 +22,8 @@ use crate::cgroup::delegation;
 use crate::procfs;
 use crate::supervisor::record::{self, Identity, Namespace};
 use crate::supervisor::setup::{
-    BUNDLE_DIR, CONTAINER_NAME, Container, NETWORK_FILE, NOTICE_FILE, SETUP_FILE, STAGE, STDIN_LINK, Setup,
+    BUNDLE_DIR, CONTAINER_NAME, Container, NETWORK_FILE, NOTICE_FILE, PROCESS_NETWORK_FILE, SETUP_FILE, STAGE,
+    STDIN_LINK, Setup,
 };
 use crate::supervisor::spec::Spec;
 use crate::supervisor::{container, pause, process, rlimits};
@@ -106,6 +107,7 @@ fn network_of(folder: &Path, setup: &Setup) -> io::Result<Option<File>> {
         // An earlier release has started it.
         Some(container) if container.config[Container::EXTRAS].is_null() => open(&folder.join(BUNDLE_DIR)).map(Some),
         Some(_) => open(STAGE.as_ref()).map(Some),
+        None if folder.join(PROCESS_NETWORK_FILE).exists() => open(STAGE.as_ref()).map(Some),
         None => Ok(None),
     }
 }
@@ -189,7 +191,7 @@ impl OwnPorts {
         let is_own = known.is_some_and(|sockets| sockets.into_iter().all(procfs::Listener::is_open));
         if !is_own && !socket_marker(folder, port).exists() {
             let (run, setup) = (running(folder)?, record::read::<Setup>(folder, SETUP_FILE)?);
-            let is_private = setup.and_then(|setup| setup.container?.slirp).is_some();
+            let is_private = network_of(folder, &setup.unwrap_or_default())?.is_some();
             let pids = procfs::descendants(run.guard_pid)?.into_keys().chain(run.group.pids());
             let sockets = is_private.then(Vec::new).or_else(|| procfs::listen_on(pids, port));
             let sockets =
@@ -270,7 +272,7 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
     if let Some(network) = network_of(folder, &setup)? {
         setns(network, CloneFlags::CLONE_NEWNET)?;
     }
-    let parent = join_namespaces(&run)?;
+    let parent = join_namespaces(folder, &run)?;
     let signals: SigSet = [Signal::SIGCHLD, Signal::SIGHUP].into_iter().collect();
     signals.thread_block()?;
     // SAFETY: this process has one thread, and the closure only makes system calls.
@@ -305,9 +307,12 @@ fn enter(folder: &Path, terminal: bool, argv: &[OsString]) -> io::Result<u8> {
 }
 
 /// Returns this process's pid as its children will see it.
-fn join_namespaces(run: &Identity) -> io::Result<Pid> {
+fn join_namespaces(folder: &Path, run: &Identity) -> io::Result<Pid> {
     let kinds = match run.namespace {
         Namespace::None => return Ok(nix::unistd::getpid()),
+        Namespace::Pid if folder.join(PROCESS_NETWORK_FILE).exists() => {
+            CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS
+        }
         Namespace::Pid => CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,
         Namespace::UserPid => CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWNS,
     };

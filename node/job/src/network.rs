@@ -1,10 +1,12 @@
-//! Plans a sandbox's network: a VXLAN between the ranks of a gang, or a filter for one that must be on the host's network.
+//! Plans a workload's network: a VXLAN between the ranks of a gang, or a filter for a sandbox that must be on the host's network.
 
 use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use holdfast_executor::supervisor::setup::{Extras, Filter, IdMap, METADATA_NETWORKS, NETWORK_FILE, Step};
+use holdfast_executor::supervisor::setup::{
+    Extras, Filter, HOST_LOOPBACK, IdMap, METADATA_NETWORKS, NETWORK_FILE, Step,
+};
 use holdfast_proto::node::NodeAddress;
 
 use crate::context::Parts;
@@ -38,6 +40,8 @@ pub(crate) enum Network {
     Filtered { others: Vec<SocketAddr> },
     /// It has a namespace of its own. With several ranks, `hosts` has the address of each one's node.
     Private { rank: u32, hosts: Vec<IpAddr> },
+    /// It is trusted, and has a namespace only to have ports of its own. `api_port` on its loopback leads to the host's.
+    Trusted { api_port: Option<u16> },
 }
 
 fn lacks(error: impl ToString) -> io::Error {
@@ -175,6 +179,20 @@ fn host_rules(ids: IdMap, others: &[SocketAddr]) -> String {
     )
 }
 
+/// Redirects a loopback port of the namespace to the same port of the host.
+fn redirect(port: u16) -> io::Result<Step> {
+    let rules = format!(
+        "table ip holdfast {{ \
+         chain output {{ type nat hook output priority -100; ip daddr 127.0.0.0/8 tcp dport {port} dnat to {HOST_LOOPBACK}; }}; \
+         chain postrouting {{ type nat hook postrouting priority 100; ct status dnat masquerade; }}; }}"
+    );
+    Ok(Step {
+        program: tool::find("nft")?,
+        arguments: vec![rules],
+        input: String::new(),
+    })
+}
+
 /// Whether the kernel has what tunnels and filters need. It is tried in a network namespace of its own.
 pub(crate) fn trial(parts: &Parts) -> io::Result<()> {
     let rules = host_rules(IdMap { root: 1, base: None }, &[]);
@@ -205,6 +223,12 @@ impl Network {
                 )
             }
             (Self::Filtered { others }, Some(ids)) => host_rules(ids, others),
+            (Self::Trusted { api_port }, ids) => {
+                assert!(ids.is_none(), "a sandbox must not reach the host's loopback");
+                extras.trusted_network = true;
+                extras.steps.extend(api_port.map(redirect).transpose()?);
+                return Ok(());
+            }
             _ => return Ok(()),
         };
         extras.filter = Some(Filter {
@@ -217,7 +241,7 @@ impl Network {
 
     /// Whether it has a namespace of its own.
     pub(crate) fn is_private(&self) -> bool {
-        matches!(self, Self::Private { .. })
+        matches!(self, Self::Private { .. } | Self::Trusted { .. })
     }
 
     /// The number of ranks on its private network, and its own, if there are several.

@@ -14,8 +14,11 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use holdfast_executor::launch_config::CHECKPOINTS_DIR;
-use holdfast_executor::supervisor::record::WORK_DIR;
-use holdfast_executor::supervisor::setup::{Container, Extras, IdMap, NAMESERVER, ROOT_MOUNT, STAGE, WORKSPACE_MOUNT};
+use holdfast_executor::supervisor::record::{self, WORK_DIR};
+use holdfast_executor::supervisor::setup::{
+    Container, Extras, HOST_LOOPBACK, IdMap, NAMESERVER, PROCESS_NETWORK_FILE, ProcessNetwork, ROOT_MOUNT, STAGE,
+    WORKSPACE_MOUNT,
+};
 use serde_json::{Value, json};
 
 use self::user::User;
@@ -217,6 +220,20 @@ impl Plan {
         })
     }
 
+    /// Writes only its network into the run's directory, for a workload without a container.
+    pub(crate) fn write_process_network(&self) -> io::Result<()> {
+        let mut extras = Extras::default();
+        self.network.plan(&self.attempt, String::new(), &mut extras)?;
+        let etc = self.etc().into_iter().map(|(name, text)| (name.to_owned(), text));
+        let network = ProcessNetwork {
+            slirp: tool::find("slirp4netns")?,
+            extras,
+            hostname: self.name.clone(),
+            etc: etc.collect(),
+        };
+        record::write_atomic(&self.directory, PROCESS_NETWORK_FILE, &network)
+    }
+
     fn process(&self) -> Value {
         let capabilities = &ROOT_CAPABILITIES[..];
         // Another user gains them through setuid programs such as sudo.
@@ -323,11 +340,19 @@ impl Plan {
                 Some((ranks, _)) => (0..ranks).map(line).collect(),
                 None => format!("127.0.0.1 {}\n", self.name),
             };
+            let mut hosts = on_host("hosts");
+            if matches!(self.network, Network::Trusted { .. }) {
+                // Debian and Ubuntu map the host's own name to 127.0.1.1.
+                let lines = hosts.lines().map(|line| match line.split_once(char::is_whitespace) {
+                    Some(("127.0.1.1", names)) => format!("{HOST_LOOPBACK} {names}\n"),
+                    _ => format!("{line}\n"),
+                });
+                hosts = lines
+                    .chain([format!("{HOST_LOOPBACK} host.docker.internal\n")])
+                    .collect();
+            }
             files = vec![
-                (
-                    "hosts",
-                    format!("127.0.0.1 localhost\n::1 localhost\n{own}{}", on_host("hosts")),
-                ),
+                ("hosts", format!("127.0.0.1 localhost\n::1 localhost\n{own}{hosts}")),
                 ("resolv.conf", format!("nameserver {NAMESERVER}\n{}\n", kept.join("\n"))),
             ];
         }

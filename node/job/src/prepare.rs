@@ -2,6 +2,7 @@
 
 mod container;
 mod mounts;
+mod own_network;
 mod seed;
 mod template;
 
@@ -66,6 +67,7 @@ impl Wanted {
         let has_models = models(&lease.requested.workload).next().is_some();
         let is_needed = contained
             || fields.ports.is_some()
+            || fields.own_network == Some(true)
             || has_models
             || fields.job.is_some()
             || fields.mounts.is_some()
@@ -150,6 +152,8 @@ impl Wanted {
     fn fill(&self, preparation: &Preparation<'_>) -> io::Result<Setup> {
         let (parts, directory) = (preparation.parts, &self.order.folder);
         let mut setup = Setup::default();
+        let network = self.network(parts).inspect_err(|_| preparation.is_final.set(true))?;
+        self.set_process_network(&network, &mut setup)?;
         let has_models = models(&self.order.work.requested.workload).next().is_some();
         if !self.contained
             && self.fields.mounts.is_none()
@@ -173,7 +177,10 @@ impl Wanted {
             })
         });
         let image = image.transpose()?;
-        let plan = self.contained.then(|| self.plan(parts, image.as_ref())).transpose();
+        let plan = self
+            .contained
+            .then(|| self.plan(parts, image.as_ref(), network))
+            .transpose();
         let mut plan = plan.inspect_err(|_| preparation.is_final.set(true))?;
         let owner = plan.as_ref().and_then(Plan::owner);
         let volumes = self.mount(preparation, owner)?;
@@ -210,11 +217,15 @@ impl Wanted {
             setup.defaults.insert("XDG_CACHE_HOME".to_owned(), seen_cache.clone());
         }
         setup.overrides.insert("HOLDFAST_CACHE_DIR".to_owned(), seen_cache);
+        self.write_secrets(secrets).map(|()| setup)
+    }
+
+    fn write_secrets(&self, secrets: Values) -> io::Result<()> {
         let shown: Values = secrets
             .into_iter()
             .filter(|(name, _)| self.job.secrets.contains(name) || name == mpi::KEY_VARIABLE)
             .collect();
-        record::write_atomic(directory, SECRETS_FILE, &shown).map(|()| setup)
+        record::write_atomic(&self.order.folder, SECRETS_FILE, &shown)
     }
 
     /// A failure is only a warning, because the workload can still download the model itself.

@@ -51,6 +51,8 @@ pub(crate) enum Trial {
     Image,
     /// An empty image, which hooks can write to as they would to a real one.
     Hooks { sandboxed: bool },
+    /// Only a trusted tenant's network namespace, around a plain process.
+    Network { api_port: Option<u16> },
 }
 
 /// Whether sandboxes get an image through an idmapped mount, which overlayfs supports from Linux 5.19.
@@ -137,6 +139,10 @@ fn prepare(host: &Host<'_>, directory: &Path, kind: Trial, devices: &Edits) -> i
         cwd: Some("/".to_owned()),
         ..Plan::default()
     };
+    if let Trial::Network { api_port } = kind {
+        (plan.ids, plan.network) = (None, Network::Trusted { api_port });
+        return plan.write_process_network();
+    }
     if kind == Trial::Sandbox {
         let (rank, hosts) = (0, Vec::new());
         plan.network = Network::Private { rank, hosts };

@@ -5,6 +5,7 @@
 
 mod mounts;
 mod network;
+pub(super) mod process_network;
 
 use std::fs;
 use std::io;

@@ -24,9 +24,9 @@ use rustix::process::{WaitOptions, wait, waitpid};
 use super::lifecycle::{Course, Phase};
 use super::process::Side;
 use super::process_tree::Reach;
-use super::setup::Container;
+use super::setup::{Container, PROCESS_NETWORK_FILE};
 use super::spec::{DeadlinePolicy, Spec};
-use super::{checkpoint_path, clock, container, process};
+use super::{checkpoint_path, clock, container, process, record};
 use crate::cgroup::Group;
 
 /// Never, as a time.
@@ -202,6 +202,23 @@ struct Watch {
     report_at: u64,
     exited: bool,
     froze: bool,
+    /// It may have children that are not part of the workload.
+    has_helpers: bool,
+}
+
+impl Watch {
+    fn new(has_helpers: bool) -> Self {
+        Self {
+            freeze_at: NEVER,
+            kill_at: NEVER,
+            main: None,
+            launcher: None,
+            report_at: NEVER,
+            exited: false,
+            froze: false,
+            has_helpers,
+        }
+    }
 }
 
 impl Guard<'_> {
@@ -215,15 +232,7 @@ impl Guard<'_> {
             let _ = nix::sys::prctl::set_child_subreaper(true);
         }
         let Ok(timer) = clock::Timer::new() else { return 1 };
-        let mut watch = Watch {
-            freeze_at: NEVER,
-            kill_at: NEVER,
-            main: None,
-            launcher: None,
-            report_at: NEVER,
-            exited: false,
-            froze: false,
-        };
+        let mut watch = Watch::new(self.container.is_some());
         loop {
             let (orders, closed) = drain(&mut self.orders, ToGuard::decode);
             if closed {
@@ -253,7 +262,7 @@ impl Guard<'_> {
             // Until runc has named the workload, its exit could not be told from an orphan's.
             let childless = watch.launcher.is_none() && self.reap(&mut watch);
             // slirp4netns is a child too, but not in the cgroup.
-            let lingers = watch.exited && self.container.is_some();
+            let lingers = watch.exited && watch.has_helpers;
             // Other processes may outlive the main one: the supervisor decides whether they get a grace period.
             if (childless && watch.exited) || (lingers && self.group.pids().is_empty()) {
                 return 0;
@@ -288,6 +297,17 @@ impl Guard<'_> {
     }
 
     fn start(&mut self, watch: &mut Watch, own_mounts: bool) -> io::Result<()> {
+        // It waits for slirp4netns, so it comes before the deadline is checked. Nothing runs yet that the guard would have to stop.
+        if let Some(network) = record::read(self.folder, PROCESS_NETWORK_FILE)? {
+            // Only the cgroup tells the workload from slirp4netns.
+            if !own_mounts || !self.group.can_freeze() {
+                return Err(nix::errno::Errno::ENOTSUP.into());
+            }
+            // The original error number could blame the tenant's command.
+            container::process_network::enter(&network, self.folder, &self.output[1])
+                .map_err(|_| nix::errno::Errno::ENETDOWN)?;
+            watch.has_helpers = true;
+        }
         let now = clock::boot_ms();
         if now >= watch.freeze_at.min(watch.kill_at) {
             return Err(nix::errno::Errno::ETIME.into());

@@ -66,6 +66,12 @@ pub const NETWORK_FILE: &str = "netns";
 pub(super) const SUBNET: &str = "198.19.255.0/24";
 /// The DNS forwarder that slirp4netns puts into [`SUBNET`].
 pub const NAMESERVER: &str = "198.19.255.3";
+/// The address in [`SUBNET`] at which a trusted workload reaches the host's 127.0.0.1.
+#[doc(hidden)]
+pub const HOST_LOOPBACK: &str = "198.19.255.2";
+/// File name of the [`ProcessNetwork`].
+#[doc(hidden)]
+pub const PROCESS_NETWORK_FILE: &str = "network.json";
 /// The container's name in runc's state directory, which is in the bundle too.
 pub(crate) const CONTAINER_NAME: &str = "workload";
 
@@ -139,6 +145,22 @@ pub struct Extras {
     pub host_steps: Vec<Step>,
     /// Programs to run on the container's network after those.
     pub steps: Vec<Step>,
+    /// Its network namespace only separates ports: the host's loopback and metadata services stay reachable.
+    pub trusted_network: bool,
+}
+
+/// The network namespace of a workload without a container. It is not in the [`Setup`], which an earlier release must still read.
+#[doc(hidden)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ProcessNetwork {
+    /// The slirp4netns program.
+    pub slirp: PathBuf,
+    /// Only the members about the network apply.
+    pub extras: Extras,
+    /// Its host name.
+    pub hostname: String,
+    /// The names and contents of the files that cover the host's in `/etc`.
+    pub etc: Vec<(String, String)>,
 }
 
 /// The host's uids, and equal gids, of a sandbox's users.

@@ -42,7 +42,7 @@ impl Wanted {
     }
 
     /// Everything but the mounts, which need the run's files, and the devices, which are verified after the downloads.
-    pub(super) fn plan(&self, parts: &Parts, image: Option<&Unpacked>) -> io::Result<Plan> {
+    pub(super) fn plan(&self, parts: &Parts, image: Option<&Unpacked>, network: Network) -> io::Result<Plan> {
         let (state, work, docker) = ((parts.state)(), &self.order.work, self.as_docker(image));
         let folder = work.requested.workload.folder.clone();
         if folder.is_some() && self.ids.is_some() {
@@ -70,7 +70,7 @@ impl Wanted {
             ids: self.ids,
             user,
             image: image.map(|image| image.root.clone()),
-            network: self.network(&state)?,
+            network,
             name: self.order.run.lease.to_string(),
             attempt: format!("{:?} {}", state.cluster.id, self.order.run),
             cwd: folder.or(docker.map(|image| image.config.directory(&image.root)).transpose()?),
@@ -80,7 +80,8 @@ impl Wanted {
         })
     }
 
-    fn network(&self, state: &State) -> io::Result<Network> {
+    /// Its network, unless it asks for ports of its own.
+    pub(super) fn default_network(&self, state: &State) -> io::Result<Network> {
         let (members, rank) = (&self.order.work.members, self.order.work.allocation.rank);
         let resolve = |node: &Node| network::resolve(&node.spec.address);
         if self.ids.is_none() {
@@ -248,20 +249,26 @@ impl Wanted {
                 format!("{path}:{}/.local/bin:{}", oci::WORKSPACE, oci::PROGRAMS),
             ),
         ];
-        let leader = plan
-            .network
-            .gang()
-            .map_or(Ipv4Addr::LOCALHOST, |_| network::address_of(0));
-        let leader = plan.network.is_private().then(|| leader.to_string());
-        if let (Some(leader), None) = (&leader, self.variable("MASTER_ADDR")) {
-            overrides.extend(["MASTER_ADDR", "PET_MASTER_ADDR"].map(|name| (name, leader.clone())));
-        }
         overrides.retain(|(name, _)| self.variable(name).is_none());
         overrides.push(("HOLDFAST_CHECKPOINT_DIR", oci::CHECKPOINTS.to_owned()));
-        overrides.extend(leader.map(|leader| ("HOLDFAST_LEADER_HOST", leader)));
         overrides
             .into_iter()
             .map(|(name, value)| (name.to_owned(), value))
+            .chain(self.leader_variables(&plan.network))
+            .collect()
+    }
+
+    /// The variables with the address of rank 0, if that is not its node's.
+    pub(super) fn leader_variables(&self, network: &Network) -> Values {
+        if !network.is_private() {
+            return Values::new();
+        }
+        let leader = network.gang().map_or(Ipv4Addr::LOCALHOST, |_| network::address_of(0));
+        ["MASTER_ADDR", "PET_MASTER_ADDR"]
+            .into_iter()
+            .filter(|name| self.variable("MASTER_ADDR").or(self.variable(name)).is_none())
+            .chain(["HOLDFAST_LEADER_HOST"])
+            .map(|name| (name.to_owned(), leader.to_string()))
             .collect()
     }
 }

@@ -1,4 +1,4 @@
-//! A sandbox's network: a namespace with outbound access through slirp4netns, the tunnel to its other ranks, and its filter.
+//! A workload's network: a namespace with outbound access through slirp4netns, the tunnel to its other ranks, and its filter.
 //!
 //! The host's user namespace owns the network namespace, so the sandbox's root can neither configure it nor forge packets.
 
@@ -32,12 +32,16 @@ pub(super) fn enter(slirp: Option<&Path>, extras: &Extras) -> io::Result<()> {
     File::create(NETWORK_FILE)?;
     unshare(CloneFlags::CLONE_NEWNET)?;
     mount(Some(OWN), NETWORK_FILE, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
-    METADATA_NETWORKS.into_iter().try_for_each(reject_route)?;
+    match extras.trusted_network {
+        // Lets a step redirect a loopback port to the host.
+        true => fs::write("/proc/sys/net/ipv4/conf/all/route_localnet", "1")?,
+        false => METADATA_NETWORKS.into_iter().try_for_each(reject_route)?,
+    }
     // As under Docker, the workload may listen on port 80 and send a ping.
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
     fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", i32::MAX))?;
     setns(host, CloneFlags::CLONE_NEWNET)?;
-    start_slirp(slirp)?;
+    start_slirp(slirp, extras)?;
     extras.host_steps.iter().try_for_each(run)?;
     setns(File::open(NETWORK_FILE)?, CloneFlags::CLONE_NEWNET)?;
     extras.steps.iter().try_for_each(run)
@@ -85,20 +89,15 @@ fn hold_filter(filter: &Filter) -> io::Result<()> {
 }
 
 /// slirp4netns ends with the PID namespace.
-fn start_slirp(slirp: &Path) -> io::Result<()> {
+fn start_slirp(slirp: &Path, extras: &Extras) -> io::Result<()> {
     let (mut ready, tell_ready) = io::pipe()?;
     fcntl(&tell_ready, FcntlArg::F_SETFD(FdFlag::empty()))?;
     let mut command = Command::new(slirp);
     // SAFETY: this process has one thread. A shutdown signals every process, and the workload needs its network in the grace period.
     unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
     command
-        .args([
-            "--configure",
-            "--mtu=65520",
-            "--cidr",
-            SUBNET,
-            "--disable-host-loopback",
-        ])
+        .args(["--configure", "--mtu=65520", "--cidr", SUBNET])
+        .args((!extras.trusted_network).then_some("--disable-host-loopback"))
         .args(["--enable-sandbox", "--enable-seccomp"])
         .arg(format!("--ready-fd={}", tell_ready.as_raw_fd()))
         .args(["--netns-type=path", NETWORK_FILE, "tap0"])

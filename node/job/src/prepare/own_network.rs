@@ -1,0 +1,99 @@
+//! Gives an instance with a fixed port a network namespace, or else checks that the port is free on the host.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::sync::Mutex;
+use std::{fs, io};
+
+use holdfast_executor::supervisor::record::EXIT_FILE;
+use holdfast_executor::supervisor::setup::{PROCESS_NETWORK_FILE, Setup};
+use holdfast_proto::service::PORT_VARIABLE;
+
+use super::Wanted;
+use crate::cdi::Edits;
+use crate::context::Parts;
+use crate::lock;
+use crate::network::Network;
+use crate::oci::Plan;
+use crate::trial::{self, Trial};
+
+impl Wanted {
+    /// Chooses its network. Blocks.
+    pub(super) fn network(&self, parts: &Parts) -> io::Result<Network> {
+        let default = self.default_network(&(parts.state)())?;
+        if self.fields.own_network != Some(true) || default.is_private() {
+            return Ok(default);
+        }
+        let port = self.variable(PORT_VARIABLE).and_then(|port| port.parse::<u16>().ok());
+        self.trusted_network(parts, port).or_else(|reason| {
+            tracing::info!(run = %self.order.run, %reason, "an instance with a fixed port shares the host's network");
+            // Only rank 0 serves.
+            if let Some(port) = port.filter(|_| self.order.work.allocation.rank == 0) {
+                self.claim_host_port(parts, port).map_err(|error| {
+                    io::Error::other(format!(
+                        "cannot use port {port}: {error}; the instance shares the node's network because {reason}"
+                    ))
+                })?;
+            }
+            Ok(default)
+        })
+    }
+
+    fn trusted_network(&self, parts: &Parts, port: Option<u16>) -> io::Result<Network> {
+        if self.fields.rdma == Some(true) {
+            return Err(io::Error::other("it uses RDMA"));
+        }
+        if self.order.work.members.len() > 1 {
+            return Err(io::Error::other("it spans several nodes"));
+        }
+        if !rustix::process::geteuid().is_root() {
+            return Err(io::Error::other("the daemon does not run as root"));
+        }
+        let state = (parts.state)();
+        let api_port = state.nodes.get(&parts.node).map(|node| node.spec.address.main_port);
+        let attempt = |api_port: Option<u16>| {
+            trial::run(&parts.host(), Trial::Network { api_port }, &Edits::default())
+                .map(|()| Network::Trusted { api_port })
+        };
+        // Without nftables, the API is still reachable at the node's other addresses.
+        attempt(api_port.filter(|_| api_port != port)).or_else(|_| attempt(None))
+    }
+
+    /// A bind alone would miss an instance that is still loading, and with `SO_REUSEPORT` the two would get each other's requests.
+    fn claim_host_port(&self, parts: &Parts, port: u16) -> io::Result<()> {
+        static CLAIMING: Mutex<()> = Mutex::new(());
+        let _claiming = lock(&CLAIMING);
+        let (state, marker) = ((parts.state)(), format!("host-port-{port}"));
+        let assigned = state.assignments(parts.node);
+        let is_claimed = parts.runs_on_disk().into_iter().any(|run| {
+            let directory = parts.directory(run);
+            run.lease != self.order.run.lease
+                && assigned
+                    .iter()
+                    .any(|one| (one.lease.id(), one.placement.epoch) == (run.lease, run.epoch))
+                && directory.join(&marker).exists()
+                && !directory.join(EXIT_FILE).exists()
+        });
+        if is_claimed {
+            return Err(io::Error::other("another instance has it"));
+        }
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+        fs::write(self.order.folder.join(marker), "")
+    }
+
+    /// Applies the network to a workload without a container.
+    pub(super) fn set_process_network(&self, network: &Network, setup: &mut Setup) -> io::Result<()> {
+        let (&Network::Trusted { api_port }, false) = (network, self.contained) else {
+            // An earlier try may have written it.
+            let _ = fs::remove_file(self.order.folder.join(PROCESS_NETWORK_FILE));
+            return Ok(());
+        };
+        let plan = Plan {
+            directory: self.order.folder.clone(),
+            name: self.order.run.lease.to_string(),
+            network: Network::Trusted { api_port },
+            ..Plan::default()
+        };
+        setup.overrides.extend(self.leader_variables(network));
+        plan.write_process_network()
+    }
+}
