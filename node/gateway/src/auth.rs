@@ -1,5 +1,7 @@
 //! Who calls: the holder of a service's API key, or of a tenant's or an operator's access token.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use holdfast_base::bearer::Bearer;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::id::{TenantId, TokenId};
@@ -9,10 +11,11 @@ use holdfast_storage::machine::State;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 
+use crate::anonymous::Permit;
 use crate::error::Error;
 
 /// Where Anthropic's clients send their key.
-pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
 /// What a caller may call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +49,30 @@ impl Caller {
     }
 }
 
+/// As whom a request was admitted.
+pub(crate) enum Principal {
+    /// It carries this key or token.
+    Key(TokenId),
+    /// This token has signed its browser in.
+    Browser(TokenId),
+    Anonymous {
+        _permit: Permit,
+    },
+}
+
+impl Principal {
+    pub(crate) fn id(&self) -> Option<TokenId> {
+        match self {
+            Self::Key(id) | Self::Browser(id) => Some(*id),
+            Self::Anonymous { .. } => None,
+        }
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.id().is_none()
+    }
+}
+
 pub(crate) const INVALID: Error = Error::Unauthorized("the API key or token is wrong, revoked or expired");
 
 /// Returns the first credential that has Holdfast's format. The other header may hold a placeholder, or the app's own key.
@@ -66,10 +93,28 @@ pub(crate) fn bearer(headers: &HeaderMap) -> Result<Bearer, Error> {
     Err(error)
 }
 
-/// Whether a header contains a key or token, even one that is quoted, truncated or part of a list.
-pub(crate) fn has_credential(value: &HeaderValue) -> bool {
+/// Whether a header contains a key or token, even one that is quoted, truncated, part of a list or a Basic password.
+fn has_credential(value: &HeaderValue) -> bool {
     let is_start = |text: &[u8]| matches!(text, [b'h', b'f', b'a' | b'k', b'.', id @ .., b'.'] if id.iter().all(u8::is_ascii_hexdigit));
-    value.as_bytes().windows("hfk.0123456789abcdef.".len()).any(is_start)
+    let contains = |text: &[u8]| text.windows("hfk.0123456789abcdef.".len()).any(is_start);
+    let last_word = value.as_bytes().rsplit(|byte| *byte == b' ').next().unwrap_or_default();
+    contains(value.as_bytes()) || STANDARD.decode(last_word).is_ok_and(|text| contains(&text))
+}
+
+/// Removes Holdfast's keys and tokens, and leaves the app's own.
+pub(crate) fn remove_credentials(headers: &mut HeaderMap) {
+    for name in [AUTHORIZATION, API_KEY] {
+        if headers.get_all(&name).iter().any(has_credential) {
+            headers.remove(name);
+        }
+    }
+}
+
+/// Whether a token may sign a browser in to a tenant's hosts.
+pub(crate) fn may_sign_in(state: &State, id: TokenId, tenant: &TenantId) -> bool {
+    valid_token(state, id).is_some_and(|token| {
+        token.role == Role::Operator || (token.role == Role::Tenant && token.tenant.as_ref() == Some(tenant))
+    })
 }
 
 /// Returns an access token that is neither revoked nor expired.

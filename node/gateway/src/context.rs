@@ -15,6 +15,7 @@ use holdfast_storage::source::CommittedSource;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 
+use crate::anonymous::Quota;
 use crate::autoscale::Report;
 use crate::config::Config;
 use crate::lifecycle::Lifecycle;
@@ -56,6 +57,7 @@ pub(crate) type TenantSlots = Mutex<BTreeMap<(TenantId, bool), Arc<Semaphore>>>;
 pub(crate) struct Context {
     pub(crate) parts: Parts,
     pub(crate) spool: Arc<Spool>,
+    pub(crate) anonymous: Arc<Quota>,
     pub(crate) lifecycle: Lifecycle,
     /// Filled on the leader only.
     pub(crate) loads: Mutex<BTreeMap<NodeId, LoadReport>>,
@@ -75,6 +77,7 @@ impl Context {
         Self {
             spool: Arc::new(Spool::new(parts.spool.clone(), &parts.config)),
             parts,
+            anonymous: Arc::default(),
             lifecycle: Lifecycle::default(),
             loads: Mutex::default(),
             authority: OnceLock::new(),

@@ -5,17 +5,21 @@ use std::sync::{Arc, Mutex};
 
 use holdfast_base::env::OsClock;
 use holdfast_proto::id::{LeaseId, NodeId, TokenId};
-use holdfast_proto::service::{LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
+use holdfast_proto::service::{Access, LATENCY_BOUNDS_MS, RequestCounts, Rollup, Service, ServiceName, latency_bucket};
 use holdfast_proto::time::Timestamp;
 use hyper::{Method, StatusCode};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use crate::auth::Principal;
 use crate::autoscale::{Load, Report, Timing};
 use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
 use crate::error::Error;
-use crate::lock;
 use crate::upstream::Local;
+use crate::{anonymous, link, lock};
+
+/// Anonymous requests are metered under this ID, and so count only in the totals.
+const NO_KEY: TokenId = TokenId(0);
 
 /// An instance that may get requests.
 #[derive(Clone)]
@@ -74,6 +78,8 @@ pub(crate) struct Live {
     untimed_before: u32,
     /// Ends the open requests of a key or token when it is revoked.
     pub(crate) callers: HashMap<TokenId, CancellationToken>,
+    /// The same for signed-in browsers and, under `None`, anonymous requests. A stricter access mode ends these too.
+    visitors: HashMap<Option<TokenId>, CancellationToken>,
     /// Since the last rollup.
     pub(crate) usage: HashMap<TokenId, RequestCounts>,
     pub(crate) latency: [u64; LATENCY_BOUNDS_MS.len() + 1],
@@ -85,6 +91,35 @@ pub(crate) struct Live {
 }
 
 impl Live {
+    /// Returns what is cancelled when a principal loses its access.
+    fn revocation(&mut self, principal: &Principal) -> CancellationToken {
+        let of_key = principal
+            .id()
+            .map(|id| self.callers.entry(id).or_default().clone())
+            .unwrap_or_default();
+        if matches!(principal, Principal::Key(_)) {
+            return of_key;
+        }
+        let revoked = self
+            .visitors
+            .entry(principal.id())
+            .or_insert_with(|| of_key.child_token())
+            .clone();
+        // The mode may have changed while the body arrived.
+        self.enforce_access();
+        revoked
+    }
+
+    fn enforce_access(&mut self) {
+        self.visitors.retain(|token, revoked| {
+            match (self.service.options.access, token) {
+                (Some(Access::Public), _) | (Some(Access::SignedIn), Some(_)) => {}
+                _ => revoked.cancel(),
+            }
+            !revoked.is_cancelled()
+        });
+    }
+
     fn end_pending(&mut self, kind: Kind, latency_us: u64, work: u64, was_idle: bool) {
         self.pending -= 1;
         self.timing.record(latency_us, work, was_idle);
@@ -103,6 +138,8 @@ pub(crate) struct Endpoint {
     pub(crate) name: ServiceName,
     /// Tells it from an earlier service of the same name.
     pub(crate) created: Timestamp,
+    /// The first label of its host name.
+    pub(crate) label: String,
     pub(crate) live: Mutex<Live>,
     /// Wakes waiting requests when the instances change.
     pub(crate) changed: Notify,
@@ -129,6 +166,7 @@ impl Endpoint {
             untimed: 0,
             untimed_before: 0,
             callers: HashMap::new(),
+            visitors: HashMap::new(),
             usage: HashMap::new(),
             latency: Default::default(),
             unconfirmed: None,
@@ -136,6 +174,7 @@ impl Endpoint {
             totals: Totals::default(),
         };
         Self {
+            label: link::service_label(&name, created),
             name,
             created,
             live: Mutex::new(live),
@@ -147,6 +186,10 @@ impl Endpoint {
         lock(&self.live).service.clone()
     }
 
+    pub(crate) fn access(&self) -> Access {
+        lock(&self.live).service.options.access.unwrap_or(Access::Private)
+    }
+
     pub(crate) fn update(&self, service: Arc<Service>, targets: Vec<Target>) {
         let mut live = lock(&self.live);
         let is_new = !Arc::ptr_eq(&live.service, &service) || live.targets.len() != targets.len();
@@ -154,6 +197,7 @@ impl Endpoint {
             .retain(|lease, load| load.requests > 0 || service.instances.contains_key(lease));
         (live.service, live.targets) = (service, targets);
         if is_new {
+            live.enforce_access();
             self.changed.notify_waiters();
         }
     }
@@ -196,7 +240,9 @@ enum Kind {
 /// One request, from the arrival of its whole body to the end of its response. Dropping it meters the request.
 pub(crate) struct Ticket {
     endpoint: Arc<Endpoint>,
-    key: TokenId,
+    pub(crate) principal: Principal,
+    /// The instance that has the session of its browser.
+    pub(crate) affinity: Option<LeaseId>,
     /// The prompt's estimated tokens.
     pub(crate) prompt: u64,
     began_us: u64,
@@ -213,14 +259,14 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    pub(crate) fn open(endpoint: Arc<Endpoint>, key: TokenId, prompt: u64) -> Self {
+    pub(crate) fn open(endpoint: Arc<Endpoint>, principal: Principal, prompt: u64) -> Self {
         let began_us = OsClock.boot_us();
         let revoked = {
             let mut live = lock(&endpoint.live);
             let open = live.open + 1;
             live.set_open(open, began_us);
             live.arrived += REQUEST_WORK + prompt;
-            live.callers.entry(key).or_default().clone()
+            live.revocation(&principal)
         };
         let counts = RequestCounts {
             requests: 1,
@@ -228,7 +274,8 @@ impl Ticket {
         };
         Self {
             endpoint,
-            key,
+            principal,
+            affinity: None,
             prompt,
             began_us,
             assigned: None,
@@ -247,18 +294,17 @@ impl Ticket {
         let mut guard = lock(&self.endpoint.live);
         let (live, now_us) = (&mut *guard, OsClock.boot_us());
         let (mut candidates, mut is_reachable) = (Vec::with_capacity(live.targets.len()), false);
+        let limit = anonymous::limit(live.service.settings.concurrency_max, self.principal.is_anonymous());
         for target in &live.targets {
             let load = live.outstanding.get(&target.lease).copied().unwrap_or_default();
             is_reachable |= load.down_until_us <= now_us;
-            if load.down_until_us <= now_us
-                && load.requests < live.service.settings.concurrency_max
-                && !busy.contains(&target.lease)
-            {
+            if load.down_until_us <= now_us && load.requests < limit && !busy.contains(&target.lease) {
                 candidates.push((target.lease, load.work));
             }
         }
         let chosen = match candidates[..] {
             [(only, _)] => Some(only),
+            _ if candidates.iter().any(|(lease, _)| Some(*lease) == self.affinity) => self.affinity,
             _ => live.balancer.choose(&candidates, prefixes),
         };
         let Some(target) = live.targets.iter().find(|target| Some(target.lease) == chosen) else {
@@ -273,6 +319,10 @@ impl Ticket {
         live.waiting -= u32::from(std::mem::take(&mut self.is_waiting));
         self.assigned = Some((target.lease, work));
         Pick::Target(target.clone())
+    }
+
+    pub(crate) fn instance(&self) -> Option<LeaseId> {
+        self.assigned.map(|(lease, _)| lease)
     }
 
     /// Takes the request off its instance, which is then avoided for `avoid_us`.
@@ -299,7 +349,9 @@ impl Ticket {
         if OsClock.boot_us().saturating_sub(self.began_us) / 1_000 >= service.settings.queue_timeout_ms {
             return Err(Error::QueueTimeout);
         }
-        if !self.is_waiting && live.waiting >= service.settings.queue_max {
+        if !self.is_waiting
+            && live.waiting >= anonymous::limit(service.settings.queue_max, self.principal.is_anonymous())
+        {
             return Err(Error::QueueFull);
         }
         live.waiting += u32::from(!std::mem::replace(&mut self.is_waiting, true));
@@ -374,7 +426,10 @@ impl Drop for Ticket {
             live.end_pending(self.kind, now_us.saturating_sub(assigned_us), 0, was_idle);
         }
         live.waiting -= u32::from(self.is_waiting);
-        live.usage.entry(self.key).or_default().add(&self.counts);
+        live.usage
+            .entry(self.principal.id().unwrap_or(NO_KEY))
+            .or_default()
+            .add(&self.counts);
         live.totals.counts.add(&self.counts);
         if unassign(&mut live, self.assigned).is_some() && live.waiting > 0 {
             self.endpoint.changed.notify_one();
@@ -418,7 +473,7 @@ mod tests {
             (Method::POST, StatusCode::OK, true, (0, 1)),
             (Method::POST, StatusCode::OK, false, (0, 0)),
         ] {
-            let mut ticket = Ticket::open(endpoint.clone(), TokenId(1), 0);
+            let mut ticket = Ticket::open(endpoint.clone(), Principal::Key(TokenId(1)), 0);
             (ticket.pending, lock(&endpoint.live).pending) = (Some((0, false)), 1);
             ticket.set_status(status, &method, is_event_stream);
             ticket.respond();

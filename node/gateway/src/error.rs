@@ -33,6 +33,8 @@ pub(crate) enum Error {
     SpoolFull,
     #[error("every instance is serving as many requests as it may")]
     Overloaded,
+    #[error("this gateway has too many open requests without a key; retry, or send an API key")]
+    AnonymousLimit,
     #[error("no instance is ready, and the queue is full")]
     QueueFull,
     #[error("no instance became ready in time; see `holdfast service show`")]
@@ -59,7 +61,7 @@ impl Error {
             Self::SlowBody => (StatusCode::REQUEST_TIMEOUT, "body_timeout", None),
             Self::BrokenBody => (StatusCode::BAD_REQUEST, "body_malformed", None),
             Self::SpoolFull => (StatusCode::SERVICE_UNAVAILABLE, "gateway_full", Some(5)),
-            Self::Overloaded => (StatusCode::TOO_MANY_REQUESTS, "overloaded", Some(1)),
+            Self::Overloaded | Self::AnonymousLimit => (StatusCode::TOO_MANY_REQUESTS, "overloaded", Some(1)),
             Self::QueueFull => (StatusCode::SERVICE_UNAVAILABLE, "queue_full", Some(5)),
             Self::QueueTimeout => (StatusCode::SERVICE_UNAVAILABLE, "queue_timeout", Some(5)),
             Self::NotRunning(_) => (StatusCode::SERVICE_UNAVAILABLE, "service_not_running", Some(60)),

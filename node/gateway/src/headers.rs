@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use hyper::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderName, HeaderValue,
-    PROXY_AUTHORIZATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT_ENCODING, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, PROXY_AUTHORIZATION,
+    SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Version};
 
-use crate::auth::{API_KEY, has_credential};
+use crate::auth::remove_credentials;
 
 /// Browsers send the console's cookies to every port of its host.
 const CONSOLE_COOKIE: &[u8] = b"__Host-holdfast-";
@@ -67,12 +67,10 @@ pub(crate) fn prepare_request(head: &mut Parts, client: &HeaderValue, body_bytes
     let headers = &mut head.headers;
     let has_body = body_bytes > 0 || headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
     remove_hop_by_hop(headers);
-    for name in [AUTHORIZATION, PROXY_AUTHORIZATION, EXPECT] {
+    for name in [PROXY_AUTHORIZATION, EXPECT] {
         headers.remove(name);
     }
-    if headers.get_all(API_KEY).iter().any(has_credential) {
-        headers.remove(API_KEY);
-    }
+    remove_credentials(headers);
     if headers.contains_key(COOKIE) {
         let pairs = headers
             .get_all(COOKIE)

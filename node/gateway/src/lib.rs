@@ -8,6 +8,7 @@
 //! It also serves links to the ports of leases; see `link`.
 
 mod activity;
+mod anonymous;
 mod auth;
 pub mod autoscale;
 mod balance;
@@ -76,6 +77,7 @@ impl Gateway {
     pub fn listen(&self, listener: TcpListener, tls: rustls::ServerConfig, connections_max: usize) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
+        self.0.anonymous.set_connections(connections_max);
         tokio::spawn(server::run(self.0.clone(), listener, tls, connections_max));
         Ok(())
     }

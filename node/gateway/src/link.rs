@@ -3,7 +3,7 @@
 //! `host` finds the lease in this replica's state, `ticket` says who the visitor is, and `browser` keeps other pages out. Each
 //! request then gets a connection of its own to the port, through the lease's node. [`Loopback`] does the same on a user's machine.
 
-mod browser;
+pub(crate) mod browser;
 mod forward;
 mod host;
 mod loopback;
@@ -16,7 +16,6 @@ use std::time::Duration;
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::{Channel, Class};
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, TokenId};
-use holdfast_proto::tenant::Role;
 use holdfast_storage::machine::State;
 use hyper::body::Incoming;
 use hyper::header::{HOST, HeaderValue};
@@ -26,17 +25,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub use self::host::{Domain, Owner};
+pub(crate) use self::host::is_service_label;
+pub use self::host::{Domain, Owner, service_label};
 pub use self::loopback::Loopback;
-use self::page::Page;
-use crate::auth::valid_token;
+pub(crate) use self::page::Page;
+use crate::auth::{may_sign_in, valid_token};
 use crate::context::{Context, TenantSlots};
 use crate::headers::FORWARDED_FOR;
 use crate::upstream::{BUFFER_BYTES, Body, blocking, handshake};
 use crate::{lock, tunnel};
 
 /// Browsers accept a cookie with this prefix only from the host itself, so no sibling can plant one.
-const COOKIE: &str = "__Host-holdfast-link";
+pub(crate) const COOKIE: &str = "__Host-holdfast-link";
 /// Open requests and WebSockets of one tenant on one node. Public links have as many again, so visitors cannot lock it out.
 const CONNECTIONS_MAX: usize = 512;
 /// Of those, how many may be connecting. Each blocks a thread for seconds if the program's backlog is full.
@@ -76,29 +76,20 @@ impl Target {
     }
 }
 
-impl Visit {
-    fn identify(&mut self, context: &Context) {
-        let (state, proof) = (
-            context.parts.source.state(),
-            self.cookie.as_ref().zip(context.authority.get()),
-        );
-        let key = |token| Some(valid_token(&state, token)?.secret);
-        self.token = proof.and_then(|(cookie, ca)| ticket::holder(ca, &self.label, cookie, OsClock.wall_ms(), key));
-    }
+/// Returns the token for which a host's cookie stands.
+pub(crate) fn signed_in(context: &Context, label: &str, cookie: &str) -> Option<TokenId> {
+    let key = |token| Some(valid_token(&context.parts.source.state(), token)?.secret);
+    ticket::holder(context.authority.get()?, label, cookie, OsClock.wall_ms(), key)
+}
 
+impl Visit {
     fn target(&self, state: &State) -> Result<Target, Page> {
         let (owner, port) = Owner::find(state, &self.label).ok_or(Page::Unknown)?;
         let gone = if owner.is_workspace { Page::Stopped } else { Page::Ended };
         let lease = owner.lease.filter(|lease| lease.end_reason().is_none()).ok_or(gone)?;
         let mut ports = state.lease_fields(lease.id()).ports.iter().flatten();
         let public = ports.find(|linked| linked.port == port).ok_or(Page::Unknown)?.public;
-        let is_entitled = self
-            .token
-            .and_then(|token| valid_token(state, token))
-            .is_some_and(|token| {
-                token.role == Role::Operator
-                    || (token.role == Role::Tenant && token.tenant.as_ref() == Some(owner.tenant))
-            });
+        let is_entitled = self.token.is_some_and(|token| may_sign_in(state, token, owner.tenant));
         if !public && !is_entitled {
             return Err(Page::SignedOut);
         }
@@ -120,7 +111,7 @@ impl Visit {
     }
 }
 
-/// Returns the label of the link that a request is for, if it is for one.
+/// Returns the label of the link or service host that a request is for, if it is for one.
 pub(crate) fn addressed(context: &Context, headers: &HeaderMap) -> Option<String> {
     Domain::of(&context.parts.config)?.label_in(headers.get(HOST)?.to_str().ok()?)
 }
@@ -138,7 +129,7 @@ pub(crate) async fn serve(
     handle(context, label, request).await.unwrap_or_else(Page::response)
 }
 
-async fn sign_in(context: &Context, label: &str, ticket: &str) -> Response<Body> {
+pub(crate) async fn sign_in(context: &Context, label: &str, ticket: &str) -> Response<Body> {
     let redeem = || {
         let key = |token| Some(valid_token(&context.parts.source.state(), token)?.secret);
         let cookie = context
@@ -164,7 +155,10 @@ async fn caught_up<T>(context: &Context, mut look: impl FnMut() -> Result<T, Pag
 async fn admit(context: &Context, visit: &mut Visit, vouched: bool) -> Result<(Target, OwnedSemaphorePermit), Page> {
     let look = || {
         if !vouched {
-            visit.identify(context);
+            visit.token = visit
+                .cookie
+                .as_ref()
+                .and_then(|cookie| signed_in(context, &visit.label, cookie));
         }
         visit.target(&context.parts.source.state())
     };

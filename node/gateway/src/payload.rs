@@ -38,19 +38,22 @@ const PARSES_MAX: usize = 2;
 /// No service has a longer name or alias.
 const MODEL_CHARS_MAX: usize = holdfast_proto::limits::TEXT_BYTES_MAX;
 
+/// A tenant, and whether the requests are anonymous.
+type Account = (String, bool);
+
 /// The disk space for large bodies.
 pub(crate) struct Spool {
     directory: PathBuf,
     body_max: u64,
     bytes_max: u64,
-    by_tenant: Mutex<HashMap<String, u64>>,
+    by_tenant: Mutex<HashMap<Account, u64>>,
     parses: Semaphore,
 }
 
 /// One body's file and its share of the spool.
 struct Spooled {
     spool: Arc<Spool>,
-    tenant: String,
+    account: Account,
     file: Arc<File>,
     bytes: u64,
 }
@@ -66,7 +69,12 @@ impl Spool {
         }
     }
 
-    pub(crate) async fn receive(self: &Arc<Self>, mut body: Incoming, tenant: &str) -> Result<Payload, Error> {
+    pub(crate) async fn receive(
+        self: &Arc<Self>,
+        mut body: Incoming,
+        tenant: &str,
+        is_anonymous: bool,
+    ) -> Result<Payload, Error> {
         let (began_ms, too_large) = (OsClock.boot_ms(), Error::TooLarge(self.body_max >> 20));
         if body.size_hint().lower() > self.body_max {
             return Err(too_large);
@@ -91,7 +99,7 @@ impl Spool {
                     Some(file) => file,
                     None => {
                         payload.prefixes = Prefixes::of(&buffer);
-                        spooled.insert(self.create(tenant).await?)
+                        spooled.insert(self.create((tenant.to_owned(), is_anonymous)).await?)
                     }
                 };
                 file.append(buffer.split().freeze()).await?;
@@ -107,14 +115,14 @@ impl Spool {
         Ok(payload)
     }
 
-    async fn create(self: &Arc<Self>, tenant: &str) -> Result<Spooled, Error> {
+    async fn create(self: &Arc<Self>, account: Account) -> Result<Spooled, Error> {
         let directory = self.directory.clone();
         let file = blocking(move || tempfile::tempfile_in(directory))
             .await
             .map_err(unwritable)?;
         Ok(Spooled {
             spool: self.clone(),
-            tenant: tenant.to_owned(),
+            account,
             file: Arc::new(file),
             bytes: 0,
         })
@@ -132,8 +140,13 @@ impl Spooled {
         {
             let mut by_tenant = lock(&self.spool.by_tenant);
             let all: u64 = by_tenant.values().sum();
-            let own = by_tenant.entry(self.tenant.clone()).or_default();
-            if all + more > self.spool.bytes_max || *own + more > self.spool.bytes_max / 2 {
+            let is_anonymous = self.account.1;
+            let alike = by_tenant.iter().filter(|(account, _)| account.1 == is_anonymous);
+            let alike: u64 = alike.map(|(_, bytes)| bytes).sum();
+            // Anonymous requests share a quarter of the space, by the same rule.
+            let share = self.spool.bytes_max / if is_anonymous { 4 } else { 1 };
+            let own = by_tenant.entry(self.account.clone()).or_default();
+            if all + more > self.spool.bytes_max || alike + more > share || *own + more > share / 2 {
                 return Err(Error::SpoolFull);
             }
             *own += more;
@@ -147,7 +160,7 @@ impl Spooled {
 
 impl Drop for Spooled {
     fn drop(&mut self) {
-        if let Some(own) = lock(&self.spool.by_tenant).get_mut(&self.tenant) {
+        if let Some(own) = lock(&self.spool.by_tenant).get_mut(&self.account) {
             *own -= self.bytes;
         }
     }

@@ -1,8 +1,10 @@
 //! Serves one request: finds its caller and its service, and sends it to an instance.
 
 mod cors;
+pub(crate) mod host;
 mod mount;
 mod openai;
+mod sandbox;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,15 +12,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_base::bearer::Bearer;
+use holdfast_proto::id::LeaseId;
+use holdfast_proto::service::Access;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::header::HeaderValue;
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 
 use self::mount::Mount;
-use crate::auth::{self, Caller, Scope};
+use crate::auth::{self, Caller, Principal, Scope};
 use crate::balance::BYTES_PER_TOKEN;
 use crate::context::Context;
 use crate::endpoint::{Endpoint, Pick, Target, Ticket};
@@ -39,7 +43,11 @@ const FAILURES_MAX: u32 = 2;
 
 pub(crate) async fn serve(context: &Context, client: &HeaderValue, request: Request<Incoming>) -> Response<Body> {
     let origin = cors::foreign_origin(request.headers());
-    let mut response = match handle(context, client, origin.as_ref(), request).await {
+    finish(handle(context, client, origin.as_ref(), request).await, origin)
+}
+
+fn finish(outcome: Result<Response<Body>, Error>, origin: Option<HeaderValue>) -> Response<Body> {
+    let mut response = match outcome {
         Ok(response) => response,
         Err(Error::Origin) => return own(Error::Origin.response()),
         Err(error) => own(error.response()),
@@ -69,48 +77,108 @@ async fn handle(
         named.map_or(Ok(()), |endpoint| cors::check(&endpoint, origin))?;
         return Ok(own(response));
     }
-    let bearer = auth::bearer(&head.headers)?;
-    let caller = find(context, |routes| identify(context, routes, &bearer)).await?;
-    let (endpoint, payload, mount) = match head.uri.path() {
-        "/v1/models" if head.method == Method::GET => return models(&context.routes(), &caller, origin).map(own),
+    let caller = authenticate(context, &head.headers).await;
+    let (endpoint, principal, payload, mount) = match head.uri.path() {
+        "/v1/models" if head.method == Method::GET => return models(&context.routes(), &caller?, origin).map(own),
         path if path.starts_with("/v1/") => {
-            let payload = context.spool.receive(body, caller.tenant()).await?;
-            (openai::route(context, &caller, &head, &payload).await?, payload, None)
+            let caller = caller?;
+            let payload = context.spool.receive(body, caller.tenant(), false).await?;
+            let endpoint = openai::route(context, &caller, &head, &payload).await?;
+            (endpoint, Principal::Key(caller.key), payload, None)
         }
         _ => {
             let Some(name) = mount::service(&head.uri) else {
-                return mount::return_to_referrer(&head).map(own).ok_or(Error::Path);
+                return caller.and_then(|_| mount::return_to_referrer(&head).map(own).ok_or(Error::Path));
             };
-            let endpoint = find(context, |routes| by_name(routes, &caller, &name)).await?;
+            let (endpoint, principal) = find(context, |routes| admit(context, routes, &caller, &name)).await?;
             if let Some(redirect) = mount::add_slash(&head) {
                 return Ok(own(redirect));
             }
+            if principal.is_anonymous() {
+                sandbox::prepare_request(&mut head.headers);
+            }
             let mount = Mount::enter(&mut head, context.parts.config.url.as_deref())?;
-            let payload = context.spool.receive(body, endpoint.name.tenant.as_str()).await?;
-            (endpoint, payload, Some(mount))
+            let tenant = endpoint.name.tenant.as_str();
+            let payload = context.spool.receive(body, tenant, principal.is_anonymous()).await?;
+            (endpoint, principal, payload, Some(mount))
         }
     };
     cors::check(&endpoint, origin)?;
-    let upgrade = head.extensions.remove::<OnUpgrade>();
-    headers::prepare_request(&mut head, client, payload.bytes);
-    let mut ticket = Ticket::open(endpoint.clone(), caller.key, payload.bytes / BYTES_PER_TOKEN);
-    match dispatch(context, &endpoint, &mut ticket, &head, &payload).await {
-        Ok((mut response, slot)) => {
-            if let Some(mount) = mount {
-                mount.leave(response.headers_mut());
-            } else if response.status() == StatusCode::NOT_FOUND
-                && let Some(model) = openai::model(&endpoint, &head)
-            {
-                return Ok(own(model));
-            }
-            ticket.set_status(response.status(), &head.method, response::is_event_stream(&response));
-            Ok(response::pass_on(response, upgrade, slot, Some(ticket)))
-        }
-        Err(error) => {
-            ticket.fail(&error);
-            Err(error)
-        }
+    if endpoint.access() != Access::Public {
+        head.headers.remove(AUTHORIZATION);
     }
+    headers::prepare_request(&mut head, client, payload.bytes);
+    let is_anonymous = principal.is_anonymous();
+    let (mut response, _) = forward(context, &endpoint, principal, None, &mut head, &payload).await?;
+    if is_anonymous {
+        sandbox::prepare_response(response.headers_mut());
+    }
+    if let Some(mount) = mount {
+        mount.leave(response.headers_mut());
+    } else if response.status() == StatusCode::NOT_FOUND
+        && let Some(model) = openai::model(&endpoint, &head)
+    {
+        return Ok(own(model));
+    }
+    Ok(response)
+}
+
+/// Meters and sends an admitted request, for as long as its principal has access. Also returns the instance that responded.
+async fn forward(
+    context: &Context,
+    endpoint: &Arc<Endpoint>,
+    principal: Principal,
+    affinity: Option<LeaseId>,
+    head: &mut Parts,
+    payload: &Payload,
+) -> Result<(Response<Body>, Option<LeaseId>), Error> {
+    // The body may have taken minutes to arrive.
+    if let Some(id) = principal.id()
+        && !context.routes().keys.contains_key(&id)
+    {
+        auth::valid_token(&context.parts.source.state(), id).ok_or(auth::INVALID)?;
+    }
+    let upgrade = head.extensions.remove::<OnUpgrade>();
+    let mut ticket = Ticket::open(endpoint.clone(), principal, payload.bytes / BYTES_PER_TOKEN);
+    ticket.affinity = affinity;
+    let revoked = ticket.revoked.clone();
+    let sent = tokio::select! {
+        biased;
+        () = revoked.cancelled() => Err(Error::Unauthorized("access was revoked while the request was open")),
+        sent = dispatch(context, endpoint, &mut ticket, head, payload) => sent,
+    };
+    let (response, slot) = sent.inspect_err(|error| ticket.fail(error))?;
+    ticket.set_status(response.status(), &head.method, response::is_event_stream(&response));
+    let instance = ticket.instance();
+    Ok((response::pass_on(response, upgrade, slot, Some(ticket)), instance))
+}
+
+async fn authenticate(context: &Context, headers: &HeaderMap) -> Result<Caller, Error> {
+    let bearer = auth::bearer(headers)?;
+    find(context, |routes| identify(context, routes, &bearer)).await
+}
+
+/// Admits a caller to the service `TENANT/NAME`. At a public one, a key that does not work counts as none.
+fn admit(
+    context: &Context,
+    routes: &Routes,
+    caller: &Result<Caller, Error>,
+    name: &str,
+) -> Result<(Arc<Endpoint>, Principal), Error> {
+    let with_key = |caller: &Caller| Ok((by_name(routes, caller, name)?, Principal::Key(caller.key)));
+    caller
+        .as_ref()
+        .map_err(Error::clone)
+        .and_then(with_key)
+        .or_else(|error| {
+            let endpoint = routes
+                .endpoints
+                .get(name)
+                .filter(|endpoint| endpoint.access() == Access::Public)
+                .ok_or(error)?;
+            let _permit = context.anonymous.admit(&endpoint.name.tenant)?;
+            Ok((endpoint.clone(), Principal::Anonymous { _permit }))
+        })
 }
 
 /// Looks something up, and again after catching up if it is unknown, so that a new key or service works on every node at once.
@@ -170,27 +238,26 @@ async fn dispatch(
         // Created before the look, so that no change after it is missed.
         let changed = pin!(endpoint.changed.notified());
         match ticket.pick(&payload.prefixes, &busy) {
-            Pick::Target(target) => match send(context, &target, head, payload).await {
-                Ok(Some(sent)) => return Ok(sent),
-                Ok(None) if head.method.is_idempotent() && failures + 1 < FAILURES_MAX => {
-                    failures += 1;
-                    ticket.withdraw(AVOID_US);
+            Pick::Target(target) => {
+                match send(context, &target, head, payload, ticket.principal.is_anonymous()).await {
+                    Ok(Some(sent)) => return Ok(sent),
+                    Ok(None) if head.method.is_idempotent() && failures + 1 < FAILURES_MAX => {
+                        failures += 1;
+                        ticket.withdraw(AVOID_US);
+                    }
+                    Ok(None) => return Err(Error::Upstream),
+                    Err(Refusal::Unreachable) => ticket.withdraw(AVOID_US),
+                    Err(Refusal::Busy) => {
+                        busy.push(target.lease);
+                        ticket.withdraw(0);
+                    }
                 }
-                Ok(None) => return Err(Error::Upstream),
-                Err(Refusal::Unreachable) => ticket.withdraw(AVOID_US),
-                Err(Refusal::Busy) => {
-                    busy.push(target.lease);
-                    ticket.withdraw(0);
-                }
-            },
+            }
             // Whoever has waited for a cold start keeps waiting for a turn.
             Pick::Busy if !has_waited => return Err(Error::Overloaded),
             Pick::Busy | Pick::Nobody => {
                 ticket.wait()?;
                 drop(tokio::time::timeout(LOOK_EVERY, changed).await);
-                if ticket.revoked.is_cancelled() {
-                    return Err(auth::INVALID);
-                }
                 has_waited = true;
                 busy.clear();
             }
@@ -204,15 +271,16 @@ async fn send(
     target: &Target,
     head: &Parts,
     payload: &Payload,
+    is_anonymous: bool,
 ) -> Result<Option<(Response<Incoming>, Option<Slot>)>, Refusal> {
     let request = Request::from_parts(head.clone(), payload.body());
     let (response, slot) = match &target.local {
         Some(local) => {
-            let mut slot = local.admit().await?;
+            let mut slot = local.admit(is_anonymous).await?;
             (slot.send(request).await, Some(slot))
         }
         None => {
-            let mut sender = Box::pin(relay::open(context, target.node, target.lease)).await?;
+            let mut sender = Box::pin(relay::open(context, target.node, target.lease, is_anonymous)).await?;
             (sender.send_request(request).await.map_err(std::io::Error::other), None)
         }
     };

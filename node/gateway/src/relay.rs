@@ -28,15 +28,23 @@ use crate::{link, lock, response, tunnel};
 
 /// Another instance is tried after this long.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Follows the lease in the first frame of an anonymous request.
+const ANONYMOUS: &str = " anonymous";
 const ADMITTED: &[u8] = b"admitted";
 const BUSY: &[u8] = b"busy";
 const UNREACHABLE: &[u8] = b"unreachable";
 
 /// Returns a connection for one request that the instance's node has admitted.
-pub(crate) async fn open(context: &Context, node: NodeId, lease: LeaseId) -> Result<SendRequest<Body>, Refusal> {
+pub(crate) async fn open(
+    context: &Context,
+    node: NodeId,
+    lease: LeaseId,
+    is_anonymous: bool,
+) -> Result<SendRequest<Body>, Refusal> {
     let asking = async {
         let mut channel = context.parts.transport.open(node, Class::Gateway).await.ok()?;
-        channel.sink.send(lease.to_string().into()).await.ok()?;
+        let suffix = if is_anonymous { ANONYMOUS } else { "" };
+        channel.sink.send(format!("{lease}{suffix}").into()).await.ok()?;
         Some((channel.source.next().await.ok()??, channel))
     };
     match tokio::time::timeout(ADMIT_TIMEOUT, asking).await {
@@ -80,13 +88,20 @@ fn is_last(context: &Context, lease: LeaseId) -> bool {
 
 async fn serve(context: &Arc<Context>, from: NodeId, mut channel: Channel) -> Option<()> {
     let first = channel.source.next().await.ok()??;
-    let Ok(lease) = std::str::from_utf8(&first).ok()?.parse::<LeaseId>() else {
+    let text = std::str::from_utf8(&first).ok()?;
+    let Ok(lease) = text.trim_end_matches(ANONYMOUS).parse::<LeaseId>() else {
         return link::accept(context, from, &first, channel).await;
     };
     // Held until the other gateway closes the channel, and so has the whole response.
     let open = context.lifecycle.admit_relayed(|| is_last(context, lease));
     let local = context.routes().locals.get(&lease).filter(|_| open.is_some()).cloned();
-    let admitted = async { local.ok_or(Refusal::Unreachable)?.admit().await }.await;
+    let admitted = async {
+        local
+            .ok_or(Refusal::Unreachable)?
+            .admit(text.ends_with(ANONYMOUS))
+            .await
+    }
+    .await;
     let reply = match admitted {
         Ok(_) => ADMITTED,
         Err(Refusal::Busy) => BUSY,

@@ -95,6 +95,10 @@ impl hyper::body::Body for Passing {
         this.has_ended = matches!(polled, Poll::Ready(None));
         if let Some(ticket) = &mut this.ticket {
             match &polled {
+                // A slow client of a fast instance may never have to wait.
+                Poll::Ready(Some(Ok(_))) if !this.inner.is_end_stream() && ticket.revoked.is_cancelled() => {
+                    return Poll::Ready(Some(Err(io::ErrorKind::PermissionDenied.into())));
+                }
                 Poll::Ready(Some(Ok(frame))) => {
                     ticket.respond();
                     if let (Some(scanner), Some(data)) = (&mut this.scanner, frame.data_ref()) {

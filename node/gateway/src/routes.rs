@@ -18,6 +18,8 @@ pub(crate) struct Routes {
     pub(crate) index: u64,
     /// By `TENANT/NAME`.
     pub(crate) endpoints: BTreeMap<String, Arc<Endpoint>>,
+    /// By the first label of the host name.
+    pub(crate) hosts: HashMap<String, Arc<Endpoint>>,
     pub(crate) keys: HashMap<TokenId, (Digest, ServiceName)>,
     /// One ready instance of each service that has any.
     pub(crate) first_targets: BTreeMap<ServiceName, Target>,
@@ -75,6 +77,7 @@ impl Routes {
             endpoint.update(service.clone(), targets);
             next.keys
                 .extend(service.keys.iter().map(|(id, key)| (*id, (key.secret, name.clone()))));
+            next.hosts.insert(endpoint.label.clone(), endpoint.clone());
             next.endpoints.insert(path, endpoint);
         }
         for (path, endpoint) in &self.endpoints {

@@ -16,8 +16,8 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::lock;
 use crate::probation::{Outcomes, Pending};
+use crate::{anonymous, lock};
 
 /// Servers close idle connections after 2 s at the earliest, and a `POST` that crosses such a close cannot be repeated.
 pub(crate) const IDLE_MS_MAX: u64 = 1_000;
@@ -94,10 +94,10 @@ impl Local {
     }
 
     /// Admits one request and gives it a connection.
-    pub(crate) async fn admit(self: &Arc<Self>) -> Result<Slot, Refusal> {
+    pub(crate) async fn admit(self: &Arc<Self>, is_anonymous: bool) -> Result<Slot, Refusal> {
         let sender = {
             let (mut pool, now_ms) = (lock(&self.pool), OsClock.boot_ms());
-            if pool.is_closed || pool.open >= pool.limit {
+            if pool.is_closed || pool.open >= anonymous::limit(pool.limit, is_anonymous) {
                 return Err(if pool.is_closed {
                     Refusal::Unreachable
                 } else {

@@ -1,6 +1,6 @@
 //! Keeps links apart in a browser, to which all of them are one site, and keeps Holdfast's credentials from workloads.
 
-use hyper::header::{AUTHORIZATION, COOKIE, EXPECT, HOST, HeaderValue, ORIGIN, SET_COOKIE};
+use hyper::header::{COOKIE, EXPECT, HOST, HeaderValue, ORIGIN, SET_COOKIE};
 use hyper::{HeaderMap, Method, Request, Uri};
 
 use super::page::Page;
@@ -8,7 +8,7 @@ use crate::auth;
 use crate::headers::{FORWARDED_PROTO, remove_hop_by_hop};
 
 /// Returns the ticket in a sign-in URL.
-pub(super) fn ticket(uri: &Uri) -> Option<&str> {
+pub(crate) fn ticket(uri: &Uri) -> Option<&str> {
     uri.path().strip_prefix(super::ticket::PATH)
 }
 
@@ -21,7 +21,7 @@ fn joined<'a>(parts: impl Iterator<Item = &'a [u8]>) -> Option<HeaderValue> {
     line.ok().filter(|line| !line.is_empty())
 }
 
-pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut pairs = headers.get_all(COOKIE).iter().flat_map(parts);
     pairs.find_map(|pair| std::str::from_utf8(pair).ok()?.strip_prefix(name)?.strip_prefix('='))
 }
@@ -32,7 +32,7 @@ fn is_ours(pair: &[u8]) -> bool {
 }
 
 /// Lets other origins navigate to a private link, and nothing else. SameSite does not stop a sibling host.
-pub(super) fn check_origin<B>(request: &Request<B>, scheme: &str) -> Result<(), Page> {
+pub(crate) fn check_origin<B>(request: &Request<B>, scheme: &str) -> Result<(), Page> {
     let text = |name: &str| Some(request.headers().get(name)?.to_str().unwrap_or_default());
     let is_allowed = match text("sec-fetch-site") {
         Some("same-origin" | "none") => true,
@@ -45,12 +45,9 @@ pub(super) fn check_origin<B>(request: &Request<B>, scheme: &str) -> Result<(), 
     is_allowed.then_some(()).ok_or(Page::CrossOrigin)
 }
 
-pub(super) fn prepare_request(headers: &mut HeaderMap, scheme: &'static str) {
+pub(crate) fn prepare_request(headers: &mut HeaderMap, scheme: &'static str) {
     remove_hop_by_hop(headers);
-    // The program may have passwords or keys of its own.
-    if auth::bearer(headers).is_ok() {
-        headers.remove(AUTHORIZATION);
-    }
+    auth::remove_credentials(headers);
     let kept = joined(
         headers
             .get_all(COOKIE)
@@ -63,6 +60,8 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, scheme: &'static str) {
         EXPECT.as_str(),
         "forwarded",
         "x-forwarded-host",
+        "x-forwarded-prefix",
+        "x-gradio-server",
         "x-real-ip",
     ] {
         headers.remove(name);
@@ -72,7 +71,7 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, scheme: &'static str) {
 }
 
 /// Confines a response to its own host.
-pub(super) fn prepare_response(headers: &mut HeaderMap, public: bool) {
+pub(crate) fn prepare_response(headers: &mut HeaderMap, public: bool) {
     remove_hop_by_hop(headers);
     let is_domain = |attribute: &[u8]| attribute.to_ascii_lowercase().starts_with(b"domain");
     let confined = headers.get_all(SET_COOKIE).iter().filter_map(|line| {

@@ -1,9 +1,11 @@
-//! The host names of links: `PORT-NAME-INDEX-CHECK.DOMAIN`.
+//! The host names of links, `PORT-NAME-INDEX-CHECK.DOMAIN`, and of services, `NAME-HASH.DOMAIN`.
 //!
 //! The log index of the lease, or of its workspace, makes the label unique, even against a deleted workspace of the same name. The
 //! name is only for people. The check keeps strangers from finding links by counting.
 
 use holdfast_proto::id::{LeaseId, Name, TenantId};
+use holdfast_proto::service::ServiceName;
+use holdfast_proto::time::Timestamp;
 use holdfast_proto::volume::VolumeKind;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
@@ -14,6 +16,8 @@ use crate::config::Config;
 /// With the longest port and index, the label then stays within 63 bytes.
 const NAME_BYTES_MAX: usize = 20;
 const CHECK_DIGITS: usize = 10;
+/// The hash alone identifies a service. With 80 bits, no tenant can search for a name that takes over another's host.
+const SERVICE_DIGITS: usize = 20;
 
 /// The operator's wildcard domain.
 #[derive(Debug, Clone)]
@@ -47,11 +51,12 @@ impl Domain {
         }
     }
 
-    /// Returns the label in a `Host` header, if that has the form of a link's.
+    /// Returns the label in a `Host` header, if that has the form of a link's or a service's.
     #[must_use]
     pub fn label_in(&self, host: &str) -> Option<String> {
         let (label, domain) = host.split(':').next()?.trim_end_matches('.').split_once('.')?;
-        (domain.eq_ignore_ascii_case(&self.name) && parse(label).is_some()).then(|| label.to_ascii_lowercase())
+        let is_ours = parse(label).is_some() || is_service_label(label);
+        (domain.eq_ignore_ascii_case(&self.name) && is_ours).then(|| label.to_ascii_lowercase())
     }
 }
 
@@ -120,11 +125,30 @@ impl<'a> Owner<'a> {
             tenant, name, index, ..
         } = self;
         let check = blake3::hash(format!("{tenant}/{name}/{index}/{port}").as_bytes()).to_hex();
-        let short: String = name.to_ascii_lowercase().chars().take(NAME_BYTES_MAX).collect();
-        let label = format!("{port}-{short}-{index}-{}", &check[..CHECK_DIGITS]);
-        let words = label.split(|c: char| !c.is_ascii_alphanumeric());
-        Vec::from_iter(words.filter(|word| !word.is_empty())).join("-")
+        dns_label(&format!("{port}-{}-{index}-{}", short(name), &check[..CHECK_DIGITS]))
     }
+}
+
+/// Returns the first label of a service's host name. People keep these, so the result must never change.
+#[must_use]
+pub fn service_label(service: &ServiceName, created: Timestamp) -> String {
+    let ServiceName { tenant, name } = service;
+    let hash = blake3::hash(format!("{tenant}/{name}/{}", created.0).as_bytes()).to_hex();
+    dns_label(&format!("{}-{}", short(name.as_str()), &hash[..SERVICE_DIGITS]))
+}
+
+pub(crate) fn is_service_label(label: &str) -> bool {
+    let hash = label.rsplit('-').next().unwrap_or_default();
+    hash.len() == SERVICE_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn short(name: &str) -> String {
+    name.to_ascii_lowercase().chars().take(NAME_BYTES_MAX).collect()
+}
+
+fn dns_label(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    Vec::from_iter(words.filter(|word| !word.is_empty())).join("-")
 }
 
 #[cfg(test)]
@@ -155,6 +179,34 @@ mod tests {
             );
             assert_eq!(parse(&label), Some((u16::MAX, index)));
         }
+    }
+
+    #[test]
+    fn the_labels_of_services_never_change_and_are_no_links() {
+        let labels = [
+            ("blue", "Chat_1", 7),
+            ("blue", "Chat_1", 8),
+            ("red", "80-a-7", 7),
+            ("red", "研发部", 7),
+        ]
+        .map(|(tenant, name, created)| {
+            let (tenant, name) = (tenant.parse().unwrap(), name.parse().unwrap());
+            service_label(&ServiceName { tenant, name }, Timestamp(created))
+        });
+        assert!(
+            labels
+                .iter()
+                .all(|label| is_service_label(label) && parse(label).is_none())
+        );
+        assert_eq!(
+            labels,
+            [
+                "chat-1-65b5cefb3a68a2623a78",
+                "chat-1-5430b1156c0b912e6aa1",
+                "80-a-7-4a35dab0d36259948b56",
+                "47f8b7ff323b836b57f1",
+            ]
+        );
     }
 
     #[test]

@@ -12,10 +12,11 @@ const STYLE: &str =
     ":root{color-scheme:light dark}body{font:16px/1.5 system-ui;max-width:36em;margin:20vh auto;padding:0 1em}";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Page {
+pub(crate) enum Page {
     Unknown,
     SignedOut,
     SignedOutLocally,
+    SignedOutOfService,
     CrossOrigin,
     Stopped,
     Ended,
@@ -34,6 +35,7 @@ impl Page {
             Self::Unknown => (404, None, "No such link", "Check the address. Its workspace may have been deleted, or started without this port."),
             Self::SignedOut => (403, None, "You are not signed in", "This link is private. Open it from the console, or run <code>holdfast open NAME</code>."),
             Self::SignedOutLocally => (403, None, "You are not signed in", "Press Enter in the terminal of <code>holdfast open</code> for a new link."),
+            Self::SignedOutOfService => (403, None, "You are not signed in", "This service is not public. Open it from the console, or run <code>holdfast service open NAME</code>."),
             Self::CrossOrigin => (403, None, "Request from another page", "Other pages cannot use or embed a private link."),
             Self::Stopped => (503, Some(10), "This workspace is stopped", "Start it in the console, or run <code>holdfast workspace start NAME</code>."),
             Self::Ended => (410, None, "This lease has ended", "Its link ended with it."),
@@ -45,7 +47,7 @@ impl Page {
         }
     }
 
-    pub(super) fn response(self) -> Response<Body> {
+    pub(crate) fn response(self) -> Response<Body> {
         let (status, reload_s, title, advice) = self.content();
         let mut head = Response::builder().status(status);
         let mut html = format!(

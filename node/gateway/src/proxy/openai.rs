@@ -112,7 +112,7 @@ async fn owner(
 /// Succeeds if an instance returns the object. The status is not enough: many web apps return 200 for every path.
 async fn probe(context: &Context, target: &Target, host: &str, path: &str) -> Option<()> {
     let (head, ()) = Request::get(path).header(HOST, host).body(()).ok()?.into_parts();
-    let (response, _slot) = send(context, target, &head, &Payload::default()).await.ok()??;
+    let (response, _slot) = send(context, target, &head, &Payload::default(), false).await.ok()??;
     let mut body = response.status().is_success().then(|| response.into_body())?;
     let mut text = Vec::new();
     while text.len() < PROBE_BYTES_MAX

@@ -34,6 +34,9 @@ impl Client {
         }
         let _open = [Some(own), context.lifecycle.count_request()];
         let response = match link {
+            Some(host) if link::is_service_label(&host) => {
+                Box::pin(proxy::host::serve(context, &self.address, &host, request)).await
+            }
             Some(host) => Box::pin(link::serve(context, &self.address, host, request)).await,
             None => proxy::serve(context, &self.address, request).await,
         };
