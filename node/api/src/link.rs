@@ -1,6 +1,6 @@
-//! `/v1/leases/{lease}/links`: the addresses of a lease's ports, and tickets for them. The gateway serves the links themselves.
+//! `/v1/leases/{lease}/links`: the addresses of a lease's ports, and tickets for them and for services. The gateway serves the hosts.
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -8,14 +8,17 @@ use holdfast_client::wire::FORWARDED;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::link::{LinkList, LinkTicket, LinkView};
 use holdfast_client::wire::options::LeaseOptions;
-use holdfast_gateway::link::{Owner, ticket as tickets};
+use holdfast_gateway::link::{Domain, Owner, service_label, ticket as tickets};
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::link::{PORTS_MAX, Port};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::{Access, ServiceName};
 use holdfast_storage::machine::State as Machine;
 use holdfast_storage::machine::volume::VolumeRef;
 
 use crate::auth::{Caller, cookie};
+use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
 use crate::{Api, middleware, template, worker};
@@ -165,7 +168,7 @@ pub(crate) async fn ticket(
     request: Request,
 ) -> Result<Response, Failure> {
     let reading = fresh(&api).await?;
-    let (state, mut ticket) = (&reading.state, LinkTicket::default());
+    let state = &reading.state;
     let lease = caller.lease(state, &id)?;
     let (id, label) = (lease.id(), Owner::of_lease(state, lease).label(port));
     let advice = |why: &str| format!("{why}; `holdfast open {id} {port}` serves the port on your own machine");
@@ -182,21 +185,82 @@ pub(crate) async fn ticket(
             advice("this port has no link"),
         ));
     };
-    let Some(domain) = &api.link_domain else {
-        return Err(Failure::new(
-            StatusCode::CONFLICT,
-            "link-domain-unset",
-            advice("the operator has set no link domain"),
-        ));
+    let domain = domain(&api, advice)?;
+    respond(
+        &api,
+        &reading,
+        domain,
+        &label,
+        (!linked.public).then_some(&caller),
+        request,
+    )
+    .await
+}
+
+/// Returns an address that signs browsers in to a service's host, as for a link. A private service has none.
+#[utoipa::path(post, path = "/v1/services/{service}/ticket", tag = "services", operation_id = "create_service_ticket",
+    params(("service" = String, Path, description = "Service name"),
+        ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
+    responses((status = 200, description = "The address", body = LinkTicket)))]
+pub(crate) async fn service_ticket(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(name): Path<String>,
+    Query(of): Query<OfTenant>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let name = ServiceName {
+        tenant: tenant_of(&caller, of.tenant)?,
+        name: name.parse()?,
     };
-    ticket.url = domain.url(&label);
-    if !linked.public {
+    let reading = fresh(&api).await?;
+    let Some(service) = reading.state.services.get(&name).filter(|_| caller.sees(&name.tenant)) else {
+        let service = name.to_string();
+        return Err(Failure::refused(Rejection::ServiceUnknown { service }, None));
+    };
+    let advice = |why: &str| {
+        format!(
+            "{why}; `holdfast service open {}` serves it on your own machine",
+            name.name
+        )
+    };
+    let (domain, label) = (domain(&api, advice)?, service_label(&name, service.created));
+    let visitor = match service.options.access {
+        Some(Access::Public) => None,
+        Some(Access::SignedIn) => Some(&caller),
+        _ => {
+            let detail = advice("browsers cannot sign in to a private service");
+            return Err(Failure::new(StatusCode::CONFLICT, "service-private", detail));
+        }
+    };
+    respond(&api, &reading, domain, &label, visitor, request).await
+}
+
+fn domain(api: &Api, advice: impl Fn(&str) -> String) -> Result<&Domain, Failure> {
+    api.link_domain.as_deref().ok_or_else(|| {
+        let detail = advice("the operator has set no link domain");
+        Failure::new(StatusCode::CONFLICT, "link-domain-unset", detail)
+    })
+}
+
+/// Responds with a host's URL, and with a ticket in it if there is a visitor to sign in.
+async fn respond(
+    api: &Api,
+    reading: &Reading,
+    domain: &Domain,
+    label: &str,
+    visitor: Option<&Caller>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let mut ticket = LinkTicket::default();
+    ticket.url = domain.url(label);
+    if let Some(caller) = visitor {
         let now_ms = api.parts().clock.wall_ms();
-        match tickets::issue(&label, caller.token, now_ms, |text| api.parts().signing.sign(text)) {
+        match tickets::issue(label, caller.token, now_ms, |text| api.parts().signing.sign(text)) {
             Some(signed) => ticket.url.extend([tickets::PATH, &signed]),
             None if request.headers().contains_key(FORWARDED) => return Err(middleware::busy()),
             // Only voters have the key.
-            None => return worker::relay(&api, request).await,
+            None => return worker::relay(api, request).await,
         }
         ticket.expires_ms = Some(now_ms + tickets::LIFE_MS);
     }
@@ -212,7 +276,7 @@ pub(crate) async fn reject_link_hosts(
     if let Some((domain, host)) = api.link_domain.as_ref().zip(cookie::authority(&request))
         && domain.label_in(host).is_some()
     {
-        let detail = "this host name belongs to a link, which only the gateway's port serves";
+        let detail = "this host name belongs to a link or a service, which only the gateway's port serves";
         return Err(Failure::new(StatusCode::MISDIRECTED_REQUEST, "link-host", detail));
     }
     Ok(next.run(request).await)

@@ -117,6 +117,7 @@ fn service_routes() -> Vec<Route> {
         route::<service::__path_update, _, _>(Needs::Leases, service::update),
         route::<service::__path_rollback, _, _>(Needs::Leases, service::rollback),
         route::<service::__path_delete, _, _>(Needs::Leases, service::delete),
+        route::<crate::link::__path_service_ticket, _, _>(Needs::Leases, crate::link::service_ticket),
         route::<service::__path_create_key, _, _>(Needs::Leases, service::create_key),
         route::<service::__path_revoke_key, _, _>(Needs::Leases, service::revoke_key),
     ]

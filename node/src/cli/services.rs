@@ -4,6 +4,8 @@ mod change;
 mod deploy;
 mod logs;
 mod model;
+mod open;
+mod rollout;
 mod settings;
 mod show;
 pub(super) mod simulate;
@@ -68,7 +70,7 @@ pub enum ServiceCommand {
         /// Which service.
         #[command(flatten)]
         target: Target,
-        /// The revision [default: the last one that was rolled out completely, or the previous one].
+        /// The revision [default: the last one that served].
         #[arg(long, value_name = "REVISION")]
         to: Option<u32>,
         /// Return at once, also on a terminal.
@@ -95,6 +97,10 @@ pub enum ServiceCommand {
     ///
     /// Needs no cluster.
     Simulate(simulate::SimulateArgs),
+    /// Open a service in the browser.
+    ///
+    /// If it is private or the cluster has no link domain, one instance is served on 127.0.0.1.
+    Open(open::OpenArgs),
 }
 
 /// What to do with API keys.
@@ -112,7 +118,7 @@ pub enum KeyCommand {
     /// List keys with their requests and tokens.
     #[command(alias = "ls")]
     List(Target),
-    /// Revoke a key and end its open streams.
+    /// Revoke a key and end its open requests.
     Revoke {
         /// Which service.
         #[command(flatten)]
@@ -155,7 +161,7 @@ fn key_id(text: &str) -> Result<TokenId, String> {
     })
 }
 
-fn tenant_query(tenant: Option<&Name>) -> String {
+pub(super) fn tenant_query(tenant: Option<&Name>) -> String {
     tenant
         .map(|tenant| format!("?tenant={}", segment(tenant.as_str())))
         .unwrap_or_default()
@@ -188,7 +194,7 @@ pub(super) async fn service(
                 .command::<Applied>(Method::POST, &target.path("/rollback"), &RollbackOrder { revision: to })
                 .await?;
             let detach = detach || !(wait || console.is_terminal);
-            return deploy::follow(&target, detach, client, console).await;
+            return rollout::follow(&target, detach, client, console).await;
         }
         ServiceCommand::List { tenant } => {
             let list: ServiceList = client
@@ -198,6 +204,7 @@ pub(super) async fn service(
             console.show(&list, show::list)?;
         }
         ServiceCommand::Show(target) => console.show(&target.get(client).await?, show::service)?,
+        ServiceCommand::Open(args) => open::open(&args, client, console).await?,
         ServiceCommand::Logs(args) => logs::logs(args, client, console).await?,
         ServiceCommand::Scale {
             target,
@@ -218,28 +225,27 @@ pub(super) async fn service(
                 format!("{}: {}", view.name, show::size(view))
             })?;
         }
-        ServiceCommand::Delete { target, yes } => {
-            if !yes
-                && console.is_terminal
-                && !console.ask(&format!("delete service {} and its API keys?", target.service))?
-            {
-                return Err(CliError::Declined);
-            }
-            let done: Applied = client
-                .command(Method::DELETE, &target.path(""), &serde_json::json!({}))
-                .await?
-                .body;
-            console.show(&done, |_, _| {
-                format!(
-                    "service {} is deleted once its open requests have finished",
-                    target.service
-                )
-            })?;
-        }
+        ServiceCommand::Delete { target, yes } => delete(&target, yes, client, console).await?,
         ServiceCommand::Key(command) => key(command, client, console).await?,
         ServiceCommand::Simulate(args) => simulate::simulate(&args, console)?,
     }
     Ok(code::DONE)
+}
+
+async fn delete(target: &Target, yes: bool, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    if !yes && console.is_terminal && !console.ask(&format!("delete service {} and its API keys?", target.service))? {
+        return Err(CliError::Declined);
+    }
+    let done: Applied = client
+        .command(Method::DELETE, &target.path(""), &serde_json::json!({}))
+        .await?
+        .body;
+    console.show(&done, |_, _| {
+        format!(
+            "service {} is deleted once its open requests have finished",
+            target.service
+        )
+    })
 }
 
 async fn key(command: KeyCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {

@@ -348,8 +348,8 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     | ("post" | "delete", "/v1/maintenance")
                     // Nor can it be removed; `test_replicas.py` covers this.
                     | ("post", "/v1/nodes/{node}/abandon")
-                    // It has no link domain; the workspaces suite covers this.
-                    | ("post", "/v1/leases/{lease}/links/{port}/ticket")
+                    // It has no link domain; the workspaces and services suites cover these.
+                    | ("post", "/v1/leases/{lease}/links/{port}/ticket" | "/v1/services/{service}/ticket")
                     // It has no identity provider.
                     | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
                     | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")
