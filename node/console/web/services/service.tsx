@@ -4,11 +4,12 @@ import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, number, rate, time } from "../format";
 import { link, parameter } from "../location";
-import { mayRent } from "../session";
+import { mayRent, seesAll } from "../session";
 import { t } from "../text";
 import { Chart } from "../ui/chart";
 import { DialogButton, Field } from "../ui/form";
 import { Card, Copyable, Facts, Page } from "../ui/layout";
+import { OpenButton } from "../ui/open";
 import { Loaded } from "../ui/states";
 import { Table } from "../ui/table";
 import { REFRESH, type ServiceView, Status } from "./list";
@@ -21,6 +22,23 @@ interface Props {
 
 function paramsOf({ name, tenant }: ServiceView): { path: { service: string }; query: { tenant: string } } {
   return { path: { service: name }, query: { tenant } };
+}
+
+function Open({ service }: Props): JSX.Element {
+  const { name, tenant, host_url, options } = service;
+  const [label, params] = [t("Open {name}", { name }), paramsOf(service)];
+  if (host_url && (options?.access ?? "private") !== "private")
+    return <OpenButton label={label} ticket={() => body(api.POST("/v1/services/{service}/ticket", { params }))} />;
+  return (
+    <DialogButton label={label} title={label} look="primary">
+      <p>
+        {host_url
+          ? t("This service is private. Run this on your computer to open it in your browser:")
+          : t("This cluster has no domain for links. Run this on your computer to open it in your browser:")}
+      </p>
+      <Copyable text={`holdfast service open ${name}${seesAll() ? ` --tenant ${tenant}` : ""}`} />
+    </DialogButton>
+  );
 }
 
 function Scale({ service }: Props): JSX.Element {
@@ -85,7 +103,8 @@ function Charts({ service: { minutes, decisions, created_ms } }: Props): JSX.Ele
 }
 
 function Details({ service }: Props): JSX.Element {
-  const { settings, usage, currency } = service;
+  const { settings, usage, currency, fallback_revision: fallback } = service;
+  const access = { private: t("Private"), "signed-in": t("Signed-in"), public: t("Public") };
   return (
     <>
       {service.problem && (
@@ -93,10 +112,19 @@ function Details({ service }: Props): JSX.Element {
           {service.problem}
         </p>
       )}
+      {typeof fallback === "number" && (
+        <p class="banner" role="status">
+          {t("The running revision is on probation. If it keeps failing, the service returns to revision {fallback}.", {
+            fallback,
+          })}
+        </p>
+      )}
       <Card title={t("Endpoint")}>
+        {service.host_url && <Copyable text={service.host_url} />}
         {service.url && <Copyable text={service.url} />}
         <Facts
           items={[
+            [t("Access"), access[service.options?.access ?? "private"]],
             [t("Instances"), `${service.ready} / ${service.desired}`],
             [t("Range"), `${settings.instances_min}–${settings.instances_max}`],
             [t("Revision"), service.revision],
@@ -165,7 +193,15 @@ export function Service({ id }: { id: string }): JSX.Element {
     <Page
       title={id}
       subtitle={service && <Status of={service} />}
-      actions={service && mayRent() && <Scale service={service} />}
+      actions={
+        service &&
+        mayRent() && (
+          <>
+            <Open service={service} />
+            <Scale service={service} />
+          </>
+        )
+      }
     >
       <Loaded query={query}>{(loaded) => <Details service={loaded} />}</Loaded>
     </Page>

@@ -1,7 +1,6 @@
 // Opening, stopping, forking, restoring and deleting a workspace.
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
-import { useAction } from "../api/query";
 import type { Values } from "../billing/inputs";
 import { time } from "../format";
 import { parseName } from "../leases/order";
@@ -9,7 +8,7 @@ import { link } from "../location";
 import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Copyable } from "../ui/layout";
-import { Failure } from "../ui/states";
+import { OpenButton } from "../ui/open";
 import { CopySsh } from "./ssh";
 import { NameField, StartButton } from "./start";
 import { command, isStarted, type Props, paramsOf, type View } from "./status";
@@ -17,20 +16,8 @@ import { command, isStarted, type Props, paramsOf, type View } from "./status";
 type Snapshot = Schemas["SnapshotView"];
 
 function Open({ workspace, to }: { workspace: View; to: Schemas["LinkView"] }): JSX.Element {
-  const [{ port, template, url }, action] = [to, useAction()];
+  const { port, template, url } = to;
   const label = template ? t("Open {name}", { name: to.title }) : t("Open port {port}", { port });
-  const open = async (): Promise<void> => {
-    // Browsers block a tab that opens after a response rather than during the click.
-    const tab = window.open();
-    if (tab) tab.opener = null;
-    try {
-      const params = { path: { lease: workspace.last_lease ?? "", port } };
-      (tab ?? window).location.assign((await body(api.POST("/v1/leases/{lease}/links/{port}/ticket", { params }))).url);
-    } catch (error) {
-      tab?.close();
-      throw error;
-    }
-  };
   if (!url)
     return (
       <DialogButton label={label} title={label} look="primary">
@@ -38,13 +25,9 @@ function Open({ workspace, to }: { workspace: View; to: Schemas["LinkView"] }): 
         <Copyable text={command(workspace, "open", template ?? String(port))} />
       </DialogButton>
     );
+  const params = { path: { lease: workspace.last_lease ?? "", port } };
   return (
-    <>
-      <button type="button" class="primary" disabled={action.busy} onClick={() => action.run(open)}>
-        {label}
-      </button>
-      {action.error && <Failure error={action.error} />}
-    </>
+    <OpenButton label={label} ticket={() => body(api.POST("/v1/leases/{lease}/links/{port}/ticket", { params }))} />
   );
 }
 

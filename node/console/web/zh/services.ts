@@ -14,6 +14,14 @@ export const services = {
   "Model tokens": "模型 token",
   Input: "输入",
   Endpoint: "端点",
+  Access: "访问方式",
+  Private: "私有",
+  "Signed-in": "需登录",
+  Public: "公开",
+  "This service is private. Run this on your computer to open it in your browser:":
+    "此服务是私有的。在你的电脑上运行以下命令，即可在浏览器中打开：",
+  "The running revision is on probation. If it keeps failing, the service returns to revision {fallback}.":
+    "当前运行的版本处于观察期。如果持续失败，服务将回退到版本 {fallback}。",
   Range: "范围",
   Revision: "版本",
   "Last hour": "最近一小时",
