@@ -171,3 +171,16 @@ def test_a_default_gradio_app_works_at_the_printed_url(service):
         page.get_by_role("button", name="Submit").click()
         expect(page.get_by_role("textbox").last).to_have_value("Hello Ada")
         expect(page.locator("img[src*='file=']")).to_have_js_property("naturalWidth", 7)
+
+
+def test_without_a_link_domain_webhooks_arrive_and_open_serves_on_loopback(cluster, service, http):
+    url = service.create("--access", "public").urls[0]
+    assert service.show().get("host_url") is None
+    seen = http.post(f"{url}/hook", content=bytes(1 << 20), headers={"cookie": "shared=1"}).json()
+    assert seen["path"] == "/hook" and "cookie" not in seen["headers"]
+    for path in ("/v1/models", "/services/default/missing"):
+        assert code(http.get(urljoin(url, path))) == (401, "invalid_api_key")
+    (child := cluster.spawn("service", "open", service.name, "--no-open")).expect("Press Enter")
+    local = child.output().split()[0]
+    assert http.get(urljoin(local, "/")).status_code == 403
+    assert http.get(local, follow_redirects=True).json()["lease"] == seen["lease"]
