@@ -96,7 +96,7 @@ impl Autoscaler {
             .estimators
             .get_or_insert_with(|| [Estimator::default(), Estimator::for_streams()]);
         all.observe(now_ms, goal_ms, fleet.ready, report.load, timing);
-        streams.observe(now_ms, goal_ms, fleet.ready, report.load, timing.of_streams());
+        streams.observe(now_ms, goal_ms, fleet.ready, report.load, timing.streams_only());
     }
 
     /// Takes one period's load. Returns the number of instances and the reason, if that differs from `fleet.desired`.

@@ -393,6 +393,32 @@ mod tests {
     }
 
     #[test]
+    fn on_latency_an_overload_misses_the_goal_for_little_longer_than_a_cold_start() {
+        let model = Model {
+            cold_start_us: 120_000_000,
+            ..MODEL
+        };
+        for (rate, fixed, scale_down_after_ms) in [(14, 3, 600_000), (19, 4, 600_000), (14, 3, 3_600_000)] {
+            let settings = ServiceSettings {
+                instances_max: 8,
+                scale_down_after_ms,
+                ..ServiceSettings::default()
+            };
+            let trace = Vec::from_iter(steady(0, 1_800, rate).map(|request| Request {
+                input: 1_100,
+                output: 150 + request.at_us % 151,
+                ..request
+            }));
+            let ours = autoscaled(&trace, &model, &settings, Some(2_000));
+            // The cold start is 6.7 % of the trace.
+            assert!(
+                ours.slo_percent > 92.5 && ours.instance_seconds <= fixed * 2_250,
+                "{rate}: {ours:?}"
+            );
+        }
+    }
+
+    #[test]
     fn one_instance_serves_what_its_speed_allows() {
         let settings = ServiceSettings::default();
         // A prompt takes two iterations of 71 ms, so an instance manages about seven a second.

@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-use super::{COOLDOWN_MS, Fleet, Load, PERIOD_MS, SUSTAINED_WINDOW_MS, Timing};
+use super::report::Latencies;
+use super::{COOLDOWN_MS, Fleet, Load, PACE_TOLERANCE, PERIOD_MS, RATE_WINDOW_MS, SUSTAINED_WINDOW_MS, Timing};
 
 /// Bounds the memory and the time that a replay takes.
 const HISTORY_MS: u64 = 600_000;
@@ -88,13 +89,17 @@ pub(super) struct Estimator {
     /// The share of 429 that is put down to the application's own rate limit.
     rate_limited: Option<f64>,
     ignores_throttling: bool,
-    batch: Timing,
+    batch: Latencies,
     capacity: Option<Capacity>,
     goal_ms: f64,
     /// When the instances were last saturated.
     saturated_ms: Option<u64>,
     /// When a queue last stood, and on how many instances. It overrules a replay.
     too_few: Option<(u64, u32)>,
+    /// The time and the result of the last replay.
+    latest: Option<(u64, u32)>,
+    /// The size that a backlog needs.
+    surge: u32,
     /// Results of replays with their times, in descending order.
     peaks: VecDeque<(u64, u32)>,
 }
@@ -140,6 +145,14 @@ impl Estimator {
             .filter(|measured| measured.throughput > 0.0)
         {
             self.saturated_ms = Some(at_ms);
+            let is_uneven = self.has_older_backlog(at_ms, ready);
+            let is_low = |known: Capacity| measured.throughput * PACE_TOLERANCE < known.throughput;
+            if is_uneven && self.capacity().is_some_and(is_low) {
+                return;
+            }
+            if !is_uneven && self.saturation(RATE_WINDOW_MS as f64, 1.0).is_some() {
+                self.too_few = Some((at_ms, ready));
+            }
             let known = self.capacity.insert(self.capacity().unwrap_or_default());
             known.periods = AVERAGED_PERIODS.min(known.periods + 1.0);
             known.throughput += (measured.throughput - known.throughput) / known.periods;
@@ -152,6 +165,17 @@ impl Estimator {
         }
     }
 
+    /// Whether recent responses were queued before an instance was added. It may have room, so throughput understates capacity.
+    fn has_older_backlog(&self, now_ms: u64, ready: u32) -> bool {
+        let recent = self.samples.iter().rev();
+        let smaller = recent.clone().find(|sample| (1..ready).contains(&sample.ready));
+        smaller.is_some_and(|smaller| {
+            recent
+                .take_while(|sample| (now_ms - sample.at_ms) as f64 <= WINDOW_MS_MIN.max(self.goal_ms))
+                .any(|sample| sample.at_ms <= smaller.at_ms + PERIOD_MS + sample.timing.all.slowest_ms as u64)
+        })
+    }
+
     /// What looked like queueing under a much lower goal may have been slow responses.
     fn capacity(&self) -> Option<Capacity> {
         self.capacity
@@ -160,6 +184,7 @@ impl Estimator {
 
     fn learn_idle_latency(&mut self, now_ms: u64, timing: &Timing) {
         if let Some(sample_ms) = timing
+            .all
             .idle_ms
             .filter(|ms| *ms > 0.0 && self.had_idle_instance(now_ms, *ms as u64))
         {
@@ -172,9 +197,7 @@ impl Estimator {
             let idle_ms = self.idle_ms.get_or_insert(sample_ms);
             *idle_ms += (sample_ms - *idle_ms) * sample_ms / (sample_ms + IDLE_INERTIA * *idle_ms);
         }
-        if timing.responses > 0 {
-            self.batch.add(timing);
-        }
+        self.batch.add(&timing.all);
         // Busy instances give an upper bound. It is a new leader's first estimate, and it corrects a slow warm-up request.
         if self.batch.responses >= BATCH_RESPONSES && self.batch.total_ms >= self.idle_ms.unwrap_or(0.0) {
             let batch = std::mem::take(&mut self.batch);
@@ -249,7 +272,7 @@ impl Estimator {
                         1
                     }
         };
-        while !is_enough(periods * PERIOD_MS as f64, sum.responses) {
+        while !is_enough(periods * PERIOD_MS as f64, sum.all.responses) {
             let sample = samples.next().filter(|sample| sample.ready == ready && ready > 0)?;
             let is_throttling = sample.timing.throttled > 0 && sample.load.concurrency > ROOM_SHARE * f64::from(ready);
             let is_queueing = sample.timing.pending > 0 && sample.load.concurrency > f64::from(ready);
@@ -261,22 +284,22 @@ impl Estimator {
         }
         let is_late = self
             .idle_ms
-            .is_some_and(|ms| sum.mean_ms() > (share * self.goal_ms).max(IDLE_FACTOR * ms));
+            .is_some_and(|ms| sum.all.mean_ms() > (share * self.goal_ms).max(IDLE_FACTOR * ms));
         if !is_late && (self.ignores_throttling || sum.throttled_share() <= THROTTLED_SHARE) {
             return None;
         }
         // By Little's law, the queue at the goal is shorter in proportion to the latency.
-        let excess = f64::from(sum.pending) * (1.0 - self.goal_ms / sum.mean_ms()).max(0.0);
+        let excess = f64::from(sum.pending) * (1.0 - self.goal_ms / sum.all.mean_ms()).max(0.0);
         let instance_periods = periods * f64::from(ready);
         // Within the goal, the concurrency is only a lower bound.
         let known = self
             .capacity()
-            .filter(|_| is_late && sum.mean_ms() <= self.goal_ms)
+            .filter(|_| is_late && sum.all.mean_ms() <= self.goal_ms)
             .unwrap_or_default();
         Some(Capacity {
             throughput: sum.work * 1e3 / (instance_periods * PERIOD_MS as f64),
             concurrency: known.concurrency.max((open - excess) / instance_periods),
-            streaming_s: (open - f64::from(sum.pending)) * PERIOD_MS as f64 / 1e3 / f64::from(sum.responses),
+            streaming_s: (open - f64::from(sum.pending)) * PERIOD_MS as f64 / 1e3 / f64::from(sum.all.responses),
             goal_ms: self.goal_ms,
             periods,
         })
@@ -284,8 +307,8 @@ impl Estimator {
 
     /// Returns the instances that the load of the last `delay_ms` needs. The size last changed at `resized_ms`.
     pub(super) fn need(&mut self, now_ms: u64, delay_ms: u64, fleet: Fleet, resized_ms: u64) -> u32 {
-        let is_due = |(at_ms, _): &(u64, u32)| at_ms + REPLAY_PERIOD_MS.min(delay_ms / 10) <= now_ms;
-        if self.saturated_ms == Some(now_ms) || self.peaks.back().is_none_or(is_due) {
+        let is_due = |(at_ms, _): (u64, u32)| at_ms + REPLAY_PERIOD_MS.min(delay_ms / 10) <= now_ms;
+        if self.saturated_ms == Some(now_ms) || self.latest.is_none_or(is_due) {
             let first = self.samples.partition_point(|sample| sample.at_ms + delay_ms < now_ms);
             let open = self
                 .samples
@@ -293,19 +316,7 @@ impl Estimator {
                 .map(|sample| sample.load.concurrency)
                 .fold(0.0, f64::max);
             let need = match self.capacity() {
-                Some(capacity) => {
-                    let trend = self.trend();
-                    let allowed = |size| {
-                        if size < fleet.desired {
-                            LATE_SHARE_TO_SHRINK
-                        } else {
-                            LATE_SHARE
-                        }
-                    };
-                    let sizes = Vec::from_iter(1..fleet.desired.max(GROWTH_MAX * fleet.ready.max(1)));
-                    1 + sizes.partition_point(|size| self.late_share(first, *size, capacity, trend) > allowed(*size))
-                        as u32
-                }
+                Some(capacity) => self.need_by_replay(first, capacity, fleet),
                 // Nothing has queued yet, so probe with fewer instances.
                 None if resized_ms + delay_ms.min(HISTORY_MS) <= now_ms => fleet.desired * 3 / 4,
                 None => fleet.desired,
@@ -326,15 +337,62 @@ impl Estimator {
             let is_recovering = self
                 .saturated_ms
                 .is_some_and(|at_ms| now_ms < at_ms + COOLDOWN_MS.min(delay_ms));
-            let need = need
-                .max(if is_recovering { fleet.desired } else { 0 })
-                .min(open.ceil() as u32);
+            let most = open.ceil() as u32;
+            let need = need.min(most);
+            self.latest = Some((now_ms, need));
+            // An overload's first measurements are rough, so nothing is held until a replay after it.
+            let (surge, need) = if is_recovering {
+                (
+                    self.need_of_backlog(fleet.ready)
+                        .unwrap_or(0)
+                        .max(need)
+                        .max(fleet.desired),
+                    0,
+                )
+            } else {
+                (0, need)
+            };
+            self.surge = surge.min(most);
             // The replay covers the first part of the delay, and this holds its result for the rest.
             self.peaks
                 .retain(|(at_ms, peak)| *peak > need && now_ms + HISTORY_MS < at_ms + delay_ms);
             self.peaks.push_back((now_ms, need));
         }
-        self.peaks.front().map_or(0, |(_, need)| *need)
+        self.peaks.front().map_or(0, |(_, need)| *need).max(self.surge)
+    }
+
+    /// Returns the fewest instances that would have served the samples from `first`.
+    fn need_by_replay(&self, first: usize, capacity: Capacity, fleet: Fleet) -> u32 {
+        let trend = self.trend();
+        // Hysteresis does not keep the instances that were added for a backlog.
+        let current = self.latest.map_or(fleet.desired, |(_, need)| fleet.desired.min(need));
+        let is_too_few = |size: &u32| {
+            let late = |headroom| self.late_share(first, *size, capacity, headroom);
+            if *size < current {
+                // The trend is noisy, so a smaller size must suffice at any trend.
+                late(trend) > LATE_SHARE_TO_SHRINK || late(TREND_MAX) > LATE_SHARE
+            } else {
+                late(trend) > LATE_SHARE
+            }
+        };
+        let sizes = Vec::from_iter(1..fleet.desired.max(GROWTH_MAX * fleet.ready.max(1)));
+        1 + sizes.partition_point(is_too_few) as u32
+    }
+
+    /// A backlog grows until new instances are ready. Adding twice the shortfall clears it as fast as it grew.
+    fn need_of_backlog(&self, ready: u32) -> Option<u32> {
+        let saturated = self.saturation(WINDOW_MS_MIN, MEAN_SHARE)?;
+        let periods = (saturated.periods as u64).max(RATE_WINDOW_MS / PERIOD_MS);
+        let recent = self.samples.iter().rev().take(periods as usize);
+        // Requests that an instance rejects leave no backlog.
+        let accepted = recent.map(|sample| sample.load.arrived * (1.0 - sample.timing.throttled_share()));
+        let count = accepted.len() as f64;
+        let shortfall = accepted.sum::<f64>() / count / self.capacity()?.throughput - f64::from(ready);
+        Some(
+            ready
+                .saturating_add((2.0 * shortfall).round() as u32)
+                .min(GROWTH_MAX * ready),
+        )
     }
 
     /// Clients that wait for each response never outpace the instances, so a replay cannot see their queue.
@@ -374,8 +432,8 @@ impl Estimator {
             let is_crowded = load.concurrency * (f64::from(*ready) / size).max(1.0) > room;
             // What fewer instances did serve in time needs no more, even if they have slowed down since.
             let was_served = f64::from(*ready) < size
-                && timing.responses >= timing.pending.max(1)
-                && timing.slowest_ms <= MEAN_SHARE * self.goal_ms;
+                && timing.all.responses >= timing.pending.max(1)
+                && timing.all.slowest_ms <= MEAN_SHARE * self.goal_ms;
             if is_crowded && !was_served && backlog > rate * slack_s {
                 late += f64::from(work > 0.0);
             }

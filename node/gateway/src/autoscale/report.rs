@@ -4,16 +4,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Load;
 
-/// Times to the first byte. They start when a request is assigned to an instance, and so exclude cold starts.
+/// How the instances responded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Timing {
-    /// Requests that got their first byte, or whose client gave up before it.
-    pub(crate) responses: u32,
-    pub(crate) total_ms: f64,
-    pub(crate) slowest_ms: f64,
-    /// The time of a request that found its instance idle, as far as its gateway knows.
-    pub(crate) idle_ms: Option<f64>,
+    pub(crate) all: Latencies,
+    /// The part of `all` that comes from event streams.
+    pub(crate) streams: Latencies,
     /// The work of the requests that got their first byte without an error.
     pub(crate) work: f64,
     /// Responses of instances with status 429.
@@ -22,21 +19,21 @@ pub(crate) struct Timing {
     pub(crate) pending: u32,
     /// Open requests whose latency is unknown, such as WebSockets.
     pub(crate) untimed: f64,
-    pub(crate) streams: Streams,
 }
 
-/// The part of a [`Timing`] that comes from event streams.
+/// Times to the first byte. They start when a request is assigned to an instance, and so exclude cold starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Streams {
-    responses: u32,
-    total_ms: f64,
-    slowest_ms: f64,
-    idle_ms: Option<f64>,
+pub(crate) struct Latencies {
+    /// Requests that got their first byte, or whose client gave up before it.
+    pub(crate) responses: u32,
+    pub(crate) total_ms: f64,
+    pub(crate) slowest_ms: f64,
+    /// The time of a request that found its instance idle, as far as its gateway knows.
+    pub(crate) idle_ms: Option<f64>,
 }
 
-impl Streams {
-    /// Marks a response that [`Timing::record`] also gets.
+impl Latencies {
     pub(crate) fn record(&mut self, latency_us: u64, was_idle: bool) {
         let latency_ms = latency_us as f64 / 1e3;
         self.add(&Self {
@@ -47,32 +44,26 @@ impl Streams {
         });
     }
 
-    fn add(&mut self, more: &Self) {
-        self.responses += more.responses;
-        self.total_ms += more.total_ms;
-        self.slowest_ms = self.slowest_ms.max(more.slowest_ms);
-        self.idle_ms = self.idle_ms.into_iter().chain(more.idle_ms).reduce(f64::max);
-    }
-}
-
-impl Timing {
-    pub(crate) fn record(&mut self, latency_us: u64, work: u64, was_idle: bool) {
-        let latency_ms = latency_us as f64 / 1e3;
-        self.add(&Self {
-            responses: 1,
-            total_ms: latency_ms,
-            slowest_ms: latency_ms,
-            idle_ms: was_idle.then_some(latency_ms),
-            work: work as f64,
-            ..Self::default()
-        });
-    }
-
     pub(super) fn add(&mut self, more: &Self) {
         self.responses += more.responses;
         self.total_ms += more.total_ms;
         self.slowest_ms = self.slowest_ms.max(more.slowest_ms);
         self.idle_ms = self.idle_ms.into_iter().chain(more.idle_ms).reduce(f64::max);
+    }
+
+    pub(super) fn mean_ms(&self) -> f64 {
+        self.total_ms / f64::from(self.responses.max(1))
+    }
+}
+
+impl Timing {
+    pub(crate) fn record(&mut self, latency_us: u64, work: u64, was_idle: bool) {
+        self.all.record(latency_us, was_idle);
+        self.work += work as f64;
+    }
+
+    pub(super) fn add(&mut self, more: &Self) {
+        self.all.add(&more.all);
         self.work += more.work;
         self.throttled += more.throttled;
         self.pending += more.pending;
@@ -80,24 +71,21 @@ impl Timing {
         self.streams.add(&more.streams);
     }
 
+    pub(crate) fn of_streams(&self) -> Latencies {
+        self.streams
+    }
+
     /// The same work, with only the latencies of event streams.
-    pub(crate) fn of_streams(&self) -> Self {
+    pub(super) fn streams_only(&self) -> Self {
         Self {
-            responses: self.streams.responses,
-            total_ms: self.streams.total_ms,
-            slowest_ms: self.streams.slowest_ms,
-            idle_ms: self.streams.idle_ms,
+            all: self.streams,
             throttled: 0,
             ..*self
         }
     }
 
     pub(super) fn throttled_share(&self) -> f64 {
-        f64::from(self.throttled) / f64::from(self.responses.max(1))
-    }
-
-    pub(super) fn mean_ms(&self) -> f64 {
-        self.total_ms / f64::from(self.responses.max(1))
+        f64::from(self.throttled) / f64::from(self.all.responses.max(1))
     }
 }
 

@@ -145,10 +145,13 @@ fn instances_that_answer_429_get_help() {
         served: 8_000.0,
     };
     let timing = Some(Timing {
-        responses: 8,
+        all: Latencies {
+            responses: 8,
+            total_ms: 80.0,
+            ..Latencies::default()
+        },
         throttled: 3,
         work: 2_500.0,
-        total_ms: 80.0,
         ..Timing::default()
     });
     let mut scene = Scene::new(0, 0);
@@ -191,11 +194,14 @@ fn instances_are_added_for_429_only_while_they_help() {
                 served: 1e5,
             };
             let timing = Some(Timing {
-                responses: 100,
+                all: Latencies {
+                    responses: 100,
+                    total_ms: 30_000.0,
+                    slowest_ms: 1_500.0,
+                    idle_ms: None,
+                },
                 throttled: 100 - accepted,
                 work: f64::from(accepted) * 500.0,
-                total_ms: 30_000.0,
-                slowest_ms: 1_500.0,
                 ..Timing::default()
             });
             let size = scene.decide(&Report { load, timing });
