@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -220,18 +221,49 @@ def test_a_pinned_model_resumes_and_then_needs_no_hub(tenant, origin, cdn):
         origin.routes.clear()
 
 
-def test_a_model_that_cannot_be_downloaded_is_a_warning(tenant, origin, cdn):
-    def warning(name, hub=origin):
+def test_a_failed_download_of_a_model_is_not_billed(tenant, origin, cdn):
+    def charge(result):
+        return tenant.cluster.reaches(re.search(r"lease-\d+", result.stderr.decode())[0], "ended")["charged_micros"]
+
+    origin.commit(model(b"weights"), cdn)
+    cdn.routes[f"/{sha256(b'weights')}"] = 200, b"damaged", {}
+    origin.routes["/api/models/lab/busy/revision/main"] = 429, b"", {}
+    origin.routes["/api/models/lab/gated/revision/main"] = 401, b"", {}
+    reasons = {"lab/absent": "404", "../tiny": "expected NAME", "lab/tiny": "does not match its hash"}
+    reasons |= {"lab/busy": "429", "lab/gated": "HF_TOKEN"}
+    for name, reason in reasons.items():
+        result = tenant.cli(*run_args("echo ran", f"--env=HOLDFAST_MODELS={name}", *origin.flags))
+        assert result.returncode and not result.stdout and reason in result.stderr.decode(), result
+        assert charge(result) == 0
+    assert charge(tenant.cli(*run_args("sleep 1"))) > 0
+
+
+def test_a_model_survives_an_outage_of_the_hub(tenant, origin, cdn):
+    origin.commit(model(b"weights"), cdn)
+    good = origin.routes[path := "/api/models/lab/tiny/revision/main"]
+    origin.routes[path] = 503, b"", {}
+    origin.once[path] = lambda: origin.once.update({path: lambda: origin.routes.update({path: good})})
+    script = "cat $XDG_CACHE_HOME/huggingface/hub/*/snapshots/*/model.safetensors"
+    for _ in ("retried", "cached"):
+        assert tenant.run(script, "--env=HOLDFAST_MODELS=lab/tiny", "--zone=a", *origin.flags) == "weights"
+        origin.routes[path] = 503, b"", {}
+
+
+def test_a_model_that_only_the_workload_can_download_is_a_warning(tenant, origin, cdn):
+    def warning(name, hub=origin, *flags):
         script = "find $XDG_CACHE_HOME -name '*.safetensors'"
-        result = tenant.cli(*run_args(script, f"--env=HOLDFAST_MODELS={name}", *hub.flags))
+        result = tenant.cli(*run_args(script, f"--env=HOLDFAST_MODELS={name}", *hub.flags, *flags))
         assert (result.returncode, result.stdout) == (0, b"")
         return result.stderr.decode()
 
-    assert "404" in warning("lab/absent")
-    assert "expected NAME" in warning("../tiny")
-    origin.commit(model(b"weights"), cdn)
-    cdn.routes[f"/{sha256(b'weights')}"] = 200, b"damaged", {}
-    assert "does not match its hash" in warning("lab/tiny")
+    commit = origin.commit(model(b"weights"), cdn)
+    assert "another cache" in warning("lab/tiny", origin, "--env=HF_HOME=/tmp")
+    del origin.routes[f"/api/models/lab/tiny/tree/{commit}"]
+    assert "lacks the hub's API" in warning("lab/tiny")
+    # The server speaks no TLS.
+    assert "is billed" in warning(
+        "lab/tiny", origin, f"--env=HF_ENDPOINT=https://{origin.address}", f"--env=https_proxy={cdn.url}"
+    )
     with serve("127.0.0.2") as unlisted:
         origin.commit(model(b"weights"), unlisted)
         assert "egress policy" in warning("lab/tiny")
@@ -245,7 +277,7 @@ def test_a_model_is_neither_downloaded_nor_copied_beyond_the_quota(rental, tenan
     for zone, mib, gets in (("a", 8, 0), ("a", 20, 1), ("a", 20, 1), ("b", 8, 1)):
         rental.ok("tenant", "set", tenant.name, f"--storage={mib}MiB")
         result = tenant.cli(*run_args(script, "--env=HOLDFAST_MODELS=lab/tiny", f"--zone={zone}", *origin.flags))
-        assert (result.returncode, bool(result.stdout), b"storage quota" in result.stderr) == (0, mib > 12, mib < 12)
+        assert [result.returncode != 0, not result.stdout, b"storage quota" in result.stderr] == [mib < 12] * 3
         assert cdn.gets[f"/{sha256(weights)}"] == gets
 
 

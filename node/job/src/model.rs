@@ -23,12 +23,16 @@ use crate::scratch::storage;
 use crate::secret::Values;
 use crate::tree::{Dir, Entry, Kind};
 
+/// The kind of an error that need not affect the workload, which has its own cache, copy or route to the hub.
+pub(crate) const LEFT_TO_WORKLOAD: io::ErrorKind = io::ErrorKind::Unsupported;
 /// With any of these, the client looks elsewhere than in the tenant's cache.
 const CACHE_VARIABLES: [&str; 4] = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
 /// Formats of weights, best first. Repositories often hold the same weights in several.
 const FORMATS: [&str; 2] = [".safetensors", ".bin"];
 /// More than any tokenizer. A larger file is downloaded only if it is among the chosen weights.
 const SMALL_BYTES_MAX: u64 = 64 << 20;
+/// Under a smaller quota, each start has its own cache in its scratch space.
+const SHARED_CACHE_BYTES_MIN: u64 = 1 << 20;
 /// Most pages of a listing, which is held in memory.
 const PAGES_MAX: usize = 16;
 /// Hexadecimal digits of Git's hashes, and of Git LFS's.
@@ -83,9 +87,12 @@ fn select(files: &mut Vec<RepoFile>) {
 /// Puts `NAME[@REVISION]` into the cache. A commit that a node has needs no request to the hub. Blocks.
 pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &Values, cache: &Dir) -> io::Result<()> {
     if let Some(name) = CACHE_VARIABLES.iter().find(|name| variables.contains_key(**name)) {
-        return Err(io::Error::other(format!("{name} selects another cache")));
+        return Err(io::Error::new(
+            LEFT_TO_WORKLOAD,
+            format!("{name} selects another cache"),
+        ));
     }
-    let (name, revision) = model.split_once('@').unwrap_or((model, "main"));
+    let (name, revision) = split(model);
     if !is_plain_path(name) || name.split('/').count() > 2 || name.contains("--") || !is_plain_path(revision) {
         return Err(io::Error::other(
             "expected NAME or NAME@REVISION, such as Qwen/Qwen3-32B",
@@ -93,10 +100,49 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
     }
     preparation.check(0)?;
     let hub = Hub::new(preparation.parts, variables)?;
+    obtain(preparation, &hub, model, cache).map_err(|error| match has_weights(cache, name, revision) {
+        true => io::Error::new(LEFT_TO_WORKLOAD, error),
+        false => error,
+    })
+}
+
+fn repository(name: &str) -> String {
+    format!("huggingface/hub/models--{}", name.replace('/', "--"))
+}
+
+fn split(model: &str) -> (&str, &str) {
+    model.split_once('@').unwrap_or((model, "main"))
+}
+
+/// Whether an earlier start left the weights here, so that the workload survives an outage of the hub.
+fn has_weights(cache: &Dir, name: &str, revision: &str) -> bool {
+    let Ok(directory) = cache.descend(repository(name).as_ref()) else {
+        return false;
+    };
+    let reference = directory.read(format!("refs/{revision}").as_ref());
+    let commit = reference.and_then(|file| io::read_to_string(file.take(SHA1_DIGITS as u64)));
+    let snapshot = Path::new("snapshots").join(commit.as_deref().unwrap_or(revision));
+    let (mut found, mut needed) = (0, 1);
+    let walked = directory.walk(&snapshot, "".as_ref(), &mut |entry, _| {
+        let path = entry.path.to_string_lossy();
+        if let Some(stem) = FORMATS.iter().find_map(|format| path.strip_suffix(format)) {
+            let shards = stem
+                .rsplit_once("-of-")
+                .and_then(|(_, count)| count.parse::<u64>().ok());
+            (found, needed) = (found + 1, shards.unwrap_or(1).max(needed));
+        }
+        Ok(())
+    });
+    walked.is_ok() && found >= needed
+}
+
+fn obtain(preparation: &Preparation<'_>, hub: &Hub<'_>, model: &str, cache: &Dir) -> io::Result<()> {
+    let (name, revision) = split(model);
     let commit = match is_hash(revision, SHA1_DIGITS) {
         true => revision.to_owned(),
         false => {
-            hub.json::<Revision>(hub.url(&format!("api/models/{name}/revision"), Some(revision)))?
+            hub.json::<Revision>(hub.url(&format!("api/models/{name}/revision"), Some(revision)))
+                .map_err(|error| hub.classify(error, name, revision))?
                 .0
                 .sha
         }
@@ -104,13 +150,13 @@ pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &V
     if !is_hash(&commit, SHA1_DIGITS) {
         return Err(io::Error::other("the hub names no commit"));
     }
-    let directory = cache.create(format!("huggingface/hub/models--{}", name.replace('/', "--")).as_ref())?;
+    let directory = &cache.create(repository(name).as_ref())?;
     let snapshot = Snapshot {
         preparation,
-        hub: &hub,
+        hub,
         name,
         commit: &commit,
-        directory: &directory,
+        directory,
     };
     download::obtain(
         preparation,
@@ -143,7 +189,10 @@ impl Snapshot<'_> {
         url.set_query(Some("recursive=true&expand=false"));
         for _ in 0..PAGES_MAX {
             self.preparation.check(0)?;
-            let (page, next) = self.hub.json::<Vec<RepoFile>>(url)?;
+            let (page, next) = self
+                .hub
+                .json::<Vec<RepoFile>>(url)
+                .map_err(|error| self.hub.classify(error, self.name, self.commit))?;
             files.extend(page.into_iter().filter(|file| file.r#type == "file"));
             let Some(next) = next else { return Ok(files) };
             url = next;
@@ -235,7 +284,14 @@ impl Source for Snapshot<'_> {
         if bytes == 0 {
             return Ok(());
         }
-        storage::check_quota(self.preparation.parts, self.preparation.tenant, "model", bytes).map_err(io::Error::other)
+        let Preparation { parts, tenant, .. } = *self.preparation;
+        storage::check_quota(parts, tenant, "model", bytes).map_err(|error| {
+            // A workload is stopped only if its shared cache alone exceeds the quota.
+            match (parts.state)().storage_quota(tenant) {
+                Some(quota) if (SHARED_CACHE_BYTES_MIN..bytes).contains(&quota) => io::Error::other(error),
+                _ => io::Error::new(LEFT_TO_WORKLOAD, error),
+            }
+        })
     }
 
     fn write(&self, entry: Entry, content: &mut dyn Read) -> io::Result<()> {

@@ -198,7 +198,7 @@ impl Wanted {
             &secrets,
             &cache,
             &Dir::open(&cache, owner)?,
-        );
+        )?;
         let seen_cache = if self.contained {
             oci::CACHE.to_owned()
         } else {
@@ -228,7 +228,7 @@ impl Wanted {
         record::write_atomic(&self.order.folder, SECRETS_FILE, &shown)
     }
 
-    /// A failure is only a warning, because the workload can still download the model itself.
+    /// A failure stops the start, because the workload would repeat the download on billed time.
     fn prefetch_models(
         &self,
         preparation: &Preparation<'_>,
@@ -236,19 +236,25 @@ impl Wanted {
         secrets: &Values,
         cache_path: &Path,
         cache: &Dir,
-    ) {
+    ) -> io::Result<()> {
         let workload = &self.order.work.requested.workload;
         let mut variables = image.map(|image| image.config.environment()).unwrap_or_default();
         // The run's default replaces the image's.
         variables.remove("XDG_CACHE_HOME");
         variables.extend(credentials(secrets.clone(), &workload.environment));
         for name in models(workload) {
-            if let Err(error) = model::prefetch(preparation, name, &variables, cache) {
-                let warning = format!("Warning: cannot download {name:.200} before the start: {error}");
-                preparation.parts.report(self.order.run, &warning);
-            }
+            let fetched = model::prefetch(preparation, name, &variables, cache);
             storage::changed(cache_path);
+            let what = format!("cannot download {name:.200} before the start");
+            match fetched {
+                Err(error) if error.kind() == model::LEFT_TO_WORKLOAD => {
+                    let warning = format!("Warning: {what}, so a download by the workload is billed: {error}");
+                    preparation.parts.report(self.order.run, &warning);
+                }
+                fetched => fetched.map_err(|error| failed(what, &error))?,
+            }
         }
+        Ok(())
     }
 
     /// Lets the workload call `holdfast`, and starts it through that if it uses MPI.

@@ -13,6 +13,7 @@ use reqwest::{Client, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
+use super::LEFT_TO_WORKLOAD;
 use crate::context::Parts;
 use crate::secret::Values;
 
@@ -24,12 +25,23 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const JSON_BYTES_MAX: usize = 4 << 20;
 /// Tries of a download that makes no progress. The backoff grows by a second with each.
 const TRIES: u64 = 4;
+/// With any of these, a workload may connect where its node cannot.
+const ROUTE_VARIABLES: [&str; 7] = [
+    "HTTPS_PROXY",
+    "HTTP_PROXY",
+    "ALL_PROXY",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "REQUESTS_CA_BUNDLE",
+    "CURL_CA_BUNDLE",
+];
 
 pub(super) struct Hub<'a> {
     parts: &'a Parts,
     pub(super) endpoint: Url,
     token: Option<&'a str>,
     proxy: Option<Proxy>,
+    has_other_route: bool,
     /// For HTTP and for HTTPS, which may reach different addresses.
     clients: [Client; 2],
 }
@@ -41,10 +53,17 @@ fn text(error: reqwest::Error) -> io::Error {
 
 fn forbidden(why: String) -> io::Error {
     let why = why.replace("a webhook's URL", "an allowed URL");
-    io::Error::new(
-        io::ErrorKind::PermissionDenied,
-        format!("the egress policy forbids it: {why}"),
-    )
+    io::Error::new(LEFT_TO_WORKLOAD, format!("the egress policy forbids it: {why}"))
+}
+
+async fn with_retries<T>(mut request: impl AsyncFnMut() -> io::Result<T>) -> io::Result<T> {
+    for tries in 1..TRIES {
+        match request().await {
+            Err(error) if error.kind() == io::ErrorKind::Other => tokio::time::sleep(Duration::from_secs(tries)).await,
+            result => return result,
+        }
+    }
+    request().await
 }
 
 impl<'a> Hub<'a> {
@@ -66,7 +85,10 @@ impl<'a> Hub<'a> {
                 .egress
                 .judge(get("HF_ENDPOINT").unwrap_or(DEFAULT_ENDPOINT))
                 .map_err(forbidden)?,
-            token: get("HF_TOKEN"),
+            token: get("HF_TOKEN").or(get("HUGGING_FACE_HUB_TOKEN")),
+            has_other_route: ROUTE_VARIABLES
+                .iter()
+                .any(|name| get(name).or(get(&name.to_lowercase())).is_some()),
             clients: [client(false)?, client(true)?],
             proxy,
         })
@@ -79,6 +101,30 @@ impl<'a> Hub<'a> {
             segments.pop_if_empty().extend(path.split('/')).extend(last);
         }
         url
+    }
+
+    /// Leaves a model to the workload if a mirror serves its files, but not the API that has failed with `error`.
+    pub(super) fn classify(&self, error: io::Error, name: &str, revision: &str) -> io::Error {
+        use io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
+        let config = self.get(self.url(&format!("{name}/resolve/{revision}/config.json"), None), 0);
+        match matches!(error.kind(), InvalidData | NotFound | PermissionDenied)
+            && self.parts.runtime.block_on(config).is_ok()
+        {
+            true => io::Error::new(LEFT_TO_WORKLOAD, format!("the mirror lacks the hub's API: {error}")),
+            false => error,
+        }
+    }
+
+    async fn unreachable(&self, url: &Url, error: reqwest::Error) -> io::Error {
+        // The resolver's rejection of a private address arrives as any other failure to connect.
+        let found = tokio::net::lookup_host((url.host_str().unwrap_or_default(), 0)).await;
+        let is_forbidden = found.is_ok_and(|mut found| {
+            !found.any(|address| self.parts.egress.permits(address.ip(), url.scheme() == "https"))
+        });
+        match is_forbidden || self.has_other_route {
+            true => io::Error::new(LEFT_TO_WORKLOAD, text(error)),
+            false => text(error),
+        }
     }
 
     /// Follows redirects. Each is held to the policy, and only the endpoint itself gets the token.
@@ -95,7 +141,10 @@ impl<'a> Hub<'a> {
             if offset > 0 {
                 request = request.header(RANGE, format!("bytes={offset}-"));
             }
-            let response = request.send().await.map_err(text)?;
+            let response = match request.send().await {
+                Ok(response) => response,
+                Err(error) => return Err(self.unreachable(&url, error).await),
+            };
             let location = response
                 .headers()
                 .get(LOCATION)
@@ -108,6 +157,12 @@ impl<'a> Hub<'a> {
                     let why = format!("{status}; check the name, and pass --secret HF_TOKEN for a gated model");
                     return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
                 }
+                (status @ (StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED), _) => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::NotFound,
+                        format!("the hub responded {status}"),
+                    ));
+                }
                 (status, _) => return Err(io::Error::other(format!("the hub responded {status}"))),
             }
         }
@@ -117,7 +172,7 @@ impl<'a> Hub<'a> {
     /// Returns a response of the API, and the URL of its next page.
     pub(super) fn json<T: DeserializeOwned>(&self, url: Url) -> io::Result<(T, Option<Url>)> {
         let request = async {
-            let (mut response, mut body) = (self.get(url, 0).await?, Vec::new());
+            let (mut response, mut body) = (with_retries(async || self.get(url.clone(), 0).await).await?, Vec::new());
             while let Some(piece) = response.chunk().await.map_err(text)? {
                 body.extend_from_slice(&piece);
                 if body.len() > JSON_BYTES_MAX {
@@ -180,15 +235,7 @@ impl Body<'_> {
     }
 
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
-        for tries in 1..TRIES {
-            match self.try_next().await {
-                Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-                    tokio::time::sleep(Duration::from_secs(tries)).await
-                }
-                result => return result,
-            }
-        }
-        self.try_next().await
+        with_retries(async || self.try_next().await).await
     }
 }
 
