@@ -1,4 +1,4 @@
-//! Whether an old vLLM image can serve a model.
+//! Whether an old vLLM image can serve a model, and whether the `finetune` recipe can train it.
 
 use serde_json::Value;
 
@@ -11,6 +11,18 @@ const RELEASES: [([u32; 3], [u32; 3], &str); 2] = [
         "DeepseekV32 DeepseekV4 Gemma4 GlmMoeDsa KimiK25 KimiK3 MiMoV2 MiniMaxM2 MiniMaxM3 Qwen3VL Qwen3_5 Step3p7",
     ),
 ];
+
+/// The newest transformers that the `finetune` recipe installs.
+pub const TRANSFORMERS: &str = "5.27.1";
+/// The keys of `MODEL_FOR_CAUSAL_LM_MAPPING_NAMES` in that version.
+const CAUSAL_MODELS: &str = include_str!("causal_models.txt");
+
+/// Whether [`TRANSFORMERS`] loads a model as a causal language model without remote code.
+pub fn can_train(config: &Value) -> bool {
+    CAUSAL_MODELS
+        .split_whitespace()
+        .any(|kind| config["model_type"] == kind)
+}
 
 /// Why an image is too old.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -14,6 +14,7 @@ mod quant;
 pub mod search;
 mod sheet;
 pub mod sizing;
+pub mod weights;
 
 /// A mistake in a file that a user wrote.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -15,6 +15,7 @@ use super::error::{CliError, code};
 use super::fit::fraction;
 use super::lease::{self, LeaseArgs, Run};
 use super::model::market::{Choice, Market};
+use super::model::volume::Scope;
 use super::model::{self, Model, Weights, preflight};
 use super::upload::Upload;
 use super::{copy, recipe, render, resource};
@@ -26,7 +27,7 @@ const AUTO: &str = "auto";
 #[derive(Debug, Args)]
 #[command(mut_args = adapt, after_help = "The remaining options are those of `holdfast lease`. `holdfast recipe copy finetune` writes the script.")]
 pub struct FinetuneArgs {
-    /// A Hugging Face name or a model's directory.
+    /// A Hugging Face name, a model's directory, VOLUME:PATH, or a path below a --volume.
     model: String,
     /// JSONL with `messages`, `prompt` and `completion`, or `text`; or CSV with those columns.
     data: PathBuf,
@@ -164,6 +165,7 @@ impl FinetuneArgs {
         console.tell(&choice.apply(&mut self.lease)?);
         let base = match &found.weights {
             Weights::Directory(path) => Some(path.canonicalize().map_err(CliError::at(path))?.display().to_string()),
+            Weights::Volume(location, _) => Some(location.to_string()),
             _ => None,
         };
         // Spreading works whatever the size.
@@ -188,7 +190,7 @@ impl FinetuneArgs {
             choice.stock.is_simulated,
             &mut self.lease,
         );
-        Ok(())
+        preflight::trainer(found, &choice, &self.lease, client, console).await
     }
 }
 
@@ -205,14 +207,18 @@ fn holdout(text: &str) -> Result<f64, String> {
 
 pub(super) async fn finetune(mut args: FinetuneArgs, console: &mut Console<'_>) -> Result<u8, CliError> {
     args.check()?;
+    let scope = Scope {
+        tenant: args.lease.shape.place.tenant.as_ref(),
+        mounts: &args.lease.job.volume,
+    };
     let (data, found) = (
         args.read_data(console)?,
-        Model::find_any(&args.model, "main", console).await?,
+        Model::find_any(&args.model, "main", scope, console).await?,
     );
     if found.adapter.is_some() {
         return Err(CliError::Usage("MODEL is an adapter; name its base model".to_owned()));
     }
-    let ((name, mut files), client) = (found.for_workload()?, &console.client()?);
+    let ((name, mut files), client) = (found.for_workload(&mut args.lease)?, &console.client()?);
     preflight::token(&found, &mut args.lease, client, console).await?;
     args.plan(&found, name, client, console).await?;
     if args.dry_run {

@@ -7,11 +7,13 @@ use holdfast_model::architecture::{Architecture, Basis};
 use holdfast_model::search::{Fixed, needs_other_checkpoint, vllm_flags};
 use holdfast_model::sizing::{Estimate, GIB, KvDtype, Layout, Optimizer, Quant, Task, Verdict, Workload};
 use holdfast_proto::id::Name;
+use holdfast_proto::job::Volume;
 use serde::Serialize;
 
 use super::console::Console;
 use super::error::CliError;
 use super::model::market::{Choice, Market};
+use super::model::volume::Scope;
 use super::model::{self, Model, Weights};
 use super::show::money;
 use super::{render, resource};
@@ -102,8 +104,11 @@ impl EngineArgs {
 /// What to size.
 #[derive(Debug, Args)]
 pub struct FitArgs {
-    /// A Hugging Face name, a model's directory, or its config.json.
+    /// A Hugging Face name, a model's directory or its config.json, VOLUME:PATH, or a path below a --volume.
     model: String,
+    /// Look for the model as if this volume were mounted; repeatable.
+    #[arg(long, short, value_name = "NAME:PATH", value_parser = super::job::volume)]
+    volume: Vec<Volume>,
     /// What is done with the model.
     #[arg(long, alias = "mode", value_enum, ignore_case = true, default_value = "inference")]
     task: Task,
@@ -116,7 +121,7 @@ pub struct FitArgs {
     /// Use the built-in catalog and list prices, not the cluster's GPUs.
     #[arg(long, conflicts_with = "tenant")]
     catalog: bool,
-    /// Use this tenant's prices.
+    /// Use this tenant's prices and volumes.
     #[arg(long)]
     tenant: Option<Name>,
     /// Run the attention of the --tp ranks data-parallel and share the experts, as SGLang's flag does.
@@ -190,21 +195,25 @@ pub(super) async fn fit(mut args: FitArgs, console: &mut Console<'_>) -> Result<
     if args.dp_attention {
         (args.engine.dp, args.engine.ep) = (args.engine.tp.replace(1), Some(None));
     }
-    let found = Model::find_any(&args.model, "main", console).await?;
+    let scope = Scope {
+        tenant: args.tenant.as_ref(),
+        mounts: &args.volume,
+    };
+    let found = Model::find_any(&args.model, "main", scope, console).await?;
     found.require_size(false, console)?;
     let (model, market) = (&found.architecture, market(&args, console).await?);
     let (mut workload, fixed) = args.engine.plan(model, args.task)?;
     workload.optimizer = args.optimizer.unwrap_or(workload.optimizer);
     let choices = market.choices(model, (workload, fixed), args.gpus.as_ref())?;
-    let name = if found.weights == Weights::Absent {
-        "MODEL"
-    } else {
-        &args.model
+    let name = match &found.weights {
+        Weights::Absent => "MODEL".to_owned(),
+        Weights::Volume(location, _) => location.to_string(),
+        _ => args.model.clone(),
     };
     let configurations: Vec<_> = choices
         .iter()
         .take(SHOWN)
-        .map(|choice| configuration(name, choice))
+        .map(|choice| configuration(&name, choice))
         .collect();
     let report = Report {
         model_type: model.model_type.clone(),

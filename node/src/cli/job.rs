@@ -54,7 +54,7 @@ pub struct JobArgs {
     /// Mount a volume (NAME:/data) or a host directory that the operator shares (/mnt/sets); repeatable. A volume is writable,
     /// which keeps the lease on one node, except with :ro, --nodes, --spread or in a service.
     #[arg(long, short, value_name = "SOURCE[:PATH][:ro|rw]", value_parser = volume)]
-    volume: Vec<Volume>,
+    pub(super) volume: Vec<Volume>,
     /// Run the command on rank 0 only, where `mpirun` reaches all nodes; `run` implies it if the command is mpirun.
     #[arg(long)]
     pub(super) mpi: bool,

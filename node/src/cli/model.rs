@@ -3,6 +3,7 @@
 mod hub;
 pub(super) mod market;
 pub(super) mod preflight;
+pub(super) mod volume;
 
 use std::ffi::OsString;
 use std::io::Read;
@@ -12,9 +13,11 @@ use holdfast_base::text;
 use holdfast_model::architecture::{Architecture, Basis};
 use holdfast_model::config;
 use holdfast_model::sizing::CONTEXT_MAX;
+use holdfast_model::weights::{self, HEAD_BYTES};
 use holdfast_proto::download::MODELS_VARIABLE;
 use serde_json::Value;
 
+use self::volume::{Location, Scope};
 use super::console::Console;
 use super::error::CliError;
 use super::lease::LeaseArgs;
@@ -24,12 +27,15 @@ const CONFIG_BYTES_MAX: u64 = 16 << 20;
 /// Where NVIDIA's checkpoints state their format.
 const QUANT_CONFIG: &str = "hf_quant_config.json";
 const ADAPTER_CONFIG: &str = "adapter_config.json";
+pub(super) const OFFLINE: &str = "HF_HUB_OFFLINE";
 
 /// Where a model's weights are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Weights {
     Hub(String),
     Directory(PathBuf),
+    /// With the names and sizes of its weight files.
+    Volume(Box<Location>, Vec<(String, u64)>),
     /// Only a config was given.
     Absent,
 }
@@ -118,7 +124,7 @@ pub(super) fn read_json(path: &Path, limit: u64) -> Result<Value, CliError> {
 impl Model {
     /// Finds a model whose architecture is modelled.
     pub(super) async fn find(name: &str, console: &Console<'_>) -> Result<Self, CliError> {
-        let mut found = Self::find_any(name, "main", console).await?;
+        let mut found = Self::find_any(name, "main", Scope::default(), console).await?;
         found.problem.take().map_or(Ok(found), |why| Err(CliError::Usage(why)))
     }
 
@@ -140,8 +146,13 @@ impl Model {
         Ok(())
     }
 
-    /// Finds a model by a directory, a config file, or a name on the hub, and sizes it as well as possible.
-    pub(super) async fn find_any(name: &str, revision: &str, console: &Console<'_>) -> Result<Self, CliError> {
+    /// Finds a model by a directory, a config file, a path in a volume or a name on the hub, and sizes it as well as possible.
+    pub(super) async fn find_any(
+        name: &str,
+        revision: &str,
+        scope: Scope<'_>,
+        console: &Console<'_>,
+    ) -> Result<Self, CliError> {
         let (adapter, base) = match Path::new(name).join(ADAPTER_CONFIG) {
             file if file.is_file() && !file.with_file_name("config.json").exists() => {
                 let config = read_json(&file, CONFIG_BYTES_MAX)?;
@@ -156,12 +167,14 @@ impl Model {
             _ => (None, name.to_owned()),
         };
         let revision = &revision.replace('/', "%2F");
-        let (config, weights) = read_config(&base, revision, console).await?;
+        let (config, weights) = read_config(&base, revision, scope, console).await?;
         let parsed = Architecture::parse(&config);
         let problem = parsed.as_ref().err().map(|error| format!("{base}: {error}"));
         let architecture = match parsed.ok().or_else(|| Architecture::from_similar(&config)) {
             Some(architecture) => architecture,
-            None => Architecture::from_files(&config, &weights.sizes(revision, console).await)
+            None => weights
+                .estimate(&config, revision, console)
+                .await
                 .unwrap_or_else(|| Architecture::without_size(&config)),
         };
         Ok(Self {
@@ -173,11 +186,12 @@ impl Model {
         })
     }
 
-    /// Returns what a workload calls the model, and the files that it needs uploaded.
-    pub(super) fn for_workload(&self) -> Result<(String, Files), CliError> {
+    /// Returns what a workload calls the model, and the files that it needs uploaded. Mounts its volume.
+    pub(super) fn for_workload(&self, lease: &mut LeaseArgs) -> Result<(String, Files), CliError> {
         let (name, mut files) = match &self.weights {
             Weights::Hub(name) => (name.clone(), Vec::new()),
             Weights::Directory(directory) => ("model".to_owned(), files_of(directory, "model")?),
+            Weights::Volume(location, _) => (location.mount(&mut lease.job.volume), Vec::new()),
             Weights::Absent => {
                 return Err(CliError::Usage(
                     "a config has no weights; name the model's directory or its Hugging Face name".to_owned(),
@@ -192,6 +206,28 @@ impl Model {
 }
 
 impl Weights {
+    async fn estimate(&self, config: &Value, revision: &str, console: &Console<'_>) -> Option<Architecture> {
+        let files = self.sizes(revision, console).await;
+        let set = weights::select(&files)?;
+        let (largest, _) = set.iter().max_by_key(|(_, size)| *size)?;
+        let head = self.head(largest, revision, console).await;
+        Architecture::from_files(config, &set, &head.unwrap_or_default())
+    }
+
+    /// The start of one of the model's files.
+    async fn head(&self, file: &str, revision: &str, console: &Console<'_>) -> Option<Vec<u8>> {
+        match self {
+            Self::Hub(name) => hub::head(&format!("{name}/resolve/{revision}/{file}"), console).await,
+            Self::Directory(directory) => {
+                let (file, mut bytes) = (std::fs::File::open(directory.join(file)).ok()?, Vec::new());
+                file.take(HEAD_BYTES as u64).read_to_end(&mut bytes).ok()?;
+                Some(bytes)
+            }
+            Self::Volume(location, _) => Some(location.head(file, HEAD_BYTES, &console.client().ok()?).await.ok()??.1),
+            Self::Absent => None,
+        }
+    }
+
     /// The names and sizes of the model's files, as far as they can be listed.
     async fn sizes(&self, revision: &str, console: &Console<'_>) -> Vec<(String, u64)> {
         match self {
@@ -207,13 +243,19 @@ impl Weights {
                     })
                     .collect()
             }
+            Self::Volume(_, files) => files.clone(),
             Self::Absent => Vec::new(),
         }
     }
 }
 
 /// Returns a model's config, with the `quantization` of its [`QUANT_CONFIG`].
-async fn read_config(model: &str, revision: &str, console: &Console<'_>) -> Result<(Value, Weights), CliError> {
+async fn read_config(
+    model: &str,
+    revision: &str,
+    scope: Scope<'_>,
+    console: &Console<'_>,
+) -> Result<(Value, Weights), CliError> {
     let local = |file: &Path| {
         // `NAME_config.json` goes with `NAME_hf_quant_config.json`.
         let prefix = file.to_str().and_then(|path| path.strip_suffix("config.json"));
@@ -223,13 +265,22 @@ async fn read_config(model: &str, revision: &str, console: &Console<'_>) -> Resu
         let quant = beside.map(|path| read_json(&path, CONFIG_BYTES_MAX)).transpose()?;
         Ok::<_, CliError>((read_json(file, CONFIG_BYTES_MAX)?, quant))
     };
-    let ((mut config, quant), weights) = match PathBuf::from(model) {
-        path if path.is_dir() => (local(&path.join("config.json"))?, Weights::Directory(path)),
-        path if path.exists() => (local(&path)?, Weights::Absent),
+    let ((mut config, quant), weights) = match (Location::parse(model, scope), PathBuf::from(model)) {
+        (Some(location), _) => {
+            let client = &console.client()?;
+            let configs = (
+                location.config(client).await?,
+                location.json(QUANT_CONFIG, client).await?,
+            );
+            let files = location.weights(client).await?;
+            (configs, Weights::Volume(Box::new(location), files))
+        }
+        (_, path) if path.is_dir() => (local(&path.join("config.json"))?, Weights::Directory(path)),
+        (_, path) if path.exists() => (local(&path)?, Weights::Absent),
         _ => {
             let name = hub_name(model).ok_or_else(|| {
                 CliError::Usage(format!(
-                    "`{model}` is no file or directory, and no Hugging Face name such as Qwen/Qwen3-32B"
+                    "`{model}` is no file or directory, and no Hugging Face name such as Qwen/Qwen3-32B; for a model in a volume, write VOLUME:PATH"
                 ))
             })?;
             let files = format!("{name}/resolve/{revision}");
@@ -250,7 +301,8 @@ fn is_offline(lease: &LeaseArgs) -> bool {
     lease
         .env
         .iter()
-        .any(|(name, value)| name == "HF_HUB_OFFLINE" && value != "0")
+        .rfind(|(name, _)| name == OFFLINE)
+        .is_some_and(|(_, value)| value != "0")
 }
 
 /// Returns the variables by which a workload gets a hub model: its mirror, and the commit that `revision` has now.

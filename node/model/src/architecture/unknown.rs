@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::{Architecture, Basis, Cache, Config, LAYERS_MAX, Parameters, context_max, format};
-use crate::config;
 use crate::quant::Quant;
+use crate::{config, weights};
 
 const LAYERS: &[&str] = &["num_hidden_layers", "n_layer", "n_layers", "num_layers"];
 
@@ -60,42 +60,22 @@ impl Architecture {
         }
     }
 
-    /// Estimates a model from the paths and sizes of its files. `None` without weights, or if their format is unknown.
-    pub fn from_files(root: &Value, files: &[(String, u64)]) -> Option<Self> {
+    /// Estimates a model from a set of weight files and the start of the largest. `None` if their format is unknown.
+    pub fn from_files(root: &Value, files: &[&(String, u64)], head: &[u8]) -> Option<Self> {
         let (mut model, text) = (Self::without_size(root), config::language_model(root));
-        let is_wide = ["dtype", "torch_dtype"].iter().any(|key| text[key] == "float32");
+        let stated = [&text, root]
+            .into_iter()
+            .find_map(|config| config["dtype"].as_str().or(config["torch_dtype"].as_str()));
+        let is_wide = weights::is_fp32(head).unwrap_or(stated == Some("float32"));
         let each = match format::read(root, &text).ok()?.0 {
             Quant::Bf16 if is_wide => 4.0,
             quant => quant.bytes(),
         };
-        let count = weight_bytes(files)? / each;
+        let count = weights::bytes(files) / each;
         // Activations follow the MLP's width, which is taken as four times the hidden size.
         model.parameters.mlp = count.min(12.0 * model.hidden * model.hidden * f64::from(model.layers));
         model.parameters.attention = count - model.parameters.mlp;
         model.basis = Basis::Files;
         Some(model)
     }
-}
-
-/// The size of one set of weights. Repositories often have several, in other formats or in subdirectories.
-fn weight_bytes(files: &[(String, u64)]) -> Option<f64> {
-    let sets = [
-        ("model", ".safetensors"),
-        ("pytorch_model", ".bin"),
-        ("", ".safetensors"),
-    ];
-    let bytes = |(prefix, suffix): (&str, &str)| {
-        let is_member = |path: &str| {
-            path.starts_with(prefix)
-                && path.ends_with(suffix)
-                && !["/", ".fp32", ".fp16"].iter().any(|mark| path.contains(mark))
-        };
-        files
-            .iter()
-            .filter(|(path, _)| is_member(path))
-            .map(|(_, size)| *size as f64)
-            .sum::<f64>()
-    };
-    // Less than a megabyte is a clone with Git LFS pointers in place of its weights.
-    sets.into_iter().map(bytes).find(|bytes| *bytes >= 1e6)
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use holdfast_base::error;
+use holdfast_model::weights::HEAD_BYTES;
 use reqwest::{Response, StatusCode};
 use serde_json::Value;
 
@@ -112,6 +113,18 @@ pub(super) async fn sizes(name: &str, revision: &str, console: &Console<'_>) -> 
     files
         .filter_map(|file| Some((file["path"].as_str()?.to_owned(), file["size"].as_u64()?)))
         .collect()
+}
+
+/// The start of a file.
+pub(super) async fn head(path: &str, console: &Console<'_>) -> Option<Vec<u8>> {
+    let response = get(path, token(console), console).await.ok()?;
+    let (mut response, mut bytes) = (response.error_for_status().ok()?, Vec::new());
+    while bytes.len() < HEAD_BYTES
+        && let Some(chunk) = response.chunk().await.ok()?
+    {
+        bytes.extend(chunk);
+    }
+    Some(bytes)
 }
 
 /// Whether the hub denies the model to a client without a token.

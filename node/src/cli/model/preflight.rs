@@ -3,7 +3,7 @@
 use holdfast_client::Client;
 use holdfast_client::wire::job::{ImageList, SecretList};
 use holdfast_client::wire::node::NodeList;
-use holdfast_model::engine::{TooOld, too_old};
+use holdfast_model::engine::{TRANSFORMERS, TooOld, can_train, too_old};
 
 use super::market::Choice;
 use super::{Model, Weights, hub};
@@ -69,6 +69,37 @@ async fn references(image: &str, choice: &Choice<'_>, client: &Client) -> Result
             .find(|variant| variant.fits_gpu(choice.stock.gpu.compute_capability) && variant.fits_driver(cuda))
     });
     Ok(resolved.map(|variant| variant.reference.clone()).collect())
+}
+
+/// Fails if the libraries that `finetune` installs lack the model, and warns if the lease may bring others.
+pub(in crate::cli) async fn trainer(
+    model: &Model,
+    choice: &Choice<'_>,
+    lease: &LeaseArgs,
+    client: &Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
+    if can_train(&model.config) {
+        return Ok(());
+    }
+    let references = match &lease.job.image {
+        Some(image) => references(image, choice, client).await?,
+        None => Vec::new(),
+    };
+    let line = format!(
+        "transformers {TRANSFORMERS} has no causal language model of type {}",
+        model.config["model_type"]
+    );
+    let is_stock = |reference: &String| reference.contains("pytorch/pytorch:") || reference.contains("nvidia/pytorch:");
+    if !references.is_empty() && references.iter().all(is_stock) {
+        return Err(CliError::Usage(format!(
+            "{line}; name an --image with peft and a transformers that has it, or see `holdfast recipe copy finetune`"
+        )));
+    }
+    console.tell(&format!(
+        "warning: {line}; the job fails unless its Python has peft and a transformers that has it"
+    ));
+    Ok(())
 }
 
 /// Fails if the lease's vLLM is too old on every node, and warns if it may be.

@@ -127,8 +127,8 @@ struct DeployArgs {
     /// A value of `model` in OpenAI-style requests that selects this service, besides its name.
     #[arg(long, value_name = "MODEL")]
     served_model_name: Option<String>,
-    /// Serve this model with vLLM: a Hugging Face name, a directory, or the adapter from `holdfast finetune`. Without GPUs, the
-    /// cheapest that fit are used. Words after `--` are added to vLLM's flags.
+    /// Serve this model with vLLM: a Hugging Face name, a directory, VOLUME:PATH, a path below a --volume, or the adapter from
+    /// `holdfast finetune`. Without GPUs, the cheapest that fit are used. Words after `--` are added to vLLM's flags.
     #[arg(long, conflicts_with_all = ["folder", "no_upload"])]
     model: Option<String>,
     /// The model's files.
@@ -203,7 +203,12 @@ impl DeployArgs {
     }
 
     /// Turns `--model` into the options that a user would otherwise write.
-    async fn expand_model(&mut self, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
+    async fn expand_model(
+        &mut self,
+        kept: Option<&mut LeaseOrder>,
+        client: &Client,
+        console: &mut Console<'_>,
+    ) -> Result<(), CliError> {
         let Some(model) = &self.model else {
             let unused = || CliError::Usage("options that size a model need --model".to_owned());
             return (self.engine == EngineArgs::default()).then_some(()).ok_or_else(unused);
@@ -213,8 +218,12 @@ impl DeployArgs {
             name: self.served_model_name.as_deref().unwrap_or(self.service.as_str()),
             flags: &self.engine,
             has_gpus: self.instance.given.contains("devices"),
+            kept: kept.as_deref(),
         };
         let engine = model::prepare(wanted, &mut self.instance.lease, client, console).await?;
+        if let Some(kept) = kept {
+            model::unmount_previous(kept, &self.instance.lease);
+        }
         self.instance
             .given
             .extend(["devices", "nodes", "command"].map(str::to_owned));
@@ -405,7 +414,7 @@ async fn confirm(order: &LeaseOrder, most: u32, client: &Client, console: &mut C
 
 pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     let mut args = args.deploy;
-    args.expand_model(client, console).await?;
+    args.expand_model(None, client, console).await?;
     if !args.instance.given.contains("devices") {
         return Err(CliError::Usage(
             "name the GPUs, such as 1xh100, or a --model".to_owned(),
@@ -417,8 +426,10 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
         args.health(HealthCheck::default()),
     );
     let options = args.options(true, client).await?;
+    // An image that is the whole server needs no files, and they could hide its own.
+    let uploads = args.instance.given.contains("command") || !args.instance.given.contains("port");
     let (instance, _) = args
-        .order(None, (true, settings.instances_max), client, console)
+        .order(None, (uploads, settings.instances_max), client, console)
         .await?;
     let order = ServiceOrder {
         name: target.service.clone(),
@@ -435,13 +446,19 @@ pub(super) async fn create(args: CreateArgs, client: &Client, console: &mut Cons
 pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
     let (upload, replace, restart) = (args.upload, args.replace, args.restart);
     let (removals, mut args) = (args.removals, args.deploy);
-    args.expand_model(client, console).await?;
+    let before = args.target().get(client).await?;
+    let mut kept = before.instance.clone();
+    removals.apply(&mut kept)?;
+    args.served_model_name = args
+        .served_model_name
+        .or(before.settings.model.clone().filter(|_| !replace));
+    args.expand_model((!replace).then_some(&mut kept), client, console)
+        .await?;
     let (target, detach, has_command) = (
         args.target(),
         args.detaches(console),
         args.instance.given.contains("command"),
     );
-    let before = target.get(client).await?;
     if replace && !args.instance.given.contains("devices") {
         return Err(CliError::Usage("--replace needs the GPUs, such as 1xh100".to_owned()));
     }
@@ -450,8 +467,7 @@ pub(super) async fn update(args: UpdateArgs, client: &Client, console: &mut Cons
         false => (before.settings.clone(), before.health.clone()),
     };
     let (settings, health) = (args.settings(settings, console)?, args.health(health));
-    let (mut options, mut kept) = (args.options(replace, client).await?, before.instance.clone());
-    removals.apply(&mut kept)?;
+    let mut options = args.options(replace, client).await?;
     let base = Some(&kept).filter(|_| !replace);
     let (instance, named) = args
         .order(base, (upload || has_command, settings.instances_max), client, console)

@@ -1,9 +1,13 @@
 //! `service create --model`: from a model's name to its GPUs and its engine's command.
 
+use std::path::Path;
+
 use holdfast_base::duration;
 use holdfast_client::Client;
+use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_model::search::{needs_other_checkpoint, vllm_flags};
 use holdfast_model::sizing::Task;
+use holdfast_proto::job::Volume;
 use holdfast_proto::time::Span;
 
 use crate::cli::console::Console;
@@ -11,6 +15,7 @@ use crate::cli::error::CliError;
 use crate::cli::fit::EngineArgs;
 use crate::cli::lease::LeaseArgs;
 use crate::cli::model::market::{Choice, Market};
+use crate::cli::model::volume::{Scope, mount_of};
 use crate::cli::model::{self, Model, preflight};
 use crate::cli::upload::Upload;
 use crate::cli::{recipe, render, resource};
@@ -31,6 +36,37 @@ pub(super) struct Wanted<'a> {
     pub(super) name: &'a str,
     pub(super) flags: &'a EngineArgs,
     pub(super) has_gpus: bool,
+    /// What an update keeps of the service.
+    pub(super) kept: Option<&'a LeaseOrder>,
+}
+
+impl Wanted<'_> {
+    async fn find(&self, lease: &LeaseArgs, console: &Console<'_>) -> Result<Model, CliError> {
+        let named = &lease.job.volume;
+        let stays = |old: &&Volume| named.iter().all(|new| Path::new(&new.target) != Path::new(&old.target));
+        let kept = self.kept.into_iter().flat_map(|order| &order.job.volumes);
+        let mounts = &Vec::from_iter(kept.filter(stays).chain(named).cloned());
+        let tenant = lease.shape.place.tenant.as_ref();
+        Model::find_any(self.model, revision(&lease.command), Scope { tenant, mounts }, console).await
+    }
+}
+
+/// Removes the previous model's volume, unless the prepared lease or another variable refers to its path.
+pub(super) fn unmount_previous(kept: &mut LeaseOrder, lease: &LeaseArgs) {
+    let path = kept.environment.remove("MODEL").unwrap_or_default();
+    let Some(mount) = mount_of(path.as_ref(), &kept.job.volumes).cloned() else {
+        return;
+    };
+    let variables = kept
+        .environment
+        .values()
+        .chain(lease.env.iter().map(|(_, value)| value));
+    let mut words = variables
+        .chain(&lease.command)
+        .flat_map(|text| text.split(['=', ':', ',', ' ', '"']));
+    if !words.any(|word| Path::new(word).starts_with(&mount.target)) {
+        kept.job.volumes.retain(|other| *other != mount);
+    }
 }
 
 /// The value of vLLM's `--revision`.
@@ -42,6 +78,20 @@ fn revision(flags: &[String]) -> &str {
     words.nth(1).unwrap_or("main")
 }
 
+fn lora_flags(name: &str, rank: u32, files: &model::Files) -> Vec<String> {
+    let rank = LORA_RANKS.into_iter().find(|allowed| *allowed >= rank).unwrap_or(rank);
+    let mut flags = vec![
+        "--enable-lora".to_owned(),
+        format!("--max-lora-rank={rank}"),
+        format!("--lora-modules={name}=adapter"),
+    ];
+    let has_template = files
+        .iter()
+        .any(|(_, path)| path.as_os_str() == "adapter/chat_template.jinja");
+    flags.extend(has_template.then(|| "--chat-template=adapter/chat_template.jinja".to_owned()));
+    flags
+}
+
 /// Gives the lease its GPUs and its engine. Words of its command become further flags of vLLM.
 pub(super) async fn prepare(
     wanted: Wanted<'_>,
@@ -49,11 +99,18 @@ pub(super) async fn prepare(
     client: &Client,
     console: &mut Console<'_>,
 ) -> Result<Engine, CliError> {
-    let found = Model::find_any(wanted.model, revision(&lease.command), console).await?;
+    // It decides whether the model is pinned and downloaded.
+    let offline = wanted
+        .kept
+        .and_then(|order| order.environment.get_key_value(model::OFFLINE));
+    lease
+        .env
+        .splice(..0, offline.map(|(name, value)| (name.clone(), value.clone())));
+    let found = wanted.find(lease, console).await?;
     found.require_size(wanted.has_gpus, console)?;
     preflight::token(&found, lease, client, console).await?;
     let ((source, files), plan) = (
-        found.for_workload()?,
+        found.for_workload(lease)?,
         wanted.flags.plan(&found.architecture, Task::Inference)?,
     );
     if needs_other_checkpoint(&found.architecture, &plan.0) {
@@ -79,16 +136,7 @@ pub(super) async fn prepare(
         flags.extend(["--max-model-len".to_owned(), tokens.to_string()]);
     }
     if let Some((_, rank)) = found.adapter.as_ref().filter(|_| !choice.stock.is_simulated) {
-        let rank = LORA_RANKS.into_iter().find(|allowed| allowed >= rank).unwrap_or(*rank);
-        flags.extend([
-            "--enable-lora".to_owned(),
-            format!("--max-lora-rank={rank}"),
-            format!("--lora-modules={name}=adapter"),
-        ]);
-        let has_template = files
-            .iter()
-            .any(|(_, path)| path.as_os_str() == "adapter/chat_template.jinja");
-        flags.extend(has_template.then(|| "--chat-template=adapter/chat_template.jinja".to_owned()));
+        flags.extend(lora_flags(&name, *rank, &files));
         name += "-base";
     }
     flags.append(&mut lease.command);
