@@ -1,5 +1,6 @@
 //! `holdfast open`: a lease's port in the browser, through its link or on loopback.
 
+use std::cell::Cell;
 use std::io;
 use std::net::Ipv4Addr;
 
@@ -83,7 +84,16 @@ pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<
         ticket => Some(ticket?),
     };
     let Some(ticket) = ticket.filter(|_| args.local_port.is_none()) else {
-        return serve(&args, lease, port, client, console).await;
+        let current = Cell::new(lease);
+        let connect = async |stream| {
+            let carried = carry(stream, current.get(), port, client).await;
+            if !matches!(carried, Ok(()) | Err(CliError::Io(_))) {
+                // Each start of a workspace is another lease.
+                current.set(args.lease.find(client).await.unwrap_or(current.get()));
+            }
+            carried
+        };
+        return serve(args.local_port, args.no_open, connect, console).await;
     };
     if !args.no_open {
         open_browser(&ticket.url, console);
@@ -91,14 +101,14 @@ pub(super) async fn open(args: OpenArgs, client: &Client, console: &mut Console<
     console.show(&ticket, |_, ticket| ticket.url.clone())
 }
 
-async fn serve(
-    args: &OpenArgs,
-    mut lease: LeaseId,
-    port: u16,
-    client: &Client,
+/// Serves a private link on loopback, and gives each of its connections to `connect`.
+pub(super) async fn serve(
+    local_port: Option<u16>,
+    no_open: bool,
+    connect: impl AsyncFn(DuplexStream) -> Result<(), CliError>,
     console: &mut Console<'_>,
 ) -> Result<(), CliError> {
-    let local = args.local_port.unwrap_or(0);
+    let local = local_port.unwrap_or(0);
     let failed = |error| CliError::Io(io::Error::other(format!("cannot listen on port {local}: {error}")));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(failed)?;
     let (proxy, mut streams) = Loopback::new(listener.local_addr().map_err(failed)?.port());
@@ -106,7 +116,7 @@ async fn serve(
     let url = proxy.issue();
     show(console, &url)?;
     console.tell("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
-    if !args.no_open {
+    if !no_open {
         open_browser(&url, console);
     }
     let (mut enter, mut open, mut reported) = (lines()?, FuturesUnordered::new(), String::new());
@@ -114,14 +124,12 @@ async fn serve(
         tokio::select! {
             accepted = listener.accept() => drop(tokio::spawn(proxy.clone().serve(accepted.map_err(CliError::Io)?.0))),
             Some(()) = enter.recv() => show(console, &proxy.issue())?,
-            Some(stream) = streams.recv() => open.push(carry(stream, lease, port, client)),
+            Some(stream) = streams.recv() => open.push(connect(stream)),
             Some(carried) = open.next() => match carried {
                 Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status == 401) => return Err(error.into()),
                 // A browser drops connections all the time.
                 Ok(()) | Err(CliError::Io(_)) => {}
                 Err(error) => {
-                    // Each start of a workspace is another lease.
-                    lease = args.lease.find(client).await.unwrap_or(lease);
                     if std::mem::replace(&mut reported, error.told()) != reported {
                         console.tell(&reported);
                     }
@@ -131,6 +139,6 @@ async fn serve(
     }
 }
 
-async fn carry(stream: DuplexStream, lease: LeaseId, port: u16, client: &Client) -> Result<(), CliError> {
+pub(super) async fn carry(stream: DuplexStream, lease: LeaseId, port: u16, client: &Client) -> Result<(), CliError> {
     port::splice(stream, client.connect(lease, 0, Control::Port(port)).await?).await
 }

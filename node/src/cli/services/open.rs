@@ -1,26 +1,16 @@
 //! `holdfast service open`: a service in the browser, through its host name or on loopback.
 
-use std::io;
-use std::net::Ipv4Addr;
-
 use clap::Args;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use holdfast_client::Client;
-use holdfast_client::wire::job::Control;
 use holdfast_client::wire::link::LinkTicket;
-use holdfast_gateway::link::Loopback;
 use holdfast_proto::id::LeaseId;
 use reqwest::Method;
-use serde_json::json;
-use tokio::io::DuplexStream;
-use tokio::net::TcpListener;
 
 use super::Target;
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
-use crate::cli::port;
-use crate::cli::web::{lines, open_browser};
+use crate::cli::open;
+use crate::cli::web::open_browser;
 
 /// Which service to open.
 #[derive(Debug, Args)]
@@ -51,33 +41,11 @@ pub(super) async fn open(args: &OpenArgs, client: &Client, console: &mut Console
 
 async fn serve(args: &OpenArgs, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     instance(&args.target, client).await?;
-    let local = args.local_port.unwrap_or(0);
-    let failed = |error| CliError::Io(io::Error::other(format!("cannot listen on port {local}: {error}")));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await.map_err(failed)?;
-    let (proxy, mut streams) = Loopback::new(listener.local_addr().map_err(failed)?.port());
-    let show = |console: &mut Console<'_>, url: &str| console.show(&json!({ "url": url }), |_, _| url.to_owned());
-    let url = proxy.issue();
-    show(console, &url)?;
-    console.tell("The link signs one browser in, once. Press Enter for a new link, or Ctrl-C to stop.");
-    if !args.no_open {
-        open_browser(&url, console);
-    }
-    let (mut enter, mut open, mut reported) = (lines()?, FuturesUnordered::new(), String::new());
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => drop(tokio::spawn(proxy.clone().serve(accepted.map_err(CliError::Io)?.0))),
-            Some(()) = enter.recv() => show(console, &proxy.issue())?,
-            Some(stream) = streams.recv() => open.push(carry(stream, &args.target, client)),
-            Some(carried) = open.next() => match carried {
-                Err(CliError::Client(error)) if error.problem().is_some_and(|problem| problem.status == 401) => return Err(error.into()),
-                // A browser drops connections all the time.
-                Ok(()) | Err(CliError::Io(_)) => {}
-                Err(error) => if std::mem::replace(&mut reported, error.told()) != reported {
-                    console.tell(&reported);
-                },
-            },
-        }
-    }
+    let connect = async |stream| {
+        let (lease, port) = instance(&args.target, client).await?;
+        open::carry(stream, lease, port, client).await
+    };
+    open::serve(args.local_port, args.no_open, connect, console).await
 }
 
 /// Returns the oldest ready instance and its port, so that a session stays on one instance.
@@ -94,9 +62,4 @@ async fn instance(target: &Target, client: &Client) -> Result<(LeaseId, u16), Cl
             };
             CliError::NotTaken(format!("service {} has no ready instance; {advice}", view.name))
         })
-}
-
-async fn carry(stream: DuplexStream, target: &Target, client: &Client) -> Result<(), CliError> {
-    let (lease, port) = instance(target, client).await?;
-    port::splice(stream, client.connect(lease, 0, Control::Port(port)).await?).await
 }
