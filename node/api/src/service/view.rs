@@ -134,14 +134,20 @@ fn problem(state: &State, service: &Service, template: &InstanceTemplate, ready:
     if upload.is_some_and(|upload| upload.holders.is_empty()) {
         return Some("every replica of its upload is lost; run `holdfast service update NAME --upload`".to_owned());
     }
-    let mut secrets = template.fields.job.iter().flat_map(|job| &job.secrets);
-    if let Some(name) = secrets.find(|name| state.secret(&template.lease.tenant, name).is_none()) {
-        return Some(format!(
-            "no instance can start without secret {name}; run `holdfast secret set {name}`"
-        ));
+    let lacks = |number: u32| {
+        let name = state.missing_secret(service, number)?;
+        Some(format!(
+            "revision {number} cannot start without secret {name}; run `holdfast secret set {name}`"
+        ))
+    };
+    if let Some(problem) = service.serving().and_then(|revision| lacks(revision.number)) {
+        return Some(problem);
     }
     let retrying = state.instances(service).find_map(|member| retried(state, &member));
-    retrying.filter(|_| ready == 0).or(service.status.problem.clone())
+    retrying
+        .filter(|_| ready == 0)
+        .or(service.status.problem.clone())
+        .or_else(|| Some(format!("it has no fallback: {}", lacks(service.fallback()?)?)))
 }
 
 /// Returns the error over which a node is retrying an instance's preparation, such as a secret that it cannot decrypt.

@@ -32,6 +32,14 @@ impl InstanceRef<'_> {
 
 #[doc(hidden)]
 impl State {
+    /// Returns a removed secret without which a revision cannot start.
+    #[must_use]
+    pub fn missing_secret<'a>(&self, service: &'a Service, revision: u32) -> Option<&'a String> {
+        let template = &service.revision(revision)?.template;
+        let mut secrets = template.fields.job.as_ref()?.secrets.iter();
+        secrets.find(|name| self.secret(&template.lease.tenant, name).is_none())
+    }
+
     /// Returns the service that has a lease as an instance.
     #[must_use]
     pub fn as_instance<'a>(&'a self, lease: &'a Lease) -> Option<(&'a Service, InstanceRef<'a>)> {

@@ -185,8 +185,11 @@ impl Fleet<'_> {
 
     fn progress(&self) -> Option<Step> {
         let status = &self.service.status;
-        if self.service.fallback().is_some() {
-            if status.probation.failures >= FAILURES_MAX {
+        if let Some(fallback) = self.service.fallback() {
+            // Restarting a failing revision serves more than returning to one that cannot start.
+            let can_return =
+                || status.stable == Some(fallback) || self.state.missing_secret(self.service, fallback).is_none();
+            if status.probation.failures >= FAILURES_MAX && can_return() {
                 return Some(Step::Halt);
             }
             let served = status.probation.since.map(|since| self.now.since(since));
