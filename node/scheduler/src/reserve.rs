@@ -124,8 +124,10 @@ pub(crate) fn end_for(state: &State, waiting: LeaseId) -> impl Fn(&Lease, Timest
             let Some(lease) = member.lease else { continue };
             let yields = state.yields_after(lease, right).is_some();
             let until = match member.phase() {
-                // As for a lease that was told to stop, so that no other is preempted meanwhile.
-                Phase::Draining if member.instance.eviction.is_some() => Some(Timestamp(0)),
+                // As for a lease that was told to stop, so that no other is preempted meanwhile. A forecast waits for it.
+                Phase::Draining if member.instance.eviction.is_some() && waiting != crate::request::NOBODY => {
+                    Some(Timestamp(0))
+                }
                 Phase::Draining => member.drain_deadline(service),
                 Phase::Stopping => None,
                 _ if yields || member.instance.retired || lease.status == LeaseStatus::Migrating => None,

@@ -222,6 +222,8 @@ fn one_spot_instance_drains_for_a_bounded_time_before_it_is_preempted() {
             (chat.in_phase(Phase::Draining).len(), chat.cluster.status(job)),
             (1, LeaseStatus::Pending)
         );
+        let now = Timestamp(chat.cluster.now_ms);
+        assert!(forecast::start(chat.cluster.state(), now, job) >= Some(now.plus(Span::seconds(4))));
         if finishes {
             let events = chat.report(Phase::Draining, &Finding::Drained);
             assert!(
