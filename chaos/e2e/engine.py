@@ -1,8 +1,8 @@
 """Stands in for an inference engine on $PORT, for tests that need to see what an instance gets.
 
 GET /health is 200, or 503 with $SICK. /stream?N sends N events, ten a second, and logs `cancelled` if its reader
-leaves. /crash closes the connection without a response. With $BROKEN, a POST gets 500. Any other request is described
-in JSON.
+leaves. /crash closes the connection without a response, and /exit ends the process. With $BROKEN, a POST gets 500.
+Any other request is described in JSON.
 """
 
 import json
@@ -21,6 +21,8 @@ class Handler(BaseHTTPRequestHandler):
         path, _, query = self.path.partition("?")
         if path == "/stream":
             self.stream(int(query))
+        elif path == "/exit":
+            os._exit(1)
         elif path == "/crash":
             print("crashed on", self.command)
             self.close_connection = True

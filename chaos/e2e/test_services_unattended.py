@@ -62,6 +62,12 @@ def test_a_secret_replaces_a_variable_and_is_rotated_and_missed(cluster, service
     service.ok("update", "--wait", "--env=VERSION=plain")
     assert "holdfast secret set" in service.cli("rollback").stderr
     assert (version(), service.show()["revision"]) == ("plain", 4)
+    assert "no fallback" in service.show()["problem"]
+    for _ in range(3):
+        crashed = service.has(1)["instances"][0]["lease"]
+        service.http.post(service.urls[0] + "/exit")
+        cluster.reaches(crashed, "ended")
+    assert (version(), service.show()["status"]) == ("plain", "ready")
 
 
 def test_a_volume_keeps_its_snapshot_until_an_update_names_it(cluster, service, tmp_path):
@@ -76,6 +82,8 @@ def test_a_volume_keeps_its_snapshot_until_an_update_names_it(cluster, service, 
 
     for volume in ("weights", "other"):
         cluster.ok("volume", "create", volume)
+        empty = service.cli("create", "1xh100", "-y", "--no-upload", f"--volume={volume}:/mnt", "--", "true")
+        assert "has no files yet" in empty.stderr
         write(volume, "good")
     server = ["sh", "-c", "exec python3 -m http.server -b 127.0.0.1 -d /mnt $PORT"]
     service.create("--volume=weights:/mnt", command=server)

@@ -28,7 +28,6 @@ use crate::order::alias::Resolved;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::volume::sync_mounts;
 
 /// Unlike [`OfTenant`], it lets the parameters of a read pass.
 #[derive(Deserialize)]
@@ -96,8 +95,9 @@ pub(crate) async fn create(
     };
     check_time_zones(&settings)?;
     instance.kind = LeaseKind::Service;
-    let admitted = crate::image::admit(&api, &name.tenant, &mut instance, None).await?;
-    sync_mounts(&api, &caller, request, &name.tenant, &admitted).await?;
+    let mut admitted = crate::image::admit(&api, &name.tenant, &mut instance, None).await?;
+    let mounts = admitted.mounts.as_deref_mut().unwrap_or_default();
+    revise::pin(&api, (&caller, request), &name.tenant, mounts).await?;
     crate::upload::measure(&api, &name.tenant, &mut instance.job).await?;
     let mut template = template::of_order(&name, instance, health)?;
     (template.fields.cuda_min, template.fields.mounts) = (admitted.cuda_min, admitted.mounts);

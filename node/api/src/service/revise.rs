@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use futures_util::future::try_join_all;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::options::ServiceRequestOptions;
 use holdfast_client::wire::service::ServiceUpdate;
 use holdfast_proto::fields::Fields;
-use holdfast_proto::id::RequestId;
+use holdfast_proto::id::{RequestId, TenantId};
 use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::service::{InstanceTemplate, ServiceName};
 use holdfast_proto::volume::Mount;
@@ -17,7 +18,7 @@ use crate::auth::Caller;
 use crate::image::admit;
 use crate::problem::Failure;
 use crate::read::fresh;
-use crate::volume::{find, sync_mounts};
+use crate::volume::{find, sync};
 
 /// Returns `None` if the instances stay as they are.
 pub(super) async fn next(
@@ -50,26 +51,14 @@ pub(super) async fn next(
             "invalid field `refresh`: no volume is mounted at {path:?}"
         )));
     }
-    for mount in &mut *mounts {
+    for mount in mounts.iter_mut() {
         let mut earlier = before.fields.mounts.iter().flatten();
         let same = earlier.find(|old| (old.kind, &old.name, &old.target) == (mount.kind, &mount.name, &mount.target));
         mount.snapshot = same
             .and_then(|old| old.snapshot)
             .filter(|_| !refresh.iter().any(|path| is_at(mount, path)));
     }
-    let mut unpinned = Fields::default();
-    unpinned.mounts = Some(
-        mounts
-            .iter()
-            .filter(|mount| mount.snapshot.is_none())
-            .cloned()
-            .collect(),
-    );
-    sync_mounts(api, caller, request, &name.tenant, &unpinned).await?;
-    let state = fresh(api).await?.state;
-    for mount in mounts.iter_mut().filter(|mount| mount.snapshot.is_none()) {
-        mount.snapshot = find(&state, &mount.of(&name.tenant))?.status.head;
-    }
+    pin(api, (caller, request), &name.tenant, mounts).await?;
     let own_network = options.own_network.or(before.fields.own_network).filter(|own| *own);
     if !rolls && (&admitted.mounts, own_network) == (&before.fields.mounts, before.fields.own_network) {
         return Ok(None);
@@ -85,6 +74,26 @@ pub(super) async fn next(
     (revised.fields.cuda_min, revised.fields.mounts) = (admitted.cuda_min, admitted.mounts);
     revised.fields.own_network = own_network;
     Ok(Some(revised))
+}
+
+/// Gives the mounts that have no snapshot the newest one, so that all instances of a revision read the same files.
+pub(super) async fn pin(
+    api: &Api,
+    (caller, request): (&Caller, RequestId),
+    tenant: &TenantId,
+    mounts: &mut [Mount],
+) -> Result<(), Failure> {
+    let unpinned = mounts
+        .iter_mut()
+        .filter(|mount| mount.snapshot.is_none() && !mount.writable);
+    let pinning = unpinned.map(|mount| async move {
+        let name = mount.of(tenant);
+        let head = find(&*sync(api, caller, request, &name).await?, &name)?.status.head;
+        let detail = format!("{name} has no files yet, and a service cannot write any; copy them with `holdfast cp`");
+        mount.snapshot = Some(head.ok_or_else(|| Failure::bad_request(detail))?);
+        Ok(())
+    });
+    try_join_all(pinning).await.map(drop)
 }
 
 /// Like [`admit`], but an image that stays keeps its digest, whatever its tag names by now.
