@@ -249,6 +249,20 @@ def test_a_model_survives_an_outage_of_the_hub(tenant, origin, cdn):
         origin.routes[path] = 503, b"", {}
 
 
+def test_a_restart_moves_on_from_a_node_that_cannot_reach_the_hub(rental, tenant, cdn):
+    with serve() as hub:
+        hub.commit(model(b"weights"), cdn)
+        rental.reaches(lease := tenant.start("sleep 600", "--env=HOLDFAST_MODELS=lab/tiny", *hub.flags), "active")
+    rental.node_of(lease).power_off()
+    tried = set()
+
+    def has_moved():
+        tried.update(member["label"] for member in rental.json("show", lease)["members"])
+        return len(tried) == 3
+
+    wait(has_moved, "a third node")
+
+
 def test_a_model_that_only_the_workload_can_download_is_a_warning(tenant, origin, cdn):
     def warning(name, hub=origin, *flags):
         script = "find $XDG_CACHE_HOME -name '*.safetensors'"

@@ -25,6 +25,10 @@ use crate::tree::{Dir, Entry, Kind};
 
 /// The kind of an error that need not affect the workload, which has its own cache, copy or route to the hub.
 pub(crate) const LEFT_TO_WORKLOAD: io::ErrorKind = io::ErrorKind::Unsupported;
+/// This node cannot connect to the hub.
+pub(crate) const UNREACHABLE: io::ErrorKind = io::ErrorKind::HostUnreachable;
+/// With this, vLLM and SGLang read another cache.
+pub(crate) const CACHE_FLAG: &str = "--download-dir";
 /// With any of these, the client looks elsewhere than in the tenant's cache.
 const CACHE_VARIABLES: [&str; 4] = ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "HF_HOME", "XDG_CACHE_HOME"];
 /// Formats of weights, best first. Repositories often hold the same weights in several.
@@ -86,7 +90,11 @@ fn select(files: &mut Vec<RepoFile>) {
 
 /// Puts `NAME[@REVISION]` into the cache. A commit that a node has needs no request to the hub. Blocks.
 pub(crate) fn prefetch(preparation: &Preparation<'_>, model: &str, variables: &Values, cache: &Dir) -> io::Result<()> {
-    if let Some(name) = CACHE_VARIABLES.iter().find(|name| variables.contains_key(**name)) {
+    if let Some(name) = CACHE_VARIABLES
+        .iter()
+        .chain([&CACHE_FLAG])
+        .find(|name| variables.contains_key(**name))
+    {
         return Err(io::Error::new(
             LEFT_TO_WORKLOAD,
             format!("{name} selects another cache"),

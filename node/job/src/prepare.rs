@@ -220,6 +220,14 @@ impl Wanted {
         self.write_secrets(secrets).map(|()| setup)
     }
 
+    /// Has another node try first, for an error that may be this node's or the request's.
+    fn move_once(&self, parts: &Parts, error: io::Error) -> io::Error {
+        match (parts.state)().leases.get(&self.order.run.lease) {
+            Some(lease) if lease.failed_on.is_empty() => io::Error::new(NODE_LACKS, error),
+            _ => error,
+        }
+    }
+
     fn write_secrets(&self, secrets: Values) -> io::Result<()> {
         let shown: Values = secrets
             .into_iter()
@@ -242,6 +250,13 @@ impl Wanted {
         // The run's default replaces the image's.
         variables.remove("XDG_CACHE_HOME");
         variables.extend(credentials(secrets.clone(), &workload.environment));
+        if workload
+            .command
+            .iter()
+            .any(|word| word.replace('_', "-").starts_with(model::CACHE_FLAG))
+        {
+            variables.insert(model::CACHE_FLAG.to_owned(), String::new());
+        }
         for name in models(workload) {
             let fetched = model::prefetch(preparation, name, &variables, cache);
             storage::changed(cache_path);
@@ -250,6 +265,12 @@ impl Wanted {
                 Err(error) if error.kind() == model::LEFT_TO_WORKLOAD => {
                     let warning = format!("Warning: {what}, so a download by the workload is billed: {error}");
                     preparation.parts.report(self.order.run, &warning);
+                }
+                // A mistyped mirror must not count against nodes.
+                Err(error)
+                    if error.kind() == model::UNREACHABLE && !(self.first && variables.contains_key("HF_ENDPOINT")) =>
+                {
+                    return Err(self.move_once(preparation.parts, failed(what, &error)));
                 }
                 fetched => fetched.map_err(|error| failed(what, &error))?,
             }

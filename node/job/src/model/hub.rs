@@ -13,7 +13,7 @@ use reqwest::{Client, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use super::LEFT_TO_WORKLOAD;
+use super::{LEFT_TO_WORKLOAD, UNREACHABLE};
 use crate::context::Parts;
 use crate::secret::Values;
 
@@ -59,7 +59,9 @@ fn forbidden(why: String) -> io::Error {
 async fn with_retries<T>(mut request: impl AsyncFnMut() -> io::Result<T>) -> io::Result<T> {
     for tries in 1..TRIES {
         match request().await {
-            Err(error) if error.kind() == io::ErrorKind::Other => tokio::time::sleep(Duration::from_secs(tries)).await,
+            Err(error) if matches!(error.kind(), io::ErrorKind::Other | UNREACHABLE) => {
+                tokio::time::sleep(Duration::from_secs(tries)).await
+            }
             result => return result,
         }
     }
@@ -123,7 +125,7 @@ impl<'a> Hub<'a> {
         });
         match is_forbidden || self.has_other_route {
             true => io::Error::new(LEFT_TO_WORKLOAD, text(error)),
-            false => text(error),
+            false => io::Error::new(UNREACHABLE, text(error)),
         }
     }
 

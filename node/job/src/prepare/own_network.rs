@@ -14,6 +14,7 @@ use crate::context::Parts;
 use crate::lock;
 use crate::network::Network;
 use crate::oci::Plan;
+use crate::tool::NODE_LACKS;
 use crate::trial::{self, Trial};
 
 impl Wanted {
@@ -25,15 +26,20 @@ impl Wanted {
         }
         let port = self.variable(PORT_VARIABLE).and_then(|port| port.parse::<u16>().ok());
         self.trusted_network(parts, port).or_else(|reason| {
-            tracing::info!(run = %self.order.run, %reason, "an instance with a fixed port shares the host's network");
+            if reason.kind() == NODE_LACKS {
+                return Err(reason);
+            }
+            let shares = format!("the instance shares the node's network because {reason}");
             // Only rank 0 serves.
             if let Some(port) = port.filter(|_| self.order.work.allocation.rank == 0) {
                 self.claim_host_port(parts, port).map_err(|error| {
-                    io::Error::other(format!(
-                        "cannot use port {port}: {error}; the instance shares the node's network because {reason}"
-                    ))
+                    self.move_once(
+                        parts,
+                        io::Error::other(format!("cannot use port {port}: {error}; {shares}")),
+                    )
                 })?;
             }
+            parts.report(self.order.run, &format!("Warning: {shares}"));
             Ok(default)
         })
     }
@@ -55,7 +61,15 @@ impl Wanted {
                 .map(|()| Network::Trusted { api_port })
         };
         // Without nftables, the API is still reachable at the node's other addresses.
-        attempt(api_port.filter(|_| api_port != port)).or_else(|_| attempt(None))
+        let tried = attempt(api_port.filter(|_| api_port != port)).or_else(|_| attempt(None));
+        // On a node that can run sandboxes the failure is temporary, and no reason to expose the port.
+        let containers = state.host_of(parts.node).and_then(|host| host.containers.as_ref());
+        tried.map_err(
+            |error| match containers.is_some_and(|found| found.sandbox_problem.is_some()) {
+                true => io::Error::other(error),
+                false => io::Error::new(NODE_LACKS, error),
+            },
+        )
     }
 
     /// A bind alone would miss an instance that is still loading, and with `SO_REUSEPORT` the two would get each other's requests.
