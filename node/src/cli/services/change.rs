@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::service::{ServiceView, TERM_MS_DEFAULT};
+use holdfast_proto::download::MODELS_VARIABLE;
 use holdfast_proto::job::Job;
 use holdfast_proto::lease::Isolation;
 use serde_json::{Value, json};
@@ -91,6 +92,16 @@ pub(super) fn overlay(
     // A variable hides a secret of the same name, so each replaces the other.
     before.environment.retain(|name, _| !flags.job.secrets.contains(name));
     before.job.secrets.retain(|name| !flags.environment.contains_key(name));
+    // A model that is replaced is no longer downloaded.
+    if let Some((old, new)) = before
+        .environment
+        .get("MODEL")
+        .cloned()
+        .zip(flags.environment.get("MODEL"))
+        && let Some(pins) = before.environment.get_mut(MODELS_VARIABLE).filter(|_| old != *new)
+    {
+        *pins = Vec::from_iter(pins.split(',').filter(|pin| pin.split('@').next() != Some(&old))).join(",");
+    }
     for volume in flags
         .job
         .volumes
@@ -233,5 +244,13 @@ mod tests {
             overlay(&before, &flags, &["devices", "priority"].map(str::to_owned).into()).unwrap(),
             after
         );
+        let served = order(json!({ "environment": { "MODEL": "a/b", "HOLDFAST_MODELS": "a/b@1,a/bc" } }));
+        for (model, pins) in [("a/b", "a/b@1,a/bc"), ("c/d", "a/bc")] {
+            let flags = order(json!({ "environment": { "MODEL": model } }));
+            assert_eq!(
+                overlay(&served, &flags, &BTreeSet::new()).unwrap().environment[MODELS_VARIABLE],
+                pins
+            );
+        }
     }
 }
