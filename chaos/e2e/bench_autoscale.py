@@ -2,7 +2,7 @@
 
 usage: HOLDFAST=target/release/holdfast MODEL=small.gguf python3 chaos/e2e/bench_autoscale.py [SECONDS]
 
-Requires llama-server and httpx2, which the `services` suite installs. Each policy runs for SECONDS (40).
+Requires llama-server and httpx2, which the `serving` suite installs. Each policy runs for SECONDS (40).
 An instance has one thread. The rate is calibrated to need two instances, so the machine must have two idle cores.
 """
 
