@@ -7,7 +7,6 @@ from contextlib import ExitStack, contextmanager
 from threading import Event
 
 import pytest
-from websockets.sync.client import connect
 
 from cluster import wait
 from serving import new_service, serving_cluster
@@ -92,10 +91,12 @@ def test_slow_responses_add_no_instance_but_websockets_do(cluster, service):
     with clients(service, 20, lambda url: service.http.get(f"{url}/slow")) as responses:
         wait(lambda: len(responses) >= 200, "ten seconds of load")
     assert reasons(service) == ["created"]
-    url, headers = service.urls[0].replace("https", "wss"), {"authorization": f"Bearer {service.key}"}
+    headers = {"connection": "upgrade", "upgrade": "websocket", "sec-websocket-version": "13"}
+    headers["sec-websocket-key"] = "A" * 22 + "=="
     with ExitStack() as stack:
         for _ in range(9):
-            stack.enter_context(connect(f"{url}/ws", ssl=cluster.trust, additional_headers=headers, proxy=None))
+            opened = stack.enter_context(service.http.stream("GET", f"{service.urls[0]}/ws", headers=headers))
+            assert opened.status_code == 101
         service.has(2)
     service.ok("update", "--target-concurrency=8")
     assert "target 8" in service.ok("show")

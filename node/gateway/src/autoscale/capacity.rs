@@ -82,6 +82,8 @@ pub(super) struct Estimator {
     samples: VecDeque<Sample>,
     /// The time to the first byte without queueing.
     idle_ms: Option<f64>,
+    /// How many samples of it were taken, and when the last one was.
+    idle_samples: (u64, u64),
     /// Whether `idle_ms` is known to exclude queueing.
     is_confirmed: bool,
     /// Since when an unconfirmed latency has exceeded the user's goal, and on how many instances.
@@ -189,9 +191,12 @@ impl Estimator {
             .filter(|ms| *ms > 0.0 && self.had_idle_instance(now_ms, *ms as u64))
         {
             // A stream says nothing about the duration of whole responses.
-            if self.doubt.is_some() && timing.of_streams().idle_ms.is_none() {
+            if self.doubt.is_some() && timing.streams.idle_ms.is_none() {
                 self.idle_ms = None;
             }
+            // The first request may have warmed the engine up.
+            self.idle_ms.take_if(|ms| self.idle_samples.0 == 1 && sample_ms < *ms);
+            self.idle_samples = (self.idle_samples.0 + 1, now_ms);
             self.is_confirmed = true;
             // Weighted by duration, so that quick polls do not hide slow responses.
             let idle_ms = self.idle_ms.get_or_insert(sample_ms);
@@ -241,6 +246,14 @@ impl Estimator {
 
     /// A gateway sees only its own requests. This checks that an instance was unused by all of them, or new.
     fn had_idle_instance(&self, now_ms: u64, latency_ms: u64) -> bool {
+        // In a burst, the first requests of several gateways queue behind each other.
+        let is_busy = self
+            .samples
+            .back()
+            .is_some_and(|last| last.load.concurrency > f64::from(last.ready));
+        if is_busy && self.idle_samples.1 + latency_ms >= now_ms {
+            return false;
+        }
         // Reports lag by a few periods, and a new instance may get no request until a client has its previous response.
         let before = |span_ms: u64| {
             let aged = self

@@ -71,10 +71,6 @@ impl Timing {
         self.streams.add(&more.streams);
     }
 
-    pub(crate) fn of_streams(&self) -> Latencies {
-        self.streams
-    }
-
     /// The same work, with only the latencies of event streams.
     pub(super) fn streams_only(&self) -> Self {
         Self {

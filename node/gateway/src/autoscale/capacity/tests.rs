@@ -170,6 +170,20 @@ fn slow_whole_responses_do_not_hide_queueing_streams() {
 }
 
 #[test]
+fn neither_a_warm_up_nor_a_burst_through_several_gateways_sets_the_idle_latency() {
+    let mut warmed = Scene::new(1, 20_000);
+    warmed.step(1);
+    warmed.response_ms = 500;
+    warmed.play(0, 1);
+    let mut burst = Scene::new(1, 500);
+    burst.play(1, 1);
+    burst.step(24);
+    // Each gateway's first request finds the instance idle, as far as it knows.
+    burst.open.iter_mut().step_by(8).for_each(|request| request.3 = true);
+    assert_eq!([warmed, burst].map(|mut scene| scene.play(24, 20).1 >= 6), [true; 2]);
+}
+
+#[test]
 fn a_new_leader_does_not_take_a_standing_queue_for_the_idle_latency() {
     let mut scene = Scene::new(1, 500);
     scene.ready_at_ms = vec![0; 4];
