@@ -2,7 +2,7 @@
 
 import pytest
 
-from serving import errors, load, new_service, serving_cluster
+from serving import ENGINE, errors, load, new_service, serving_cluster
 
 UNCHANGED = "nothing changed; --restart replaces the instances anyway"
 
@@ -94,6 +94,16 @@ def test_a_volume_keeps_its_snapshot_until_an_update_names_it(cluster, service, 
     assert after("rollback") == "good"
     assert after("update", "--env=A=1") == "good"
     assert f"weights:/mnt (snapshot {service.show()['snapshots']['/mnt']})" in service.ok("show")
+
+
+def test_instances_that_cannot_start_do_not_undo_a_release_that_has(cluster, service, tmp_path):
+    (program := tmp_path / "env").symlink_to("/usr/bin/env")
+    service.create().ok("update", "--wait", "--no-upload", "--", program, *ENGINE)
+    program.unlink()
+    service.ok("scale", "2")
+    problems = {None}
+    shown = service.until(lambda shown: problems.add(shown["problem"]) or len(problems) > 4)
+    assert (shown["status"], shown["stable_revision"]) == ("ready", 2)
 
 
 def test_only_the_requests_on_a_killed_node_fail(cluster, service):

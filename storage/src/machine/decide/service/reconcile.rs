@@ -25,6 +25,14 @@ const BACKOFF_MAX: Span = Span::seconds(900);
 /// The same for a rejected launch, which costs nothing.
 const BLOCKED_BACKOFF_MAX: Span = Span::seconds(60);
 
+/// Why a service lacks an instance. Only `Failed` counts in a probation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setback {
+    Rejected,
+    NotStarted,
+    Failed,
+}
+
 impl Subject<'_> {
     pub(super) fn reconcile(&self, draft: &mut Draft) {
         let Some(step) = draft.state().service_step(self.name, draft.at()) else {
@@ -135,6 +143,14 @@ impl Subject<'_> {
 
     fn forget(&self, draft: &mut Draft, id: LeaseId) {
         let (instance, lease) = (&self.service.instances[&id], draft.lease(id).ok());
+        // A revision that is rolled out has started before, so a node, a registry or a hub has kept this instance from it.
+        let is_excused = self.service.status.stable == Some(instance.revision)
+            && lease.as_ref().is_some_and(|lease| lease.expires.is_none());
+        let setback = if is_excused {
+            Setback::NotStarted
+        } else {
+            Setback::Failed
+        };
         let crashed =
             lease.filter(|lease| matches!(lease.end_reason(), Some(EndReason::Failed | EndReason::Completed)));
         let failure =
@@ -151,7 +167,7 @@ impl Subject<'_> {
             .serving()
             .is_some_and(|revision| revision.number == instance.revision);
         match failure {
-            Some(failure) if is_current => self.back_off(draft, format!("{id} {failure}"), false),
+            Some(failure) if is_current => self.back_off(draft, format!("{id} {failure}"), setback),
             // Its quota has come free.
             _ if self.service.status.blocked => {
                 let status = ServiceStatus {
@@ -164,7 +180,8 @@ impl Subject<'_> {
         }
     }
 
-    fn back_off(&self, draft: &mut Draft, problem: String, blocked: bool) {
+    fn back_off(&self, draft: &mut Draft, problem: String, setback: Setback) {
+        let blocked = setback == Setback::Rejected;
         let mut status = self.service.status.clone();
         // Rejected launches say nothing about the revision, so they are counted apart.
         status.failures = if status.blocked == blocked {
@@ -178,7 +195,7 @@ impl Subject<'_> {
             BACKOFF_MAX
         });
         (status.blocked, status.retry_at) = (blocked, draft.at().plus(delay));
-        let counts = !blocked && draft.level() >= UNATTENDED && self.service.fallback().is_some();
+        let counts = setback == Setback::Failed && draft.level() >= UNATTENDED && self.service.fallback().is_some();
         if counts {
             probation::count_failure(&mut status.probation, draft.at());
         }
@@ -193,7 +210,11 @@ impl Subject<'_> {
         let mut template = draft.state().template_of(revision);
         let fixed = template.fixed_port().and_then(|port| port.parse().ok());
         let Some(port) = fixed.or_else(|| free_port(draft.state(), draft.index())) else {
-            return self.back_off(draft, "the cluster has no port left for an instance".to_owned(), true);
+            return self.back_off(
+                draft,
+                "the cluster has no port left for an instance".to_owned(),
+                Setback::Rejected,
+            );
         };
         if fixed.is_none() {
             template
@@ -210,7 +231,11 @@ impl Subject<'_> {
             inherited.replaces = draft.state().predecessor(&self.service, &template);
         }
         if let Err(rejection) = check::request(draft, self.service.project.as_ref(), &template.command()) {
-            return self.back_off(draft, format!("cannot launch an instance: {rejection}"), true);
+            return self.back_off(
+                draft,
+                format!("cannot launch an instance: {rejection}"),
+                Setback::Rejected,
+            );
         }
         fields::set(draft, Entity::Lease(LeaseId::from_index(draft.index())), inherited);
         let instance = Instance {
