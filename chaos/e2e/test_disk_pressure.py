@@ -123,3 +123,11 @@ def test_a_job_is_not_killed_for_the_copies_of_its_checkpoints(cluster, others):
     rm -rf step$((n - 2)); $0 checkpoint commit step$n --timeout 60s || exit; done; echo epoch $HOLDFAST_EPOCH"""
     result = cluster.run(["sh", "-c", script, cluster.binary], "--checkpoints", "--zone=a")
     assert (result.returncode, result.stdout.splitlines()[-1]) == (0, "epoch 1"), result.stderr
+
+
+def test_a_first_start_leaves_a_node_whose_disk_is_full(cluster):
+    add(cluster)
+    store(cluster, "upload", "b")
+    (cluster.nodes[0].data / "foreign").write_bytes(bytes((free_mib(cluster) - 15) * MIB))
+    job = ["run", "1xh100", "--for=1h", "-y", "--prefer=zone:a=1000", "--", "sh", "-c", "echo epoch $HOLDFAST_EPOCH"]
+    assert cluster.ok(*job, cwd=cluster.root / "project") == "epoch 2\n"

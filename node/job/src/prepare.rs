@@ -99,8 +99,9 @@ impl Wanted {
     pub(crate) fn prepare(&self, parts: &Parts) -> io::Result<()> {
         let unrestored = self.restore_written(parts)?;
         let preparation = Preparation::new(parts, self.tenant(), self.order.run, self.order.work.allocation.rank);
-        // A first start that fills the disk may just be too large, but a workspace's files have fit somewhere.
-        let may_move = !self.first || (self.root_mount().is_some() && !self.has_failed_here(parts));
+        // A first start that fills the disk may just be too large, unless that was nearly full or its files have fit somewhere.
+        let may_fit = self.root_mount().is_some() || crate::scratch::Disk::of(parts).is_under_pressure();
+        let may_move = !self.first || (may_fit && !self.has_failed_here(parts));
         let mut tries = 0;
         let filled = loop {
             if let Some(error) = unrestored {
@@ -113,9 +114,18 @@ impl Wanted {
             } else {
                 parts.clock.boot_ms() < preparation.began_ms + RESTART_PATIENCE_MS
             };
+            let is_full = || preparation.is_disk_full.get() || parts.check_room(0).is_err();
             match filled {
                 // Another node may do better.
-                Err(error) if error.kind() == NODE_LACKS || (preparation.is_disk_full.get() && may_move) => {
+                Err(error) if error.kind() == NODE_LACKS || (may_move && is_full()) => {
+                    return Err(error);
+                }
+                // Its replacement would be placed here again.
+                Err(error)
+                    if self.order.work.requested.kind == LeaseKind::Service
+                        && is_full()
+                        && self.is_first_node(parts) =>
+                {
                     return Err(error);
                 }
                 Err(error) if patient && !preparation.is_final.get() && preparation.check(0).is_ok() => {
@@ -222,10 +232,18 @@ impl Wanted {
 
     /// Has another node try first, for an error that may be this node's or the request's.
     fn move_once(&self, parts: &Parts, error: io::Error) -> io::Error {
-        match (parts.state)().leases.get(&self.order.run.lease) {
-            Some(lease) if lease.failed_on.is_empty() => io::Error::new(NODE_LACKS, error),
-            _ => error,
+        match self.is_first_node(parts) {
+            true => io::Error::new(NODE_LACKS, error),
+            false => error,
         }
+    }
+
+    fn is_first_node(&self, parts: &Parts) -> bool {
+        let state = (parts.state)();
+        state
+            .leases
+            .get(&self.order.run.lease)
+            .is_some_and(|lease| lease.failed_on.is_empty())
     }
 
     fn write_secrets(&self, secrets: Values) -> io::Result<()> {

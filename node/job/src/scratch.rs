@@ -93,7 +93,7 @@ impl Disk {
     }
 
     /// Below 20 % free, or 20 GiB on a large disk, old files are evicted.
-    fn is_under_pressure(self) -> bool {
+    pub(crate) fn is_under_pressure(self) -> bool {
         self.free < (self.total / 5).min(20 << 30)
     }
 
