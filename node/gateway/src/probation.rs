@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_proto::service::Finding;
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 
 const WINDOW_MS_MIN: u64 = 5_000;
 const WINDOW_REQUESTS_MIN: u32 = 5;
@@ -14,22 +14,47 @@ const STUCK_MS_MIN: u64 = 30_000;
 const ABANDONED_MS_MIN: u64 = 2_000;
 
 /// A request on its way. If it is dropped, its client has given up.
-pub(crate) struct Pending<'a>(&'a Mutex<Outcomes>, u64);
+pub(crate) struct Pending<'a> {
+    outcomes: &'a Mutex<Outcomes>,
+    began_ms: u64,
+    /// Its index in `has_served`.
+    class: usize,
+    is_anonymous: bool,
+}
 
 impl<'a> Pending<'a> {
-    pub(crate) fn new(outcomes: &'a Mutex<Outcomes>) -> Self {
-        Self(outcomes, OsClock.boot_ms())
+    pub(crate) fn new(outcomes: &'a Mutex<Outcomes>, method: &Method, is_anonymous: bool) -> Self {
+        Self {
+            outcomes,
+            began_ms: OsClock.boot_ms(),
+            class: method.is_safe().into(),
+            is_anonymous,
+        }
     }
 
     pub(crate) fn finish(self, status: Option<StatusCode>) {
-        crate::lock(self.0).count(status);
+        self.count(status);
         std::mem::forget(self);
+    }
+
+    fn count(&self, status: Option<StatusCode>) {
+        let (mut outcomes, succeeded) = (
+            crate::lock(self.outcomes),
+            status.is_some_and(|status| status.as_u16() < 400),
+        );
+        outcomes.has_served[self.class] |= succeeded;
+        // A stranger who finds one broken path must not undo a release that works.
+        if succeeded || !(self.is_anonymous && outcomes.has_served[self.class]) {
+            outcomes.count(status);
+        }
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        crate::lock(self.0).unserved += u32::from(OsClock.boot_ms() >= self.1 + ABANDONED_MS_MIN);
+        if OsClock.boot_ms() >= self.began_ms + ABANDONED_MS_MIN {
+            self.count(Some(StatusCode::SERVICE_UNAVAILABLE));
+        }
     }
 }
 
@@ -40,6 +65,8 @@ pub(crate) struct Outcomes {
     failed: u32,
     /// Requests that got 503 or were abandoned. They are not among `requests`.
     unserved: u32,
+    /// Whether a request that writes, and one that reads, has ever succeeded.
+    has_served: [bool; 2],
 }
 
 impl Outcomes {
@@ -58,6 +85,12 @@ impl Outcomes {
         self.requests += 1;
     }
 
+    fn take_window(&mut self) -> Self {
+        let window = std::mem::take(self);
+        self.has_served = window.has_served;
+        window
+    }
+
     /// Closes the window, if it is complete.
     pub(crate) fn judge(&mut self, now_ms: u64) -> Option<Finding> {
         let since_ms = (self.requests + self.unserved > 0).then(|| *self.since_ms.get_or_insert(now_ms))?;
@@ -67,11 +100,11 @@ impl Outcomes {
                 failed,
                 unserved,
                 ..
-            } = std::mem::take(self);
+            } = self.take_window();
             return (failed == requests).then_some(Finding::Failing(failed + unserved, requests + unserved));
         }
         let is_complete = self.requests >= WINDOW_REQUESTS_MIN && now_ms >= since_ms + WINDOW_MS_MIN;
-        let Self { requests, failed, .. } = is_complete.then(|| std::mem::take(self))?;
+        let Self { requests, failed, .. } = is_complete.then(|| self.take_window())?;
         Some(if failed > requests / 2 {
             Finding::Failing(failed, requests)
         } else {
@@ -83,6 +116,18 @@ impl Outcomes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn strangers_fail_only_an_instance_that_has_never_served_such_a_request() {
+        for (method, is_anonymous, failed) in [(Method::GET, true, 0), (Method::POST, true, 1), (Method::GET, false, 1)]
+        {
+            let outcomes = Mutex::<Outcomes>::default();
+            Pending::new(&outcomes, &Method::GET, true).finish(Some(StatusCode::OK));
+            crate::lock(&outcomes).take_window();
+            Pending::new(&outcomes, &method, is_anonymous).finish(None);
+            assert_eq!(crate::lock(&outcomes).failed, failed);
+        }
+    }
 
     #[test]
     fn overload_fails_an_instance_only_while_nothing_succeeds() {

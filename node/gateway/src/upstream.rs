@@ -115,6 +115,7 @@ impl Local {
             local: self.clone(),
             sender,
             is_reusable: true,
+            is_anonymous,
         };
         if slot.sender.is_none() {
             slot.sender = Some(Box::pin(self.connect()).await.map_err(|_| Refusal::Unreachable)?);
@@ -153,6 +154,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 pub(crate) struct Slot {
     local: Arc<Local>,
     sender: Option<SendRequest<Body>>,
+    is_anonymous: bool,
     /// Its connection has no unfinished exchange.
     pub(crate) is_reusable: bool,
 }
@@ -160,7 +162,7 @@ pub(crate) struct Slot {
 impl Slot {
     pub(crate) async fn send(&mut self, request: Request<Body>) -> io::Result<Response<Incoming>> {
         let local = self.local.clone();
-        let pending = Pending::new(&local.outcomes);
+        let pending = Pending::new(&local.outcomes, request.method(), self.is_anonymous);
         let response = self.exchange(request).await;
         pending.finish(response.as_ref().ok().map(Response::status));
         response
