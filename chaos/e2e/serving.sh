@@ -8,7 +8,7 @@ tests=(chaos/e2e/test_serving.py)
 if [[ ${HOLDFAST_QUICK-} == 1 ]]; then
     need_venv serving "${packages[@]}"
 else
-    need_apt iproute2 nftables skopeo umoci busybox-static chromium liblua5.3-0 libopentracing-c-wrapper0
+    need_apt curl iproute2 nftables skopeo umoci busybox-static chromium liblua5.3-0 libopentracing-c-wrapper0
     # Installing these would start their services.
     need_programs haproxy nginx nginx-common
     need_venv serving-all "${packages[@]}" playwright==1.66.1 anthropic==2.25.0 h2==4.4.1 fastapi==0.170.1 uvicorn==0.58.0 gradio==6.34.0

@@ -127,6 +127,12 @@ def test_an_instance_gets_http2_requests_as_http1(service):
         assert http.head(urljoin(url, "/healthz")).content == b""
 
 
+def test_curl_gets_the_rejection_of_a_large_http2_upload(cluster, service):
+    curl = ["curl", "-sS", "--http2", "--noproxy", "*", "--cacert", cluster.nodes[0].data / "identity/ca.crt"]
+    upload = [*curl, "--data-binary", "@-", service.create().urls[0]]
+    assert b"invalid_api_key" in subprocess.check_output(upload, input=bytes(5_000_000))
+
+
 def test_http2_resets_an_unread_stream_and_closes_an_idle_connection(cluster, service):
     url, trust = urlsplit(service.create().urls[0]), cluster.trust
     trust.set_alpn_protocols(["h2"])

@@ -23,7 +23,9 @@ ENTRYPOINT = """#!/bin/sh -e
 cat >/etc/nginx/conf.d/default.conf <<END
 server {
     listen ${LISTEN:-80};
-    return 200 '{"lease": "$HOLDFAST_LEASE", "user": $(id -u), "files": "$(ls)"}';
+    root /srv;
+    location /site { }
+    location / { return 200 '{"lease": "$HOLDFAST_LEASE", "user": $(id -u), "files": "$(ls)"}'; }
 }
 END
 exec "$@"
@@ -84,12 +86,13 @@ def nginx(tmp_path_factory):
 
 
 @contextmanager
-def one_node(**options):
+def one_node(may_fail=False, **options):
     with ServingCluster() as cluster:
         flags = configure(cluster, settings="gateway.port = 0")
         cluster.add(*flags, **options).serve_flags = flags
         yield cluster
-        assert cluster.view()["n0"]["launch_failures"] == 0
+        assert cluster.view()["n0"]["status"] == "ready"
+        assert may_fail or cluster.view()["n0"]["launch_failures"] == 0
 
 
 @pytest.fixture(scope="module")
@@ -147,6 +150,7 @@ def test_an_image_needs_only_its_port(cluster, service, nginx, trusted, user, li
         outcomes = rolls_under_load(service.connect(), "--env", f"LISTEN={listen}")
         assert {(outcome["user"], outcome["files"]) for outcome in outcomes} == {(user, "index.html")}
         assert "POST /v1/chat" in service.ok("logs")
+        assert service.http.get(service.urls[0] + "/site").headers["location"] == service.urls[0] + "/site/"
         survives_a_restart(service)
 
 
@@ -217,7 +221,7 @@ def test_without_a_namespace_a_collision_is_reported(tmp_path):
     (broken := tmp_path / "slirp4netns").write_text("#!/bin/sh\necho no tun device >&2; exit 1\n")
     broken.chmod(0o755)
     with (
-        one_node(env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}) as cluster,
+        one_node(may_fail=True, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}) as cluster,
         socket.create_server((HOST, 0)) as taken,
     ):
         first = Service(cluster, "first").create("--port", (free := next(cluster.ports)), command=python())

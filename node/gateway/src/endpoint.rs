@@ -480,7 +480,7 @@ mod tests {
             let timing = endpoint.sample().timing.unwrap();
             assert_eq!(timing.untimed, 0.0);
             let lasting = endpoint.sample().timing.unwrap().untimed as u32;
-            assert_eq!((lasting, timing.of_streams().responses), expected, "{method} {status}");
+            assert_eq!((lasting, timing.streams.responses), expected, "{method} {status}");
             drop(ticket);
             assert_eq!(endpoint.sample().timing.unwrap().untimed, 0.0);
         }

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use hyper::header::{
-    ACCEPT_ENCODING, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, PROXY_AUTHORIZATION,
-    SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT_ENCODING, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderName, HeaderValue, LOCATION,
+    PROXY_AUTHORIZATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
+use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, Version};
 
 use crate::auth::remove_credentials;
@@ -115,5 +116,42 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap) {
     headers.remove(SET_COOKIE);
     for line in kept {
         headers.append(SET_COOKIE, line);
+    }
+}
+
+/// Mends a redirect that an app has built from the name in `Host` and its own scheme and port, as nginx does.
+pub(crate) fn restore_origin(response: &mut HeaderMap, scheme: &str, host: &str, is_own: impl Fn(u16) -> bool) {
+    let mended = |location: &HeaderValue| {
+        let url = str::from_utf8(location.as_bytes()).ok()?.strip_prefix("http://")?;
+        let (authority, rest) = url.split_at(url.find(['/', '?', '#']).unwrap_or(url.len()));
+        let (named, public) = (authority.parse::<Authority>().ok()?, host.parse::<Authority>().ok()?);
+        let is_inside = named.host().eq_ignore_ascii_case(public.host()) && is_own(named.port_u16().unwrap_or(80));
+        (is_inside || named == public)
+            .then(|| format!("{scheme}://{host}{rest}"))?
+            .try_into()
+            .ok()
+    };
+    if let Some(location) = response.get(LOCATION).and_then(mended) {
+        response.insert(LOCATION, location);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirect_to_the_apps_own_port_returns_to_the_gateway() {
+        for (port, location, mended) in [
+            (80, "http://gw/sub/", "https://gw:7443/sub/"),
+            (8080, "http://GW:8080?a", "https://gw:7443?a"),
+            (8080, "http://gw:7443/a", "https://gw:7443/a"),
+            (8080, "http://gw/", "http://gw/"),
+            (80, "http://gw.example/", "http://gw.example/"),
+        ] {
+            let mut headers = HeaderMap::from_iter([(LOCATION, HeaderValue::from_static(location))]);
+            restore_origin(&mut headers, "https", "gw:7443", |named| named == port);
+            assert_eq!(headers[LOCATION], mended);
+        }
     }
 }

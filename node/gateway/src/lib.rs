@@ -33,6 +33,7 @@ mod server;
 pub mod simulate;
 mod tokens;
 mod tunnel;
+mod upload;
 mod upstream;
 
 use std::io;

@@ -17,7 +17,6 @@ use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::{Channel, Class};
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, TokenId};
 use holdfast_storage::machine::State;
-use hyper::body::Incoming;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{HeaderMap, Request, Response};
 use serde::{Deserialize, Serialize};
@@ -32,6 +31,7 @@ pub(crate) use self::page::Page;
 use crate::auth::{may_sign_in, valid_token};
 use crate::context::{Context, TenantSlots};
 use crate::headers::FORWARDED_FOR;
+use crate::upload::Upload;
 use crate::upstream::{BUFFER_BYTES, Body, blocking, handshake};
 use crate::{lock, tunnel};
 
@@ -120,7 +120,7 @@ pub(crate) async fn serve(
     context: &Arc<Context>,
     client: &HeaderValue,
     label: String,
-    mut request: Request<Incoming>,
+    mut request: Request<Upload>,
 ) -> Response<Body> {
     if let Some(ticket) = browser::ticket(request.uri()) {
         return sign_in(context, &label, ticket).await;
@@ -167,7 +167,7 @@ async fn admit(context: &Context, visit: &mut Visit, vouched: bool) -> Result<(T
     Ok((target, own.try_acquire_owned().map_err(|_| Page::Busy)?))
 }
 
-async fn handle(context: &Arc<Context>, label: String, request: Request<Incoming>) -> Result<Response<Body>, Page> {
+async fn handle(context: &Arc<Context>, label: String, request: Request<Upload>) -> Result<Response<Body>, Page> {
     let cookie = browser::cookie(request.headers(), COOKIE).map(str::to_owned);
     let mut visit = Visit {
         label,

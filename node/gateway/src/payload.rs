@@ -17,7 +17,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use holdfast_base::env::{Clock, OsClock};
 use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::{Body as _, Frame, Incoming};
+use hyper::body::{Body as _, Frame};
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 
@@ -25,6 +25,7 @@ use crate::balance::Prefixes;
 use crate::config::Config;
 use crate::error::Error;
 use crate::lock;
+use crate::upload::Upload;
 use crate::upstream::{Body, blocking};
 
 /// A body stays in memory up to this size, and is written and read in such pieces beyond it.
@@ -71,7 +72,7 @@ impl Spool {
 
     pub(crate) async fn receive(
         self: &Arc<Self>,
-        mut body: Incoming,
+        mut body: Upload,
         tenant: &str,
         is_anonymous: bool,
     ) -> Result<Payload, Error> {

@@ -29,6 +29,7 @@ use crate::endpoint::{Endpoint, Pick, Target, Ticket};
 use crate::error::Error;
 use crate::payload::Payload;
 use crate::routes::Routes;
+use crate::upload::Upload;
 use crate::upstream::{Body, Refusal, Slot};
 use crate::{headers, relay, response};
 
@@ -41,7 +42,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Instances that an idempotent request may fail on; it could be the cause.
 const FAILURES_MAX: u32 = 2;
 
-pub(crate) async fn serve(context: &Context, client: &HeaderValue, request: Request<Incoming>) -> Response<Body> {
+pub(crate) async fn serve(context: &Context, client: &HeaderValue, request: Request<Upload>) -> Response<Body> {
     let origin = cors::foreign_origin(request.headers());
     finish(handle(context, client, origin.as_ref(), request).await, origin)
 }
@@ -66,7 +67,7 @@ async fn handle(
     context: &Context,
     client: &HeaderValue,
     origin: Option<&HeaderValue>,
-    request: Request<Incoming>,
+    request: Request<Upload>,
 ) -> Result<Response<Body>, Error> {
     let (mut head, body) = request.into_parts();
     if origin.is_some()
@@ -147,9 +148,17 @@ async fn forward(
         () = revoked.cancelled() => Err(Error::Unauthorized("access was revoked while the request was open")),
         sent = dispatch(context, endpoint, &mut ticket, head, payload) => sent,
     };
-    let (response, slot) = sent.inspect_err(|error| ticket.fail(error))?;
+    let (mut response, slot) = sent.inspect_err(|error| ticket.fail(error))?;
     ticket.set_status(response.status(), &head.method, response::is_event_stream(&response));
     let instance = ticket.instance();
+    let is_own = |port| {
+        endpoint
+            .service()
+            .instances
+            .values()
+            .any(|instance| instance.port == port)
+    };
+    headers::restore_origin(response.headers_mut(), "https", headers::host(&head.headers), is_own);
     Ok((response::pass_on(response, upgrade, slot, Some(ticket)), instance))
 }
 

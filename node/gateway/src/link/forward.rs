@@ -3,7 +3,6 @@
 use std::io;
 
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
@@ -11,22 +10,28 @@ use tokio::io::{AsyncRead, AsyncWrite, copy, split};
 
 use super::browser;
 use super::page::Page;
+use crate::headers;
+use crate::upload::Upload;
 use crate::upstream::Body;
 
 pub(super) async fn exchange(
     sender: &mut SendRequest<Body>,
-    mut request: Request<Incoming>,
+    mut request: Request<Upload>,
     scheme: &'static str,
     public: bool,
 ) -> Result<Response<Body>, Page> {
-    let boxed = |body: Incoming| body.map_err(io::Error::other).boxed_unsync();
+    let host = headers::host(request.headers()).to_owned();
     let visitor = hyper::upgrade::on(&mut request);
     browser::prepare_request(request.headers_mut(), scheme);
     let mut response = sender
-        .send_request(request.map(boxed))
+        .send_request(request.map(|body| body.map_err(io::Error::other).boxed_unsync()))
         .await
         .map_err(|_| Page::Failed)?;
     browser::prepare_response(response.headers_mut(), public);
+    // Other ports of a loopback address belong to other programs.
+    headers::restore_origin(response.headers_mut(), scheme, &host, |port| {
+        scheme == "https" || port == 80
+    });
     // An HTTP/1.0 server's version would end the browser's keep-alive.
     *response.version_mut() = Version::HTTP_11;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -37,7 +42,7 @@ pub(super) async fn exchange(
             }
         });
     }
-    Ok(response.map(boxed))
+    Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
 }
 
 /// Copies both ways until either side closes. Waiting for both would let the other hold the connection for ever.

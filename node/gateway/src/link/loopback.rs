@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use super::page::{self, Page};
 use super::{browser, forward, ticket};
 use crate::lock;
+use crate::upload::Upload;
 use crate::upstream::{BUFFER_BYTES, Body, IDLE_MS_MAX, handshake};
 
 /// A browser connection's last connection to the workload, and when it responded. A new one takes several round trips.
@@ -102,7 +103,7 @@ impl Loopback {
                 handshake(ours).await.map_err(|_| Page::Disconnected)?
             }
         };
-        let response = forward::exchange(&mut sender, request, "http", false).await;
+        let response = forward::exchange(&mut sender, request.map(Upload::new), "http", false).await;
         *lock(idle) = Some((OsClock.boot_ms(), sender));
         response.map_err(|_| Page::Disconnected)
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use holdfast_proto::service::Access;
-use hyper::body::Incoming;
 use hyper::header::{HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Request, Response};
@@ -16,6 +15,7 @@ use crate::error::Error;
 use crate::headers;
 use crate::link::{self, Page, browser};
 use crate::routes::Routes;
+use crate::upload::Upload;
 use crate::upstream::Body;
 
 /// Names the instance that has a browser's session. It grants nothing, so it is not signed.
@@ -25,7 +25,7 @@ pub(crate) async fn serve(
     context: &Context,
     client: &HeaderValue,
     label: &str,
-    request: Request<Incoming>,
+    request: Request<Upload>,
 ) -> Response<Body> {
     if let Some(ticket) = browser::ticket(request.uri()) {
         return link::sign_in(context, label, ticket).await;
@@ -83,7 +83,7 @@ async fn exchange(
     endpoint: &Arc<Endpoint>,
     principal: Principal,
     mut head: Parts,
-    body: Incoming,
+    body: Upload,
 ) -> Result<Response<Body>, Error> {
     // `CONNECT` has no path.
     if !head.uri.path().starts_with('/') {

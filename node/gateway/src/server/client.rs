@@ -7,7 +7,7 @@ use std::task::{self, Poll};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::body::{Frame, SizeHint};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
@@ -15,6 +15,7 @@ use serde_json::json;
 use crate::activity::{Activity, Open};
 use crate::context::Context;
 use crate::error::json_response;
+use crate::upload::Upload;
 use crate::upstream::Body;
 use crate::{link, proxy};
 
@@ -26,7 +27,7 @@ pub(super) struct Client {
 
 impl Client {
     /// The request must have the form of HTTP/1.1.
-    pub(super) async fn respond(&self, request: Request<Incoming>) -> Response<Counted> {
+    pub(super) async fn respond(&self, request: Request<Upload>) -> Response<Counted> {
         let (context, own) = (&self.context, self.requests.open());
         let link = link::addressed(context, request.headers());
         if link.is_none() && request.uri().path() == "/healthz" {

@@ -12,6 +12,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 
 use super::client::Client;
 use super::{HEAD_TIMEOUT, Stream, finish};
+use crate::upload::Upload;
 use crate::upstream::BUFFER_BYTES;
 
 /// A busy client sends its next request within this time. Closing sooner would cross that request.
@@ -19,8 +20,8 @@ const REUSE_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(stream: Stream, client: &Client) {
     let lifecycle = &client.context.lifecycle;
-    let service = service_fn(|request| {
-        client.respond(request).map(|mut response| {
+    let service = service_fn(|request: hyper::Request<_>| {
+        client.respond(request.map(Upload::new)).map(|mut response| {
             if lifecycle.is_stopping() {
                 // A WebSocket handshake keeps its own value.
                 let close = HeaderValue::from_static("close");

@@ -19,6 +19,7 @@ use super::client::{Client, Counted};
 use super::stall::{Executor, Watched};
 use super::{HEAD_TIMEOUT, Stream, finish};
 use crate::link::Domain;
+use crate::upload::Upload;
 use crate::upstream::BUFFER_BYTES;
 
 /// Concurrent requests on one connection: enough to fill an instance with the default `--max-concurrency`.
@@ -81,7 +82,7 @@ async fn respond(
     }
     to_http1(&mut request).ok_or(StatusCode::BAD_REQUEST)?;
     let is_head = request.method() == Method::HEAD;
-    let response = client.respond(request).await;
+    let response = client.respond(request.map(Upload::lingering)).await;
     // hyper omits this body only in HTTP/1.1.
     Ok(response.map(|body| if is_head { Bytes::new().into() } else { body }))
 }
