@@ -127,7 +127,7 @@ function Details({ service }: Props): JSX.Element {
             [t("Access"), access[service.options?.access ?? "private"]],
             [t("Instances"), `${service.ready} / ${service.desired}`],
             [t("Range"), `${settings.instances_min}–${settings.instances_max}`],
-            [t("Revision"), service.revision],
+            [t("Revision"), service.status === "halted" ? service.stable_revision : service.revision],
             [t("Requests"), number(usage.requests)],
             [t("Errors"), number(usage.errors)],
             [t("Rate"), rate(service.micros_per_hour, currency)],
