@@ -419,6 +419,33 @@ mod tests {
     }
 
     #[test]
+    fn on_latency_the_backlog_of_the_first_instance_does_not_keep_the_others() {
+        let settings = ServiceSettings {
+            instances_max: 8,
+            ..ServiceSettings::default()
+        };
+        let trace = Vec::from_iter(steady(0, 3_600, 3).map(|request| Request {
+            input: 500,
+            output: 500 + request.at_us % 701,
+            ..request
+        }));
+        let ours = autoscaled(
+            &trace,
+            &Model {
+                cold_start_us: 120_000_000,
+                ..MODEL
+            },
+            &settings,
+            Some(2_000),
+        );
+        // Two fixed instances suffice.
+        assert!(
+            ours.slo_percent > 95.0 && ours.instance_seconds <= 2 * 4_500,
+            "{ours:?}"
+        );
+    }
+
+    #[test]
     fn one_instance_serves_what_its_speed_allows() {
         let settings = ServiceSettings::default();
         // A prompt takes two iterations of 71 ms, so an instance manages about seven a second.

@@ -334,7 +334,7 @@ impl Estimator {
                 None if resized_ms + delay_ms.min(HISTORY_MS) <= now_ms => fleet.desired * 3 / 4,
                 None => fleet.desired,
             };
-            let standing = self.need_of_standing_queue(delay_ms, fleet.ready);
+            let standing = self.need_of_standing_queue(now_ms, delay_ms, fleet.ready);
             if standing > fleet.ready {
                 self.too_few = Some((now_ms, fleet.ready));
             }
@@ -409,10 +409,14 @@ impl Estimator {
     }
 
     /// Clients that wait for each response never outpace the instances, so a replay cannot see their queue.
-    fn need_of_standing_queue(&self, delay_ms: u64, ready: u32) -> u32 {
+    fn need_of_standing_queue(&self, now_ms: u64, delay_ms: u64, ready: u32) -> u32 {
         let span_ms = WINDOW_MS_MIN.max(SUSTAINED_WINDOW_MS.min(delay_ms) as f64);
         let open = self.samples.back().map_or(0.0, |sample| sample.load.concurrency);
-        self.saturation(span_ms, 1.0).map_or(0, |measured| {
+        // A backlog on the older instances says nothing about the new size.
+        let standing = self
+            .saturation(span_ms, 1.0)
+            .filter(|_| !self.has_older_backlog(now_ms, ready));
+        standing.map_or(0, |measured| {
             ((open / measured.concurrency).ceil() as u32).min(2 * ready)
         })
     }
