@@ -261,6 +261,8 @@ def test_a_restart_moves_on_from_a_node_that_cannot_reach_the_hub(rental, tenant
         return len(tried) == 3
 
     wait(has_moved, "a third node")
+    assert sum(node["launch_failures"] for node in rental.view().values()) == 1
+    rental.reset()
 
 
 def test_a_model_that_only_the_workload_can_download_is_a_warning(tenant, origin, cdn):
