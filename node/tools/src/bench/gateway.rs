@@ -243,9 +243,15 @@ async fn hold(cluster: &LocalCluster, target: &Target, count: u32, pid: i32) -> 
 
 /// Returns the time from the first request of a burst until the log has the lease of another instance.
 async fn burst(cluster: &LocalCluster, target: &Target) -> Result<u64, BenchError> {
-    // The autoscaler first has to forget the load so far.
+    // The autoscaler first has to forget the load so far. The stub never queues, so latency would not scale it.
     cluster
-        .json(&["service", "update", "bench", "--scale-down-after", "1s"])
+        .json(&[
+            "service",
+            "update",
+            "bench",
+            "--scale-down-after=1s",
+            "--target-concurrency=8",
+        ])
         .await?;
     tokio::time::sleep(Duration::from_secs(12)).await;
     cluster.json(&["service", "scale", "bench", "1-4"]).await?;
