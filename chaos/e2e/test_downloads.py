@@ -121,6 +121,7 @@ def test_leases_on_one_node_share_a_download_and_later_ones_go_there(rental, ten
     assert [rental.reaches(lease, "ended")["exit_code"] for lease in leases] == [0] * 3
     rental.nodes[2].stop()
     rental.reset()
+    await_sandboxes(rental)
     rental.reaches(lease := tenant.start("sleep 600", *flags), "active")
     assert (rental.node_of(lease).name, origin.gets[OBJECT]) == ("n2", 1)
 
