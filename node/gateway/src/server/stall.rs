@@ -11,17 +11,18 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::future::Either;
+use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::connection_limit::Place;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::STALL_TIMEOUT;
 use super::client::Counted;
 
 tokio::task_local! {
     /// When hyper took a frame, unless it has since asked for the next.
-    static TAKEN: Cell<Option<Instant>>;
+    static TAKEN: Cell<Option<u64>>;
 }
 
 /// Runs each stream until it ends or stalls.
@@ -41,7 +42,12 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 }
 
 async fn stalled() {
-    let waited = || TAKEN.with(Cell::get).map(|taken| taken.elapsed()).unwrap_or_default();
+    let waited = || {
+        TAKEN
+            .with(Cell::get)
+            .map(|taken| std::time::Duration::from_millis(OsClock.boot_ms() - taken))
+            .unwrap_or_default()
+    };
     while let Some(left) = STALL_TIMEOUT.checked_sub(waited()) {
         sleep(left).await;
     }
@@ -74,7 +80,7 @@ impl Body for Watched {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let (frame, _permit) = (Pin::new(&mut self.body).poll_frame(context), self.permit.clone());
-        TAKEN.with(|taken| taken.set(frame.is_ready().then(Instant::now)));
+        TAKEN.with(|taken| taken.set(frame.is_ready().then(|| OsClock.boot_ms())));
         frame.map_ok(|frame| frame.map_data(|data| Bytes::from_owner(Unsent { data, _permit })))
     }
 
