@@ -16,7 +16,7 @@ use crate::autoscale::{Load, Report, Timing};
 use crate::balance::{Balancer, Prefixes, REQUEST_WORK};
 use crate::error::Error;
 use crate::upstream::Local;
-use crate::{anonymous, link, lock};
+use crate::{anonymous, host_name, lock};
 
 /// Anonymous requests are metered under this ID, and so count only in the totals.
 const NO_KEY: TokenId = TokenId(0);
@@ -174,7 +174,7 @@ impl Endpoint {
             totals: Totals::default(),
         };
         Self {
-            label: link::service_label(&name, created),
+            label: host_name::service_label(&name, created),
             name,
             created,
             live: Mutex::new(live),

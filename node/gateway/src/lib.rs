@@ -18,6 +18,7 @@ mod endpoint;
 mod error;
 mod headers;
 mod health;
+mod host_name;
 mod lifecycle;
 #[doc(hidden)]
 pub mod link;

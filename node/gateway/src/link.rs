@@ -1,11 +1,10 @@
 //! Links: a host name for each of a lease's ports, served by every gateway.
 //!
-//! `host` finds the lease in this replica's state, `ticket` says who the visitor is, and `browser` keeps other pages out. Each
+//! `host_name` finds the lease in this replica's state, `ticket` says who the visitor is, and `browser` keeps other pages out. Each
 //! request then gets a connection of its own to the port, through the lease's node. [`Loopback`] does the same on a user's machine.
 
 pub(crate) mod browser;
 mod forward;
-mod host;
 mod loopback;
 mod page;
 pub mod ticket;
@@ -24,13 +23,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(crate) use self::host::is_service_label;
-pub use self::host::{Domain, Owner, service_label};
 pub use self::loopback::Loopback;
 pub(crate) use self::page::Page;
 use crate::auth::{may_sign_in, valid_token};
 use crate::context::{Context, TenantSlots};
 use crate::headers::FORWARDED_FOR;
+pub(crate) use crate::host_name::is_service_label;
+pub use crate::host_name::{Domain, Owner, service_label};
 use crate::upload::Upload;
 use crate::upstream::{BUFFER_BYTES, Body, blocking, handshake};
 use crate::{lock, tunnel};

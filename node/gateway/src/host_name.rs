@@ -69,11 +69,11 @@ fn parse(label: &str) -> Option<(u16, u64)> {
 
 /// What a host name belongs to: a workspace, or a lease that is no start of one.
 pub struct Owner<'a> {
-    pub(super) tenant: &'a TenantId,
+    pub(crate) tenant: &'a TenantId,
     name: &'a str,
     index: u64,
-    pub(super) is_workspace: bool,
-    pub(super) lease: Option<&'a Lease>,
+    pub(crate) is_workspace: bool,
+    pub(crate) lease: Option<&'a Lease>,
 }
 
 impl<'a> Owner<'a> {
@@ -105,7 +105,7 @@ impl<'a> Owner<'a> {
     }
 
     /// Returns a label's owner and port.
-    pub(super) fn find(state: &'a State, label: &str) -> Option<(Self, u16)> {
+    pub(crate) fn find(state: &'a State, label: &str) -> Option<(Self, u16)> {
         let (port, index) = parse(label)?;
         let id = LeaseId::from_index(index);
         let owner = match state
