@@ -421,7 +421,7 @@ impl Estimator {
         })
     }
 
-    /// The work of the later half of the history over that of the earlier half.
+    /// The arrival rate in the later half of the history, relative to the earlier half.
     fn trend(&self) -> f64 {
         let (work, half) = (
             self.samples.iter().map(|sample| sample.load.arrived),

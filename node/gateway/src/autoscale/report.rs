@@ -11,7 +11,7 @@ pub(crate) struct Timing {
     pub(crate) all: Latencies,
     /// The part of `all` that comes from event streams.
     pub(crate) streams: Latencies,
-    /// The work of the requests that got their first byte without an error.
+    /// The estimated cost, in prompt tokens, of the requests that got their first byte without an error.
     pub(crate) work: f64,
     /// Responses of instances with status 429.
     pub(crate) throttled: u32,
