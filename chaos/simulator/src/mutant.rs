@@ -306,20 +306,20 @@ fn leads_before_it_has_caught_up() -> Plan {
                 span_ms: 4_000,
             },
         ),
-        // The last node is given up within 20 ms of this.
+        // The last node is given up within 20 ms of this. The cut outlasts the election, or a retransmission would deliver the commit.
         (
             2_850,
             Fault::CutLink {
                 from: leader,
                 to: next,
-                span_ms: 1_000,
+                span_ms: 4_000,
             },
         ),
         (
             3_000,
             Fault::SlowDisk {
                 target: Target::Replica(next),
-                sync_us_max: 1_000_000,
+                sync_us_max: 500_000,
                 span_ms: 4_000,
             },
         ),
