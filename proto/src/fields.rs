@@ -21,7 +21,7 @@ use crate::image::Variant;
 use crate::job::Job;
 use crate::json_archive::{self, archive_as_json};
 use crate::link::{Port, Template};
-use crate::service::ServiceOptions;
+use crate::service_options::ServiceOptions;
 use crate::setting::Sealed;
 use crate::ssh::SshKey;
 use crate::stall::{QuietRanks, Stall};

@@ -43,6 +43,7 @@ pub mod preemption;
 pub mod rejection;
 pub mod reservation;
 pub mod service;
+mod service_options;
 pub mod setting;
 pub mod silence;
 pub mod ssh;

@@ -4,7 +4,6 @@
 
 mod action;
 mod event;
-mod options;
 mod probation;
 mod settings;
 mod traffic;
@@ -20,7 +19,6 @@ pub use self::event::{
     InstanceChanged, ServiceConfigured, ServiceDeleted, ServiceKeyChanged, ServiceMetered, ServiceScaled,
     ServiceStatusChanged,
 };
-pub use self::options::{Access, ORIGINS_MAX, ScalingSignal, ServiceOptions};
 pub use self::probation::Probation;
 pub use self::settings::{HealthCheck, Schedule, ServiceSettings};
 pub use self::traffic::{
@@ -32,6 +30,7 @@ use crate::fields::Fields;
 use crate::id::{Digest, Fence, LeaseId, Name, ProjectId, ReservationId, TenantId, TokenId, ZoneId};
 use crate::json_archive::{self, archive_as_json};
 use crate::lease::CreateLease;
+pub use crate::service_options::{Access, ORIGINS_MAX, ScalingSignal, ServiceOptions};
 use crate::time::{Span, Timestamp};
 
 /// Most services of one tenant; every node keeps them in memory.

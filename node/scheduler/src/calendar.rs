@@ -81,6 +81,9 @@ pub(crate) fn only(picture: &mut Picture, state: &State, reserved: &Reserved) {
     }
 }
 
+/// The end of a service that renews its leases.
+pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
+
 /// When a lease is over for whoever asks: spot leaves for a reservation, and not for another lease.
 pub(crate) type End<'a> = &'a dyn Fn(&Lease, Timestamp) -> Timestamp;
 
@@ -135,9 +138,7 @@ pub(crate) fn later(
     end: End<'_>,
 ) -> Option<Timestamp> {
     let leases = state.live_leases().filter(|lease| lease.placement.is_some());
-    let ends = leases
-        .map(|lease| end(lease, now))
-        .filter(|at| *at < crate::reserve::NEVER);
+    let ends = leases.map(|lease| end(lease, now)).filter(|at| *at < NEVER);
     let reserved = state.reservations.values().map(|one| one.made.window.until);
     let begins: BTreeSet<Timestamp> = ends.chain(reserved).filter(|at| *at > window.from).collect();
     let each = begins.len().div_ceil(BEGINS_TRIED_MAX).max(1);

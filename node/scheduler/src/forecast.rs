@@ -14,10 +14,11 @@ use holdfast_proto::time::Timestamp;
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::state::Lease;
 
+use crate::calendar::NEVER;
 use crate::cluster_view::Picture;
 use crate::demand::Demand;
 use crate::limits::Limits;
-use crate::reserve::{NEVER, after, end_for, ends, fewest};
+use crate::reserve::{after, end_for, ends, fewest};
 use crate::{calendar, request};
 
 /// Leases at most that are looked at: each takes a dozen looks at all nodes.

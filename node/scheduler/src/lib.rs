@@ -38,7 +38,6 @@ pub mod reserve;
 mod retention;
 mod room;
 mod services;
-mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

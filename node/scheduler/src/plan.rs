@@ -8,6 +8,7 @@
 //! as can be, before all of that but nodes that failed. The `locality` module then moves ranks to their data.
 
 pub(crate) mod locality;
+pub(crate) mod spread;
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -46,7 +47,7 @@ pub(crate) fn find(picture: &Picture, packing: Option<&mut Packing>, ask: &Deman
         return None;
     }
     let plan = find_safest(picture, packing, ask)?;
-    let plan = crate::spread::improve(picture, ask, plan);
+    let plan = spread::improve(picture, ask, plan);
     if !plan.iter().any(|member| ask.failed_on.contains(&member.node)) {
         return Some(plan);
     }

@@ -13,8 +13,8 @@ use holdfast_storage::machine::State;
 use crate::cluster_view::Picture;
 use crate::pack::WHOLE;
 use crate::plan::find;
+use crate::plan::spread::Peers;
 use crate::reserve::Reserved;
-use crate::spread::Peers;
 use crate::{calendar, request};
 
 /// Time between two rounds, and the services in one: each costs a plan over all nodes.

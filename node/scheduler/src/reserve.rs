@@ -14,13 +14,10 @@ use holdfast_storage::machine::service::Phase;
 use holdfast_storage::machine::state::Lease;
 use holdfast_storage::machine::{Right, State};
 
-use crate::calendar::End;
+use crate::calendar::{End, NEVER};
 use crate::cluster_view::Picture;
 use crate::demand::Demand;
 use crate::plan::{Ask, find};
-
-/// The end of a service that renews its leases.
-pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
 /// Devices that are kept for a lease from some time on.
 #[derive(Debug, Clone, PartialEq, Eq)]

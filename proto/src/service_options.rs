@@ -1,4 +1,4 @@
-//! The options of a service that the frozen [`super::ServiceSettings`] lacks.
+//! The options of a service that the frozen `ServiceSettings` lacks.
 
 use serde::{Deserialize, Serialize};
 
