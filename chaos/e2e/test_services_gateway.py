@@ -63,12 +63,12 @@ def haproxy(service, directory):
             process.kill()
 
 
-def test_a_drained_gateway_fails_its_health_check_and_is_listed_only_as_the_last(cluster, service):
+def test_a_drained_gateway_fails_its_health_check_and_is_listed_last(cluster, service):
     service.create("--zone=a")
     urls = [service.url_at(node) for node in cluster.nodes]
     cluster.ok("node", "drain", "n2")
     wait(lambda: health(service, urls[2]) == (503, "draining"), "the health check")
-    assert sorted(service.show()["urls"]) == sorted(urls[:2]) and service.url_at(cluster.nodes[2]) == urls[0]
+    assert cluster.json("--address", cluster.nodes[2].address, "service", "show", service.name)["urls"] == urls
     assert service.http.get(urls[2]).is_success and health(service, urls[1]) == (200, "ok")
     for name in ("n0", "n1"):
         cluster.ok("node", "drain", name, "--detach")

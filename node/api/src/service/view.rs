@@ -21,15 +21,12 @@ use crate::event::redact::{is_entitled, redact};
 use crate::read::Reading;
 
 /// Returns one gateway of each zone. This node's comes first, because the caller is known to reach it.
-/// Draining nodes are left out, unless no other has a gateway.
+/// Draining nodes come last, and only for a zone that has no other.
 pub(super) fn gateways(state: &State, own: NodeId) -> Vec<&str> {
     let mut nodes = Vec::from_iter(state.present_nodes().filter(|node| node.status == NodeStatus::Ready));
     let url_of = |node: NodeId| state.host_of(node).and_then(|host| host.gateway.as_deref());
-    let stays = |node: NodeId| url_of(node).is_some() && !state.drains.contains_key(&node);
-    if nodes.iter().any(|node| stays(node.spec.node)) {
-        nodes.retain(|node| stays(node.spec.node));
-    }
     nodes.sort_by_key(|node| (node.spec.node != own, &node.spec.zone, node.joined));
+    nodes.sort_by_key(|node| state.drains.contains_key(&node.spec.node));
     let (mut zones, mut urls) = (BTreeSet::new(), Vec::new());
     for node in nodes {
         let url = url_of(node.spec.node).filter(|url| zones.insert(&node.spec.zone) && !urls.contains(url));
