@@ -54,7 +54,7 @@ pub(super) struct ScalingArgs {
     /// Run the fewest instances that send a response's first byte within this time [default: 2s].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "target_concurrency")]
     latency_goal: Option<Span>,
-    /// Scale on concurrency instead: add instances above this many concurrent requests on each.
+    /// Add instances above this many concurrent requests on each; unless given, only WebSockets and GET streams count [default: 8].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     target_concurrency: Option<u32>,
     /// Reject requests with 429 above this many on each instance [default: 256].
