@@ -33,6 +33,8 @@ pub(super) struct Series {
     declarers: BTreeSet<u32>,
     /// The weight files, without digits, that all its committed steps have.
     usual: Option<BTreeSet<String>>,
+    /// Whether all its committed saves in place wrote the optimizer after the model.
+    optimizer_last: Option<bool>,
     /// Since when steps have lacked one of those.
     short_since_ms: Option<u64>,
     /// The most per-process files in a step of this attempt.
@@ -61,6 +63,9 @@ impl Series {
         }
         self.marked |= proof.as_ref().is_ok_and(|proof| *proof > Proof::Plain);
         if !group.files.is_empty() && !group.is_new() {
+            for (_, is_last) in optimizers(group).filter(|_| key.step.is_none()) {
+                *self.optimizer_last.get_or_insert(true) &= is_last;
+            }
             if key.order() > self.saved {
                 let found = weights(group);
                 self.usual = Some(self.usual.take().map_or_else(|| found.clone(), |usual| &usual & &found));
@@ -87,10 +92,13 @@ impl Series {
             .and_then(|usual| usual.difference(&weights(group)).next().cloned());
         let is_stale =
             |file: &&Item<'_>| !file.is_new() && file.name().starts_with("optim") && names::is_weights(file.path());
+        // After a save that was never committed, both files are new although they are of different saves.
+        let overtaken = optimizers(group).find(|(_, is_last)| !is_last && self.optimizer_last == Some(true));
         let stale = group
             .files
             .iter()
             .find(is_stale)
+            .or(overtaken.map(|(file, _)| file))
             .filter(|_| framework::rewritten(group));
         // Numbered files cannot be set aside, and overwrite nothing.
         let waits = gang.ended || (gang.reviewed && (key.directory.is_some() || stale.is_some()));
@@ -184,6 +192,18 @@ impl Series {
             self.check_ranks(group, &ranks, proof, gang)
         }
     }
+}
+
+/// Returns each optimizer that this attempt wrote beside a model, and whether it was written after that.
+fn optimizers<'a, 'b>(group: &'a Group<'b>) -> impl Iterator<Item = (&'a Item<'b>, bool)> {
+    let written = move |prefix: &'static str| {
+        group.files.iter().filter(move |file| {
+            file.origin == Origin::Written && file.name().starts_with(prefix) && names::is_weights(file.path())
+        })
+    };
+    let place = |file: &'a Item<'b>| (file.rank, names::split(file.path()).0);
+    let models = BTreeMap::from_iter(written("model.").map(|file| (place(file), file.stat.modified_ns)));
+    written("optim").filter_map(move |file| Some((file, file.stat.modified_ns >= *models.get(&place(file))?)))
 }
 
 fn weights(group: &Group<'_>) -> BTreeSet<String> {

@@ -271,6 +271,25 @@ fn a_file_with_a_step_commits_while_later_ones_keep_coming() {
 }
 
 #[test]
+fn a_model_is_not_paired_with_the_optimizer_of_a_save_that_was_missed() {
+    const PAIR: &str = "0/model.pt 0/optim.pt";
+    let mut job = Job::new(1);
+    job.write(PAIR);
+    assert_eq!(job.after(5), PAIR);
+    job.write("0/model.pt 0/optim.pt 0/model.pt");
+    assert_eq!(job.after(5), "");
+    job.write("0/optim.pt");
+    assert_eq!(job.after(5), PAIR);
+
+    // Another job always saves its model last.
+    let mut job = Job::new(1);
+    for _ in 0..2 {
+        job.write("0/optim.pt 0/model.pt");
+        assert_eq!(job.after(5), PAIR);
+    }
+}
+
+#[test]
 fn shards_overwritten_in_place_are_never_mixed() {
     for (first, partial, rest) in [
         ("0/rank0.pt 1/rank1.pt", "0/rank0.pt", "1/rank1.pt"),
