@@ -86,7 +86,7 @@ def test_the_upload_lies_over_the_images_workspace(tenant, rental, application):
     (tenant.project / "code/covered").write_text("upload\n")
     script = """
         echo new >code/new
-        private; cat code/kept code/covered late 2>&1; head -c1 /zero || echo no-device; sleep 3600
+        private; cat code/kept code/covered late 2>&1; head -c1 /zero 2>&1 || echo no-device; sleep 3600
     """
     lease = tenant.start(script, *application, "--output=code")
     rental.prints(lease, "private\nimage\nupload\n", "no-device")
