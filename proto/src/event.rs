@@ -36,7 +36,7 @@ use crate::time::{Span, Timestamp};
 #[doc(hidden)]
 pub use crate::topic::*;
 use crate::version::of_event_tag;
-use crate::version::{FLEETS, JOBS};
+use crate::version::{FLEETS, JOBS, SELF_SERVICE};
 use crate::webhook::Webhook;
 use crate::workload::{Checkpoint, Workload};
 
@@ -960,6 +960,12 @@ impl Event {
         match self {
             Self::RequestRefused { rejection } => codes::reader_version(rejection.code()),
             Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Metrics => FLEETS,
+            Self::AccessTokenCreated(token) if token.role == crate::tenant::Role::Member => SELF_SERVICE,
+            Self::AccountSet { account, .. } if !account.members.is_empty() => SELF_SERVICE,
+            Self::SpendAlerted(alert) if matches!(alert.scope, crate::billing::account::Scope::Member(_)) => {
+                SELF_SERVICE
+            }
+            Self::LedgerPosted(entry) if entry.kind == crate::billing::ledger::Kind::TrialCredit => SELF_SERVICE,
             Self::FieldsSet(set) if set.fields.version() >= JOBS => set.fields.version(),
             Self::FieldsSet(set) if set.fields.checkpoints.is_some() => crate::version::SHARDS,
             Self::HealthWarned(warning) => warning.kind.version(),

@@ -14,6 +14,10 @@ use crate::billing::account::{Cause, Notice};
 use crate::billing::runtime::{RankReport, RunTime};
 use crate::check::CheckResult;
 use crate::checkpoint::{CheckpointSet, OutputHistory};
+use crate::customer::mail::{Contact, Mail, MailId};
+use crate::customer::member::Membership;
+use crate::customer::payment::OnlinePayment;
+use crate::customer::sign_up::{Application, Storefront};
 use crate::fleet::{HealthPolicy, Maintenance, NodeHealth};
 use crate::host::{HostFeature, HostReport};
 use crate::id::{LeaseId, Name, NodeId, ReservationId, TenantId, TokenId};
@@ -201,6 +205,30 @@ fields! {
     replaces: LeaseId = version::UNATTENDED;
     /// Lease: it gets a network namespace even outside a sandbox, so that its fixed port is free on any node.
     own_network: bool = version::UNATTENDED;
+    /// Lease, volume, service, reservation, secret, SSH key or token: the user whose it is.
+    owner: String = version::SELF_SERVICE;
+    /// Lease, volume, service or secret: all members of its tenant may use it.
+    shared: bool = version::SELF_SERVICE;
+    /// Service: the user who created each of its API keys.
+    key_owners: Vec<(TokenId, String)> = version::SELF_SERVICE;
+    /// Lease: its owner gets an email when it ends.
+    notify: bool = version::SELF_SERVICE;
+    /// Cluster: what it offers without an operator's help.
+    storefront: Box<Storefront> = version::SELF_SERVICE;
+    /// Person: their sign-up.
+    application: Box<Application> = version::SELF_SERVICE;
+    /// Tenant: the person whose sign-up created it.
+    founder: String = version::SELF_SERVICE;
+    /// Person or tenant: where email goes.
+    contact: Box<Contact> = version::SELF_SERVICE;
+    /// Member: their status and limits.
+    membership: Box<Membership> = version::SELF_SERVICE;
+    /// Payment: what its provider has reported.
+    payment: Box<OnlinePayment> = version::SELF_SERVICE;
+    /// Mail: the message.
+    mail: Box<Mail> = version::SELF_SERVICE;
+    /// Mail: the event removes the entity.
+    removed: bool = version::SELF_SERVICE;
 }
 
 impl Fields {
@@ -251,6 +279,16 @@ pub enum Entity {
     Template(Name),
     /// A tenant's SSH key.
     SshKey(TenantId, Name),
+    /// A tenant's service.
+    Service(TenantId, Name),
+    /// A person, by the name that the identity provider gives.
+    Person(String),
+    /// A user of a tenant.
+    Member(TenantId, String),
+    /// An online payment, by its reference.
+    Payment(String),
+    /// A message in the outbox.
+    Mail(MailId),
 }
 
 /// Fields of an entity were set. Those not named keep their values.

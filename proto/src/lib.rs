@@ -20,6 +20,7 @@ pub mod checkpoint;
 mod codec;
 pub mod command;
 pub mod condition;
+pub mod customer;
 pub mod device;
 pub mod displacement;
 pub mod download;

@@ -4,6 +4,7 @@
 
 use crate::checkpoint::CheckpointChange;
 use crate::command::Command;
+use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
 use crate::id::{NodeId, TenantId};
 use crate::service::ServiceAction;
@@ -120,6 +121,22 @@ fn of_service<'a>(tenant: &'a TenantId, action: &ServiceAction) -> Allowed<'a> {
     }
 }
 
+fn of_customer(action: &CustomerAction) -> Allowed<'_> {
+    use CustomerAction as Action;
+    match action {
+        Action::SetStorefront(_) | Action::Review(..) | Action::SetContact(..) => Allowed::Operator,
+        Action::SignUp(..) | Action::Enter { .. } | Action::Pay(..) | Action::Reverse { .. } | Action::MailDone(_) => {
+            Allowed::Voter
+        }
+        Action::SetMember(tenant, ..)
+        | Action::RemoveMember(tenant, _)
+        | Action::Share(tenant, ..)
+        | Action::SetAddress(tenant, _) => Allowed::TenantOf(tenant),
+        Action::MemberToken(_, token) => token.tenant.as_ref().map_or(Allowed::Operator, Allowed::TenantOf),
+        Action::SetLanguage(_) => Allowed::Bearer,
+    }
+}
+
 fn of_setting(setting: &Setting) -> Allowed<'_> {
     match setting {
         Setting::Secret { tenant, .. } | Setting::SshKey(tenant, ..) => Allowed::TenantOf(tenant),
@@ -127,6 +144,7 @@ fn of_setting(setting: &Setting) -> Allowed<'_> {
         Setting::Volume(_, action) if let VolumeAction::Report(copy, _) = &**action => Allowed::Node(copy.node),
         Setting::Volume(_, action) if let VolumeAction::ReportMirror(node, ..) = &**action => Allowed::Node(*node),
         Setting::Volume(volume, _) => Allowed::TenantOf(&volume.tenant),
+        Setting::Customer(action) => of_customer(action),
         Setting::Progress { .. } => Allowed::LeaseOwner,
         Setting::SignIn { .. } | Setting::Hold { .. } | Setting::RegistryReached(_) => Allowed::Voter,
         Setting::Downloads(node, _) | Setting::Checks(node, _) | Setting::Fleet(FleetAction::ReportQuiet(node, _)) => {
@@ -174,7 +192,7 @@ pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_vote
         (
             Allowed::TenantOf(of),
             Principal::Bearer {
-                role: Role::Tenant,
+                role: Role::Tenant | Role::Member,
                 tenant: Some(tenant),
                 ..
             },
@@ -182,7 +200,7 @@ pub fn permits(command: &Command, principal: &Principal, origin: NodeId, is_vote
         (
             Allowed::LeaseOwner,
             Principal::Bearer {
-                role: Role::Tenant,
+                role: Role::Tenant | Role::Member,
                 tenant: Some(_),
                 ..
             },

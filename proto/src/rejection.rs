@@ -11,6 +11,7 @@
 pub(crate) mod codes;
 
 use crate::billing::account::Cause;
+use crate::customer::CustomerProblem;
 use crate::id::{
     Attempt, Cursor, Epoch, Era, Generation, Incarnation, LeaseId, Name, NodeId, ReservationId, TenantId, TokenId,
 };
@@ -544,6 +545,20 @@ pub enum Rejection {
         /// Why.
         problem: Box<VolumeProblem>,
     },
+    /// A self-service command, or a member's, is not allowed.
+    #[error("{problem}")]
+    Customer {
+        /// Why.
+        problem: Box<CustomerProblem>,
+    },
+}
+
+impl From<CustomerProblem> for Rejection {
+    fn from(problem: CustomerProblem) -> Self {
+        Self::Customer {
+            problem: Box::new(problem),
+        }
+    }
 }
 
 fn device_range(min: u32, max: u32) -> String {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::billing::account::Cause;
 use crate::check::CheckResult;
+use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
 use crate::id::{Epoch, LeaseId, Name, NodeId, TenantId, TokenId};
 use crate::image::Variant;
@@ -100,6 +101,8 @@ pub enum Setting {
     Template(Name, Option<Box<Template>>),
     /// Adds or removes a tenant's SSH key, given as [`crate::ssh::SshKey::line`].
     SshKey(TenantId, Name, Option<String>),
+    /// A self-service command.
+    Customer(Box<CustomerAction>),
 }
 
 archive_as_json!(Setting, json_archive::exact);

@@ -157,6 +157,8 @@ pub enum Role {
     ReadOnly,
     /// `/metrics` and nothing else; from cluster version [`crate::version::FLEETS`].
     Metrics,
+    /// Like `tenant`, for one user's own resources and what colleagues share; from [`crate::version::SELF_SERVICE`].
+    Member,
 }
 
 /// Who issued a command, as authenticated at the edge.

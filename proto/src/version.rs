@@ -45,8 +45,10 @@ pub const ACCOUNTING: u32 = 19;
 pub const WORKSPACES: u32 = 20;
 /// Probation for revisions, replacements that keep their place, rebalancing, drains before preemption, and options of services.
 pub const UNATTENDED: u32 = 21;
+/// Sign-up, members, owners, online payments and email.
+pub const SELF_SERVICE: u32 = 22;
 /// The newest version that this build supports.
-pub const LATEST: u32 = UNATTENDED;
+pub const LATEST: u32 = SELF_SERVICE;
 
 /// What an event reader is assumed to understand unless it states a version: that of the first release.
 pub const READER_DEFAULT: u32 = TRIMMED_FRAMES;

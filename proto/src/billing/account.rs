@@ -49,6 +49,8 @@ positional! {
         Budget,
         /// A project's budget.
         Project(ProjectId),
+        /// A user's budget.
+        Member(String),
     }
 
     /// How close a limit is.
@@ -150,13 +152,19 @@ pub struct Account {
     pub projects: BTreeMap<ProjectId, Budget>,
     /// Its name and address on invoices.
     pub address: String,
+    /// Its users' monthly budgets, which stop their workloads.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<String, u64>,
 }
 
 impl Account {
     /// Whether it has a credit limit or any budget.
     #[must_use]
     pub fn is_limited(&self) -> bool {
-        self.credit_limit_micros.is_some() || self.budget.is_some() || !self.projects.is_empty()
+        self.credit_limit_micros.is_some()
+            || self.budget.is_some()
+            || !self.projects.is_empty()
+            || !self.members.is_empty()
     }
 }
 

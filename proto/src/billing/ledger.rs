@@ -57,6 +57,8 @@ positional! {
         LostWorkCredit,
         /// Takes the tax that a closed month's prices included out of its revenue.
         IncludedTax,
+        /// Credit for signing up. It pays invoices like a payment, and is booked against revenue.
+        TrialCredit,
     }
 
     /// What is billed.
@@ -190,6 +192,18 @@ positional! {
         pub tax_ppm: u32,
     }
 
+    /// Whose a lease, volume or reservation is, recorded when a month closes.
+    pub struct OwnerRecord {
+        /// The tenant.
+        pub tenant: TenantId,
+        /// The month.
+        pub month: Month,
+        /// See [`Subject::index`].
+        pub index: u64,
+        /// The user.
+        pub user: String,
+    }
+
     /// One record of the ledger's journal.
     #[serde(rename_all = "kebab-case")]
     #[cfg_attr(feature = "schema", schema(as = BillingRecord))]
@@ -200,6 +214,8 @@ positional! {
         Lease(LeaseMonth),
         /// An invoice was closed.
         Invoice(InvoiceHead),
+        /// A subject's owner.
+        Owner(OwnerRecord),
     }
 
     /// How far an import has come.
@@ -229,8 +245,20 @@ impl Kind {
     pub fn is_line(self) -> bool {
         !matches!(
             self,
-            Self::Rounding | Self::Tax | Self::IncludedTax | Self::Payment | Self::Payout
+            Self::Rounding | Self::Tax | Self::IncludedTax | Self::Payment | Self::Payout | Self::TrialCredit
         )
+    }
+}
+
+impl Subject {
+    /// Returns the index of the log entry that created it.
+    #[must_use]
+    pub fn index(self) -> Option<u64> {
+        match self {
+            Self::Lease(lease) => Some(lease.index),
+            Self::Reservation(reservation) => Some(reservation.0),
+            Self::Account => None,
+        }
     }
 }
 
@@ -292,7 +320,7 @@ impl Entry {
         let round = |micros| super::money::round(micros, &item.currency);
         let rounded_micros = match kind {
             Kind::Rounding => 0,
-            Kind::Payment | Kind::Payout => amount_micros,
+            Kind::Payment | Kind::Payout | Kind::TrialCredit => amount_micros,
             _ => round(prior_micros.saturating_add(amount_micros)).saturating_sub(round(prior_micros)),
         };
         Self {
@@ -354,6 +382,7 @@ impl Record {
             Self::Entry(entry) => entry.month,
             Self::Lease(lease) => lease.month,
             Self::Invoice(head) => head.month,
+            Self::Owner(owner) => owner.month,
         }
     }
 
@@ -363,6 +392,7 @@ impl Record {
         match self {
             Self::Entry(Entry { item, .. }) | Self::Lease(LeaseMonth { item, .. }) => &item.tenant,
             Self::Invoice(head) => &head.tenant,
+            Self::Owner(owner) => &owner.tenant,
         }
     }
 
@@ -371,7 +401,7 @@ impl Record {
     pub fn lease(&self) -> Option<LeaseId> {
         match self {
             Self::Entry(Entry { item, .. }) | Self::Lease(LeaseMonth { item, .. }) => item.lease(),
-            Self::Invoice(_) => None,
+            Self::Invoice(_) | Self::Owner(_) => None,
         }
     }
 }

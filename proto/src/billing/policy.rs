@@ -137,6 +137,9 @@ pub struct Policy {
     /// How long the volumes of a tenant that is over its credit limit are kept; unset for ever. The current policy's value counts.
     #[serde(skip_serializing_if = "is_default")]
     pub keep_unpaid: Option<Span>,
+    /// The credit that a person gets for signing up.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trial_credit_micros: Option<u64>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -205,6 +208,7 @@ impl Default for Policy {
             csv_bom: false,
             cpu: CpuTerms::default(),
             keep_unpaid: None,
+            trial_credit_micros: None,
         }
     }
 }
@@ -272,6 +276,9 @@ impl Policy {
     /// Returns the cluster version that can decode it.
     #[must_use]
     pub fn version(&self) -> u32 {
+        if self.trial_credit_micros.is_some() {
+            return crate::version::SELF_SERVICE;
+        }
         if self.cpu != CpuTerms::default() || self.keep_unpaid.is_some() {
             return WORKSPACES;
         }

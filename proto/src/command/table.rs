@@ -3,13 +3,14 @@
 use super::Command;
 use crate::checkpoint::CheckpointChange;
 use crate::condition::Condition;
+use crate::customer::CustomerAction;
 use crate::fleet::FleetAction;
 use crate::id::Name;
 use crate::lease::EndReason;
 use crate::service::{Finding, ServiceAction};
 use crate::setting::Setting;
 use crate::tenant::{Limit, Role};
-use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SERVICES, SIGN_IN, TENANCY};
+use crate::version::{FLEET_HEALTH, FLEETS, INITIAL, JOBS, LABELS, SELF_SERVICE, SERVICES, SIGN_IN, TENANCY};
 use crate::volume::{VolumeAction, VolumeName};
 
 macro_rules! command_table {
@@ -160,8 +161,13 @@ impl Command {
                 _ => None,
             },
             Self::EndLease { reason, .. } => (*reason == EndReason::NotStarted).then_some(LABELS),
+            Self::CreateAccessToken(token) if token.role == Role::Member => Some(SELF_SERVICE),
             Self::CreateAccessToken(token) => (token.role == Role::Metrics).then_some(FLEETS),
             Self::Set { setting } => match &**setting {
+                Setting::Customer(_) => Some(SELF_SERVICE),
+                Setting::OwnToken(token) | Setting::SignIn { token, .. } if token.role == Role::Member => {
+                    Some(SELF_SERVICE)
+                }
                 Setting::Secret { tenant: name, .. } | Setting::Image { name, .. } => of_json_name(name),
                 Setting::Progress { .. } => None,
                 Setting::SshKey(..) | Setting::Template(..) | Setting::Volume(..) => Some(crate::version::WORKSPACES),
@@ -180,6 +186,13 @@ impl Command {
 impl From<FleetAction> for Command {
     fn from(action: FleetAction) -> Self {
         let setting = Box::new(Setting::Fleet(action));
+        Self::Set { setting }
+    }
+}
+
+impl From<CustomerAction> for Command {
+    fn from(action: CustomerAction) -> Self {
+        let setting = Box::new(Setting::Customer(Box::new(action)));
         Self::Set { setting }
     }
 }

@@ -84,6 +84,7 @@ rejection_table! {
     ReplicasNeeded "replicas-needed";
     VolumeUnknown "volume-unknown";
     VolumeConflict "volume-conflict";
+    Customer "customer";
 }
 
 /// Returns the version that a reader needs to decode a rejection.
@@ -96,6 +97,7 @@ pub(crate) fn reader_version(code: &str) -> u32 {
         Some(60..62) => SERVICES,
         Some(62) => ACCOUNTING,
         Some(63..65) => WORKSPACES,
-        Some(65..) | None => u32::MAX,
+        Some(65) => crate::version::SELF_SERVICE,
+        Some(66..) | None => u32::MAX,
     }
 }

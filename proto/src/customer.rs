@@ -1,0 +1,79 @@
+//! Self-service: the storefront, sign-up, tenants' members, online payments and email.
+//!
+//! Everything here is stored as JSON: append members only, and skip them while unset.
+
+/// Declares types that are stored by name and public as JSON.
+macro_rules! named {
+    ($($item:item)*) => {$(
+        #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+        #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+        $item
+    )*};
+}
+
+pub mod mail;
+pub mod member;
+pub mod payment;
+mod problem;
+pub mod sign_up;
+
+use serde::{Deserialize, Serialize};
+
+use self::mail::{Contact, MailId};
+use self::member::{MemberChange, Resource};
+use self::payment::{Receipt, Reversal};
+pub use self::problem::CustomerProblem;
+use self::sign_up::{Application, Storefront};
+use crate::billing::policy::Language;
+use crate::id::TenantId;
+use crate::tenant::AccessToken;
+
+/// A self-service command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CustomerAction {
+    /// An operator replaces the storefront's settings.
+    SetStorefront(Storefront),
+    /// A voter has verified a person who signs up. The rule sets the application's status and time, and makes its tenant unique.
+    SignUp(String, Application, Contact),
+    /// An operator approves or rejects a person's application.
+    Review(String, bool),
+    /// A voter has verified a person, and issues a session's token for a tenant.
+    Enter {
+        /// The token, whose role is `tenant` or `member`.
+        token: AccessToken,
+        /// The name that the identity provider gave.
+        person: String,
+        /// A rule for the person's group grants it, rather than an invitation or a sign-up.
+        is_mapped: bool,
+        /// The verified address, and the language for a person who has none yet.
+        contact: Contact,
+    },
+    /// An administrator adds a user to a tenant, or changes one.
+    SetMember(TenantId, String, MemberChange),
+    /// An administrator issues a token with the `member` role for a user.
+    MemberToken(String, AccessToken),
+    /// An administrator removes a user, with their tokens and keys.
+    RemoveMember(TenantId, String),
+    /// Its owner or an administrator shares something with all members, or stops.
+    Share(TenantId, Resource, bool),
+    /// An administrator sets the name and address on invoices.
+    SetAddress(TenantId, String),
+    /// An operator sets an address that gets a tenant's email, beside its administrators.
+    SetContact(TenantId, Contact),
+    /// A person chooses the language of their email.
+    SetLanguage(Language),
+    /// A voter has verified the payment with this reference. Repeating it changes nothing.
+    Pay(String, Receipt),
+    /// A voter has verified a refund or dispute, which may precede its payment. Repeating it changes nothing.
+    Reverse {
+        /// The payment's reference.
+        payment: String,
+        /// Its own reference.
+        reference: String,
+        /// What the provider reports.
+        reversal: Reversal,
+    },
+    /// A voter has delivered these messages, or has given them up.
+    MailDone(Vec<MailId>),
+}

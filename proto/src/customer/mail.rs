@@ -1,0 +1,93 @@
+//! The outbox. It is replicated, so that a change of leader loses no message.
+
+use crate::billing::month::Month;
+use crate::billing::policy::Language;
+use crate::id::{Cursor, LeaseId, Name, TenantId};
+use crate::lease::EndReason;
+use crate::time::Timestamp;
+use crate::volume::UnpaidNotice;
+
+/// Messages about single jobs are dropped while so many of a tenant's wait.
+pub const OUTBOX_MAX: usize = 1_000;
+/// Most leases or volumes that one message names.
+pub const LISTED_MAX: usize = 20;
+
+named! {
+    /// Where and in which language someone gets email.
+    #[derive(Default)]
+    pub struct Contact {
+        /// An address that the identity provider has verified, or an operator has set.
+        pub email: Option<String>,
+        /// The language.
+        pub language: Language,
+    }
+
+    /// Identifies a message.
+    #[derive(PartialOrd, Ord)]
+    pub struct MailId {
+        /// The tenant that it is about.
+        pub tenant: TenantId,
+        /// The event that queued it.
+        pub cursor: Cursor,
+    }
+
+    /// What a message reports.
+    #[serde(rename_all = "kebab-case")]
+    pub enum MailTopic {
+        /// The tenant's funds last less than a day.
+        LowBalance {
+            /// What is left.
+            left_micros: i64,
+            /// The rate at which it falls.
+            micros_per_hour: u64,
+            /// The currency.
+            currency: String,
+        },
+        /// Leases were stopped for lack of funds.
+        Stopped {
+            /// The names or IDs of the first ones.
+            names: Vec<String>,
+            /// The number of the others.
+            more: u32,
+        },
+        /// Unpaid volumes will be deleted, or have been.
+        Unpaid {
+            /// The first ones.
+            volumes: Vec<UnpaidNotice>,
+            /// The number of the others.
+            more: u32,
+        },
+        /// An invoice is final.
+        Invoice {
+            /// Its month.
+            month: Month,
+            /// Its currency.
+            currency: String,
+        },
+        /// A lease that asked for this message has ended.
+        Ended {
+            /// The lease.
+            lease: LeaseId,
+            /// Its name.
+            label: Option<Name>,
+            /// Why.
+            reason: EndReason,
+            /// Its exit code.
+            exit_code: Option<i32>,
+        },
+        /// An operator has approved the sign-up.
+        Approved,
+    }
+
+    /// A message to one recipient.
+    pub struct Mail {
+        /// The address.
+        pub to: String,
+        /// The language.
+        pub language: Language,
+        /// When it was queued.
+        pub created: Timestamp,
+        /// Its content.
+        pub topic: MailTopic,
+    }
+}

@@ -1,0 +1,83 @@
+//! A tenant's users, and what they can own.
+
+use crate::id::{LeaseId, Name};
+use crate::time::Timestamp;
+use crate::volume::VolumeKind;
+
+/// Most users that a tenant can add, including removed ones.
+pub const MEMBERS_MAX: usize = 1_000;
+/// Most secrets of one member.
+pub const MEMBER_SECRETS_MAX: usize = 20;
+/// Most secrets of all members of a tenant; every node keeps them in memory.
+pub const ALL_MEMBER_SECRETS_MAX: usize = 500;
+
+named! {
+    /// Whether a user belongs to a tenant.
+    #[derive(Copy, Default)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum MembershipStatus {
+        /// They may join, and have not signed in to it.
+        #[default]
+        Invited,
+        /// They have signed in to it.
+        Active,
+        /// An administrator has removed them.
+        Removed,
+    }
+
+    /// A user of a tenant. Their budget is in the tenant's account.
+    #[derive(Default)]
+    #[non_exhaustive]
+    pub struct Membership {
+        /// Their status.
+        pub status: MembershipStatus,
+        /// They sign in with the `tenant` role, rather than `member`.
+        pub is_admin: bool,
+        /// They can sign in only while an operator's rule maps their group to the tenant.
+        pub is_mapped: bool,
+        /// Most GPUs in their leases, including those that wait.
+        pub devices_max: Option<u32>,
+        /// Their latest sign-in.
+        pub signed_in: Option<Timestamp>,
+    }
+
+    /// Changes to a user. Unset members keep their values, and the greatest number removes a limit.
+    #[derive(Default)]
+    #[non_exhaustive]
+    pub struct MemberChange {
+        /// See [`Membership::is_admin`].
+        pub is_admin: Option<bool>,
+        /// See [`Membership::devices_max`].
+        pub devices_max: Option<u32>,
+        /// The most that they may spend in a month, before tax.
+        pub budget_micros: Option<u64>,
+    }
+
+    /// Something of a tenant that can be shared.
+    #[serde(rename_all = "kebab-case")]
+    #[cfg_attr(feature = "schema", schema(as = SharedResource))]
+    pub enum Resource {
+        /// A lease with its checkpoints and outputs.
+        Lease(LeaseId),
+        /// A volume, workspace or saved image.
+        Volume(VolumeKind, Name),
+        /// A service.
+        Service(Name),
+        /// A secret, by its stored name.
+        Secret(String),
+    }
+}
+
+/// Returns the name under which a member's secret is stored, so that each member can have an `HF_TOKEN`.
+#[must_use]
+pub fn personal_secret(name: &str, user: &str) -> String {
+    format!("{name}/{user}")
+}
+
+/// Splits a secret's stored name into its variable and its member.
+#[must_use]
+pub fn split_secret(stored: &str) -> (&str, Option<&str>) {
+    stored
+        .split_once('/')
+        .map_or((stored, None), |(name, user)| (name, Some(user)))
+}
