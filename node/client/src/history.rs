@@ -4,6 +4,7 @@
 //! sentence says what is in the event and nothing that it does not prove.
 
 mod billing;
+mod customer;
 mod fields;
 mod service;
 mod volume;

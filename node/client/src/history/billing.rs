@@ -53,6 +53,7 @@ fn posted(entry: &Entry) -> String {
         Kind::Adjustment => "charged by an operator",
         Kind::Rounding => "of rounding",
         Kind::Tax => "of tax",
+        Kind::TrialCredit => "of trial credit",
         Kind::Payment => "received",
         Kind::Payout => "paid back",
     };
@@ -86,6 +87,7 @@ fn alerted(alert: &Alert) -> String {
     let what = match &alert.scope {
         Scope::Funds => "its funds".to_owned(),
         Scope::Budget => "its budget".to_owned(),
+        Scope::Member(user) => format!("the budget of {user}"),
         Scope::Project(project) => format!("the budget of project {project}"),
     };
     let (tenant, left) = (

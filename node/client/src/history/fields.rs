@@ -8,6 +8,7 @@ use holdfast_proto::fleet::StepPhase;
 pub(super) fn told(set: &FieldsSet, node: Option<String>) -> String {
     let fields = &set.fields;
     match &set.entity {
+        _ if let Some(text) = super::customer::describe(set) => text,
         Entity::Tenant(tenant) if let Some(holds) = &fields.holds => match holds.first() {
             Some(cause) => format!("new leases of {tenant} wait: {cause}"),
             None => format!("new leases of {tenant} may start again"),

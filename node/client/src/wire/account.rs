@@ -72,6 +72,9 @@ pub struct SpendLimitView {
     pub stop: bool,
     /// The level of the latest `spend-alerted` event, but never `exhausted` while something is left.
     pub level: Level,
+    /// The user of a member's budget.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 /// A list of accounts.

@@ -47,6 +47,27 @@ pub struct SecretOrder {
 pub struct SecretList {
     /// Their names.
     pub secrets: Vec<String>,
+    /// Those that have an owner or are shared.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub owned: Vec<SecretView>,
+}
+
+/// Whose a secret is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SecretView {
+    /// Its name.
+    pub name: String,
+    /// It is a member's, and stands beside others of its name.
+    pub personal: bool,
+    /// The user whose it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// All members of its tenant may use it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub shared: bool,
 }
 
 /// The variants of a catalog image.

@@ -404,6 +404,13 @@ pub struct LeaseView {
     /// When all its GPUs had last passed an active check.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus_checked_ms: Option<u64>,
+    /// The user whose it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// All members of its tenant may use it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub shared: bool,
 }
 
 /// One member of a lease's placement.

@@ -72,6 +72,8 @@ options! {
         public_ports: Vec<u16>;
         /// Templates to run beside the command, each with a link. If unset, a workspace gets the defaults of its catalog image.
         templates: Vec<holdfast_proto::id::Name>;
+        /// Sends its owner an email when it ends.
+        notify: bool => notify;
     }
 }
 

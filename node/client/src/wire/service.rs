@@ -144,6 +144,13 @@ pub struct ServiceView {
     pub cost_micros: u64,
     /// What it costs per hour now.
     pub micros_per_hour: u64,
+    /// The user whose it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// All members of its tenant may use it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub shared: bool,
 }
 
 /// One instance.
@@ -187,6 +194,9 @@ pub struct KeyView {
     pub created_ms: u64,
     /// Its requests.
     pub usage: RequestCounts,
+    /// The user whose it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 /// The requests whose rollups were committed in one minute.

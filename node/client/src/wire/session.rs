@@ -10,7 +10,7 @@ pub struct Session {
     /// Token ID (its public part).
     #[schema(value_type = String)]
     pub token: TokenId,
-    /// `operator`, `tenant`, `subscriber` or `read-only`.
+    /// `operator`, `tenant`, `member`, `subscriber` or `read-only`.
     pub role: String,
     /// The tenant that the token is bound to.
     #[schema(value_type = Option<String>)]
@@ -30,6 +30,12 @@ pub struct Session {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub parent: Option<TokenId>,
+    /// The user that it acts for: the person, or the member for whom it was issued.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// The token's note.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 /// The result of signing out.

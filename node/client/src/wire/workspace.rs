@@ -238,6 +238,13 @@ pub struct VolumeView {
     pub warnings: Vec<String>,
     /// The cluster's time of this view.
     pub as_of_ms: u64,
+    /// The user whose it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// All members of its tenant may use it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub shared: bool,
 }
 
 /// A return to the last snapshot after the loss of a node.
