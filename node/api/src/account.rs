@@ -236,11 +236,15 @@ pub(crate) fn views(
 fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
     let (kind, project) = match &gauge.scope {
         Scope::Funds => (SpendLimitKind::Funds, None),
-        Scope::Budget => (SpendLimitKind::Budget, None),
+        Scope::Budget | Scope::Member(_) => (SpendLimitKind::Budget, None),
         Scope::Project(project) => (SpendLimitKind::Budget, Some(project.clone())),
     };
     SpendLimitView {
         kind,
+        user: match &gauge.scope {
+            Scope::Member(user) => Some(user.clone()),
+            _ => None,
+        },
         project,
         limit_micros: gauge.limit_micros,
         left_micros: gauge.left_micros,

@@ -120,6 +120,8 @@ impl Archived {
     pub fn view(&self, state: &Machine) -> LeaseView {
         let (ended, requested) = (&self.ended, &self.requested);
         LeaseView {
+            owner: None,
+            shared: false,
             id: ended.lease,
             tenant: ended.tenant.clone(),
             project: ended.project.clone(),

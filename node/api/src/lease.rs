@@ -295,6 +295,8 @@ pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let requested = &lease.requested;
     let placement = lease.placement.as_ref();
     LeaseView {
+        owner: None,
+        shared: false,
         id: lease.id(),
         tenant: requested.tenant.clone(),
         project: requested.project.clone(),

@@ -11,6 +11,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use holdfast_client::wire::problem::{Problem, code};
 use holdfast_consensus::ReadError;
+use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::id::{ParseIdError, RequestId};
 use holdfast_proto::limits::TEXT_BYTES_MAX;
 use holdfast_proto::rejection::Rejection;
@@ -52,7 +53,11 @@ impl Failure {
 
     /// The rules refused a command, at a log index; or the edge refused it the same way, before it was proposed.
     pub fn refused(rejection: Rejection, index: Option<u64>) -> Self {
-        let mut failure = Self::new(status_of(&rejection), rejection.code(), rejection.to_string());
+        let code = match &rejection {
+            Rejection::Customer { problem } => problem.code(),
+            other => other.code(),
+        };
+        let mut failure = Self::new(status_of(&rejection), code, rejection.to_string());
         if matches!(
             rejection,
             Rejection::RequestTooOld { .. } | Rejection::RequestFromFuture { .. }
@@ -198,6 +203,15 @@ impl From<HistoryError> for Failure {
 /// The HTTP status of a rejection: what kind of mistake it is.
 pub fn status_of(rejection: &Rejection) -> StatusCode {
     match rejection {
+        Rejection::Customer { problem } => match **problem {
+            CustomerProblem::ApplicationUnknown | CustomerProblem::MemberUnknown => StatusCode::NOT_FOUND,
+            CustomerProblem::SignUpClosed
+            | CustomerProblem::SignUpDomain
+            | CustomerProblem::InvitationsOff
+            | CustomerProblem::AdministratorOnly
+            | CustomerProblem::OwnerOnly => StatusCode::FORBIDDEN,
+            _ => StatusCode::CONFLICT,
+        },
         Rejection::OriginNotAllowed { .. } => StatusCode::FORBIDDEN,
         Rejection::TokenExpired { .. }
         | Rejection::TokenUsed { .. }

@@ -31,7 +31,10 @@ pub(crate) struct ListQuery {
 pub(crate) async fn list(caller: Caller, reading: Reading, Query(of): Query<ListQuery>) -> Result<Response, Failure> {
     let secrets = reading.state.secrets_of(&tenant_of(&caller, of.tenant)?);
     let secrets = secrets.into_iter().map(|(name, _)| name.to_owned()).collect();
-    Ok(reading.answer(&SecretList { secrets }))
+    Ok(reading.answer(&SecretList {
+        secrets,
+        owned: Vec::new(),
+    }))
 }
 
 /// Sets a secret. Running workloads keep the old value until they restart.

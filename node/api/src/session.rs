@@ -72,6 +72,8 @@ fn describe(api: &Api, caller: &Caller) -> Session {
     let access = state.access_tokens.get(&caller.token);
     let person = state.person_of(caller.token);
     Session {
+        user: None,
+        note: None,
         token: caller.token,
         role: access_role_word(caller.role).to_owned(),
         tenant: caller.tenant.clone(),

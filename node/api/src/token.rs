@@ -196,12 +196,14 @@ pub fn access_role_word(role: Role) -> &'static str {
         Role::Subscriber => "subscriber",
         Role::ReadOnly => "read-only",
         Role::Metrics => "metrics",
+        Role::Member => "member",
     }
 }
 
 fn access(state: &Machine, access: &Access, now: u64) -> TokenView {
     let token = &access.token;
     TokenView {
+        owner: None,
         id: token.token,
         kind: "access".to_owned(),
         role: access_role_word(token.role).to_owned(),
@@ -223,6 +225,7 @@ fn join(state: &Machine, join: &Join, now: u64) -> TokenView {
     let used = uses_left.map_or(join.used_by.is_some(), |left| left == 0);
     let role: NodeRole = join.token.role;
     TokenView {
+        owner: None,
         id: join.token.token,
         kind: "join".to_owned(),
         role: role_word(role).to_owned(),

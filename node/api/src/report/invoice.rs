@@ -60,7 +60,7 @@ impl Source {
         ledger.visit(month, &scope, |record| match record {
             Record::Entry(entry) => entries.push(entry),
             Record::Invoice(closed) => head = closed,
-            Record::Lease(_) => {}
+            Record::Lease(_) | Record::Owner(_) => {}
         })?;
         let used: BTreeSet<&str> = entries.iter().map(|entry| entry.item.currency.as_str()).collect();
         let earlier = books.statements().filter(|(of, own, ..)| *of < month && *own == tenant);
@@ -111,7 +111,7 @@ impl Source {
             false => sum(of(Kind::Tax).map(|entry| entry.amount_micros)),
         };
         let gross_micros = subtotal_micros.saturating_add(tax_micros);
-        let is_payment = |entry: &&Entry| matches!(entry.kind, Kind::Payment | Kind::Payout);
+        let is_payment = |entry: &&Entry| matches!(entry.kind, Kind::Payment | Kind::Payout | Kind::TrialCredit);
         let payments: Vec<_> = self.entries.iter().filter(is_payment).map(payment).collect();
         let paid = sum(payments.iter().map(|payment| payment.amount_micros));
         let closing_balance_micros = sum([self.opening_balance_micros, paid, gross_micros.saturating_neg()]);

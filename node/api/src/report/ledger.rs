@@ -37,6 +37,7 @@ impl Scope {
             Record::Entry(entry) => self.has(&entry.item),
             Record::Lease(lease) => self.has(&lease.item),
             Record::Invoice(head) => self.has_tenant(&head.tenant),
+            Record::Owner(owner) => self.has_tenant(&owner.tenant),
         }
     }
 }

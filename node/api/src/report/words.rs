@@ -115,6 +115,7 @@ fn names(kind: Kind) -> (&'static str, &'static str) {
         Kind::Rounding => ("rounding", "Rounding"),
         Kind::Tax => ("tax", "Tax"),
         Kind::Payment => ("payment", "Payment"),
+        Kind::TrialCredit => ("trial-credit", "Trial credit"),
         Kind::Payout => ("payout", "Payout"),
     }
 }

@@ -70,6 +70,8 @@ pub(super) fn of(
             reason,
         });
     Some(ServiceView {
+        owner: None,
+        shared: false,
         name: name.name.clone(),
         tenant: name.tenant.clone(),
         project: service.project.clone(),
@@ -107,6 +109,7 @@ pub(super) fn of(
 
 fn keys(service: &Service) -> Vec<KeyView> {
     let keys = service.keys.iter().map(|(id, key)| KeyView {
+        owner: None,
         id: *id,
         note: key.note.clone(),
         created_ms: key.created.0,

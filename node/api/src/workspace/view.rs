@@ -104,6 +104,8 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         .filter(|_| is_workspace)
         .map(|why| format!("preempted: {why}"));
     let mut view = VolumeView {
+        owner: None,
+        shared: false,
         name: name.name.clone(),
         tenant: name.tenant.clone(),
         kind: name.kind,
