@@ -11,6 +11,7 @@ use holdfast_proto::billing::account::Account;
 use holdfast_proto::billing::policy::{Policy, TariffChange};
 use holdfast_proto::checkpoint::CheckpointChange;
 use holdfast_proto::condition::Condition;
+use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::fields::{Entity, Fields, FieldsSet};
 use holdfast_proto::fleet::HealthWarning;
 use holdfast_proto::frame;
@@ -36,7 +37,7 @@ macro_rules! with_type {
             $name, $type => $body;
             Account Action CheckpointChange Entity Fields FieldsSet HealthWarning InstanceChanged Policy Service ServiceAction
             ServiceConfigured ServiceDeleted ServiceKeyChanged ServiceMetered ServiceName ServiceScaled ServiceStatusChanged
-            Setting TariffChange UnpaidNotice VolumeName VolumeProblem
+            Setting TariffChange UnpaidNotice VolumeName VolumeProblem CustomerProblem
         )
     };
     ($name:expr, $type:ident => $body:expr; $($known:ident)*) => {
