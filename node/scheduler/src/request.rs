@@ -226,7 +226,9 @@ fn quota_left(state: &State, lease: &Lease) -> u32 {
         let others = tenant.held.saturating_sub(lease.devices).saturating_add(reserved);
         tenant.quota.devices_max.saturating_sub(others)
     });
-    left.max(lease.devices)
+    // Only an elastic lease can outgrow what its owner's limit has admitted.
+    let own = (lease.requested.request.devices_max > lease.devices).then(|| state.owner_quota(lease.id()));
+    left.min(own.flatten().unwrap_or(u32::MAX)).max(lease.devices)
 }
 
 /// Whether other leases yield to this one. One whose launches keep failing would preempt them for nothing, again and again.

@@ -35,6 +35,7 @@ use holdfast_proto::time::{Span, Timestamp};
 pub(super) use self::journal::{Blob, SEGMENT_KIND, Segment};
 use self::tally::Tally;
 use super::map::Map;
+use super::state::Usage;
 
 /// Declares values that are stored in snapshots, whose layout is frozen once released.
 macro_rules! stored {
@@ -70,6 +71,9 @@ macro_rules! book_maps {
         $each!(23, closings);
         $each!(24, numbers);
         $each!(25, series);
+        $each!(26, owners);
+        $each!(27, user_spend);
+        $each!(28, user_usage);
     };
 }
 pub(super) use book_maps;
@@ -117,6 +121,12 @@ pub struct Books {
     pub(super) numbers: Map<(Month, TenantId, String), String>,
     /// The last counter after each prefix of those numbers.
     pub(super) series: Map<String, u64>,
+    /// By the log index that created the lease, volume or reservation.
+    pub(super) owners: Map<u64, Arc<Owner>>,
+    /// The open month's lines, by tenant, user and currency.
+    pub(super) user_spend: Map<(TenantId, String, String), i64>,
+    /// What each user of a tenant has had lately, for their fair share.
+    pub(super) user_usage: Map<(TenantId, String), Usage>,
 }
 
 stored! {
@@ -129,6 +139,12 @@ stored! {
         pub forgotten_before: Cursor,
         pub imported: ImportPosition,
         pub scheduled: Option<Arc<TariffChange>>,
+    }
+
+    pub(super) struct Owner {
+        pub tenant: TenantId,
+        pub user: Option<String>,
+        pub is_shared: bool,
     }
 
     /// A model's floating spot price.
@@ -319,6 +335,11 @@ impl Books {
         })
     }
 
+    pub(super) fn user_key(&self, index: u64) -> Option<(TenantId, String)> {
+        let owner = self.owners.get(&index)?;
+        Some((owner.tenant.clone(), owner.user.clone()?))
+    }
+
     pub(super) fn tab(&self, lease: LeaseId) -> Tab {
         self.tabs.get(&lease).copied().unwrap_or_default()
     }
@@ -361,10 +382,19 @@ impl Books {
             match entry.kind {
                 Kind::Refund => add(&mut totals.refunds_micros, amount),
                 Kind::Tax => add(&mut totals.tax_micros, amount),
-                Kind::Payment | Kind::Payout => add(&mut totals.paid_micros, amount.saturating_neg()),
+                Kind::Payment | Kind::Payout | Kind::TrialCredit => {
+                    add(&mut totals.paid_micros, amount.saturating_neg())
+                }
                 _ => {}
             }
         });
+        if let Some((tenant, user)) = entry.item.subject.index().and_then(|index| self.user_key(index))
+            && Some(entry.month) == self.month()
+        {
+            update(&mut self.user_spend, (tenant, user, currency.clone()), |sum| {
+                add(sum, amount)
+            });
+        }
         if let Some(project) = &entry.item.project
             && Some(entry.month) == self.month()
         {

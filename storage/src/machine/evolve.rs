@@ -11,6 +11,7 @@ mod index;
 mod lease;
 mod node;
 mod outage;
+mod owner;
 mod placement;
 mod request;
 mod reservation;
@@ -146,8 +147,10 @@ impl State {
     }
 
     pub(super) fn set_fields(&mut self, set: &FieldsSet) {
+        owner::fold(self, set);
         let checkpoints = set.fields.checkpoints.as_ref();
         let removed = set.fields.secret.as_ref().is_some_and(|secret| secret.data.is_empty())
+            || set.fields.removed == Some(true)
             || set.fields.ssh_key.as_ref().is_some_and(|key| key.line.is_empty())
             || set.fields.template.as_ref().is_some_and(|app| app.command.is_empty())
             || set.fields.volume.as_ref().is_some_and(|volume| volume.deleted);

@@ -40,7 +40,9 @@ impl State {
                 self.leases.contains_key(lease) || self.fields.contains_key(entity) || self.is_revision(*lease)
             }
             Entity::Tenant(tenant) | Entity::Secret(tenant, _) => self.tenants.contains_key(tenant),
-            Entity::SshKey(tenant, _) => self.tenants.contains_key(tenant),
+            Entity::Person(_) | Entity::Payment(_) | Entity::Mail(_) => true,
+            Entity::Service(tenant, name) => self.services_of(tenant).any(|(service, _)| service.name == *name),
+            Entity::SshKey(tenant, _) | Entity::Member(tenant, _) => self.tenants.contains_key(tenant),
             Entity::Volume(volume) => self.tenants.contains_key(&volume.tenant),
             Entity::Image(_) | Entity::Template(_) | Entity::Cluster => true,
             Entity::Token(token) => self.join_tokens.contains_key(token) || self.access_tokens.contains_key(token),

@@ -198,6 +198,30 @@ impl State {
         (NEXT, true)
     }
 
+    /// Orders a tenant's leases of one class by the rule for tenants, applied to its users. `None` if it has no members.
+    fn turns(&self, class: u16, tenant: &TenantId, from: LeaseId, now: Timestamp) -> Option<Vec<LeaseId>> {
+        self.members_of(tenant).find(|(_, member)| !member.is_admin)?;
+        let weight_of = |user: &str| {
+            self.books
+                .user_usage
+                .get(&(tenant.clone(), user.to_owned()))
+                .map_or(0, |usage| usage.weight(now))
+        };
+        // Leases without an owner count as those of one more user.
+        let owned: u128 = self.members_of(tenant).map(|(user, _)| weight_of(user)).sum();
+        let mut weights = BTreeMap::from([(None, self.usage_of(tenant).weight(now).saturating_sub(owned))]);
+        let queued = self.index.queues.iter_from(&(class, tenant.clone(), from));
+        let mut turns = Vec::new();
+        for ((.., id), ()) in queued.take_while(|(key, ())| key.0 == class && key.1 == *tenant) {
+            let user = self.owner_of(id.index);
+            let weight = weights.entry(user).or_insert_with(|| user.map_or(0, weight_of));
+            turns.push((*weight, *id));
+            *weight += u128::from(self.leases.get(id).map_or(0, |lease| lease.devices)) * HELD_MS;
+        }
+        turns.sort_unstable();
+        Some(turns.into_iter().map(|(_, id)| id).collect())
+    }
+
     /// Puts the others of one priority: always the tenant's next that stands back least. Returns whether the order wants
     /// more.
     fn race<'a>(
@@ -210,13 +234,20 @@ impl State {
         order: &mut Order,
     ) -> bool {
         let asks = |tenant: &TenantId| next.is_some_and(|(of, asking)| of == class && asking == tenant);
-        let runner = |weight: u128, tenant: &'a TenantId, from: LeaseId| -> Option<Runner<'a>> {
+        let mut turns: BTreeMap<_, _> = tenants
+            .iter()
+            .filter_map(|tenant| Some((*tenant, self.turns(class, tenant, young, now)?.into_iter())))
+            .collect();
+        let mut runner = |weight: u128, tenant: &'a TenantId, from: LeaseId| -> Option<Runner<'a>> {
             let mut from = self.index.queues.iter_from(&(class, tenant.clone(), from));
             let own = from
                 .next()
                 .map(|(key, ())| key)
                 .filter(|key| key.0 == class && key.1 == *tenant);
-            let id = own.map(|key| key.2).or_else(|| asks(tenant).then_some(NEXT))?;
+            let id = turns
+                .get_mut(tenant)
+                .map_or(own.map(|key| key.2), Iterator::next)
+                .or_else(|| asks(tenant).then_some(NEXT))?;
             Some(Reverse((weight, id, tenant)))
         };
         let mut runners: BinaryHeap<Runner<'a>> = tenants

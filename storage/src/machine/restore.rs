@@ -71,6 +71,11 @@ impl State {
             usage.change(usage.devices, 0, state.applied.stamp);
             state.usage.insert(tenant, usage);
         }
+        for key in self.books.user_usage.keys() {
+            super::billing::update(&mut state.books.user_usage, key.clone(), |usage| {
+                usage.change(usage.devices, 0, self.applied.stamp)
+            });
+        }
         state.empty_stores(state.applied.stamp);
         state.books.attempts = Map::default();
         state.reindex();

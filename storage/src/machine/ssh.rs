@@ -21,6 +21,7 @@ impl State {
         // The leases, which are most of the entities, sort before this one.
         const BEFORE: Entity = Entity::Cluster;
         let entities = self.fields.iter_from(&BEFORE);
+        let entities = entities.take_while(|(entity, _)| !matches!(entity, Entity::Person(_)));
         entities.filter_map(|(entity, fields)| match entity {
             Entity::SshKey(tenant, name) => Some((tenant, name, fields.ssh_key.as_deref()?)),
             _ => None,
@@ -33,7 +34,7 @@ impl State {
     pub fn ssh_key_token(&self, tenant: &TenantId, key: &SshKey, now: Timestamp) -> Option<&Access> {
         let is_valid = |access: &&Access| {
             let token = &access.token;
-            let is_own = token.role == Role::Tenant && token.tenant.as_ref() == Some(tenant);
+            let is_own = matches!(token.role, Role::Tenant | Role::Member) && token.tenant.as_ref() == Some(tenant);
             (is_own || token.role == Role::Operator) && !access.revoked && token.expires.is_none_or(|at| at > now)
         };
         let Some(person) = key.person.as_deref() else {

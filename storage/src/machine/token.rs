@@ -34,7 +34,7 @@ impl State {
             return false;
         };
         let person = self.person_of(bearer).filter(|_| self.parent_of(bearer).is_none());
-        let is_within = own.token.role == Role::Tenant
+        let is_within = (own.token.role == Role::Tenant || [own.token.role, theirs.token.role] == [Role::Member; 2])
             && theirs.token.role != Role::Operator
             && own.token.tenant == theirs.token.tenant;
         self.parent_of(other) == Some(bearer)

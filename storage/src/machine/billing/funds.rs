@@ -10,10 +10,13 @@ use holdfast_proto::tariff::affordable;
 use holdfast_proto::time::{Span, Timestamp};
 
 use super::tally::Tally;
-use crate::machine::state::State;
+use crate::machine::state::{Lease, State};
 
 /// Funds that last less than this are low.
 const LOW_RUNWAY: Span = Span::seconds(86_400);
+
+/// The project and the user whose budgets a charge counts against.
+pub(in crate::machine) type Spender<'a> = (Option<&'a ProjectId>, Option<&'a str>);
 
 /// One limit of a tenant, in the current currency.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,9 +40,14 @@ impl Gauge {
         affordable(self.left_micros.max(0).unsigned_abs(), self.micros_per_hour)
     }
 
-    /// Whether it limits the workloads of this project.
-    pub(in crate::machine) fn binds(&self, project: Option<&ProjectId>) -> bool {
-        self.stops && !matches!(&self.scope, Scope::Project(own) if Some(own) != project)
+    /// Whether it limits the workloads of this project and user.
+    pub(in crate::machine) fn binds(&self, (project, user): Spender<'_>) -> bool {
+        self.stops
+            && match &self.scope {
+                Scope::Project(own) => Some(own) == project,
+                Scope::Member(own) => Some(own.as_str()) == user,
+                Scope::Funds | Scope::Budget => true,
+            }
     }
 
     /// Returns its level at this moment, whatever the last alert was.
@@ -73,7 +81,7 @@ pub struct Funds {
     pub gauges: Vec<Gauge>,
 }
 
-/// What is in flight for a tenant or a project.
+/// What is in flight for a tenant, a project or a user.
 #[derive(Debug, Clone, Copy, Default)]
 struct Flow {
     accrued: i128,
@@ -85,7 +93,7 @@ struct Flow {
     gross_rate: i128,
 }
 
-type Flows = BTreeMap<(TenantId, Option<ProjectId>), Flow>;
+type Flows = BTreeMap<(TenantId, Scope), Flow>;
 
 fn narrow(micros: i128) -> i64 {
     i64::try_from(micros).unwrap_or(if micros < 0 { i64::MIN } else { i64::MAX })
@@ -120,18 +128,31 @@ impl State {
             .unwrap_or_default()
     }
 
+    pub(in crate::machine) fn spender<'a>(&'a self, lease: &'a Lease) -> Spender<'a> {
+        (lease.requested.project.as_ref(), self.owner_of(lease.id().index))
+    }
+
     fn flows(&self, at: Timestamp, accruals: &[Entry], of: &dyn Fn(&TenantId) -> bool) -> Flows {
         let (mut flows, currency) = (Flows::new(), self.currency(self.cluster.tariff));
-        let mut add = |tenant: &TenantId, project: &Option<ProjectId>, change: &dyn Fn(&mut Flow)| {
-            change(flows.entry((tenant.clone(), None)).or_default());
-            if project.is_some() {
-                change(flows.entry((tenant.clone(), project.clone())).or_default());
-            }
-        };
+        let mut add =
+            |tenant: &TenantId, project: &Option<ProjectId>, index: Option<u64>, change: &dyn Fn(&mut Flow)| {
+                let user = index
+                    .and_then(|index| self.owner_of(index))
+                    .map(|user| Scope::Member(user.to_owned()));
+                for scope in [Some(Scope::Funds), project.clone().map(Scope::Project), user]
+                    .into_iter()
+                    .flatten()
+                {
+                    change(flows.entry((tenant.clone(), scope)).or_default());
+                }
+            };
         for entry in accruals.iter().filter(|entry| entry.item.currency == currency) {
-            add(&entry.item.tenant, &entry.item.project, &|flow| {
-                flow.accrued += i128::from(entry.amount_micros)
-            });
+            add(
+                &entry.item.tenant,
+                &entry.item.project,
+                entry.item.subject.index(),
+                &|flow| flow.accrued += i128::from(entry.amount_micros),
+            );
         }
         for lease in self.placed_leases().chain(self.requeued_leases()) {
             let requested = &lease.requested;
@@ -143,7 +164,7 @@ impl State {
                 let held = self.holdback(lease, at);
                 let tax = self.books.tax_at(&requested.tenant, lease.id().index);
                 let rate = if lease.meter.runs() { i128::from(rate) } else { 0 };
-                add(&requested.tenant, &requested.project, &|flow| {
+                add(&requested.tenant, &requested.project, Some(lease.id().index), &|flow| {
                     flow.reserved += i128::from(held);
                     flow.rate += rate;
                     flow.gross_reserved += tax.gross(held.into());
@@ -155,7 +176,7 @@ impl State {
             let (made, rate) = (&reserved.made, self.served_rate(reserved, at));
             if of(&made.tenant) && self.reservation_currency(made.reservation) == currency {
                 let tax = self.books.tax_at(&made.tenant, made.reservation.0);
-                add(&made.tenant, &made.project, &|flow| {
+                add(&made.tenant, &made.project, Some(made.reservation.0), &|flow| {
                     flow.rate += i128::from(rate);
                     flow.gross_rate += tax.gross(rate.into());
                 });
@@ -171,13 +192,8 @@ impl State {
 
     fn funds_from(&self, tenant: &TenantId, at: Timestamp, flows: &Flows, draft: &Tally) -> Funds {
         let (books, currency) = (&self.books, self.currency(self.cluster.tariff));
-        let flow_of = |project: Option<&ProjectId>| {
-            flows
-                .get(&(tenant.clone(), project.cloned()))
-                .copied()
-                .unwrap_or_default()
-        };
-        let (account, flow) = (books.account(tenant), flow_of(None));
+        let flow_of = |scope| flows.get(&(tenant.clone(), scope)).copied().unwrap_or_default();
+        let (account, flow) = (books.account(tenant), flow_of(Scope::Funds));
         let posted = i128::from(
             books
                 .statement(books.month().unwrap_or_default(), tenant, currency)
@@ -216,21 +232,22 @@ impl State {
             let posted = books
                 .project_spend
                 .get(&(tenant.clone(), project.clone(), currency.to_owned()));
-            let flow = flow_of(Some(project));
+            (Scope::Project(project.clone()), posted, budget.micros, budget.stop)
+        });
+        let users = account.members.iter().map(|(user, micros)| {
+            let key = (tenant.clone(), user.clone(), currency.to_owned());
+            (Scope::Member(user.clone()), books.user_spend.get(&key), *micros, true)
+        });
+        let parts = projects.chain(users).map(|(scope, posted, micros, stops)| {
+            let flow = flow_of(scope.clone());
             let used = i128::from(posted.copied().unwrap_or(0)) + flow.accrued + flow.reserved;
-            gauge(
-                Scope::Project(project.clone()),
-                budget.micros,
-                used,
-                flow.rate,
-                budget.stop,
-            )
+            gauge(scope, micros, used, flow.rate, stops)
         });
         Funds {
             balance_micros: narrow(settled - invoiced),
             spent_micros: narrow(spent),
             micros_per_hour: narrow(flow.rate).unsigned_abs(),
-            gauges: funds.into_iter().chain(budget).chain(projects).collect(),
+            gauges: funds.into_iter().chain(budget).chain(parts).collect(),
         }
     }
 }

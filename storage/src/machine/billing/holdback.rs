@@ -162,7 +162,7 @@ impl State {
 
     /// Returns what a lease may still cost before tax, with `own_micros` that are held back for it, and the limit that says so.
     pub(in crate::machine) fn headroom(&self, lease: &Lease, funds: &Funds, own_micros: u64) -> Option<(u64, Cause)> {
-        let (tenant, project) = (&lease.requested.tenant, lease.requested.project.as_ref());
+        let tenant = &lease.requested.tenant;
         let tax = self.books.tax_at(tenant, lease.id().index);
         let left = |gauge: &Gauge| {
             let (left, whole) = (i128::from(gauge.left_micros), i128::from(WHOLE_PPM));
@@ -172,7 +172,7 @@ impl State {
             };
             (u64::try_from(left + i128::from(own_micros)).unwrap_or(0), cause)
         };
-        let binding = funds.gauges.iter().filter(|gauge| gauge.binds(project));
+        let binding = funds.gauges.iter().filter(|gauge| gauge.binds(self.spender(lease)));
         binding.map(left).min_by_key(|(left, _)| *left)
     }
 
@@ -234,9 +234,7 @@ impl State {
             return None;
         }
         let gauges = self.funds_of(tenant, at).gauges;
-        let binding = gauges
-            .iter()
-            .filter(|gauge| gauge.binds(lease.requested.project.as_ref()));
+        let binding = gauges.iter().filter(|gauge| gauge.binds(self.spender(lease)));
         let runway = binding.filter_map(Gauge::runway).min()?;
         Some(Span(runway.0.saturating_add(self.short_of_minimum(lease, at).0)))
     }

@@ -240,6 +240,7 @@ impl Books {
                 Record::Entry(entry) => entry.month = segment.month,
                 Record::Lease(lease) => lease.month = segment.month,
                 Record::Invoice(head) => head.month = segment.month,
+                Record::Owner(owner) => owner.month = segment.month,
             }
         }
         // The invoices of a month that has reopened are void.

@@ -8,7 +8,7 @@ use holdfast_proto::billing::policy::{Policy, SPOT_FLOOR_PPM, billed_grace};
 use holdfast_proto::condition::share_of;
 use holdfast_proto::device::ModelName;
 use holdfast_proto::fields::Entity;
-use holdfast_proto::id::{ProjectId, ReservationId, TenantId};
+use holdfast_proto::id::{ReservationId, TenantId};
 use holdfast_proto::lease::{EndReason, Plan};
 use holdfast_proto::placement::Allocation;
 use holdfast_proto::rejection::Rejection;
@@ -111,7 +111,7 @@ impl State {
             Some(months) => {
                 let parts = self.billed_reserved(allocations).into_iter().map(|(model, milli)| {
                     let one = self.commitment_price(&model, months);
-                    Ok((one.ok_or(Rejection::PriceUnknown { model })?, milli))
+                    Ok::<_, Rejection>((one.ok_or(Rejection::PriceUnknown { model })?, milli))
                 });
                 total(parts.collect::<Result<Vec<_>, _>>()?)
             }
@@ -178,7 +178,7 @@ impl State {
     pub(in crate::machine) fn blocked(
         &self,
         tenant: &TenantId,
-        project: Option<&ProjectId>,
+        (project, user): super::funds::Spender<'_>,
         free: bool,
     ) -> Option<Cause> {
         let account = self.books.accounts.get(tenant)?;
@@ -191,7 +191,8 @@ impl State {
             Status::Active if exhausted(Scope::Funds) => Some(Cause::Funds),
             Status::Active => {
                 let spent = (account.budget.is_some_and(|budget| budget.stop) && exhausted(Scope::Budget))
-                    || hard_project.is_some_and(|project| exhausted(Scope::Project(project.clone())));
+                    || hard_project.is_some_and(|project| exhausted(Scope::Project(project.clone())))
+                    || user.is_some_and(|user| exhausted(Scope::Member(user.to_owned())));
                 spent.then_some(Cause::Budget)
             }
         }
@@ -206,7 +207,7 @@ impl State {
     #[must_use]
     pub fn account_hold(&self, lease: &Lease) -> Option<Cause> {
         let (requested, is_free) = (&lease.requested, self.is_uncharged(lease));
-        let blocked = self.blocked(&requested.tenant, requested.project.as_ref(), is_free);
+        let blocked = self.blocked(&requested.tenant, self.spender(lease), is_free);
         blocked.or_else(|| {
             // A lease that has run gets its GPUs back, and a service its instances.
             let mut holds = self

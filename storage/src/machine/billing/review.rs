@@ -122,8 +122,7 @@ impl State {
         let lease = self
             .writer_of(volume)
             .filter(|_| volume.name.kind == VolumeKind::Workspace)?;
-        let (tenant, project) = (&lease.requested.tenant, lease.requested.project.as_ref());
-        let cause = self.blocked(tenant, project, self.is_uncharged(lease))?;
+        let cause = self.blocked(&lease.requested.tenant, self.spender(lease), self.is_uncharged(lease))?;
         (lease.end_reason().is_none() && !lease.holds_gpus()).then_some(Step::Stop(lease.id(), cause, now))
     }
 
@@ -160,10 +159,7 @@ impl State {
             Status::Active if self.is_uncharged(lease) => return None,
             Status::Active => {}
         }
-        let gauges = funds?
-            .gauges
-            .iter()
-            .filter(|gauge| gauge.binds(lease.requested.project.as_ref()));
+        let gauges = funds?.gauges.iter().filter(|gauge| gauge.binds(self.spender(lease)));
         let cause = |gauge: &Gauge| {
             if gauge.scope == Scope::Funds {
                 Cause::Funds

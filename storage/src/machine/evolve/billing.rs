@@ -335,6 +335,7 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
         Scope::Funds => account.credit_limit_micros.is_some(),
         Scope::Budget => account.budget.is_some(),
         Scope::Project(project) => account.projects.contains_key(project),
+        Scope::Member(user) => account.members.contains_key(user),
     };
     for key in books
         .levels
@@ -348,6 +349,7 @@ fn account_set(state: &mut State, tenant: &TenantId, account: &Account) {
 }
 
 fn closed(state: &mut State, month: Month, next: Month, at: Timestamp) {
+    super::owner::close_month(state, month);
     let (end, policy) = (state.books.month_end(month), state.current_policy().clone());
     let next_start = state.books.month_start(next);
     let mut records: Vec<Record> = state.lease_months(end).map(Record::Lease).collect();

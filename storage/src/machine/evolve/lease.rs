@@ -161,6 +161,7 @@ fn ended(state: &mut State, lease: LeaseId, reason: EndReason, record: &EventRec
     let had = known.placement.as_ref().map_or(0, Placement::devices);
     hold(state, &tenant, devices, 0);
     have(state, &tenant, had, 0, record.at);
+    super::owner::count_devices(state, lease, had, 0, record.at);
     state.change_lease(lease, |lease| {
         lease.enter(LeaseStatus::Ended(reason), record.at);
         lease.earlier.clear();

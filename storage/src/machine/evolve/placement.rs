@@ -111,6 +111,7 @@ fn committed(state: &mut State, lease: LeaseId, placement: Placement) {
     let had = known.placement.as_ref().map_or(0, Placement::devices);
     hold(state, &tenant, before, now);
     have(state, &tenant, had, now, placement.granted);
+    super::owner::count_devices(state, lease, had, now, placement.granted);
     state.displaced.remove(&lease);
     let epoch = placement.epoch;
     for member in &placement.members {

@@ -68,7 +68,7 @@ impl State {
         }
         let mut by_owner: BTreeMap<Option<Entity>, Vec<RequestName>> = BTreeMap::new();
         for (principal, names) in by_principal {
-            by_owner.entry(self.owner_of(principal)).or_default().extend(names);
+            by_owner.entry(self.requester_of(principal)).or_default().extend(names);
         }
         let mut owners = Vec::from_iter(by_owner);
         owners.sort_by_key(|(_, names)| names.len());
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Returns whose share of the memory a principal uses: its tenant's, its node's, or the operators'.
-    fn owner_of(&self, principal: u64) -> Option<Entity> {
+    fn requester_of(&self, principal: u64) -> Option<Entity> {
         let Some(access) = self.access_tokens.get(&TokenId(principal)) else {
             return self
                 .nodes
@@ -110,7 +110,7 @@ impl State {
     /// Returns the time up to which a principal's requests were forgotten early.
     pub(in super::super) fn requests_floor_ms(&self, principal: u64) -> u64 {
         let own = self
-            .owner_of(principal)
+            .requester_of(principal)
             .and_then(|owner| self.fields_of(&owner).requests_floor);
         own.map_or(0, |floor| floor.0).max(self.cluster.requests_floor_ms)
     }

@@ -164,6 +164,7 @@ impl Rewind {
             self.clamp(drain.drained.iter_mut().chain([&mut drain.since]));
         });
         each(&mut state.usage, |usage| self.clamp([&mut usage.at]));
+        each(&mut state.books.user_usage, |usage| self.clamp([&mut usage.at]));
         each(&mut state.sizes, |size| self.clamp([&mut size.asked]));
     }
 

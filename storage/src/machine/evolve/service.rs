@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::service::{RequestCounts, Service, ServiceConfigured};
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::UNATTENDED;
@@ -15,7 +16,12 @@ const DECISIONS_KEPT: usize = 32;
 pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let Some(name) = record.event.service() else { return };
     match &record.event {
-        Event::ServiceDeleted(_) => return drop(state.services.remove(name)),
+        Event::ServiceDeleted(_) => {
+            state
+                .fields
+                .remove(&Entity::Service(name.tenant.clone(), name.name.clone()));
+            return drop(state.services.remove(name));
+        }
         Event::ServiceConfigured(configured) if !state.services.contains_key(name) => {
             state
                 .services

@@ -1,6 +1,7 @@
 //! An instance's claim on GPUs: how long it keeps them, how it gives them up, and who inherits them.
 
 use holdfast_proto::condition;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Epoch, LeaseId};
 use holdfast_proto::service::{InstanceTemplate, Service};
 use holdfast_proto::time::{Span, Timestamp};
@@ -36,8 +37,17 @@ impl State {
     #[must_use]
     pub fn missing_secret<'a>(&self, service: &'a Service, revision: u32) -> Option<&'a String> {
         let template = &service.revision(revision)?.template;
+        let tenant = &template.lease.tenant;
+        let is_same = |other: &Service| {
+            other.revision(revision).map(|one| one.index) == service.revision(revision).map(|one| one.index)
+        };
+        let named = self.services_of(tenant).find(|(_, other)| is_same(other));
+        let owner = named.and_then(|(name, _)| {
+            self.ownership(&Entity::Service(tenant.clone(), name.name.clone()))
+                .owner
+        });
         let mut secrets = template.fields.job.as_ref()?.secrets.iter();
-        secrets.find(|name| self.secret(&template.lease.tenant, name).is_none())
+        secrets.find(|name| self.secret_for(tenant, owner, name).is_none())
     }
 
     /// Returns the service that has a lease as an instance.

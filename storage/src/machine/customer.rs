@@ -1,0 +1,116 @@
+//! Queries over the storefront, people, tenants' members, online payments and the outbox.
+
+use holdfast_proto::customer::mail::{Contact, Mail, MailId};
+use holdfast_proto::customer::member::Membership;
+use holdfast_proto::customer::payment::OnlinePayment;
+use holdfast_proto::customer::sign_up::{Application, Storefront};
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::{Cursor, LeaseId, TenantId};
+
+use super::State;
+
+#[doc(hidden)]
+impl State {
+    /// Returns the storefront's settings, if an operator has set any.
+    #[must_use]
+    pub fn storefront(&self) -> Option<&Storefront> {
+        self.fields_of(&Entity::Cluster).storefront.as_deref()
+    }
+
+    /// Returns a person's sign-up.
+    #[must_use]
+    pub fn application_of(&self, person: &str) -> Option<&Application> {
+        self.fields_of(&Entity::Person(person.to_owned()))
+            .application
+            .as_deref()
+    }
+
+    /// Returns all sign-ups, by person.
+    pub fn applications(&self) -> impl Iterator<Item = (&str, &Application)> {
+        let people = self
+            .fields
+            .iter_from(&Entity::Person(String::new()))
+            .map_while(|(entity, fields)| match entity {
+                Entity::Person(person) => Some((person.as_str(), fields)),
+                _ => None,
+            });
+        people.filter_map(|(person, fields)| Some((person, fields.application.as_deref()?)))
+    }
+
+    /// Returns where a person gets email.
+    #[must_use]
+    pub fn contact_of(&self, person: &str) -> Option<&Contact> {
+        self.fields_of(&Entity::Person(person.to_owned())).contact.as_deref()
+    }
+
+    /// Returns a user of a tenant, also a removed one.
+    #[must_use]
+    pub fn membership(&self, tenant: &TenantId, user: &str) -> Option<&Membership> {
+        self.fields_of(&Entity::Member(tenant.clone(), user.to_owned()))
+            .membership
+            .as_deref()
+    }
+
+    /// Returns a tenant's users by name, including removed ones.
+    pub fn members_of<'a>(&'a self, tenant: &'a TenantId) -> impl Iterator<Item = (&'a str, &'a Membership)> {
+        let entities = self.fields.iter_from(&Entity::Member(tenant.clone(), String::new()));
+        entities.map_while(move |(entity, fields)| match entity {
+            Entity::Member(of, user) if of == tenant => Some((user.as_str(), fields.membership.as_deref()?)),
+            _ => None,
+        })
+    }
+
+    /// Whether people whom a tenant invites can sign in through the identity provider.
+    #[must_use]
+    pub fn may_invite(&self, tenant: &TenantId) -> bool {
+        self.tenant_fields(tenant).founder.is_some() || self.storefront().is_some_and(|settings| settings.invitations)
+    }
+
+    /// Returns the GPUs in a user's leases, including those that wait. It looks at every live lease.
+    #[must_use]
+    pub fn devices_of_user(&self, tenant: &TenantId, user: &str) -> u32 {
+        let own = self
+            .live_leases()
+            .filter(|lease| lease.requested.tenant == *tenant && self.owner_of(lease.id().index) == Some(user));
+        own.map(|lease| lease.devices).fold(0, u32::saturating_add)
+    }
+
+    /// Returns how many more GPUs a user's limit allows; `None` without one.
+    #[must_use]
+    pub fn devices_left_for(&self, tenant: &TenantId, user: Option<&str>) -> Option<u32> {
+        let most = self.membership(tenant, user?)?.devices_max?;
+        Some(most.saturating_sub(self.devices_of_user(tenant, user?)))
+    }
+
+    /// Returns the size to which its owner's limit lets a lease grow.
+    #[must_use]
+    pub fn owner_quota(&self, id: LeaseId) -> Option<u32> {
+        let lease = self.leases.get(&id)?;
+        let left = self.devices_left_for(&lease.requested.tenant, self.owner_of(id.index))?;
+        Some(left.saturating_add(lease.devices))
+    }
+
+    /// Returns all online payments, by reference.
+    pub fn payments(&self) -> impl Iterator<Item = (&str, &OnlinePayment)> {
+        self.fields
+            .iter_from(&Entity::Payment(String::new()))
+            .map_while(|(entity, fields)| match entity {
+                Entity::Payment(reference) => Some((reference.as_str(), fields.payment.as_deref()?)),
+                _ => None,
+            })
+    }
+
+    /// Returns a tenant's undelivered messages, oldest first.
+    pub fn outbox_of<'a>(&'a self, tenant: &'a TenantId) -> impl Iterator<Item = (&'a MailId, &'a Mail)> {
+        let first = Entity::Mail(MailId {
+            tenant: tenant.clone(),
+            cursor: Cursor::default(),
+        });
+        self.fields
+            .iter_from(&first)
+            .map_while(move |(entity, fields)| match entity {
+                Entity::Mail(id) if id.tenant == *tenant => Some((id, fields.mail.as_deref()?)),
+                _ => None,
+            })
+    }
+}
