@@ -109,6 +109,11 @@ fn check_policy(draft: &Draft, policy: &Policy) -> Result<(), Rejection> {
     shape::text("name of the tax", &policy.tax_name)?;
     account::check_address("seller", &policy.seller)?;
     shape::level(draft.level(), policy.version(), "this tariff")?;
+    shape::within(
+        "trial credit in micro-units",
+        policy.trial_credit_micros.unwrap_or(0),
+        0..=CAP_MICROS_MAX,
+    )?;
     let limit = policy.new_tenant_credit_limit_micros.unwrap_or(0);
     shape::within("credit limit in micro-units", limit, 0..=CAP_MICROS_MAX)?;
     for price in [policy.cpu.core_micros_per_hour, policy.cpu.gib_micros_per_hour] {

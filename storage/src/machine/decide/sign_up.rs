@@ -1,0 +1,169 @@
+//! Decides the storefront's settings, and sign-ups. One log entry creates a tenant with all its restrictions.
+
+use holdfast_proto::billing::account::Account;
+use holdfast_proto::billing::ledger::{Entry, Item, Kind};
+use holdfast_proto::billing::money::signed;
+use holdfast_proto::customer::CustomerProblem;
+use holdfast_proto::customer::mail::{Contact, MailTopic};
+use holdfast_proto::customer::member::{Membership, MembershipStatus};
+use holdfast_proto::customer::sign_up::{
+    Application, ApplicationStatus, DOMAINS_MAX, PENDING_MAX, SIGN_UPS_PER_HOUR, SignUpMode, Storefront,
+};
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tenant::Quota;
+use holdfast_proto::time::Span;
+
+use super::super::State;
+use super::super::draft::Draft;
+use super::{account, fees, fields, job, mail, member, shape, token};
+
+/// Leaves room in a name for the number that makes it unique.
+const TENANT_BYTES_MAX: usize = 48;
+const IDENTITIES_MAX: usize = 4;
+
+pub(super) fn set_storefront(draft: &mut Draft, settings: &Storefront) -> Result<(), Rejection> {
+    shape::text("name", &settings.name)?;
+    shape::within("number of domains", settings.domains.len(), 0..=DOMAINS_MAX)?;
+    for text in settings.domains.iter().chain(&settings.support) {
+        shape::text("address", text)?;
+    }
+    for url in settings.url.iter().chain(&settings.terms_url) {
+        shape::text("URL", url)?;
+        if !url.starts_with("https://") {
+            return Err(shape::out_of_range("URL", url, "an https:// address"));
+        }
+    }
+    fields::change(draft, Entity::Cluster, |fields| {
+        fields.storefront = Some(Box::new(settings.clone()))
+    });
+    Ok(())
+}
+
+pub(super) fn apply(draft: &mut Draft, person: &str, asked: &Application, contact: &Contact) -> Result<(), Rejection> {
+    let state = draft.state();
+    if state.application_of(person).is_some() {
+        return Ok(());
+    }
+    let settings = state
+        .storefront()
+        .filter(|settings| settings.sign_up != SignUpMode::Off)
+        .ok_or(CustomerProblem::SignUpClosed)?;
+    token::check_person(person)?;
+    mail::check_contact(contact)?;
+    shape::within(
+        "bytes of the tenant's name",
+        asked.tenant.as_str().len(),
+        1..=TENANT_BYTES_MAX,
+    )?;
+    shape::within("number of identities", asked.identities.len(), 1..=IDENTITIES_MAX)?;
+    let domain = contact.email.as_ref().and_then(|email| email.rsplit_once('@'));
+    if !settings.domains.is_empty()
+        && !domain.is_some_and(|(_, domain)| settings.domains.contains(&domain.to_ascii_lowercase()))
+    {
+        return Err(CustomerProblem::SignUpDomain.into());
+    }
+    // The distance counts, so that applications from a clock jump do not block sign-up after its correction.
+    let recent = state
+        .applications()
+        .filter(|(_, other)| other.created.0.abs_diff(draft.at().0) < Span::seconds(3_600).0);
+    let pending = state
+        .applications()
+        .filter(|(_, other)| other.status == ApplicationStatus::Pending);
+    let is_open = settings.sign_up == SignUpMode::Open;
+    if recent.count() >= settings.sign_ups_per_hour.unwrap_or(SIGN_UPS_PER_HOUR) as usize
+        || (pending.count() >= PENDING_MAX && !is_open)
+    {
+        return Err(CustomerProblem::SignUpBusy.into());
+    }
+    let mut application = asked.clone();
+    (application.status, application.created) = (ApplicationStatus::Pending, draft.at());
+    mail::set_contact(draft, Entity::Person(person.to_owned()), contact.clone());
+    if is_open {
+        approve(draft, person, &mut application);
+    }
+    store(draft, person, application);
+    Ok(())
+}
+
+pub(super) fn review(draft: &mut Draft, person: &str, is_approved: bool) -> Result<(), Rejection> {
+    let open = draft
+        .state()
+        .application_of(person)
+        .filter(|application| application.status != ApplicationStatus::Approved);
+    let mut application = open.ok_or(CustomerProblem::ApplicationUnknown)?.clone();
+    application.status = ApplicationStatus::Rejected;
+    if is_approved {
+        approve(draft, person, &mut application);
+        mail::to_administrators(draft, &application.tenant, &MailTopic::Approved);
+    }
+    store(draft, person, application);
+    Ok(())
+}
+
+fn store(draft: &mut Draft, person: &str, application: Application) {
+    fields::change(draft, Entity::Person(person.to_owned()), |fields| {
+        fields.application = Some(Box::new(application))
+    });
+}
+
+fn approve(draft: &mut Draft, person: &str, application: &mut Application) {
+    let (state, policy) = (draft.state(), draft.state().current_policy());
+    let had_trial = state.applications().any(|(_, other)| {
+        other.status == ApplicationStatus::Approved
+            && other
+                .identities
+                .iter()
+                .any(|identity| application.identities.contains(identity))
+    });
+    let (tenant, uid) = (unused_name(state, &application.tenant), job::next_uid(state));
+    let trial = policy
+        .trial_credit_micros
+        .filter(|micros| *micros > 0 && !had_trial)
+        .map(|micros| {
+            let item = Item::account(tenant.clone(), state.currency(state.cluster.tariff).to_owned());
+            Entry::new(
+                item,
+                state.books.month().unwrap_or_default(),
+                Kind::TrialCredit,
+                draft.at(),
+                0,
+                -signed(micros),
+            )
+        });
+    let quota = Quota {
+        devices_max: policy.new_tenant_devices_max.unwrap_or(u32::MAX),
+    };
+    draft.emit(Event::TenantSet {
+        tenant: tenant.clone(),
+        quota,
+    });
+    // Two events, because older subscribers can read the first.
+    fields::change(draft, Entity::Tenant(tenant.clone()), |fields| {
+        (fields.sandboxed, fields.uid) = (Some(true), Some(uid))
+    });
+    fields::change(draft, Entity::Tenant(tenant.clone()), |fields| {
+        (fields.fractions, fields.founder) = (Some(false), Some(person.to_owned()))
+    });
+    let (mut account, mut founder) = (Box::<Account>::default(), Membership::default());
+    account.credit_limit_micros = Some(0);
+    draft.emit(Event::AccountSet {
+        tenant: tenant.clone(),
+        account,
+    });
+    fees::post(draft, trial);
+    account::review(draft, Some(&tenant));
+    (founder.status, founder.is_admin) = (MembershipStatus::Active, true);
+    member::store(draft, &tenant, person, founder);
+    (application.tenant, application.status) = (tenant, ApplicationStatus::Approved);
+}
+
+fn unused_name(state: &State, wanted: &TenantId) -> TenantId {
+    let numbered = (2..=u32::MAX).filter_map(|number| format!("{wanted}-{number}").parse().ok());
+    let mut names = [wanted.clone()].into_iter().chain(numbered);
+    names
+        .find(|name| !state.tenants.contains_key(name))
+        .expect("there are fewer tenants than numbers")
+}
