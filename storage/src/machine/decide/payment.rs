@@ -1,0 +1,115 @@
+//! Decides online payments. The ledger follows from the set of reports, whatever their order and number.
+
+use holdfast_proto::billing::account::{Movement, REFERENCE_BYTES_MAX, Transaction};
+use holdfast_proto::billing::ledger::{Entry, Item, Kind};
+use holdfast_proto::billing::money::signed;
+use holdfast_proto::customer::payment::{OnlinePayment, REVERSALS_MAX, Receipt, Reversal};
+use holdfast_proto::fields::Entity;
+use holdfast_proto::limits::CAP_MICROS_MAX;
+use holdfast_proto::rejection::Rejection;
+
+use super::super::draft::Draft;
+use super::{account, fees, fields, shape};
+
+fn load(draft: &Draft, reference: &str) -> Result<OnlinePayment, Rejection> {
+    check_reference(reference)?;
+    let fields = draft.state().fields_of(&Entity::Payment(reference.to_owned()));
+    Ok(fields.payment.as_deref().cloned().unwrap_or_default())
+}
+
+fn check_reference(reference: &str) -> Result<(), Rejection> {
+    shape::within("bytes of the reference", reference.len(), 1..=REFERENCE_BYTES_MAX)?;
+    shape::text("reference", reference)
+}
+
+pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Result<(), Rejection> {
+    let mut payment = load(draft, reference)?;
+    let Receipt {
+        tenant,
+        micros,
+        currency,
+        note,
+    } = receipt.clone();
+    if payment
+        .receipt
+        .is_some_and(|known| (known.micros, &known.tenant, &known.currency) == (micros, &tenant, &currency))
+    {
+        return Ok(());
+    }
+    let transaction = Transaction {
+        tenant,
+        movement: Movement::Payment,
+        micros,
+        currency,
+        reference: reference.to_owned(),
+        note,
+    };
+    account::transact(draft, &transaction, None)?;
+    payment.receipt = Some(receipt.clone());
+    payment
+        .reversals
+        .retain(|_, reversal| reversal.currency == receipt.currency);
+    settle(draft, reference, payment);
+    Ok(())
+}
+
+pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &Reversal) -> Result<(), Rejection> {
+    let mut payment = load(draft, of)?;
+    check_reference(reference)?;
+    shape::within("amount in micro-units", reversal.micros, 1..=CAP_MICROS_MAX)?;
+    shape::within("bytes of the currency", reversal.currency.len(), 3..=3)?;
+    if let Some(receipt) = payment
+        .receipt
+        .as_ref()
+        .filter(|receipt| receipt.currency != reversal.currency)
+    {
+        return Err(shape::out_of_range("currency", &reversal.currency, &receipt.currency));
+    }
+    let known = payment
+        .reversals
+        .entry(reference.to_owned())
+        .or_insert_with(|| reversal.clone());
+    known.is_returned |= reversal.is_returned;
+    shape::within("number of refunds", payment.reversals.len(), 1..=REVERSALS_MAX)?;
+    settle(draft, of, payment);
+    Ok(())
+}
+
+/// Posts the reversals that the ledger lacks. The money has left already, so they may overdraw the account.
+fn settle(draft: &mut Draft, of: &str, payment: OnlinePayment) {
+    if let Some(receipt) = &payment.receipt {
+        let (books, mut entries) = (&draft.state().books, Vec::new());
+        let mut add = |kind, micros, reference: String, note: &str| {
+            if !books.references.contains_key(&reference) {
+                let item = Item::account(receipt.tenant.clone(), receipt.currency.clone());
+                let entry = Entry::new(item, books.month().unwrap_or_default(), kind, draft.at(), 0, micros);
+                entries.push(Entry {
+                    reference,
+                    note: format!("{note} {of}"),
+                    ..entry
+                });
+            }
+        };
+        for (reference, reversal) in &payment.reversals {
+            let [taken, returned] = if reversal.is_dispute {
+                ["Dispute of", "Closed dispute of"]
+            } else {
+                ["Refund of", "Failed refund of"]
+            };
+            add(Kind::Payout, signed(reversal.micros), reference.clone(), taken);
+            if reversal.is_returned {
+                add(
+                    Kind::Payment,
+                    -signed(reversal.micros),
+                    format!("{reference}/returned"),
+                    returned,
+                );
+            }
+        }
+        fees::post(draft, entries);
+        account::review(draft, Some(&receipt.tenant));
+    }
+    fields::change(draft, Entity::Payment(of.to_owned()), |fields| {
+        fields.payment = Some(Box::new(payment))
+    });
+}
