@@ -1,0 +1,223 @@
+//! Queues email in the log entry that causes it.
+
+use std::collections::BTreeMap;
+
+use holdfast_proto::billing::account::{Alert, Cause, Level, Scope};
+use holdfast_proto::billing::policy::Language;
+use holdfast_proto::customer::CustomerProblem;
+use holdfast_proto::customer::mail::{Contact, LISTED_MAX, Mail, MailId, MailTopic, OUTBOX_MAX};
+use holdfast_proto::customer::member::MembershipStatus;
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::volume::UnpaidStage;
+
+use super::super::State;
+use super::super::draft::Draft;
+use super::{fields, shape};
+
+/// RFC 5321's limit.
+const ADDRESS_BYTES_MAX: usize = 254;
+
+pub(super) fn check_contact(contact: &Contact) -> Result<(), Rejection> {
+    contact.email.iter().try_for_each(|email| {
+        shape::within("bytes of the email address", email.len(), 3..=ADDRESS_BYTES_MAX)?;
+        shape::text("email address", email)
+    })
+}
+
+pub(super) fn set_contact(draft: &mut Draft, entity: Entity, contact: Contact) {
+    fields::change(draft, entity, |fields| fields.contact = Some(Box::new(contact)));
+}
+
+fn is_on(state: &State) -> bool {
+    state.storefront().is_some_and(|settings| settings.email)
+}
+
+/// An invitation alone gives no address, or any tenant could send email to any person.
+fn address_of<'a>(state: &'a State, tenant: &TenantId, user: &str) -> Option<&'a Contact> {
+    let is_active = state.membership(tenant, user)?.status == MembershipStatus::Active;
+    state.contact_of(user).filter(|_| is_active)
+}
+
+fn administrators<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
+    let users = state.members_of(tenant).filter(|(_, member)| member.is_admin);
+    let contacts = users.filter_map(|(user, _)| address_of(state, tenant, user));
+    contacts.chain(state.tenant_fields(tenant).contact.as_deref()).collect()
+}
+
+/// The owner of a lease, or the tenant's address for a lease without one.
+fn requester<'a>(state: &'a State, tenant: &TenantId, owner: Option<&str>) -> Option<&'a Contact> {
+    let contact = match owner {
+        Some(user) => address_of(state, tenant, user),
+        None => state.tenant_fields(tenant).contact.as_deref(),
+    };
+    contact.filter(|contact| contact.email.is_some())
+}
+
+pub(super) fn check_reachable(draft: &Draft, tenant: &TenantId) -> Result<(), Rejection> {
+    let contact = requester(draft.state(), tenant, draft.owner.as_deref()).filter(|_| is_on(draft.state()));
+    contact.map(drop).ok_or(CustomerProblem::NoEmail.into())
+}
+
+pub(super) fn to_administrators(draft: &mut Draft, tenant: &TenantId, topic: &MailTopic) {
+    if is_on(draft.state()) {
+        let mut batch = Batch::default();
+        batch.add(tenant, administrators(draft.state(), tenant), topic);
+        batch.emit(draft);
+    }
+}
+
+/// Queues the messages that follow from a decision's events.
+pub(super) fn queue(draft: &mut Draft) {
+    if is_on(draft.state()) {
+        let mut batch = Batch::default();
+        draft.events().for_each(|event| batch.follow(draft.state(), event));
+        batch.emit(draft);
+    }
+}
+
+/// One decision's messages, by tenant and address.
+#[derive(Default)]
+struct Batch(BTreeMap<(TenantId, String), (Language, Vec<MailTopic>)>);
+
+impl Batch {
+    fn follow<'a>(&mut self, state: &'a State, event: &'a Event) {
+        let with_owner = |tenant: &'a TenantId, owner: Option<&str>| {
+            administrators(state, tenant)
+                .into_iter()
+                .chain(requester(state, tenant, owner))
+        };
+        match event {
+            Event::SpendAlerted(alert)
+                if alert.scope == Scope::Funds && matches!(alert.level, Level::Low | Level::Critical) =>
+            {
+                self.add(
+                    &alert.tenant,
+                    administrators(state, &alert.tenant),
+                    &low_balance(state, alert),
+                );
+            }
+            Event::LeaseEnding {
+                lease: id,
+                reason: EndReason::Capped,
+            } if let Some(lease) = state.leases.get(id) => {
+                if state
+                    .notice_of(lease)
+                    .is_some_and(|notice| notice.cause == Some(Cause::Funds) && notice.stop <= state.applied.stamp)
+                {
+                    let (tenant, label) = (&lease.requested.tenant, lease.requested.label.as_ref());
+                    let names = vec![label.map_or_else(|| id.to_string(), ToString::to_string)];
+                    self.add(
+                        tenant,
+                        with_owner(tenant, state.owner_of(id.index)),
+                        &MailTopic::Stopped { names, more: 0 },
+                    );
+                }
+            }
+            Event::VolumeUnpaid(notice) if notice.stage != UnpaidStage::Cancelled => {
+                let (tenant, volumes) = (&notice.volume.tenant, vec![(**notice).clone()]);
+                let owner = state.ownership(&Entity::Volume(notice.volume.clone())).owner;
+                self.add(
+                    tenant,
+                    with_owner(tenant, owner),
+                    &MailTopic::Unpaid { volumes, more: 0 },
+                );
+            }
+            Event::MonthClosed { month, .. } => {
+                for (month, tenant, currency, _) in state.books.statements().filter(|(of, ..)| of == month) {
+                    let currency = currency.to_owned();
+                    self.add(
+                        tenant,
+                        administrators(state, tenant),
+                        &MailTopic::Invoice { month, currency },
+                    );
+                }
+            }
+            &Event::LeaseEnded {
+                lease,
+                reason,
+                exit_code,
+            } if let Some(ended) = state.leases.get(&lease) => {
+                let (tenant, label) = (&ended.requested.tenant, ended.requested.label.clone());
+                if state.lease_fields(lease).notify == Some(true)
+                    && state.outbox_of(tenant).nth(OUTBOX_MAX - 1).is_none()
+                {
+                    let topic = MailTopic::Ended {
+                        lease,
+                        label,
+                        reason,
+                        exit_code,
+                    };
+                    self.add(tenant, requester(state, tenant, state.owner_of(lease.index)), &topic);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn add<'a>(&mut self, tenant: &TenantId, recipients: impl IntoIterator<Item = &'a Contact>, topic: &MailTopic) {
+        let addresses = recipients
+            .into_iter()
+            .filter_map(|contact| Some((contact.email.clone()?, contact.language)));
+        for (address, language) in BTreeMap::from_iter(addresses) {
+            let (_, topics) = self
+                .0
+                .entry((tenant.clone(), address))
+                .or_insert((language, Vec::new()));
+            if !topics.iter_mut().any(|earlier| merge(earlier, topic)) {
+                topics.push(topic.clone());
+            }
+        }
+    }
+
+    fn emit(self, draft: &mut Draft) {
+        for ((tenant, to), (language, topics)) in self.0 {
+            for topic in topics {
+                let id = MailId {
+                    tenant: tenant.clone(),
+                    cursor: draft.cursor(),
+                };
+                let mail = Mail {
+                    to: to.clone(),
+                    language,
+                    created: draft.at(),
+                    topic,
+                };
+                fields::change(draft, Entity::Mail(id), |fields| fields.mail = Some(Box::new(mail)));
+            }
+        }
+    }
+}
+
+fn low_balance(state: &State, alert: &Alert) -> MailTopic {
+    let gauges = state.funds_of(&alert.tenant, state.applied.stamp).gauges;
+    let funds = gauges.iter().find(|gauge| gauge.scope == Scope::Funds);
+    MailTopic::LowBalance {
+        left_micros: alert.left_micros,
+        micros_per_hour: funds.map_or(0, |gauge| gauge.micros_per_hour),
+        currency: alert.currency.clone(),
+    }
+}
+
+/// Joins two lists of one kind, so that a thousand stopped leases make one message.
+fn merge(earlier: &mut MailTopic, topic: &MailTopic) -> bool {
+    fn extend<T: Clone>(list: &mut Vec<T>, more: &mut u32, added: &[T]) {
+        match list.len() < LISTED_MAX {
+            true => list.extend_from_slice(added),
+            false => *more += 1,
+        }
+    }
+    match (earlier, topic) {
+        (MailTopic::Stopped { names, more }, MailTopic::Stopped { names: added, .. }) => extend(names, more, added),
+        (MailTopic::Unpaid { volumes, more }, MailTopic::Unpaid { volumes: added, .. })
+            if volumes[0].stage == added[0].stage =>
+        {
+            extend(volumes, more, added)
+        }
+        _ => return false,
+    }
+    true
+}
