@@ -11,6 +11,7 @@ mod billing;
 mod check;
 mod checkpoint;
 mod cluster;
+mod customer;
 mod device;
 mod displace;
 mod drain;
@@ -21,8 +22,12 @@ mod gang;
 mod job;
 mod lease;
 mod link;
+mod mail;
 mod maintenance;
+mod member;
 mod node;
+mod owner;
+mod payment;
 mod placement;
 mod preempt;
 mod refund;
@@ -32,6 +37,7 @@ mod runtime;
 mod service;
 mod settle;
 mod shape;
+mod sign_up;
 mod ssh;
 mod stall;
 mod subscription;
@@ -51,10 +57,13 @@ use super::draft::Draft;
 /// Decides one command.
 pub(super) fn decide(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejection> {
     access::check(draft, envelope)?;
+    owner::authorize(draft, envelope)?;
     fields::check(draft, &envelope.command)?;
     let (command, fields) = envelope.command.split();
     route(draft, envelope, command, fields)?;
     fields::store(draft, command, fields);
+    owner::store(draft, &envelope.principal, command);
+    mail::queue(draft);
     Ok(())
 }
 
@@ -131,6 +140,7 @@ fn route(draft: &mut Draft, envelope: &Envelope, command: &Command, fields: &Fie
 fn route_setting(draft: &mut Draft, envelope: &Envelope, setting: &Setting) -> Result<(), Rejection> {
     let (who, project) = (&envelope.principal, envelope.project.as_ref());
     match setting {
+        Setting::Customer(action) => customer::decide(draft, who, action),
         Setting::Fleet(action) => fleet::decide(draft, action),
         Setting::Volume(name, action) => volume::decide(draft, project, name, action),
         _ => job::set(draft, who, setting),

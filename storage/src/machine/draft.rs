@@ -28,6 +28,8 @@ pub(super) struct Draft<'a> {
     records: Vec<Arc<EventRecord>>,
     /// How many of the records were there before the decision.
     begun: usize,
+    /// The user who will own what the command creates.
+    pub(super) owner: Option<String>,
 }
 
 impl<'a> Draft<'a> {
@@ -46,6 +48,7 @@ impl<'a> Draft<'a> {
             at,
             request,
             begun: records.len(),
+            owner: None,
             records,
         }
     }
@@ -81,6 +84,11 @@ impl<'a> Draft<'a> {
     /// Whether the decision has no events so far.
     pub(super) fn is_empty(&self) -> bool {
         self.records.len() == self.begun
+    }
+
+    /// The decision's events so far.
+    pub(super) fn events(&self) -> impl Iterator<Item = &Event> {
+        self.records[self.begun..].iter().map(|record| &record.event)
     }
 
     /// Ends the decision; gives its events.

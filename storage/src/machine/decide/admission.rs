@@ -75,7 +75,7 @@ pub(super) fn admit(
     project: Option<&ProjectId>,
     micros: Option<u64>,
 ) -> Result<(), Rejection> {
-    let state = draft.state();
+    let (state, spender) = (draft.state(), (project, draft.owner.as_deref()));
     let short = |micros: u64| {
         // The alerts are current within a second, which spares most requests a pass over the running leases.
         let limited = state
@@ -83,14 +83,14 @@ pub(super) fn admit(
             .accounts
             .get(tenant)
             .is_some_and(|account| account.is_limited());
-        if !limited || (micros == 0 && state.blocked(tenant, project, false).is_none()) {
+        if !limited || (micros == 0 && state.blocked(tenant, spender, false).is_none()) {
             return None;
         }
         let mut gauges = state
             .funds_of(tenant, draft.at())
             .gauges
             .into_iter()
-            .filter(|gauge| gauge.binds(project));
+            .filter(|gauge| gauge.binds(spender));
         gauges.find_map(|gauge| match gauge.scope {
             Scope::Funds => {
                 (i128::from(gauge.left_micros) <= state.with_tax(tenant, micros.into())).then_some(Cause::Funds)
@@ -98,7 +98,7 @@ pub(super) fn admit(
             _ => (gauge.left_micros <= signed(micros)).then_some(Cause::Budget),
         })
     };
-    match state.blocked(tenant, project, true).or_else(|| short(micros?)) {
+    match state.blocked(tenant, spender, true).or_else(|| short(micros?)) {
         Some(cause) => Err(Rejection::AccountBlocked {
             tenant: tenant.clone(),
             cause,
@@ -146,7 +146,9 @@ pub(super) fn admit_reservation(
     let budgets_cover = || {
         let mut gauges = state.funds_of(tenant, draft.at()).gauges.into_iter();
         gauges.all(|gauge| {
-            gauge.scope == Scope::Funds || !gauge.binds(project) || gauge.left_micros >= signed(first_micros)
+            gauge.scope == Scope::Funds
+                || !gauge.binds((project, draft.owner.as_deref()))
+                || gauge.left_micros >= signed(first_micros)
         })
     };
     if rounding == Some(0) && state.covers_as_invoiced(tenant, funded_micros, draft.at()) && budgets_cover() {

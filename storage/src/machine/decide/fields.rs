@@ -52,6 +52,7 @@ const LEASE_FIELDS: &[&str] = &[
     "stall_ms",
     "mounts",
     "ports",
+    "notify",
 ];
 
 const TENANT_FIELDS: &[&str] = &["sandboxed", "storage_bytes_max", "fractions"];
@@ -250,6 +251,13 @@ pub(super) fn take_retry(draft: &mut Draft, lease: LeaseId) -> bool {
         set(draft, Entity::Lease(lease), fields);
     }
     allowed
+}
+
+/// Sets the fields that `fill` fills in.
+pub(super) fn change(draft: &mut Draft, entity: Entity, fill: impl FnOnce(&mut Fields)) {
+    let mut fields = Fields::default();
+    fill(&mut fields);
+    set(draft, entity, fields);
 }
 
 pub(super) fn set(draft: &mut Draft, entity: Entity, fields: Fields) {

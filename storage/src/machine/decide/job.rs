@@ -1,6 +1,7 @@
 //! Decides a lease's job options, secrets, catalog images and progress reports.
 
 use holdfast_proto::command::CreateLease;
+use holdfast_proto::customer::member::{ALL_MEMBER_SECRETS_MAX, MEMBER_SECRETS_MAX, split_secret};
 use holdfast_proto::download::{CACHED_MAX, SOURCE_ID_BYTES};
 use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{Epoch, LeaseId, Name, TenantId};
@@ -86,7 +87,10 @@ pub(super) fn check(draft: &Draft, create: &CreateLease, job: &Job) -> Result<()
 
 pub(super) fn check_secrets(draft: &Draft, create: &CreateLease, job: &Job) -> Result<(), Rejection> {
     job.secrets.iter().try_for_each(|name| {
-        let known = draft.state().secret(&create.tenant, name).is_some();
+        let known = draft
+            .state()
+            .secret_for(&create.tenant, draft.owner.as_deref(), name)
+            .is_some();
         require(known, "secret", name, "set first, with `holdfast secret set`")
     })
 }
@@ -174,9 +178,11 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
         Setting::SshKey(tenant, name, line) => return super::ssh::set_key(draft, who, tenant, name, line.as_deref()),
         Setting::Checks(node, results) => return super::check::report(draft, *node, results),
         Setting::SignIn { token, person } => return token::sign_in(draft, token, person),
-        Setting::OwnToken(asked) => return token::create_own(draft, who, asked),
+        Setting::OwnToken(asked) => return token::create_own(draft, who, asked, None),
         Setting::RevokeOwn(id) => return token::revoke_own(draft, who, *id),
-        Setting::Fleet(_) | Setting::Volume(..) => unreachable!("decide.rs routes these to their own rules"),
+        Setting::Fleet(_) | Setting::Volume(..) | Setting::Customer(_) => {
+            unreachable!("decide.rs routes these to their own rules")
+        }
     };
     fields::set(draft, entity, changed);
     Ok(())
@@ -184,8 +190,9 @@ pub(super) fn set(draft: &mut Draft, who: &Principal, setting: &Setting) -> Resu
 
 fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Sealed>) -> Result<(), Rejection> {
     draft.tenant(tenant)?;
+    let (variable, user) = split_secret(name);
     require(
-        is_variable_name(name),
+        is_variable_name(variable) && user.is_none_or(|user| draft.state().membership(tenant, user).is_some()),
         "secret",
         name,
         "a variable name such as HF_TOKEN",
@@ -200,8 +207,24 @@ fn check_secret(draft: &Draft, tenant: &TenantId, name: &str, sealed: Option<&Se
         sealed.data.len(),
         1..=2 * SECRET_BYTES_MAX,
     )?;
-    let count = draft.state().secrets_of(tenant).len() + usize::from(!exists);
-    shape::within("number of secrets", count, 0..=SECRETS_MAX)
+    let stored = draft.state().secrets_of(tenant);
+    let users = || {
+        stored
+            .iter()
+            .map(|(name, _)| split_secret(name).1)
+            .chain((!exists).then_some(user))
+    };
+    shape::within(
+        "number of members' secrets",
+        users().flatten().count(),
+        0..=ALL_MEMBER_SECRETS_MAX,
+    )?;
+    let most = user.map_or(SECRETS_MAX, |_| MEMBER_SECRETS_MAX);
+    shape::within(
+        "number of secrets",
+        users().filter(|other| *other == user).count(),
+        0..=most,
+    )
 }
 
 fn check_image(state: &State, name: &Name, variants: &[Variant]) -> Result<(), Rejection> {

@@ -23,7 +23,7 @@ use super::super::state::Lease;
 use super::attempt::wrong_state;
 use super::fields::set;
 use super::settle::end;
-use super::{account, admission, shape};
+use super::{account, admission, mail, owner, shape};
 
 /// Most stores that one checkpoint may name.
 const HOLDERS_MAX: usize = 64;
@@ -142,6 +142,10 @@ fn request(
         shape::name(draft.level(), "project", project)?;
     }
     priority(draft, create)?;
+    owner::check_lease(draft, create, fields)?;
+    if fields.notify == Some(true) {
+        mail::check_reachable(draft, &create.tenant)?;
+    }
     quota(draft, create, conditions)?;
     if !create.request.is_cpu_only() {
         models(draft, create)?;
@@ -175,7 +179,12 @@ fn request(
         tariff: draft.state().cluster.tariff,
     })));
     set(draft, Entity::Lease(LeaseId::from_index(draft.index())), derived);
-    if draft.state().blocked(&create.tenant, project, false).is_some() {
+    owner::record(draft, Entity::Lease(LeaseId::from_index(draft.index())));
+    if draft
+        .state()
+        .blocked(&create.tenant, (project, draft.owner.as_deref()), false)
+        .is_some()
+    {
         // Money may have come free since the last alert.
         account::review(draft, Some(&create.tenant));
     }

@@ -227,6 +227,7 @@ fn quota(draft: &Draft, lease: &Lease, devices: u32) -> Result<(), Rejection> {
         .unclaimed(name, draft.state().claim_of(lease.id()), draft.at());
     let others = tenant.held.saturating_sub(lease.devices).saturating_add(reserved);
     let left = tenant.quota.devices_max.saturating_sub(others);
+    let left = left.min(draft.state().owner_quota(lease.id()).unwrap_or(u32::MAX));
     match devices > lease.devices && devices > left {
         true => Err(Rejection::QuotaExceeded {
             tenant: name.clone(),

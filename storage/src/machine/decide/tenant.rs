@@ -3,13 +3,14 @@
 use holdfast_proto::billing::account::AccountChange;
 use holdfast_proto::command::Command;
 use holdfast_proto::condition::LEVEL;
+use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Fields;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::limits::{CAP_MICROS_MAX, TENANT_LIMITS_MAX};
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tariff::Tariff;
-use holdfast_proto::tenant::Limit;
+use holdfast_proto::tenant::{Limit, Role};
 
 use super::super::draft::Draft;
 use super::{account, shape, token};
@@ -29,6 +30,7 @@ pub(super) fn decide(draft: &mut Draft, command: &Command, fields: &Fields) -> R
             role,
             life,
         } => token::create_join_token(draft, *token, *secret, *role, *life, fields.uses),
+        Command::CreateAccessToken(token) if token.role == Role::Member => Err(CustomerProblem::MemberUnknown.into()),
         Command::CreateAccessToken(token) => token::create_access_token(draft, token),
         Command::RevokeToken { token } => token::revoke(draft, *token),
         Command::SetTenant { tenant, quota } => {

@@ -112,10 +112,14 @@ pub(super) fn revoke(draft: &mut Draft, token: TokenId) -> Result<(), Rejection>
     }
 }
 
+pub(super) fn check_person(person: &str) -> Result<(), Rejection> {
+    shape::within("bytes of the person's name", person.len(), 1..=PERSON_BYTES_MAX)?;
+    shape::text("person", person)
+}
+
 pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> Result<(), Rejection> {
     shape::level(draft.level(), SIGN_IN, "signing in")?;
-    shape::within("bytes of the person's name", person.len(), 1..=PERSON_BYTES_MAX)?;
-    shape::text("person", person)?;
+    check_person(person)?;
     check_expiry(token, Some(draft.at().plus(PERSONAL_TOKEN_LIFE_MAX)))?;
     let kept = draft.state().kept_tokens(draft.at()).map(|other| other.token.token);
     let sessions =
@@ -135,14 +139,25 @@ pub(super) fn sign_in(draft: &mut Draft, token: &AccessToken, person: &str) -> R
     Ok(())
 }
 
-pub(super) fn create_own(draft: &mut Draft, who: &Principal, token: &AccessToken) -> Result<(), Rejection> {
+/// Creates a token for the bearer, or an administrator's token for a `member`.
+pub(super) fn create_own(
+    draft: &mut Draft,
+    who: &Principal,
+    token: &AccessToken,
+    member: Option<&str>,
+) -> Result<(), Rejection> {
     shape::level(draft.level(), SIGN_IN, "a tenant's own tokens")?;
     let (state, creator) = (draft.state(), bearer(draft, who)?);
     let mut fields = Fields::default();
     (fields.parent, fields.person) = (Some(creator.token), state.person_of(creator.token).map(str::to_owned));
-    let is_within = creator.role == Role::Tenant
+    let is_role_within = match (creator.role, member) {
+        (Role::Tenant, None) => matches!(token.role, Role::Tenant | Role::ReadOnly | Role::Subscriber),
+        // The other roles see the whole tenant.
+        (Role::Tenant, Some(_)) | (Role::Member, None) => token.role == Role::Member,
+        _ => false,
+    };
+    let is_within = is_role_within
         && state.parent_of(creator.token).is_none()
-        && matches!(token.role, Role::Tenant | Role::ReadOnly | Role::Subscriber)
         && token.tenant == creator.tenant
         && (creator.project.is_none() || token.project == creator.project);
     if !is_within {
@@ -151,6 +166,10 @@ pub(super) fn create_own(draft: &mut Draft, who: &Principal, token: &AccessToken
     }
     let personal = fields.person.as_ref().map(|_| draft.at().plus(PERSONAL_TOKEN_LIFE_MAX));
     check_expiry(token, personal.or(creator.expires))?;
+    fields.owner = member
+        .map(str::to_owned)
+        .or_else(|| state.fields_of(&Entity::Token(creator.token)).owner.clone());
+    fields.person.take_if(|_| member.is_some());
     let kept = state.kept_tokens(draft.at());
     let own = kept.filter(|other| other.token.tenant == token.tenant && state.parent_of(other.token.token).is_some());
     let own: Vec<_> = own.collect();

@@ -19,6 +19,7 @@ use holdfast_proto::volume::{
 };
 
 use super::super::State;
+use super::super::billing::funds::Spender;
 use super::super::draft::Draft;
 use super::super::volume::{VolumeRef, history};
 use super::{checkpoint, fields, shape};
@@ -165,7 +166,12 @@ fn create(
             warning = snapshot::warning_of(&original.files.list, id);
         }
     }
-    check_growth(state, name, project, copied.map_or(0, |shard| shard.bytes))?;
+    check_growth(
+        state,
+        name,
+        (project, draft.owner.as_deref()),
+        copied.map_or(0, |shard| shard.bytes),
+    )?;
     let mut files = CheckpointSet::new(name.tenant.clone());
     files
         .uploads
@@ -241,7 +247,7 @@ fn check_quota(state: &State, name: &VolumeName, added_bytes: u64) -> Result<(),
 }
 
 /// Checks that a tenant may store more, and can pay for it.
-fn check_growth(state: &State, name: &VolumeName, project: Option<&ProjectId>, bytes: u64) -> Result<(), Rejection> {
+fn check_growth(state: &State, name: &VolumeName, spender: Spender<'_>, bytes: u64) -> Result<(), Rejection> {
     let is_free = state.current_policy().storage_micros_per_gb_month == 0;
     let blocked = |cause: Cause| {
         Err(Rejection::AccountBlocked {
@@ -250,7 +256,7 @@ fn check_growth(state: &State, name: &VolumeName, project: Option<&ProjectId>, b
         })
     };
     state
-        .blocked(&name.tenant, project, is_free)
+        .blocked(&name.tenant, spender, is_free)
         .map_or_else(|| check_quota(state, name, bytes), blocked)
 }
 
@@ -265,7 +271,12 @@ fn check_import(draft: &Draft, volume: VolumeRef<'_>, id: LeaseId, snapshot: &Ne
     }
     checkpoint::check_holders(draft, &snapshot.shard)?;
     let added = snapshot.shard.bytes.saturating_sub(snapshot.shared_bytes);
-    check_growth(state, volume.name, volume.record.project.as_ref(), added)
+    check_growth(
+        state,
+        volume.name,
+        (volume.record.project.as_ref(), state.owner_of(id.index)),
+        added,
+    )
 }
 
 fn check_no_writer(state: &State, volume: VolumeRef<'_>) -> Result<(), Rejection> {

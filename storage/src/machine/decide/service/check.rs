@@ -156,6 +156,7 @@ pub(super) fn template(
     // The lease's own rules judge it, on a copy of the state.
     let mut state = draft.state().clone();
     let mut trial = Draft::new(&mut state, draft.index(), draft.at(), None, Vec::new());
+    trial.owner.clone_from(&draft.owner);
     for lease in replaced
         .iter()
         .copied()

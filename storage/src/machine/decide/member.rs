@@ -1,0 +1,212 @@
+//! Decides who belongs to a tenant, with which role and limits.
+
+use holdfast_proto::customer::CustomerProblem;
+use holdfast_proto::customer::mail::Contact;
+use holdfast_proto::customer::member::{MEMBERS_MAX, MemberChange, Membership, MembershipStatus};
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::limits::CAP_MICROS_MAX;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::ServiceKeyChanged;
+use holdfast_proto::tenant::{AccessToken, Principal, Role};
+
+use super::super::State;
+use super::super::draft::Draft;
+use super::{account, fields, mail, shape, token};
+
+pub(super) fn store(draft: &mut Draft, tenant: &TenantId, user: &str, member: Membership) {
+    fields::change(draft, Entity::Member(tenant.clone(), user.to_owned()), |fields| {
+        fields.membership = Some(Box::new(member))
+    });
+}
+
+pub(super) fn enter(
+    draft: &mut Draft,
+    token: &AccessToken,
+    person: &str,
+    is_mapped: bool,
+    contact: &Contact,
+) -> Result<(), Rejection> {
+    let tenant = token
+        .tenant
+        .as_ref()
+        .filter(|_| matches!(token.role, Role::Tenant | Role::Member));
+    let (state, tenant) = (draft.state(), tenant.ok_or(CustomerProblem::MemberUnknown)?);
+    let (known, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
+    let mut member = known.cloned().unwrap_or_default();
+    let is_invited = known.is_some() && !member.is_mapped && member.is_admin == is_admin;
+    if member.status == MembershipStatus::Removed || !(is_mapped || is_invited) {
+        return Err(CustomerProblem::MemberUnknown.into());
+    }
+    if !is_mapped && !state.may_invite(tenant) {
+        return Err(CustomerProblem::InvitationsOff.into());
+    }
+    mail::check_contact(contact)?;
+    let language = state.contact_of(person).unwrap_or(contact).language;
+    token::sign_in(draft, token, person)?;
+    revoke_other_role(draft, tenant, person, is_admin);
+    (member.status, member.signed_in) = (MembershipStatus::Active, Some(draft.at()));
+    (member.is_admin, member.is_mapped) = (is_admin, is_mapped);
+    store(draft, tenant, person, member);
+    let email = contact.email.clone();
+    mail::set_contact(draft, Entity::Person(person.to_owned()), Contact { email, language });
+    Ok(())
+}
+
+pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &MemberChange) -> Result<(), Rejection> {
+    draft.tenant(tenant)?;
+    account::check_open(draft, tenant)?;
+    token::check_person(user)?;
+    let (state, known) = (draft.state(), draft.state().membership(tenant, user));
+    if known.is_none() {
+        shape::within(
+            "number of members",
+            state.members_of(tenant).count() + 1,
+            1..=MEMBERS_MAX,
+        )?;
+    }
+    let (mut member, mut account) = (
+        known.cloned().unwrap_or_default(),
+        Box::new((*state.books.account(tenant)).clone()),
+    );
+    if member.status == MembershipStatus::Removed {
+        (member.status, member.is_admin) = (MembershipStatus::Invited, member.is_admin && member.is_mapped);
+    }
+    if let Some(is_admin) = change.is_admin.filter(|is_admin| *is_admin != member.is_admin) {
+        if member.is_mapped {
+            return Err(CustomerProblem::RoleMapped.into());
+        }
+        check_administered(state, tenant, user)?;
+        member.is_admin = is_admin;
+    }
+    member.devices_max = change
+        .devices_max
+        .or(member.devices_max)
+        .filter(|most| *most != u32::MAX);
+    match change.budget_micros {
+        Some(u64::MAX) => drop(account.members.remove(user)),
+        Some(micros) => {
+            shape::within("budget in micro-units", micros, 0..=CAP_MICROS_MAX)?;
+            account.members.insert(user.to_owned(), micros);
+        }
+        None => {}
+    }
+    if *account != *state.books.account(tenant) {
+        draft.emit(Event::AccountSet {
+            tenant: tenant.clone(),
+            account,
+        });
+        account::review(draft, Some(tenant));
+    }
+    revoke_other_role(draft, tenant, user, member.is_admin);
+    store(draft, tenant, user, member);
+    Ok(())
+}
+
+/// A tenant that signed up has no token from an operator to fall back on.
+fn check_administered(state: &State, tenant: &TenantId, without: &str) -> Result<(), Rejection> {
+    let mut others = state.members_of(tenant).filter(|(user, _)| *user != without);
+    match state.tenant_fields(tenant).founder.is_none()
+        || others.any(|(_, member)| member.is_admin && member.status == MembershipStatus::Active)
+    {
+        true => Ok(()),
+        false => Err(CustomerProblem::LastAdministrator.into()),
+    }
+}
+
+pub(super) fn issue_token(
+    draft: &mut Draft,
+    who: &Principal,
+    user: &str,
+    token: &AccessToken,
+) -> Result<(), Rejection> {
+    let tenant = token
+        .tenant
+        .as_ref()
+        .filter(|tenant| draft.state().is_member(tenant, user));
+    let tenant = tenant.ok_or(CustomerProblem::MemberUnknown)?;
+    if token.role != Role::Member || !draft.state().is_restricted(tenant, user) {
+        return Err(shape::out_of_range(
+            "role",
+            "administrator",
+            "member for an invitation with a token",
+        ));
+    }
+    account::check_open(draft, tenant)?;
+    if token::bearer(draft, who)?.role != Role::Operator {
+        return token::create_own(draft, who, token, Some(user));
+    }
+    token::create_access_token(draft, token)?;
+    fields::change(draft, Entity::Token(token.token), |fields| {
+        fields.owner = Some(user.to_owned())
+    });
+    Ok(())
+}
+
+/// Ends a user's access. Their workloads and files stay, under their limits, for an administrator to deal with.
+pub(super) fn remove(draft: &mut Draft, tenant: &TenantId, user: &str) -> Result<(), Rejection> {
+    let state = draft.state().clone();
+    let known = state.membership(tenant, user).filter(|_| state.is_member(tenant, user));
+    let mut member = known.ok_or(CustomerProblem::MemberUnknown)?.clone();
+    check_administered(&state, tenant, user)?;
+    member.status = MembershipStatus::Removed;
+    store(draft, tenant, user, member);
+    revoke(draft, tenant, user, |_| true, true);
+    for (_, name, key) in state.ssh_keys().filter(|(of, ..)| *of == tenant) {
+        let entity = Entity::SshKey(tenant.clone(), name.clone());
+        if key.person.as_deref().or(state.ownership(&entity).owner) == Some(user) {
+            fields::change(draft, entity, |fields| fields.ssh_key = Some(Box::default()));
+        }
+    }
+    for (name, service) in state.services_of(tenant) {
+        let keys = state
+            .fields_of(&Entity::Service(tenant.clone(), name.name.clone()))
+            .key_owners
+            .iter()
+            .flatten();
+        for (id, _) in keys.filter(|(id, owner)| owner == user && service.keys.contains_key(id)) {
+            let (service, id, key) = (name.clone(), *id, None);
+            draft.emit(Event::ServiceKeyChanged(Box::new(ServiceKeyChanged {
+                service,
+                id,
+                key,
+            })));
+        }
+    }
+    Ok(())
+}
+
+/// All of a user's tokens have their current role. A member's token for an administrator would start workloads with every secret.
+fn revoke_other_role(draft: &mut Draft, tenant: &TenantId, user: &str, is_admin: bool) {
+    revoke(
+        draft,
+        tenant,
+        user,
+        |role| (role == Role::Member) == is_admin,
+        !is_admin,
+    );
+}
+
+/// Revokes a user's tokens and, `with_issued`, those that they issued for others and may have kept.
+fn revoke(draft: &mut Draft, tenant: &TenantId, user: &str, has_role: impl Fn(Role) -> bool, with_issued: bool) {
+    let state = draft.state();
+    let valid = state
+        .access_tokens
+        .values()
+        .filter(|access| !access.revoked)
+        .map(|access| &access.token);
+    let revoked = valid.filter(|token| {
+        let is_chosen = match state.user_of(token.token) == Some(user) {
+            true => has_role(token.role),
+            false => with_issued && state.parent_of(token.token).and_then(|parent| state.user_of(parent)) == Some(user),
+        };
+        is_chosen
+            && token.tenant.as_ref() == Some(tenant)
+            && token.role != Role::Operator
+            && token.expires.is_none_or(|at| at > draft.at())
+    });
+    for token in Vec::from_iter(revoked.map(|token| token.token)) {
+        draft.emit(Event::TokenRevoked { token });
+    }
+}

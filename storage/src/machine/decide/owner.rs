@@ -1,0 +1,285 @@
+//! Decides what a member may do, and records the owner of what a command creates.
+
+use holdfast_proto::command::{Command, CreateLease, Envelope};
+use holdfast_proto::customer::member::{Resource, split_secret};
+use holdfast_proto::customer::{CustomerAction, CustomerProblem};
+use holdfast_proto::event::Event;
+use holdfast_proto::fields::{Entity, Fields, FieldsSet};
+use holdfast_proto::id::{LeaseId, ReservationId, TenantId};
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::service::{ServiceAction, ServiceName};
+use holdfast_proto::setting::Setting;
+use holdfast_proto::tenant::{Principal, Role};
+use holdfast_proto::version::SELF_SERVICE;
+use holdfast_proto::volume::{VolumeAction, VolumeName};
+
+use super::super::State;
+use super::super::draft::Draft;
+use super::super::owner::entity_of;
+use super::{fields, shape};
+
+/// Finds the owner of what a command creates, and checks a member's right to issue it.
+pub(super) fn authorize(draft: &mut Draft, envelope: &Envelope) -> Result<(), Rejection> {
+    if draft.level() < SELF_SERVICE {
+        return Ok(());
+    }
+    let (state, (command, fields)) = (draft.state(), envelope.command.split());
+    let user = user_of(state, &envelope.principal);
+    // The leases of a workspace or service are its owner's, whoever starts them. Otherwise its stored request could name the
+    // starter's secrets and volumes.
+    let owner = parent(state, command, fields).map_or(user, |parent| state.ownership(&parent).owner);
+    if let Principal::Bearer {
+        role: Role::Member,
+        tenant,
+        ..
+    } = &envelope.principal
+    {
+        let known = tenant
+            .as_ref()
+            .zip(user)
+            .filter(|(tenant, user)| state.is_member(tenant, user) && state.is_restricted(tenant, user));
+        let (tenant, user) = known.ok_or(CustomerProblem::MemberUnknown)?;
+        Member { state, tenant, user }.may_issue(command, fields, owner)?;
+    }
+    draft.owner = owner.map(str::to_owned);
+    Ok(())
+}
+
+fn user_of<'a>(state: &'a State, who: &Principal) -> Option<&'a str> {
+    match who {
+        Principal::Bearer { token, .. } => state.user_of(*token),
+        Principal::Node(_) => None,
+    }
+}
+
+fn service_entity(service: &ServiceName) -> Entity {
+    Entity::Service(service.tenant.clone(), service.name.clone())
+}
+
+fn parent(state: &State, command: &Command, fields: &Fields) -> Option<Entity> {
+    let tenant = match command {
+        Command::Service { service, .. } => {
+            return state.services.contains_key(service).then(|| service_entity(service));
+        }
+        Command::CreateLease(create) => &create.tenant,
+        Command::CreateLeaseWith(create) => &create.lease.tenant,
+        _ => return None,
+    };
+    let root = fields
+        .mounts
+        .iter()
+        .flatten()
+        .find(|mount| mount.is_root() && mount.writable)?;
+    Some(Entity::Volume(root.of(tenant)))
+}
+
+/// Checks a new lease against its owner's rights and limit.
+pub(super) fn check_lease(draft: &Draft, create: &CreateLease, fields: &Fields) -> Result<(), Rejection> {
+    let (state, tenant, owner) = (draft.state(), &create.tenant, draft.owner.as_deref());
+    if let Some(user) = owner.filter(|user| state.is_restricted(tenant, user)) {
+        Member { state, tenant, user }.may_launch(fields, owner)?;
+    }
+    match (create.request.devices_min, state.devices_left_for(tenant, owner)) {
+        (asked, Some(left)) if asked > left => Err(CustomerProblem::MemberQuota(asked, left).into()),
+        _ => Ok(()),
+    }
+}
+
+struct Member<'a> {
+    state: &'a State,
+    tenant: &'a TenantId,
+    user: &'a str,
+}
+
+impl Member<'_> {
+    /// Whatever is not listed is for administrators.
+    fn may_issue(&self, command: &Command, fields: &Fields, owner: Option<&str>) -> Result<(), Rejection> {
+        match command {
+            Command::CreateLease(_) | Command::CreateLeaseWith(_) => self.may_launch(fields, owner),
+            Command::ReleaseLease { lease }
+            | Command::RenewLease { lease, .. }
+            | Command::ResizeLease { lease, .. }
+            | Command::MigrateLease { lease, .. }
+            | Command::ChangeCheckpoints { lease, .. } => self.may_use(&Entity::Lease(*lease)),
+            Command::Service { service, action } => match &**action {
+                ServiceAction::Create { template, .. } => self.may_launch(&template.fields, Some(self.user)),
+                ServiceAction::Update {
+                    template: Some(template),
+                    ..
+                } => {
+                    self.may_use(&service_entity(service))?;
+                    self.may_launch(&template.fields, owner)
+                }
+                _ => self.may_use(&service_entity(service)),
+            },
+            Command::Set { setting } => self.may_set(setting),
+            _ => Err(CustomerProblem::AdministratorOnly.into()),
+        }
+    }
+
+    fn may_set(&self, setting: &Setting) -> Result<(), Rejection> {
+        match setting {
+            Setting::OwnToken(_) | Setting::RevokeOwn(_) => Ok(()),
+            Setting::Secret { name, .. } if split_secret(name).1 == Some(self.user) => Ok(()),
+            Setting::SshKey(tenant, name, _) => match self.state.ssh_key(tenant, name) {
+                Some(key) if key.person.as_deref() != Some(self.user) => {
+                    self.owns(&Entity::SshKey(tenant.clone(), name.clone()))
+                }
+                _ => Ok(()),
+            },
+            Setting::Volume(name, action) => match &**action {
+                VolumeAction::Create { source, .. } => source.iter().try_for_each(|source| {
+                    self.may_use(&Entity::Volume(VolumeName::new(self.tenant, source.kind, &source.name)))
+                }),
+                // A mirror and a later start run with the owner's credentials.
+                VolumeAction::SetMirror(_) | VolumeAction::SetRequest(_) | VolumeAction::Delete => {
+                    self.owns(&Entity::Volume(name.clone()))
+                }
+                _ => self.may_use(&Entity::Volume(name.clone())),
+            },
+            Setting::Customer(action) if let CustomerAction::Share(tenant, resource, _) = &**action => {
+                self.owns(&entity_of(tenant, resource))
+            }
+            Setting::Customer(action) if matches!(**action, CustomerAction::SetLanguage(_)) => Ok(()),
+            _ => Err(CustomerProblem::AdministratorOnly.into()),
+        }
+    }
+
+    /// Checks what a lease of `owner` would read.
+    fn may_launch(&self, fields: &Fields, owner: Option<&str>) -> Result<(), Rejection> {
+        let volumes = fields
+            .mounts
+            .iter()
+            .flatten()
+            .map(|mount| Entity::Volume(mount.of(self.tenant)));
+        volumes
+            .chain(fields.resume_from.map(Entity::Lease))
+            .try_for_each(|entity| self.may_use(&entity))?;
+        let Some(job) = fields.job.as_ref().filter(|_| owner != Some(self.user)) else {
+            return Ok(());
+        };
+        let mut secrets = job
+            .secrets
+            .iter()
+            .filter_map(|name| self.state.secret_for(self.tenant, owner, name));
+        let is_private = |stored| self.may_use(&Entity::Secret(self.tenant.clone(), stored)).is_err();
+        match job.urls().next().is_some() || secrets.any(is_private) {
+            true => Err(CustomerProblem::OwnerOnly.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// A colleague's private resource is reported like one that does not exist.
+    fn may_use(&self, entity: &Entity) -> Result<(), Rejection> {
+        self.state
+            .ownership(entity)
+            .admits(self.user)
+            .then_some(())
+            .ok_or_else(|| unknown(entity))
+    }
+
+    fn owns(&self, entity: &Entity) -> Result<(), Rejection> {
+        self.may_use(entity)?;
+        (self.state.ownership(entity).owner == Some(self.user))
+            .then_some(())
+            .ok_or(CustomerProblem::OwnerOnly.into())
+    }
+}
+
+fn unknown(entity: &Entity) -> Rejection {
+    match entity.clone() {
+        Entity::Lease(lease) => Rejection::LeaseUnknown { lease },
+        Entity::Volume(volume) => Rejection::VolumeUnknown {
+            volume: Box::new(volume),
+        },
+        Entity::Service(tenant, name) => Rejection::ServiceUnknown {
+            service: ServiceName { tenant, name }.to_string(),
+        },
+        Entity::Secret(_, name) => shape::out_of_range("secret", name, "one of `holdfast secret list`"),
+        _ => CustomerProblem::OwnerOnly.into(),
+    }
+}
+
+pub(super) fn share(
+    draft: &mut Draft,
+    tenant: &TenantId,
+    resource: &Resource,
+    is_shared: bool,
+) -> Result<(), Rejection> {
+    let (state, entity) = (draft.state(), entity_of(tenant, resource));
+    let exists = match resource {
+        Resource::Lease(id) => tenant_of(state, *id) == Some(tenant),
+        Resource::Service(_) => state.has_entity(&entity),
+        Resource::Volume(..) | Resource::Secret(_) => state.fields.contains_key(&entity),
+    };
+    if !exists {
+        return Err(unknown(&entity));
+    }
+    if let Resource::Lease(id) = resource
+        && state.parent_resource(*id).is_some()
+    {
+        return Err(shape::out_of_range(
+            "lease",
+            id,
+            "shared through its workspace or service",
+        ));
+    }
+    if state.ownership(&entity).is_shared != is_shared {
+        let mut fields = Fields::default();
+        fields.shared = Some(is_shared);
+        draft.emit(Event::FieldsSet(Box::new(FieldsSet { entity, fields })));
+    }
+    Ok(())
+}
+
+fn tenant_of(state: &State, id: LeaseId) -> Option<&TenantId> {
+    let files = state.checkpoints_of(id).filter(|_| state.volume_by_id(id).is_none());
+    state
+        .leases
+        .get(&id)
+        .map(|lease| &lease.requested.tenant)
+        .or(files.map(|files| &files.tenant))
+}
+
+pub(super) fn record(draft: &mut Draft, entity: Entity) {
+    let owner = draft.owner.clone();
+    fields::change(draft, entity, |fields| fields.owner = owner);
+}
+
+/// Records the owner of what an accepted command has created. A lease's rule does so itself, because services use it too.
+pub(super) fn store(draft: &mut Draft, who: &Principal, command: &Command) {
+    let entity = match command {
+        _ if draft.level() < SELF_SERVICE => return,
+        Command::ReserveDevices(_) | Command::ReserveDevicesWith(_) => {
+            Entity::Reservation(ReservationId(draft.index()))
+        }
+        Command::Service { service, action } => match **action {
+            ServiceAction::Create { .. } => service_entity(service),
+            ServiceAction::CreateKey { key, .. } if let Some(user) = user_of(draft.state(), who) => {
+                let (entity, stored) = (service_entity(service), draft.state().services.get(service));
+                let mut owners = draft.state().fields_of(&entity).key_owners.clone().unwrap_or_default();
+                owners.retain(|(id, _)| *id != key && stored.is_some_and(|stored| stored.keys.contains_key(id)));
+                owners.push((key, user.to_owned()));
+                return fields::change(draft, entity, |fields| fields.key_owners = Some(owners));
+            }
+            _ => return,
+        },
+        Command::Set { setting } => match &**setting {
+            Setting::Volume(name, action) if matches!(**action, VolumeAction::Create { .. }) => {
+                Entity::Volume(name.clone())
+            }
+            Setting::SshKey(tenant, name, Some(_)) => Entity::SshKey(tenant.clone(), name.clone()),
+            Setting::Secret {
+                tenant,
+                name,
+                sealed: Some(_),
+            } => {
+                draft.owner = split_secret(name).1.map(str::to_owned).or(draft.owner.take());
+                Entity::Secret(tenant.clone(), name.clone())
+            }
+            _ => return,
+        },
+        _ => return,
+    };
+    record(draft, entity);
+}
