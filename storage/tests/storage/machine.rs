@@ -3,6 +3,7 @@
 mod billing;
 mod books;
 mod checkpoint;
+mod customer;
 mod examples;
 mod forged;
 mod invoices;

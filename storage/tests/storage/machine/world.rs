@@ -177,6 +177,16 @@ impl World {
         let bearer = |token, role, tenant| Principal::Bearer { token, role, tenant };
         let principal = match who.as_str() {
             "operator" => bearer(OPERATOR, Role::Operator, None),
+            who if let Some(user) = who.strip_prefix('@') => {
+                let token = &self
+                    .machine
+                    .state()
+                    .access_tokens
+                    .get(&tenant_token(user))
+                    .ok_or("not signed in")?
+                    .token;
+                bearer(token.token, token.role, token.tenant.clone())
+            }
             who if self.labels.iter().any(|label| label == who) => Principal::Node(self.node(who)),
             who => match who.strip_prefix("token-") {
                 Some(text) => {
@@ -256,6 +266,7 @@ impl World {
             | "cancel-reservation"
             | "move-reservation"
             | "end-reservation" => self.reservation_command(words),
+            "customer" => super::customer::command(self, words),
             "workspace" => super::volume_billing::command(self, words),
             "change-checkpoints" | "migrate-lease" => super::checkpoint::command(self, words),
             "set-policy" | "set-account" | "post" | "announce-spot" | "cancel-tariff" | "rewind" | "tick"

@@ -1,0 +1,108 @@
+//! Self-service commands in scripts, and what a script cannot show: every order of reports, the queue, and closed months.
+
+use holdfast_proto::billing::ledger::Record;
+use holdfast_proto::command::Command;
+use holdfast_proto::customer::CustomerAction;
+use holdfast_proto::id::Digest;
+use serde_json::{Value, json};
+
+use super::billing::{Desk, entries, micros, records};
+use super::words::Words;
+use super::world::{World, name, tenant_token};
+
+/// `customer VERB NAME key=value …`. After `enter` or `token`, `as=@NAME` speaks with the new token.
+pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
+    let [verb, subject] = &words.bare[..] else {
+        return Err("customer VERB NAME".to_owned());
+    };
+    let or = |key, default| words.opt(key).unwrap_or(default);
+    let (tenant, currency, micros) = (or("tenant", "blue"), or("currency", "USD"), micros(or("amount", "0"))?);
+    let value: Value = serde_json::from_str(&world.json(or("value", "{}"))).unwrap();
+    let contact =
+        json!({ "email": format!("{subject}@{}", or("domain", "example.com")), "language": or("language", "en") });
+    let token = json!({ "token": tenant_token(words.opt("session").unwrap_or(subject)), "secret": Digest::default(),
+        "role": or("role", "member"), "tenant": tenant, "note": "", "expires": world.now_ms + 86_400_000 });
+    let action = match verb.as_str() {
+        "storefront" => json!({ "set-storefront": value }),
+        "sign-up" => json!({ "sign-up": [subject, { "tenant": tenant, "status": "approved", "created": 0,
+            "identities": [words.opt("identity").unwrap_or(subject)] }, contact] }),
+        "approve" | "reject" => json!({ "review": [subject, verb == "approve"] }),
+        "enter" => {
+            json!({ "enter": { "token": token, "person": subject, "is_mapped": or("by", "rule") == "rule", "contact": contact } })
+        }
+        "set" => json!({ "set-member": [tenant, subject, value] }),
+        "token" => json!({ "member-token": [subject, token] }),
+        "remove" => json!({ "remove-member": [tenant, subject] }),
+        "share" => json!({ "share": [tenant, value, subject == "on"] }),
+        "pay" => json!({ "pay": [subject, { "tenant": tenant, "micros": micros, "currency": currency, "note": "" }] }),
+        "take" | "return" => {
+            json!({ "reverse": { "payment": "pi", "reference": subject, "reversal": { "micros": micros,
+            "currency": currency, "is_dispute": subject == "dispute", "is_returned": verb == "return" } } })
+        }
+        _ => json!({ "mail-done": Vec::from_iter(world.machine.state().outbox_of(&name(subject)?).map(|(id, _)| id)) }),
+    };
+    serde_json::from_value::<CustomerAction>(action)
+        .map(Command::from)
+        .map_err(|error| error.to_string())
+}
+
+#[test]
+fn every_order_and_repetition_of_reports_gives_one_ledger() {
+    for order in 0..24 {
+        let (mut desk, mut rest) = (Desk::new(100_000, "8xh100", "h100:36", 22), order);
+        let mut reports = vec![
+            "pay pi amount=10",
+            "take refund amount=3",
+            "take dispute amount=7",
+            "return dispute amount=7",
+        ];
+        let all = reports.clone();
+        for count in (1..=4).rev() {
+            desk.say(&format!("customer {}", reports.remove(rest % count)));
+            rest /= count;
+        }
+        let posted = entries(desk.state());
+        for report in all {
+            desk.say(&format!("customer {report}"));
+        }
+        assert_eq!(entries(desk.state()), posted);
+        let mut amounts = Vec::from_iter(posted.iter().map(|entry| entry.amount_micros / 1_000_000));
+        amounts.sort_unstable();
+        assert_eq!(amounts, [-10, -7, 3, 7], "order {order}");
+    }
+}
+
+#[test]
+fn members_take_turns_and_one_who_has_gpus_goes_last() {
+    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
+    for user in ["a", "b", "c"] {
+        desk.say(&format!("customer enter {user}"));
+    }
+    desk.start("devices=4 as=@c", "n1:0-3");
+    for user in ["c", "a", "a", "a", "b", "b"] {
+        desk.say(&format!("create-lease devices=1 as=@{user}"));
+    }
+    let state = desk.state();
+    let queue = state.queue(state.applied.stamp, 10).into_iter();
+    assert_eq!(
+        queue
+            .filter_map(|lease| state.owner_of(lease.id().index))
+            .collect::<String>(),
+        "ababac"
+    );
+}
+
+#[test]
+fn the_ledger_keeps_the_owner_that_a_closed_month_forgets() {
+    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
+    desk.say("customer enter a");
+    desk.say("workspace create dev as=@a");
+    let index = desk.state().applied.index;
+    desk.say("workspace delete dev as=@a");
+    assert_eq!(desk.state().owner_of(index), Some("a"));
+    desk.say("t=2678401 tick");
+    assert_eq!(desk.state().owner_of(index), None);
+    assert!(
+        matches!(&records(desk.state())[..], [Record::Owner(owner)] if (owner.index, &*owner.user) == (index, "a"))
+    );
+}
