@@ -89,7 +89,11 @@ impl State {
                 gauge.level(self.current_policy().stop_notice),
                 books.level(tenant, &gauge.scope),
             );
-            if level > last || (level < last && changed.is_some() && (last == Level::Exhausted || level == Level::Ok)) {
+            // After a small top-up, the next stop needs its own warning by email.
+            let may_fall = last == Level::Exhausted
+                || level == Level::Ok
+                || self.storefront().is_some_and(|settings| settings.email);
+            if level > last || (level < last && changed.is_some() && may_fall) {
                 steps.push(Step::Alert(Alert {
                     tenant: tenant.clone(),
                     scope: gauge.scope.clone(),

@@ -91,9 +91,7 @@ impl Batch {
                 .chain(requester(state, tenant, owner))
         };
         match event {
-            Event::SpendAlerted(alert)
-                if alert.scope == Scope::Funds && matches!(alert.level, Level::Low | Level::Critical) =>
-            {
+            Event::SpendAlerted(alert) if alert.scope == Scope::Funds && needs_warning(state, alert) => {
                 self.add(
                     &alert.tenant,
                     administrators(state, &alert.tenant),
@@ -190,6 +188,23 @@ impl Batch {
             }
         }
     }
+}
+
+/// A stop has a message of its own, and a warning that still waits makes another useless.
+fn needs_warning(state: &State, alert: &Alert) -> bool {
+    let tenant = &alert.tenant;
+    let is_low = match alert.level {
+        Level::Ok => false,
+        Level::Low | Level::Critical => true,
+        Level::Exhausted => {
+            state.volumes().any(|volume| volume.name.tenant == *tenant)
+                && state.placed_leases().all(|lease| lease.requested.tenant != *tenant)
+        }
+    };
+    is_low
+        && !state
+            .outbox_of(tenant)
+            .any(|(_, mail)| matches!(mail.topic, MailTopic::LowBalance { .. }))
 }
 
 fn low_balance(state: &State, alert: &Alert) -> MailTopic {

@@ -90,6 +90,7 @@ impl Unsettled {
             fees::post(draft, draft.state().accrued_while_dead(&lease, &self.tab));
         }
         if *exit == Exit::Stopped && self.is_spent(draft) {
+            self.note_cause(draft);
             return settle::end(draft, self.lease, EndReason::Capped);
         }
         let state = draft.state();
@@ -140,6 +141,18 @@ impl Unsettled {
             || state.funded_span(lease).is_some_and(|left| left.0 < least + unreported);
         let has_time = lease.expires > Some(at.plus(Span(SILENCE_MS_MIN)));
         is_short && has_time && self.tab.stopped.is_none() && lease.epoch == self.epoch && lease.end_reason().is_none()
+    }
+
+    /// Records which limit stopped a workload during an outage, unless it was the lease's own cap.
+    fn note_cause(&self, draft: &mut Draft) {
+        let (state, at) = (draft.state(), draft.at());
+        if let Ok(lease) = draft.lease(self.lease)
+            && draft.level() >= holdfast_proto::version::SELF_SERVICE
+            && let Some((left, cause)) = state.headroom(&lease, &state.funds_of(&lease.requested.tenant, at), 0)
+            && State::cap_left(&lease, at).is_none_or(|cap| left < cap)
+        {
+            fees::warn(draft, &lease, cause, at);
+        }
     }
 
     /// Ends the metered interval at an exit that was reported late, after an outage too short for the log to notice.
