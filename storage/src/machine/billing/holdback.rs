@@ -12,7 +12,7 @@ use holdfast_proto::reservation::Reservation;
 use holdfast_proto::silence::SILENCE_MS_MIN;
 use holdfast_proto::tariff::{ChargeLine, affordable, amount_micros};
 use holdfast_proto::time::{Span, Timestamp};
-use holdfast_proto::version::ACCOUNTING;
+use holdfast_proto::version::{ACCOUNTING, SELF_SERVICE};
 
 use super::funds::{Funds, Gauge};
 use crate::machine::meter;
@@ -184,17 +184,24 @@ impl State {
         if lease.placement.as_ref()?.micros_per_hour == 0 || !self.books.accounts.get(tenant)?.is_limited() {
             return None;
         }
-        let own = self.placed_leases().filter(|other| other.requested.tenant == *tenant);
-        let rates = own
-            .flat_map(|other| &other.placement)
-            .map(|placement| placement.micros_per_hour);
-        let (left, _) = self.headroom(lease, &self.funds_of(tenant, at), 0)?;
+        let span_of = |gauge: Gauge| {
+            // A budget is spent only by the leases that it binds.
+            let spends = |other: &Lease| self.cluster.level < SELF_SERVICE || gauge.binds(self.spender(other));
+            let own = self
+                .placed_leases()
+                .filter(|other| other.requested.tenant == *tenant && spends(other));
+            let rates = own
+                .flat_map(|other| &other.placement)
+                .map(|placement| placement.micros_per_hour);
+            let funds = Funds {
+                gauges: vec![gauge.clone()],
+                ..Funds::default()
+            };
+            affordable(self.headroom(lease, &funds, 0)?.0, rates.fold(0, u64::saturating_add))
+        };
+        let span = self.funds_of(tenant, at).gauges.into_iter().filter_map(span_of).min()?;
         let held = self.billed_grace(lease).max(self.short_of_minimum(lease, at));
-        Some(Span(
-            affordable(left, rates.fold(0, u64::saturating_add))?
-                .0
-                .saturating_add(held.0),
-        ))
+        Some(Span(span.0.saturating_add(held.0)))
     }
 
     /// Returns the grace period that a lease gets. Until an attempt has earned its free stop, that is no more than it can pay for.

@@ -106,3 +106,19 @@ fn the_ledger_keeps_the_owner_that_a_closed_month_forgets() {
         matches!(&records(desk.state())[..], [Record::Owner(owner)] if (owner.index, &*owner.user) == (index, "a"))
     );
 }
+
+#[test]
+fn a_colleagues_spending_does_not_shorten_a_members_budget() {
+    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
+    desk.say("customer enter a");
+    desk.say("customer set a value={'budget_micros':36000000}");
+    let lease = desk.start("devices=1 grace=1 as=@a", "n1:0");
+    desk.start("devices=7", "n1:1-7");
+    assert_eq!(
+        desk.state()
+            .funded_span(desk.state().leases.get(&lease).unwrap())
+            .unwrap()
+            .0,
+        3_600_000
+    );
+}
