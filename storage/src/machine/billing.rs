@@ -74,6 +74,7 @@ macro_rules! book_maps {
         $each!(26, owners);
         $each!(27, user_spend);
         $each!(28, user_usage);
+        $each!(29, deposits);
     };
 }
 pub(super) use book_maps;
@@ -127,6 +128,8 @@ pub struct Books {
     pub(super) user_spend: Map<(TenantId, String, String), i64>,
     /// What each user of a tenant has had lately, for their fair share.
     pub(super) user_usage: Map<(TenantId, String), Usage>,
+    /// The payments less payouts of tenants that signed up, by currency. Trial credit is not among them.
+    pub(super) deposits: Map<(TenantId, String), i64>,
 }
 
 stored! {

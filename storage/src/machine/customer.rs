@@ -66,6 +66,25 @@ impl State {
         self.tenant_fields(tenant).founder.is_some() || self.storefront().is_some_and(|settings| settings.invitations)
     }
 
+    /// Returns what a tenant that signed up has paid and not got back; `None` for other tenants.
+    pub(super) fn deposits_of(&self, tenant: &TenantId, currency: &str) -> Option<i64> {
+        self.tenant_fields(tenant).founder.as_ref()?;
+        Some(
+            self.books
+                .deposits
+                .get(&(tenant.clone(), currency.to_owned()))
+                .copied()
+                .unwrap_or(0),
+        )
+    }
+
+    /// Whether a tenant signed up and has neither paid nor been granted credit. It can then add little to the state.
+    pub(super) fn is_on_trial(&self, tenant: &TenantId) -> bool {
+        self.deposits_of(tenant, self.currency(self.cluster.tariff))
+            .is_some_and(|micros| micros <= 0)
+            && self.books.account(tenant).credit_limit_micros == Some(0)
+    }
+
     /// Returns the GPUs in a user's leases, including those that wait. It looks at every live lease.
     #[must_use]
     pub fn devices_of_user(&self, tenant: &TenantId, user: &str) -> u32 {

@@ -27,7 +27,7 @@ impl State {
     }
 
     /// Whether a token may list and revoke another without being an operator's: one that it created, or, if it is a session's,
-    /// itself and the same person's other tokens for the same tenant.
+    /// itself and the same person's other tokens for the same tenant. An administrator also manages its members' tokens.
     #[must_use]
     pub fn manages_token(&self, bearer: TokenId, other: TokenId) -> bool {
         let (Some(own), Some(theirs)) = (self.access_tokens.get(&bearer), self.access_tokens.get(&other)) else {
@@ -37,7 +37,10 @@ impl State {
         let is_within = (own.token.role == Role::Tenant || [own.token.role, theirs.token.role] == [Role::Member; 2])
             && theirs.token.role != Role::Operator
             && own.token.tenant == theirs.token.tenant;
+        let administers =
+            [own.token.role, theirs.token.role] == [Role::Tenant, Role::Member] && self.parent_of(bearer).is_none();
         self.parent_of(other) == Some(bearer)
+            || (administers && is_within)
             || (person.is_some() && person == self.person_of(other) && (bearer == other || is_within))
     }
 

@@ -167,7 +167,9 @@ pub(super) fn transact(draft: &mut Draft, asked: &Transaction, tax_ppm: Option<u
         Movement::Adjustment => (Kind::Adjustment, signed(asked.micros)),
         Movement::RefundMonth(_) | Movement::RefundLease { .. } => (Kind::Refund, -signed(asked.micros)),
     };
-    let (most, what) = most(draft, asked, tax_ppm);
+    let paid = state.deposits_of(tenant, currency).filter(|_| kind == Kind::Payout);
+    let paid = paid.map(|micros| (micros.into(), "which is what the tenant has paid"));
+    let (most, what) = paid.into_iter().fold(most(draft, asked, tax_ppm), Ord::min);
     if i128::from(asked.micros) > most {
         let allowed = format!("at most {}, {what}", shown(most.max(0), currency));
         return Err(shape::out_of_range(

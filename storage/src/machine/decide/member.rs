@@ -15,6 +15,28 @@ use super::super::State;
 use super::super::draft::Draft;
 use super::{account, fields, mail, shape, token};
 
+/// Most users before the first payment of a tenant that signed up.
+const TRIAL_MEMBERS_MAX: usize = 20;
+
+/// Returns a user's membership. A person who last signed in below this cluster version has only tokens.
+fn find(state: &State, tenant: &TenantId, user: &str) -> Option<Membership> {
+    state.membership(tenant, user).cloned().or_else(|| {
+        let mut tokens = state
+            .access_tokens
+            .values()
+            .filter(|access| !access.revoked)
+            .map(|access| &access.token);
+        tokens.find(|token| {
+            token.role == Role::Tenant
+                && token.tenant.as_ref() == Some(tenant)
+                && state.person_of(token.token) == Some(user)
+        })?;
+        let mut member = Membership::default();
+        (member.status, member.is_admin, member.is_mapped) = (MembershipStatus::Active, true, true);
+        Some(member)
+    })
+}
+
 pub(super) fn store(draft: &mut Draft, tenant: &TenantId, user: &str, member: Membership) {
     fields::change(draft, Entity::Member(tenant.clone(), user.to_owned()), |fields| {
         fields.membership = Some(Box::new(member))
@@ -58,16 +80,16 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
     draft.tenant(tenant)?;
     account::check_open(draft, tenant)?;
     token::check_person(user)?;
-    let (state, known) = (draft.state(), draft.state().membership(tenant, user));
+    let (state, known) = (draft.state(), find(draft.state(), tenant, user));
+    let (counted, most) = match state.is_on_trial(tenant) {
+        true => ("number of members before the first payment", TRIAL_MEMBERS_MAX),
+        false => ("number of members", MEMBERS_MAX),
+    };
     if known.is_none() {
-        shape::within(
-            "number of members",
-            state.members_of(tenant).count() + 1,
-            1..=MEMBERS_MAX,
-        )?;
+        shape::within(counted, state.members_of(tenant).count() + 1, 1..=most)?;
     }
     let (mut member, mut account) = (
-        known.cloned().unwrap_or_default(),
+        known.unwrap_or_default(),
         Box::new((*state.books.account(tenant)).clone()),
     );
     if member.status == MembershipStatus::Removed {
@@ -147,8 +169,8 @@ pub(super) fn issue_token(
 /// Ends a user's access. Their workloads and files stay, under their limits, for an administrator to deal with.
 pub(super) fn remove(draft: &mut Draft, tenant: &TenantId, user: &str) -> Result<(), Rejection> {
     let state = draft.state().clone();
-    let known = state.membership(tenant, user).filter(|_| state.is_member(tenant, user));
-    let mut member = known.ok_or(CustomerProblem::MemberUnknown)?.clone();
+    let known = find(&state, tenant, user).filter(|member| member.status != MembershipStatus::Removed);
+    let mut member = known.ok_or(CustomerProblem::MemberUnknown)?;
     check_administered(&state, tenant, user)?;
     member.status = MembershipStatus::Removed;
     store(draft, tenant, user, member);

@@ -95,26 +95,53 @@ impl Member<'_> {
     /// Whatever is not listed is for administrators.
     fn may_issue(&self, command: &Command, fields: &Fields, owner: Option<&str>) -> Result<(), Rejection> {
         match command {
-            Command::CreateLease(_) | Command::CreateLeaseWith(_) => self.may_launch(fields, owner),
+            Command::CreateLease(_) | Command::CreateLeaseWith(_) => {
+                self.may_launch(fields, owner).and(self.may_charge(owner))
+            }
+            Command::RenewLease { lease, .. } | Command::ResizeLease { lease, .. } => self
+                .may_use(&Entity::Lease(*lease))
+                .and(self.may_charge(self.state.owner_of(lease.index))),
             Command::ReleaseLease { lease }
-            | Command::RenewLease { lease, .. }
-            | Command::ResizeLease { lease, .. }
             | Command::MigrateLease { lease, .. }
             | Command::ChangeCheckpoints { lease, .. } => self.may_use(&Entity::Lease(*lease)),
-            Command::Service { service, action } => match &**action {
-                ServiceAction::Create { template, .. } => self.may_launch(&template.fields, Some(self.user)),
-                ServiceAction::Update {
-                    template: Some(template),
-                    ..
-                } => {
-                    self.may_use(&service_entity(service))?;
-                    self.may_launch(&template.fields, owner)
-                }
-                _ => self.may_use(&service_entity(service)),
-            },
+            Command::Service { service, action } => self.may_change(service, action, owner),
             Command::Set { setting } => self.may_set(setting),
             _ => Err(CustomerProblem::AdministratorOnly.into()),
         }
+    }
+
+    fn may_change(&self, name: &ServiceName, action: &ServiceAction, owner: Option<&str>) -> Result<(), Rejection> {
+        if let ServiceAction::Create { template, .. } = action {
+            return self.may_launch(&template.fields, Some(self.user));
+        }
+        self.may_use(&service_entity(name))?;
+        let added = match action {
+            ServiceAction::Update { template, .. } => template.as_deref(),
+            ServiceAction::Rollback(_) => None,
+            _ => return Ok(()),
+        };
+        // A rollback, or an update that fails, brings back an earlier revision with its secrets.
+        let service = self.state.services.get(name).filter(|_| owner != Some(self.user));
+        let earlier = service
+            .into_iter()
+            .flat_map(|service| service.revisions.iter())
+            .map(|revision| &revision.template);
+        earlier
+            .chain(added)
+            .try_for_each(|template| self.may_launch(&template.fields, owner))?;
+        self.may_charge(owner)
+    }
+
+    /// A member with a limit would escape it by spending in another's name.
+    fn may_charge(&self, owner: Option<&str>) -> Result<(), Rejection> {
+        let is_limited = self.state.books.account(self.tenant).members.contains_key(self.user)
+            || self
+                .state
+                .membership(self.tenant, self.user)
+                .is_some_and(|member| member.devices_max.is_some());
+        (owner == Some(self.user) || !is_limited)
+            .then_some(())
+            .ok_or(CustomerProblem::OwnerOnly.into())
     }
 
     fn may_set(&self, setting: &Setting) -> Result<(), Rejection> {

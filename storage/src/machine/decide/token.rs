@@ -20,6 +20,8 @@ const PERSON_BYTES_MAX: usize = 254;
 const OWN_TOKENS_MAX: usize = 1_000;
 /// The same including ended ones that are still remembered: a job that creates one every ten minutes stays below it.
 const OWN_TOKENS_KEPT_MAX: usize = 20_000;
+/// The same before the first payment of a tenant that signed up, because every sign-in looks at all tokens.
+const TRIAL_TOKENS_MAX: usize = 50;
 /// Most remembered sessions of one person, so that a script cannot grow the state by signing in.
 const SESSIONS_KEPT_MAX: usize = 2_000;
 
@@ -173,6 +175,13 @@ pub(super) fn create_own(
     let kept = state.kept_tokens(draft.at());
     let own = kept.filter(|other| other.token.tenant == token.tenant && state.parent_of(other.token.token).is_some());
     let own: Vec<_> = own.collect();
+    if token.tenant.as_ref().is_some_and(|tenant| state.is_on_trial(tenant)) {
+        shape::within(
+            "number of tokens before the first payment",
+            own.len() + 1,
+            1..=TRIAL_TOKENS_MAX,
+        )?;
+    }
     let valid = own
         .iter()
         .filter(|other| !other.revoked && other.token.expires.is_none_or(|at| at > draft.at()));

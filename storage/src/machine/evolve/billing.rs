@@ -299,6 +299,12 @@ fn posted(state: &mut State, entry: &Entry, record: &EventRecord) {
         (Kind::Refund, _) => refunded(books, entry),
         _ => {}
     }
+    let Item { tenant, currency, .. } = &entry.item;
+    if matches!(entry.kind, Kind::Payment | Kind::Payout) && state.tenant_fields(tenant).founder.is_some() {
+        update(&mut state.books.deposits, (tenant.clone(), currency.clone()), |sum| {
+            *sum = sum.saturating_sub(entry.amount_micros)
+        });
+    }
     if !entry.reference.is_empty() {
         state.books.references.insert(entry.reference.clone(), record.cursor);
     }
