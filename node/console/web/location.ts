@@ -5,6 +5,15 @@ function current(): URL {
   return new URL(`http://console/${location.hash.replace(/^#?\/*/, "")}`);
 }
 
+/** Keeps the address across a visit to the identity provider, so that a link from an email still leads to its page. */
+export function rememberAddress(): void {
+  if (current().pathname !== "/") sessionStorage.setItem("address", location.hash);
+}
+
+const remembered = sessionStorage.getItem("address");
+sessionStorage.removeItem("address");
+if (remembered && !location.hash) history.replaceState(null, "", remembered);
+
 export const address = signal(current());
 addEventListener("hashchange", () => {
   address.value = current();

@@ -3,10 +3,12 @@ import type { ComponentType } from "preact";
 import { Secrets } from "./access/secrets";
 import { Tokens } from "./access/tokens";
 import { Availability } from "./billing/availability";
+import { Commitments } from "./billing/commitments";
 import { Invoice } from "./billing/invoice";
 import { Invoices } from "./billing/invoices";
 import { Prices } from "./billing/prices";
 import { Revenue } from "./billing/revenue";
+import { TariffEditor } from "./billing/tariff-editor";
 import { Tenants } from "./billing/tenants";
 import { Usage } from "./billing/usage";
 import { Available } from "./leases/available";
@@ -22,9 +24,14 @@ import { NodePage } from "./operator/node";
 import { Queue } from "./operator/queue";
 import { Raft } from "./operator/raft";
 import { Utilization } from "./operator/utilization";
+import { CreateService } from "./services/create";
 import { Services } from "./services/list";
 import { Service } from "./services/service";
-import { isOperator, mayRent, seesAll } from "./session";
+import { isAdmin, isMember, isOperator, mayRent, seesAll } from "./session";
+import { Payments } from "./storefront/payments";
+import { Storefront } from "./storefront/settings";
+import { TopUp } from "./storefront/top-up";
+import { Members } from "./team/members";
 import type { Text } from "./text";
 import { Workspaces } from "./workspaces/list";
 import { Workspace } from "./workspaces/workspace";
@@ -37,6 +44,8 @@ export interface Route {
   allowed?: () => boolean;
 }
 
+const seesInvoices = (): boolean => !isMember();
+
 export const ROUTES: Route[] = [
   { path: "/gpus", view: Available, menu: ["Rent", "Available GPUs"] },
   { path: "/workspaces", view: Workspaces, menu: ["Rent", "Workspaces"] },
@@ -46,12 +55,16 @@ export const ROUTES: Route[] = [
   { path: "/leases/", view: Lease },
   { path: "/services", view: Services, menu: ["Rent", "Services"] },
   { path: "/services/", view: Service },
+  { path: "/new-service", view: CreateService, allowed: mayRent },
+  { path: "/commitments", view: Commitments, menu: ["Rent", "Commitments"] },
+  { path: "/top-up", view: TopUp, menu: ["Account", "Top up"], allowed: () => isAdmin() && !seesAll() },
   { path: "/usage", view: Usage, menu: ["Account", "Usage"] },
-  { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"] },
-  { path: "/invoices/", view: Invoice },
-  { path: "/availability", view: Availability, menu: ["Account", "Availability"] },
-  { path: "/tokens", view: Tokens, menu: ["Account", "Tokens"], allowed: mayRent },
-  { path: "/secrets", view: Secrets, menu: ["Account", "Secrets"], allowed: mayRent },
+  { path: "/invoices", view: Invoices, menu: ["Account", "Invoices"], allowed: seesInvoices },
+  { path: "/invoices/", view: Invoice, allowed: seesInvoices },
+  { path: "/availability", view: Availability, menu: ["Account", "Availability"], allowed: seesInvoices },
+  { path: "/members", view: Members, menu: ["Team and access", "Members"], allowed: isAdmin },
+  { path: "/tokens", view: Tokens, menu: ["Team and access", "Tokens"], allowed: mayRent },
+  { path: "/secrets", view: Secrets, menu: ["Team and access", "Secrets"], allowed: mayRent },
   { path: "/fleet", view: Fleet, menu: ["Operate", "Fleet"], allowed: seesAll },
   { path: "/nodes/", view: NodePage, allowed: seesAll },
   { path: "/gpus/", view: Gpu, allowed: seesAll },
@@ -59,9 +72,12 @@ export const ROUTES: Route[] = [
   { path: "/utilization", view: Utilization, menu: ["Operate", "GPU utilization"], allowed: seesAll },
   { path: "/raft", view: Raft, menu: ["Operate", "Raft"], allowed: seesAll },
   { path: "/queue", view: Queue, menu: ["Operate", "Queue"], allowed: seesAll },
-  { path: "/tenants", view: Tenants, menu: ["Operate", "Tenants"], allowed: seesAll },
-  { path: "/prices", view: Prices, menu: ["Operate", "Prices"], allowed: seesAll },
-  { path: "/revenue", view: Revenue, menu: ["Operate", "Revenue"], allowed: seesAll },
+  { path: "/tenants", view: Tenants, menu: ["Business", "Tenants"], allowed: seesAll },
+  { path: "/prices", view: Prices, menu: ["Business", "Prices"], allowed: seesAll },
+  { path: "/prices/edit", view: TariffEditor, allowed: isOperator },
+  { path: "/revenue", view: Revenue, menu: ["Business", "Revenue"], allowed: seesAll },
+  { path: "/payments", view: Payments, menu: ["Business", "Online payments"], allowed: isOperator },
+  { path: "/storefront", view: Storefront, menu: ["Business", "Storefront"], allowed: isOperator },
   { path: "/events", view: Events, menu: ["Operate", "Events"], allowed: seesAll },
   { path: "/audit", view: Audit, menu: ["Operate", "Audit log"], allowed: isOperator },
 ];

@@ -17,3 +17,8 @@ export const theme = stored(
   ["light", "dark"],
   matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light",
 );
+
+/** The language as the API spells it. */
+export function languageCode(): "en" | "zh" {
+  return language.value === "en" ? "en" : "zh";
+}

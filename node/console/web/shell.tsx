@@ -1,94 +1,47 @@
 // The frame around every page: menu, account, and banners about the connection.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { api, noQuorum } from "./api/client";
+import { AccountBar } from "./account-bar";
+import { noQuorum } from "./api/client";
 import { offline } from "./api/live";
-import { useAction } from "./api/query";
+import { useQuery } from "./api/query";
+import { FundsWarning, useOwnAccount } from "./home/funds";
+import { OperatorHome } from "./home/operator";
+import { TenantHome } from "./home/tenant";
 import { address, link } from "./location";
+import { Menu } from "./menu";
 import { ROUTES, type Route } from "./pages";
-import { language, theme } from "./preferences";
-import { seesAll, session } from "./session";
-import { t, word } from "./text";
+import { seesAll } from "./session";
+import { SignInOutcome } from "./sign-in";
+import { brand, loadStorefront } from "./storefront/public";
+import { t } from "./text";
 import { Page } from "./ui/layout";
-import { Empty, Failure } from "./ui/states";
+import { Empty } from "./ui/states";
 
-export function Preferences(): JSX.Element {
-  const [english, light] = [language.value === "en", theme.value === "light"];
-  const switchLanguage = (): void => {
-    language.value = english ? "zh-CN" : "en";
-  };
-  const switchTheme = (): void => {
-    theme.value = light ? "dark" : "light";
-  };
-  return (
-    <div class="row">
-      <button type="button" class="small" lang={english ? "zh-CN" : "en"} onClick={switchLanguage}>
-        {english ? "简体中文" : "English"}
-      </button>
-      <button type="button" class="small" onClick={switchTheme}>
-        {t(light ? "Dark theme" : "Light theme")}
-      </button>
-    </div>
-  );
-}
-
-function Menu({ routes, path }: { routes: Route[]; path: string }): JSX.Element {
-  const groups = [...new Set(routes.flatMap((route) => (route.menu ? [route.menu[0]] : [])))];
-  const isCurrent = (route: Route): boolean =>
-    path === route.path || (route.path !== "/gpus" && path.startsWith(`${route.path}/`));
-  return (
-    <nav aria-label={t("Main navigation")}>
-      {groups.map((group) => (
-        <div key={group}>
-          <p class="group">{t(group)}</p>
-          {routes.map(
-            (route) =>
-              route.menu?.[0] === group && (
-                <a key={route.path} href={link(route.path)} aria-current={isCurrent(route) ? "page" : undefined}>
-                  {t(route.menu[1])}
-                </a>
-              ),
-          )}
-        </div>
-      ))}
-    </nav>
-  );
-}
-
-function Account(): JSX.Element {
-  const [who, action] = [session.value, useAction()];
-  const signOut = async (): Promise<void> => {
-    await api.DELETE("/v1/session");
-    location.replace("/");
-  };
-  return (
-    <div class="account">
-      <p>
-        <strong>{who?.person ?? who?.token}</strong>
-        <span class="muted">{[word(who?.role ?? ""), who?.tenant].filter(Boolean).join(" · ")}</span>
-      </p>
-      {action.error && <Failure error={action.error} />}
-      <Preferences />
-      <button type="button" class="small" onClick={() => action.run(signOut)}>
-        {t("Sign out")}
-      </button>
-    </div>
-  );
-}
-
-function Banner(): JSX.Element {
+function Banner({ path }: { path: string }): JSX.Element {
+  useOwnAccount();
   const stale = t(
     "The cluster has no quorum. You see this node’s last state, and changes will fail until a majority of voters is back.",
   );
   const text = offline.value ? t("Cannot reach the cluster. Reconnecting…") : noQuorum.value && stale;
-  return <div role="status">{text && <p class="banner">{text}</p>}</div>;
+  return (
+    <div class="notices" role="status">
+      {text && <p class="banner">{text}</p>}
+      <SignInOutcome />
+      {path !== "/top-up" && <FundsWarning />}
+    </div>
+  );
 }
 
 export function Shell(): JSX.Element {
-  const given = address.value.pathname;
-  const path = given === "/" ? (seesAll() ? "/fleet" : "/leases") : given;
+  const path = address.value.pathname;
+  useQuery(null, loadStorefront);
   const routes = ROUTES.filter((route) => route.allowed?.() ?? true);
-  const route = routes.find((route) => (route.path.endsWith("/") ? path.startsWith(route.path) : path === route.path));
+  const home: Route = { path: "/", view: seesAll() ? OperatorHome : TenantHome };
+  const route =
+    path === "/"
+      ? home
+      : routes.find((route) => (route.path.endsWith("/") ? path.startsWith(route.path) : path === route.path));
   const [open, setOpen] = useState(false);
   const main = useRef<HTMLElement>(null);
   const shown = useRef(path);
@@ -108,25 +61,27 @@ export function Shell(): JSX.Element {
         </button>
         <div class="row spread">
           <a class="brand" href={link("/")}>
-            Holdfast
+            {brand()}
           </a>
           <button type="button" class="small toggle" aria-expanded={open} onClick={() => setOpen(!open)}>
             {t("Menu")}
           </button>
         </div>
         <Menu routes={routes} path={path} />
-        <Account />
       </header>
-      <main ref={main} tabIndex={-1}>
-        <Banner />
-        {route ? (
-          <route.view key={path} id={path.slice(route.path.length)} />
-        ) : (
-          <Page title={t("Page not found")}>
-            <Empty>{t("This page does not exist, or your role cannot open it.")}</Empty>
-          </Page>
-        )}
-      </main>
+      <div>
+        <AccountBar />
+        <main ref={main} tabIndex={-1}>
+          <Banner path={path} />
+          {route ? (
+            <route.view key={path} id={path.slice(route.path.length)} />
+          ) : (
+            <Page title={t("Page not found")}>
+              <Empty>{t("This page does not exist, or your role cannot open it.")}</Empty>
+            </Page>
+          )}
+        </main>
+      </div>
     </div>
   );
 }

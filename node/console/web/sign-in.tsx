@@ -1,16 +1,20 @@
 // Signing in through the identity provider, or with an access token.
 import type { JSX } from "preact";
-import { useState } from "preact/hooks";
-import { api, body, rejected } from "./api/client";
+import { useEffect, useState } from "preact/hooks";
+import { Preferences } from "./account-bar";
+import { ApiError, api, body, rejected } from "./api/client";
 import { useAction, useQuery } from "./api/query";
-import { parameter } from "./location";
-import { Preferences } from "./shell";
+import { parameter, rememberAddress } from "./location";
+import { Landing } from "./storefront/landing";
+import { brand, loadStorefront, signInLink, storefront } from "./storefront/public";
 import { t } from "./text";
 import { Field } from "./ui/form";
-import { Failure } from "./ui/states";
+import { Failure, Loading } from "./ui/states";
 
-function reason(): string {
-  switch (rejected.value?.code) {
+const PRICES_MS = 30_000;
+
+function reason(rejection: ApiError | null): string {
+  switch (rejection?.code) {
     case undefined:
       return t("This token cannot use the console.");
     case "token-missing":
@@ -20,15 +24,20 @@ function reason(): string {
     case "token-revoked":
       return t("Your session was revoked. Sign in again.");
     default:
-      return rejected.value?.message ?? "";
+      return rejection?.message ?? "";
   }
 }
 
-export function SignIn(): JSX.Element {
-  const methods = useQuery(null, () => body(api.GET("/v1/sign-in")));
-  const [token, setToken] = useState("");
-  const [message] = useState(() => parameter("error") || reason());
-  const action = useAction();
+/** Why the identity provider's redirect brought no new session. */
+export function SignInOutcome(): JSX.Element | null {
+  const error = new ApiError(403, parameter("code"), parameter("error"));
+  if (!error.detail) return null;
+  return error.code === "sign-up-pending" ? <p class="callout busy">{error.message}</p> : <Failure error={error} />;
+}
+
+/** With `isPublic`, most visitors have no token, so its form is folded. */
+function Methods({ provider, isPublic }: { provider?: string; isPublic?: boolean }): JSX.Element {
+  const [[token, setToken], [rejection], action] = [useState(""), useState(rejected.peek()), useAction()];
   const submit = (event: Event): void => {
     event.preventDefault();
     action.run(async () => {
@@ -39,39 +48,72 @@ export function SignIn(): JSX.Element {
       location.reload();
     });
   };
-  const provider = methods.data?.oidc;
-  // The proxy of `holdfast console` accepts only its own links.
-  if (rejected.value?.code === "link-required") {
+  const message = !parameter("error") && reason(rejection);
+  const error = action.error ?? (message && new Error(message));
+  const form = (
+    <form class="stack" onSubmit={submit}>
+      <Field label={t("Access token or invitation")} hint={t("An administrator or the operator can create one.")}>
+        <input type="password" required value={token} onInput={(event) => setToken(event.currentTarget.value)} />
+      </Field>
+      <button type="submit" class={provider ? "" : "primary"} disabled={action.busy}>
+        {t("Sign in")}
+      </button>
+    </form>
+  );
+  return (
+    <>
+      {error ? <Failure error={error} /> : <SignInOutcome />}
+      {provider && (
+        <a class={isPublic ? "button" : "button primary"} href={signInLink({})} onClick={rememberAddress}>
+          {t("Sign in with {provider}", { provider })}
+        </a>
+      )}
+      {provider && isPublic ? (
+        <details class="other-sign-in">
+          <summary>{t("Use a token")}</summary>
+          {form}
+        </details>
+      ) : (
+        form
+      )}
+    </>
+  );
+}
+
+export function SignIn(): JSX.Element {
+  // Signing in must work without the public page.
+  const load = () => Promise.all([body(api.GET("/v1/sign-in")), loadStorefront().catch(() => {})]);
+  const { data, error } = useQuery(null, load, { everyMs: PRICES_MS });
+  const [provider, page, name] = [data?.[0].oidc?.name, storefront.value, brand()];
+  useEffect(() => {
+    document.title = name;
+  }, [name]);
+  if (!data && !error)
     return (
       <main class="gate">
-        <div class="card stack">
-          <h1 class="brand">{t("Sign in to Holdfast")}</h1>
-          <p>{t("Run holdfast console for a new link.")}</p>
-        </div>
-        <Preferences />
+        <Loading />
       </main>
+    );
+  const title = t("Sign in to {name}", { name });
+  // The proxy of `holdfast console` accepts only its own links.
+  const needsLink = rejected.value?.code === "link-required";
+  if (page && !needsLink && (page.models.length || page.sign_up !== "off")) {
+    const hasApplied = ["sign-up-pending", "sign-up-rejected"].includes(parameter("code"));
+    return (
+      <Landing page={page} offersSignUp={Boolean(provider) && page.sign_up !== "off" && !hasApplied}>
+        <div class="card stack">
+          <h2>{title}</h2>
+          <Methods provider={provider} isPublic />
+        </div>
+      </Landing>
     );
   }
   return (
     <main class="gate">
-      <form class="card stack" onSubmit={submit}>
-        <h1 class="brand">{t("Sign in to Holdfast")}</h1>
-        {action.error ? <Failure error={action.error} /> : message && <Failure error={new Error(message)} />}
-        {provider && (
-          <a class="button primary" href="/v1/sign-in/oidc">
-            {t("Sign in with {provider}", { provider: provider.name })}
-          </a>
-        )}
-        <Field
-          label={t("Access token or invitation")}
-          hint={t("Ask an operator for a token, or run holdfast console.")}
-        >
-          <input type="password" required value={token} onInput={(event) => setToken(event.currentTarget.value)} />
-        </Field>
-        <button type="submit" class={provider ? "" : "primary"} disabled={action.busy}>
-          {t("Sign in")}
-        </button>
-      </form>
+      <div class="card stack">
+        <h1 class="brand">{title}</h1>
+        {needsLink ? <p>{t("Run holdfast console for a new link.")}</p> : <Methods provider={provider} />}
+      </div>
       <Preferences />
     </main>
   );

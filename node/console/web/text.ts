@@ -1,14 +1,32 @@
 // Translations. The English text is the key, so the type checker rejects one that has no Chinese form.
 import { language } from "./preferences";
 import { billing } from "./zh/billing";
+import { errors } from "./zh/errors";
+import { events } from "./zh/events";
 import { health } from "./zh/health";
+import { home } from "./zh/home";
 import { leases } from "./zh/leases";
 import { operator } from "./zh/operator";
 import { services } from "./zh/services";
 import { shell } from "./zh/shell";
+import { storefront } from "./zh/storefront";
+import { team } from "./zh/team";
 import { workspaces } from "./zh/workspaces";
 
-const chinese = { ...billing, ...health, ...leases, ...operator, ...services, ...shell, ...workspaces };
+const chinese = {
+  ...billing,
+  ...errors,
+  ...events,
+  ...health,
+  ...home,
+  ...leases,
+  ...operator,
+  ...services,
+  ...shell,
+  ...storefront,
+  ...team,
+  ...workspaces,
+};
 
 export type Text = keyof typeof chinese;
 

@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 import { api, body, type Schemas } from "../api/client";
 import { chosenTenant, useTenantNames, type Values } from "../billing/inputs";
 import { number, time } from "../format";
-import { isOperator, session } from "../session";
+import { isMember, isOperator, session } from "../session";
 import { type Text, t, word } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Copyable } from "../ui/layout";
@@ -18,6 +18,7 @@ const SKEW_MS = 60_000;
 
 const ROLES: Record<Role, Text> = {
   tenant: "Rents GPUs and reads the tenant’s data.",
+  member: "Uses their own resources, and what colleagues share.",
   "read-only": "Reads data and events, and changes nothing.",
   subscriber: "Receives events, and manages subscriptions and webhooks.",
   operator: "May do everything in the cluster.",
@@ -74,7 +75,7 @@ function TenantInput({ role }: { role: Role }): JSX.Element {
 }
 
 function Inputs(): JSX.Element {
-  const [role, setRole] = useState<Role>("tenant");
+  const [role, setRole] = useState<Role>(isMember() ? "member" : "tenant");
   const isGlobal = (role: string): boolean => role === "operator" || role === "metrics";
   return (
     <>
@@ -84,6 +85,7 @@ function Inputs(): JSX.Element {
       <Field label={t("Role")} hint={t(ROLES[role])}>
         <select name="role" value={role} onChange={(event) => setRole(event.currentTarget.value as Role)}>
           {Object.keys(ROLES)
+            .filter((role) => (role === "member") === isMember())
             .filter((role) => isOperator() || !isGlobal(role))
             .map((role) => (
               <option key={role} value={role}>
@@ -103,7 +105,7 @@ function Inputs(): JSX.Element {
   );
 }
 
-function Made({ made: { token, invitation, expires_ms } }: { made: Schemas["TokenMade"] }): JSX.Element {
+export function Made({ made: { token, invitation, expires_ms } }: { made: Schemas["TokenMade"] }): JSX.Element {
   return (
     <>
       <p class="banner" role="status">

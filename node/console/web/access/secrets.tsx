@@ -1,14 +1,15 @@
 // A tenant's secrets. Their values can be set but never read.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { api, body } from "../api/client";
+import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { chosenTenant, TenantChoice, type Values } from "../billing/inputs";
 import { PagedTable } from "../billing/parts";
-import { seesAll } from "../session";
+import { isAdmin, isMember, mayManage, seesAll } from "../session";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { Page } from "../ui/layout";
+import { Owner, Share } from "../ui/share";
 import { Loaded } from "../ui/states";
 
 const VALUE_BYTES_MAX = 32 * 1024;
@@ -17,7 +18,20 @@ const RELOAD_MS = 10_000;
 
 interface Props {
   tenant: string;
+  /** The member whose secret it is; absent for the tenant's. */
+  user?: string;
   done: () => void;
+}
+
+type Secret = Pick<Props, "user"> & { name: string; owner?: string | null; shared?: boolean };
+
+/** `owned` lacks the tenant's secrets that have no owner and are not shared. */
+function rowsOf({ secrets, owned = [] }: Schemas["SecretList"]): Secret[] {
+  const plain = isAdmin()
+    ? secrets.filter((name) => !owned.some((one) => one.name === name && (one.shared || !one.personal)))
+    : [];
+  const others = owned.map((one) => ({ ...one, user: (one.personal && one.owner) || undefined }));
+  return [...plain.map((name) => ({ name })), ...others].sort((one, other) => one.name.localeCompare(other.name));
 }
 
 function NameInput({ taken }: { taken: string[] }): JSX.Element {
@@ -45,6 +59,7 @@ function NameInput({ taken }: { taken: string[] }): JSX.Element {
 /** With `name`, it replaces that secret. */
 function SetSecret({
   tenant,
+  user,
   done,
   name: given,
   taken = [],
@@ -54,7 +69,7 @@ function SetSecret({
     if (!/^[A-Za-z_]\w{0,127}$/.test(name))
       throw new Error(t("A name has up to 128 letters, digits and underscores, and does not start with a digit."));
     if (new Blob([value]).size > VALUE_BYTES_MAX) throw new Error(t("A value is at most 32 KiB."));
-    await api.PUT("/v1/secrets/{name}", { params: { path: { name }, query: { tenant } }, body: { value } });
+    await api.PUT("/v1/secrets/{name}", { params: { path: { name }, query: { tenant, user } }, body: { value } });
     done();
   };
   return (
@@ -80,9 +95,9 @@ function SetSecret({
   );
 }
 
-function RemoveSecret({ tenant, done, name }: Props & { name: string }): JSX.Element {
+function RemoveSecret({ tenant, user, done, name }: Props & { name: string }): JSX.Element {
   const submit = async (): Promise<undefined> => {
-    await api.DELETE("/v1/secrets/{name}", { params: { path: { name }, query: { tenant } } });
+    await api.DELETE("/v1/secrets/{name}", { params: { path: { name }, query: { tenant, user } } });
     done();
   };
   return (
@@ -98,11 +113,13 @@ export function Secrets(): JSX.Element {
     everyMs: RELOAD_MS,
   });
   const props = { tenant, done: query.reload };
+  const rows = query.data ? rowsOf(query.data) : [];
+  const own = rows.filter(({ user }) => (isMember() ? mayManage(user) : !user));
   return (
     <Page
       title={t("Secrets")}
       subtitle={t("A workload gets a secret as an environment variable with --secret NAME. Values are never shown.")}
-      actions={<SetSecret {...props} taken={query.data?.secrets} />}
+      actions={<SetSecret {...props} taken={own.map(({ name }) => name)} />}
     >
       {seesAll() && (
         <div class="filters">
@@ -110,24 +127,45 @@ export function Secrets(): JSX.Element {
         </div>
       )}
       <Loaded query={query}>
-        {({ secrets }) => (
+        {() => (
           <PagedTable
             label={t("Secrets")}
-            rows={secrets}
-            rowKey={(name) => name}
+            rows={rows}
+            rowKey={({ name, user }) => `${name}/${user}`}
             filters={tenant}
             empty={t("No secrets yet.")}
             columns={[
-              { title: t("Name"), cell: (name) => <code>{name}</code> },
+              {
+                title: t("Name"),
+                name: true,
+                cell: (secret) => (
+                  <>
+                    <code>{secret.name}</code>
+                    <div class="narrow muted">
+                      <Owner {...secret} />
+                    </div>
+                  </>
+                ),
+              },
+              { title: t("Owner"), cell: (secret) => <Owner {...secret} />, minor: true },
               {
                 title: t("Actions"),
                 numeric: true,
-                cell: (name) => (
-                  <div class="row end">
-                    <SetSecret {...props} name={name} />
-                    <RemoveSecret {...props} name={name} />
-                  </div>
-                ),
+                cell: ({ name, user, owner, shared }) =>
+                  mayManage(user) && (
+                    <div class="row end">
+                      <Share
+                        kind="secret"
+                        name={user && isAdmin() ? `${name}/${user}` : name}
+                        tenant={tenant}
+                        owner={owner}
+                        shared={shared}
+                        look="small"
+                      />
+                      <SetSecret {...props} name={name} user={user} />
+                      <RemoveSecret {...props} name={name} user={user} />
+                    </div>
+                  ),
               },
             ]}
           />

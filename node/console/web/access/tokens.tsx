@@ -98,7 +98,11 @@ export function Tokens(): JSX.Element {
                 page.tokens.some((token) => token.person ?? token.parent) && {
                   title: t("Created by"),
                   minor: true,
-                  cell: (token) => token.person ?? token.parent,
+                  cell: ({ person, parent }) =>
+                    person ??
+                    (parent === session.value?.token
+                      ? t("this session")
+                      : page.tokens.find(({ id }) => id === parent)?.note || parent),
                 },
                 { title: t("Created"), minor: true, cell: (token) => time(token.created_ms) },
                 {

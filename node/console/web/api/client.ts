@@ -2,6 +2,7 @@
 import { signal } from "@preact/signals";
 import createClient from "openapi-fetch";
 import type { components, paths } from "../../schema";
+import { errorMessage, type Rejection } from "./errors";
 
 export type Schemas = components["schemas"];
 
@@ -10,9 +11,15 @@ export class ApiError extends Error {
   constructor(
     readonly status: number,
     readonly code: string,
-    detail: string,
+    readonly detail: string,
+    readonly rejection: Rejection = {},
   ) {
-    super(detail);
+    super();
+  }
+
+  /** In the current language. */
+  override get message(): string {
+    return errorMessage(this.code, this.detail, this.rejection);
   }
 }
 
@@ -38,7 +45,8 @@ async function attempt(request: Request): Promise<Response> {
   });
   if (response.ok) return response;
   const problem: Partial<Schemas["Problem"]> = await response.json().catch(() => ({}));
-  const error = new ApiError(response.status, problem.code ?? "internal", problem.detail ?? response.statusText);
+  const { code = "internal", detail = response.statusText, rejection } = problem;
+  const error = new ApiError(response.status, code, detail, rejection ?? {});
   if (response.status === 401) rejected.value = error;
   throw error;
 }

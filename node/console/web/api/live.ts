@@ -33,6 +33,11 @@ function publish(event: LiveEvent | null): void {
   for (const listener of listeners) listener(event);
 }
 
+/** Reloads every query, after a change that has no event of its own. */
+export function reloadAll(): void {
+  publish(null);
+}
+
 /** Yields the objects of an NDJSON response, and fails after `silenceMs` without data. */
 export async function* ndjson<T>(path: string, signal: AbortSignal, silenceMs?: number): AsyncGenerator<T> {
   const silent = new AbortController();

@@ -29,6 +29,8 @@ interface DialogProps {
   look?: string;
   /** Gets the values of the named inputs. What it returns replaces the form, as a new token does; otherwise the dialog closes. */
   submit?: (value: (name: string) => string) => Promise<JSX.Element | undefined>;
+  /** Called when the dialog closes, to cancel what `submit` still does. */
+  closed?: () => void;
   children: ComponentChildren;
 }
 
@@ -76,12 +78,16 @@ function Dialog({
 
 export function DialogButton(props: DialogProps): JSX.Element {
   const [open, setOpen] = useState(false);
+  const close = (): void => {
+    setOpen(false);
+    props.closed?.();
+  };
   return (
     <>
       <button type="button" class={props.look} onClick={() => setOpen(true)}>
         {props.label}
       </button>
-      {open && <Dialog {...props} close={() => setOpen(false)} />}
+      {open && <Dialog {...props} close={close} />}
     </>
   );
 }

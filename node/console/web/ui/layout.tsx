@@ -1,6 +1,7 @@
 // The parts that pages are laid out with.
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
+import { brand } from "../storefront/public";
 import { t, word } from "../text";
 
 interface Section {
@@ -10,9 +11,10 @@ interface Section {
 }
 
 export function Page({ title, subtitle, actions, children }: Section & { subtitle?: ComponentChildren }): JSX.Element {
+  const name = brand();
   useEffect(() => {
-    document.title = `${title} · Holdfast`;
-  }, [title]);
+    document.title = `${title} · ${name}`;
+  }, [title, name]);
   return (
     <div class="stack">
       <div class="row spread">

@@ -2,6 +2,8 @@
 import type { ComponentChildren, JSX } from "preact";
 import { ApiError } from "../api/client";
 import type { Query } from "../api/query";
+import { link } from "../location";
+import { isAdmin, seesAll } from "../session";
 import { t } from "../text";
 
 export function Loading(): JSX.Element {
@@ -16,11 +18,24 @@ export function Empty({ children }: { children: ComponentChildren }): JSX.Elemen
   return <div class="empty">{children}</div>;
 }
 
+/** The way out of a lack of funds. An operator records payments with the tenant instead. */
+export function TopUpLink(): JSX.Element | null {
+  if (seesAll()) return null;
+  if (!isAdmin()) return <span>{t("Ask an administrator to top up.")}</span>;
+  return (
+    <a class="button small primary" href={link("/top-up")}>
+      {t("Top up")}
+    </a>
+  );
+}
+
 export function Failure({ error, retry }: { error: Error; retry?: () => void }): JSX.Element {
+  const lacksFunds = error instanceof ApiError && error.rejection.cause === "funds";
   return (
     <div class="failure row spread" role="alert">
-      <span>{error instanceof ApiError && error.status === 0 ? t("Cannot reach the cluster.") : error.message}</span>
-      {retry && (
+      <span>{error.message}</span>
+      {lacksFunds && <TopUpLink />}
+      {retry && !lacksFunds && (
         <button type="button" class="small" onClick={retry}>
           {t("Retry")}
         </button>

@@ -5,6 +5,7 @@ import type { Values } from "../billing/inputs";
 import { time } from "../format";
 import { parseName } from "../leases/order";
 import { link } from "../location";
+import { mayManage } from "../session";
 import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Copyable } from "../ui/layout";
@@ -99,7 +100,8 @@ export function Restore({ workspace, done, snapshot }: Props & { snapshot: Snaps
 }
 
 /** Deletes a workspace or a volume. */
-export function Delete({ of, done }: { of: View; done: () => void }): JSX.Element {
+export function Delete({ of, done }: { of: View; done: () => void }): JSX.Element | null {
+  if (!mayManage(of.owner)) return null;
   const [{ name }, isVolume] = [of, of.kind === "volume"];
   const submit = async (value: Values): Promise<undefined> => {
     if (value("name").trim() !== name) throw new Error(t("The name does not match. Nothing was deleted."));

@@ -7,21 +7,29 @@ import { PagedTable, Subject } from "../billing/parts";
 import { bytes } from "../format";
 import { parseName } from "../leases/order";
 import { link, parameter } from "../location";
-import { mayRent, seesAll } from "../session";
+import { mayRent, seesAll, session } from "../session";
 import { t } from "../text";
 import { DialogButton } from "../ui/form";
 import { Card, Page } from "../ui/layout";
+import { Owner, Share } from "../ui/share";
 import { Empty, Loaded } from "../ui/states";
 import { Pager, usePaging } from "../ui/table";
 import { Controls, Delete, Fork } from "./actions";
 import { Create, NameField } from "./start";
 import { Figures, isStarted, Notices, type Props, REFRESH, State, saved, type View, Warnings } from "./status";
+import { Upload } from "./upload";
 import "./workspaces.css";
 
 const PAGE_SIZE = 12;
 
-function Tile({ workspace, done }: Props): JSX.Element {
-  const { name, tenant, image } = workspace;
+export function Tile({ workspace, done }: Props): JSX.Element {
+  const { name, tenant, image, owner, shared } = workspace;
+  const about = [
+    seesAll() && tenant,
+    owner !== session.value?.user && owner,
+    image ?? t("No image"),
+    shared && t("shared with team"),
+  ];
   return (
     <article class="card" aria-label={name}>
       <div>
@@ -31,13 +39,14 @@ function Tile({ workspace, done }: Props): JSX.Element {
           </h2>
           <State of={workspace} />
         </div>
-        <p class="muted">{[seesAll() && tenant, image ?? t("No image")].filter(Boolean).join(" · ")}</p>
+        <p class="muted">{about.filter(Boolean).join(" · ")}</p>
       </div>
       <Figures workspace={workspace} list />
       <Notices workspace={workspace} />
       {mayRent() && (
         <div class="row">
           <Controls workspace={workspace} done={done} />
+          <Upload workspace={workspace} done={done} />
           <Fork workspace={workspace} />
           {!isStarted(workspace) && <Delete of={workspace} done={done} />}
         </div>
@@ -85,6 +94,7 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
   const name = (volume: View): JSX.Element => (
     <>
       {volume.name}
+      <div class="narrow muted">{bytes(volume.bytes)}</div>
       <Warnings of={volume} />
     </>
   );
@@ -99,16 +109,28 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
             filters={[tenant, parameter("q")]}
             empty={t("No volumes. Jobs and workspaces mount one with --volume NAME:/data.")}
             columns={[
-              { title: t("Name"), cell: name },
+              { title: t("Name"), cell: name, name: true },
               { title: t("Status"), cell: (volume) => <State of={volume} /> },
               seesAll() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
+              volumes.some(({ owner, shared }) => owner || shared) && {
+                title: t("Owner"),
+                cell: (volume) => <Owner {...volume} />,
+                name: true,
+                minor: true,
+              },
               { title: t("Used by"), cell: (volume) => <Users volume={volume} />, minor: true },
               { title: t("Files saved"), cell: saved, minor: true },
-              { title: t("Size"), cell: (volume) => bytes(volume.bytes), numeric: true },
+              { title: t("Size"), cell: (volume) => bytes(volume.bytes), numeric: true, minor: true },
               { title: t("Billed storage"), cell: (volume) => bytes(volume.billed_bytes), numeric: true, minor: true },
               mayRent() && {
                 title: t("Actions"),
-                cell: (one) => <Delete of={one} done={query.reload} />,
+                cell: (one) => (
+                  <div class="row end">
+                    <Upload workspace={one} done={query.reload} look="small" />
+                    <Share {...one} look="small" />
+                    <Delete of={one} done={query.reload} />
+                  </div>
+                ),
                 numeric: true,
               },
             ]}

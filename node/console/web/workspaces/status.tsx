@@ -1,11 +1,12 @@
 // The state of a workspace or a volume at a glance.
 import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
+import { withoutCommands } from "../api/errors";
 import type { LiveEvent } from "../api/live";
 import { bytes, duration, money, rate } from "../format";
 import { shellWords } from "../leases/order";
 import { seesAll } from "../session";
-import { t } from "../text";
+import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
 
 export type View = Omit<Schemas["VolumeView"], "request"> & { request?: object | null };
@@ -94,7 +95,7 @@ export function Warnings({ of: { warnings } }: { of: View }): JSX.Element {
     <>
       {warnings.map((reason) => (
         <p key={reason} class="callout warn">
-          {t("Warning: {reason}", { reason })}
+          {t("Warning: {reason}", { reason: withoutCommands(reason) })}
         </p>
       ))}
     </>
@@ -107,9 +108,9 @@ export function Notices({ workspace }: { workspace: View }): JSX.Element {
   return (
     <>
       <Warnings of={workspace} />
-      {waits && <p class="callout warn">{t("Waiting: {reason}", { reason: waits })}</p>}
+      {waits && <p class="callout warn">{t("Waiting: {reason}", { reason: withoutCommands(waits) })}</p>}
       {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
-      {stopped && <p class="muted">{t("Stopped: {reason}", { reason: stopped })}</p>}
+      {stopped && <p class="muted">{t("Stopped: {reason}", { reason: word(withoutCommands(stopped)) })}</p>}
     </>
   );
 }

@@ -8,10 +8,12 @@ import { link, parameter } from "../location";
 import { mayRent } from "../session";
 import { type Text, t, word } from "../text";
 import { Badge, Card, Facts, Page } from "../ui/layout";
+import { Owner, Share } from "../ui/share";
 import { Loaded } from "../ui/states";
 import { Controls, Delete, Fork, Restore } from "./actions";
 import { SshCard } from "./ssh";
 import { Figures, isStarted, Notices, type Props, paramsOf, REFRESH, State, type View } from "./status";
+import { Upload } from "./upload";
 
 type Snapshot = Schemas["SnapshotView"];
 
@@ -71,6 +73,7 @@ function Details({ workspace }: { workspace: View }): JSX.Element {
         list
         items={[
           [t("Tenant"), workspace.tenant],
+          [t("Owner"), <Owner key="owner" {...workspace} />],
           [t("Image"), workspace.image ?? t("None")],
           member && [t("Node"), t("{node} (zone {zone})", { node: member.label, zone: member.zone })],
           last_lease != null && [t("Logs and terminal"), <Subject key="lease" id={last_lease} />],
@@ -100,6 +103,8 @@ export function Workspace({ id }: { id: string }): JSX.Element {
   const actions = data && mayRent() && (
     <>
       <Controls workspace={data} done={done} />
+      <Upload workspace={data} done={done} />
+      <Share {...data} />
       <Fork workspace={data} />
       {!isStarted(data) && <Delete of={data} done={() => location.replace(link("/workspaces"))} />}
     </>

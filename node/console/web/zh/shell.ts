@@ -39,10 +39,8 @@ export const shell = {
   "The cluster has no quorum. You see this node’s last state, and changes will fail until a majority of voters is back.":
     "集群未达到法定人数。当前显示的是本节点最后的状态；在多数投票节点恢复之前，无法进行更改。",
   "Sign in": "登录",
-  "Sign in to Holdfast": "登录 Holdfast",
   "Sign in with {provider}": "使用 {provider} 登录",
   "Access token or invitation": "访问令牌或邀请",
-  "Ask an operator for a token, or run holdfast console.": "请向运维人员索取令牌，或运行 holdfast console。",
   "Your session has expired. Sign in again.": "会话已过期，请重新登录。",
   "Your session was revoked. Sign in again.": "会话已被撤销，请重新登录。",
   "This token cannot use the console.": "此令牌无法使用控制台。",

@@ -1,0 +1,67 @@
+// The bar above every page: who is signed in, the balance, and preferences.
+import type { JSX } from "preact";
+import { api } from "./api/client";
+import { useAction } from "./api/query";
+import { Balance } from "./billing/parts";
+import { account } from "./home/funds";
+import { language, theme } from "./preferences";
+import { isAdmin, session } from "./session";
+import { roleName, SwitchTenant, useProfile } from "./team/profile";
+import { t } from "./text";
+import { Failure, TopUpLink } from "./ui/states";
+
+export function Preferences(): JSX.Element {
+  const [english, light] = [language.value === "en", theme.value === "light"];
+  const switchLanguage = (): void => {
+    language.value = english ? "zh-CN" : "en";
+  };
+  const switchTheme = (): void => {
+    theme.value = light ? "dark" : "light";
+  };
+  return (
+    <div class="row">
+      <button type="button" class="small" lang={english ? "zh-CN" : "en"} onClick={switchLanguage}>
+        {english ? "简体中文" : "English"}
+      </button>
+      <button type="button" class="small" onClick={switchTheme}>
+        {t(light ? "Dark theme" : "Light theme")}
+      </button>
+    </div>
+  );
+}
+
+export function AccountBar(): JSX.Element {
+  const [who, funds, profile, action] = [session.value, account.value, useProfile(), useAction()];
+  const signOut = async (): Promise<void> => {
+    await api.DELETE("/v1/session");
+    location.replace("/");
+  };
+  const [name, ...rest] = [who?.user || who?.person || who?.note, who?.tenant, roleName(who?.role ?? "")].filter(
+    Boolean,
+  );
+  return (
+    <section class="account" aria-label={t("Your account")}>
+      <p class="person">
+        <strong title={name ?? ""}>{name}</strong>
+        <span class="muted">{rest.join(" · ")}</span>
+      </p>
+      {funds && (
+        <p class="funds">
+          <strong>
+            <Balance micros={funds.balance_micros} currency={funds.currency} />
+          </strong>
+          <span class="muted">{t("Balance")}</span>
+        </p>
+      )}
+      <div class="row settings">
+        {isAdmin() && <TopUpLink />}
+        {profile && <SwitchTenant tenants={profile.tenants} />}
+        <Preferences />
+        <button type="button" class="small" onClick={() => action.run(signOut)}>
+          {t("Sign out")}
+        </button>
+      </div>
+      {action.error && <Failure error={action.error} />}
+    </section>
+  );
+}

@@ -1,0 +1,67 @@
+// What an operator has to act on.
+import type { JSX } from "preact";
+import { api, body, type Schemas } from "../api/client";
+import { type Query, useQuery } from "../api/query";
+import { number } from "../format";
+import { link } from "../location";
+import { isCordoned, isDown, useNodes } from "../operator/inventory";
+import { Warnings } from "../operator/parts";
+import { isOperator } from "../session";
+import { isStuck } from "../storefront/settings";
+import { type Text, t } from "../text";
+import { Card, type Tone } from "../ui/layout";
+import { Empty, Failure, Loading } from "../ui/states";
+
+export const SLOWLY = { everyMs: 15_000 };
+
+type Item = [text: Text, count: number | undefined, tone: Tone, path: string];
+
+async function selfService(): Promise<Item[]> {
+  if (!isOperator()) return [];
+  const [{ sign_ups }, { uncredited }, mail] = await Promise.all([
+    body(api.GET("/v1/sign-ups")),
+    body(api.GET("/v1/payments")),
+    body(api.GET("/v1/mail")),
+  ]);
+  return [
+    ["Payments received but not credited", uncredited.length, "bad", "/payments"],
+    ["Emails that cannot be delivered", isStuck(mail) ? mail.queued : 0, "bad", "/storefront"],
+    [
+      "Sign-ups waiting for approval",
+      sign_ups.filter(({ status }) => status === "pending").length,
+      "warn",
+      "/storefront",
+    ],
+  ];
+}
+
+export function Attention(props: {
+  gpus: Query<Schemas["GpuView"][]>;
+  invoices: Query<Schemas["InvoiceTotals"][]>;
+}): JSX.Element {
+  const { gpus, invoices } = props;
+  const [nodes, shop] = [useNodes(), useQuery(null, selfService, SLOWLY)];
+  const cluster = useQuery(null, () => body(api.GET("/v1/cluster")), SLOWLY);
+  const all: Item[] = [
+    ["Nodes that are down", nodes.data?.filter(isDown).length, "bad", "/fleet"],
+    ["GPUs that are not healthy", gpus.data?.filter(({ grade }) => grade !== "healthy").length, "bad", "/health"],
+    ...(shop.data ?? []),
+    ["Overdue invoices", invoices.data?.filter(({ is_overdue }) => is_overdue).length, "warn", "/invoices"],
+    ["Cordoned nodes", nodes.data?.filter(isCordoned).length, "warn", "/fleet"],
+  ];
+  const [items, queries] = [all.filter(([, count]) => count), [gpus, invoices, nodes, shop, cluster]];
+  const [failed, isKnown] = [queries.find(({ error, data }) => error && !data), queries.every(({ data }) => data)];
+  return (
+    <Card title={t("Needs attention")}>
+      {items.map(([text, count = 0, tone, path]) => (
+        <div key={text} class={`callout row spread ${tone}`}>
+          <a href={link(path)}>{t(text)}</a>
+          <strong>{number(count)}</strong>
+        </div>
+      ))}
+      <Warnings cluster={cluster.data} />
+      {failed?.error ? <Failure error={failed.error} retry={failed.reload} /> : !isKnown && <Loading />}
+      {isKnown && !items.length && !cluster.data?.warnings?.length && <Empty>{t("Nothing needs attention.")}</Empty>}
+    </Card>
+  );
+}

@@ -1,0 +1,100 @@
+// A tenant's home page: what runs, what it costs, and how long the money lasts.
+import type { JSX } from "preact";
+import { api, body, type Schemas } from "../api/client";
+import { useQuery } from "../api/query";
+import { AccountFigures } from "../billing/account";
+import { money, rate } from "../format";
+import { gpus, LeaseStatus, workspaceOf } from "../leases/status";
+import { link } from "../location";
+import { mayRent } from "../session";
+import { t } from "../text";
+import { Card, Page } from "../ui/layout";
+import { Loaded } from "../ui/states";
+import { Table } from "../ui/table";
+import { Tile } from "../workspaces/list";
+import { Create } from "../workspaces/start";
+import { isStarted, REFRESH } from "../workspaces/status";
+import { account } from "./funds";
+import { QuickStart } from "./quick-start";
+
+const [TILES_MAX, LEASES_MAX] = [4, 10];
+const LIVE: Schemas["LeaseView"]["status"][] = [
+  "pending",
+  "placed",
+  "starting",
+  "active",
+  "frozen",
+  "migrating",
+  "ending",
+];
+
+function Running(): JSX.Element {
+  const params = { query: { status: LIVE, limit: LEASES_MAX } };
+  const query = useQuery(null, () => body(api.GET("/v1/leases", { params })), REFRESH);
+  return (
+    <Card title={t("Running and waiting")} actions={<a href={link("/leases")}>{t("Show all")}</a>}>
+      <Loaded query={query}>
+        {({ leases }) => (
+          <Table
+            label={t("Running and waiting")}
+            rows={leases}
+            rowKey={({ id }) => id}
+            empty={t("Nothing is running.")}
+            columns={[
+              {
+                title: t("Name"),
+                name: true,
+                cell: (lease) => (
+                  <a href={link(`/leases/${lease.id}`)}>{workspaceOf(lease) ?? lease.label ?? lease.id}</a>
+                ),
+              },
+              { title: t("Status"), cell: (lease) => <LeaseStatus lease={lease} /> },
+              { title: t("GPUs"), cell: gpus, minor: true },
+              {
+                title: t("Rate"),
+                cell: ({ micros_per_hour, currency }) =>
+                  micros_per_hour == null ? "–" : rate(micros_per_hour, currency),
+                numeric: true,
+                minor: true,
+              },
+              {
+                title: t("Cost"),
+                cell: (lease) => money(lease.so_far_micros ?? lease.charged_micros, lease.currency),
+                numeric: true,
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+export function TenantHome(): JSX.Element {
+  const query = useQuery(null, () => body(api.GET("/v1/workspaces")), REFRESH);
+  return (
+    <Page title={t("Home")} actions={mayRent() && <Create done={query.reload} />}>
+      {account.value && <AccountFigures account={account.value} />}
+      <Loaded query={query}>
+        {({ workspaces }) =>
+          workspaces.length ? (
+            <div class="workspaces">
+              {workspaces
+                .toSorted(
+                  (one, other) =>
+                    Number(isStarted(other)) - Number(isStarted(one)) || other.created_ms - one.created_ms,
+                )
+                .slice(0, TILES_MAX)
+                .map((workspace) => (
+                  <Tile key={workspace.name} workspace={workspace} done={query.reload} />
+                ))}
+            </div>
+          ) : (
+            mayRent() && <QuickStart done={query.reload} />
+          )
+        }
+      </Loaded>
+      <Running />
+    </Page>
+  );
+}

@@ -1,0 +1,56 @@
+// The main navigation, in groups that fold.
+import type { JSX } from "preact";
+import { link } from "./location";
+import type { Route } from "./pages";
+import { seesAll } from "./session";
+import { type Text, t } from "./text";
+
+/** Outlines on a 16 × 16 grid. */
+const ICONS: Partial<Record<Text, string>> = {
+  Home: "M2 7.5 8 2l6 5.5V14h-4v-4H6v4H2z",
+  Rent: "M4 4h8v8H4zM6 1v3m4-3v3M6 12v3m4-3v3M1 6h3m-3 4h3m8-4h3m-3 4h3",
+  Account: "M1 3h14v10H1zM1 6h14M4 10h3",
+  "Team and access": "M3 7h10v7H3zM5 7V5a3 3 0 0 1 6 0v2",
+  Business: "M2 2v12h12M5 10l3-4 2 2 4-4",
+  Operate: "M2 2h12v5H2zM2 9h12v5H2zM4 4.5h2m-2 7h2",
+};
+
+function Title({ text }: { text: Text }): JSX.Element {
+  return (
+    <>
+      <svg viewBox="0 0 16 16" aria-hidden="true">
+        <path d={ICONS[text]} />
+      </svg>
+      {t(text)}
+    </>
+  );
+}
+
+export function Menu({ routes, path }: { routes: Route[]; path: string }): JSX.Element {
+  const first: Text[] = seesAll() ? ["Business", "Operate"] : [];
+  const groups = new Set([...first, ...routes.flatMap((route) => (route.menu ? [route.menu[0]] : []))]);
+  const isCurrent = (route: Route): boolean =>
+    path === route.path || (route.path !== "/gpus" && path.startsWith(`${route.path}/`));
+  return (
+    <nav aria-label={t("Main navigation")}>
+      <a class="group" href={link("/")} aria-current={path === "/" ? "page" : undefined}>
+        <Title text="Home" />
+      </a>
+      {[...groups].map((group) => (
+        <details key={group} open>
+          <summary class="group">
+            <Title text={group} />
+          </summary>
+          {routes.map(
+            (route) =>
+              route.menu?.[0] === group && (
+                <a key={route.path} href={link(route.path)} aria-current={isCurrent(route) ? "page" : undefined}>
+                  {t(route.menu[1])}
+                </a>
+              ),
+          )}
+        </details>
+      ))}
+    </nav>
+  );
+}

@@ -1,0 +1,20 @@
+// What the operator publishes about the business.
+import { signal } from "@preact/signals";
+import { api, body, type Schemas } from "../api/client";
+import { link } from "../location";
+import { languageCode } from "../preferences";
+
+export const storefront = signal<Schemas["PublicPage"] | null>(null);
+
+export async function loadStorefront(): Promise<void> {
+  storefront.value = await body(api.GET("/v1/public"));
+}
+
+export function brand(): string {
+  return storefront.value?.name || "Holdfast";
+}
+
+/** The way to the identity provider. `tenant` switches to that tenant, or accepts its invitation. */
+export function signInLink(query: { sign_up?: "true"; tenant?: string }): string {
+  return link("/v1/sign-in/oidc", { ...query, language: languageCode() }).slice(1);
+}

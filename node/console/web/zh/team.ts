@@ -1,0 +1,43 @@
+export const team = {
+  "Uses their own resources, and what colleagues share.": "可使用自己的资源以及同事共享的资源。",
+  "Your account": "您的账户",
+  "Manages members and payments, and can access everything.": "可管理成员和付款，并访问所有资源。",
+  member: "成员",
+  administrator: "管理员",
+  "GPU limit": "GPU 上限",
+  "Leave it empty for no limit.": "留空表示不限。",
+  "Monthly budget in {currency}": "月度预算（{currency}）",
+  "Optional, before tax. Their workloads stop when it runs out.": "可选，不含税。预算用完后，其任务将停止。",
+  "Send this link to {user}. They join by signing in.": "请将此链接发给 {user}，对方登录后即可加入。",
+  Invite: "邀请",
+  "Invite a member": "邀请成员",
+  "Email address or sign-in name": "邮箱或登录名",
+  "Whoever has the token acts as this member.": "持有此令牌即可以该成员的身份操作。",
+  "Remove member": "移除成员",
+  "Their tokens and keys stop working at once. Their workloads keep running, and their files stay.":
+    "其令牌和密钥将立即失效。其任务继续运行，文件也会保留。",
+  invited: "已邀请",
+  Members: "成员",
+  "No members yet.": "还没有成员。",
+  "Members spend one balance. Each sees only their own resources, and what colleagues share.":
+    "成员共用一个余额，每人只能看到自己的资源和同事共享的资源。",
+  "This tenant’s workloads have no sandbox, so its members are not isolated from each other.":
+    "此租户的任务不在沙箱中运行，因此成员之间没有隔离。",
+  "Invitations ({count})": "邀请（{count}）",
+  "Switch tenant": "切换租户",
+  "Your tenants": "您的租户",
+  "A tenant’s administrators can access everything that you run or store in it.":
+    "租户的管理员可以访问您在其中运行和存储的所有内容。",
+  "Accept invitation": "接受邀请",
+  Switch: "切换",
+  "Make private": "设为私有",
+  "Share with team": "共享给团队",
+  "Only its owner and administrators will have access.": "之后只有所有者和管理员可以访问。",
+  "Every member of {tenant} will be able to use it.": "{tenant} 的所有成员都将可以使用它。",
+  "They can run commands in it, read its files and secrets, and stop it.":
+    "他们可以在其中运行命令、读取其文件和密钥，也可以将其停止。",
+  Administrators: "管理员",
+  "shared with team": "已共享",
+  "Ask an administrator to top up.": "请联系管理员充值。",
+  Owner: "所有者",
+};
