@@ -72,8 +72,10 @@ fn describe(api: &Api, caller: &Caller) -> Session {
     let access = state.access_tokens.get(&caller.token);
     let person = state.person_of(caller.token);
     Session {
-        user: None,
-        note: None,
+        user: state.user_of(caller.token).map(str::to_owned),
+        note: access
+            .map(|access| access.token.note.clone())
+            .filter(|note| !note.is_empty()),
         token: caller.token,
         role: access_role_word(caller.role).to_owned(),
         tenant: caller.tenant.clone(),

@@ -2,11 +2,14 @@
 //!
 //! No endpoint accepts an ID token from a client. A voter obtains it from the provider for a single-use code, so none can be replayed.
 
+mod choice;
 mod claims;
+mod commit;
 mod config;
 mod discovery;
 mod error;
 mod http;
+mod identity;
 mod provider;
 mod relay;
 
@@ -18,19 +21,17 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use holdfast_base::bearer::Bearer;
 use holdfast_base::identity::secret::Secret;
 use holdfast_client::segment;
-use holdfast_client::wire::problem::code;
 use holdfast_client::wire::session::{DevicePoll, DeviceSignIn, DeviceStatus, OidcMethod, SignInMethods};
-use holdfast_consensus::Outcome;
-use holdfast_proto::command::{Command, by_node};
-use holdfast_proto::setting::Setting;
-use holdfast_proto::tenant::AccessToken;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version::SIGN_IN;
 use serde::Deserialize;
 
-use self::claims::Grant;
+use self::choice::Intent;
+pub(crate) use self::choice::seats;
 pub use self::config::Config;
 use self::error::SignInError;
+use self::identity::Identity;
+pub(crate) use self::identity::is_same_name;
 pub(crate) use self::provider::Provider;
 use self::provider::Seed;
 use crate::auth::cookie::{self, Cookie};
@@ -59,14 +60,17 @@ pub async fn methods(State(api): State<Api>, request: Request) -> Response {
 
 /// Sends a browser to the identity provider.
 #[utoipa::path(get, path = "/v1/sign-in/oidc", tag = "sign-in",
-    responses((status = 303, description = "To the provider, or to `/#/?error=TEXT`", body = String, content_type = "text/plain")))]
+    params(("sign_up" = Option<bool>, Query, description = "Create a tenant for a person who has not signed up yet"),
+        ("tenant" = Option<String>, Query, description = "The tenant to sign in to, which accepts its invitation"),
+        ("language" = Option<String>, Query, description = "`en` or `zh`, for a new person's email")),
+    responses((status = 303, description = "To the provider, or to `/#/?error=TEXT&code=CODE`", body = String, content_type = "text/plain")))]
 pub async fn start(State(api): State<Api>, request: Request) -> Response {
     start_in_browser(&api, request).await.unwrap_or_else(show_failure)
 }
 
 /// The redirect URI, where the identity provider sends the browser back. Sets the session cookie.
 #[utoipa::path(get, path = "/v1/sign-in/oidc/callback", tag = "sign-in",
-    responses((status = 303, description = "To `/`, or to `/#/?error=TEXT`", body = String, content_type = "text/plain")))]
+    responses((status = 303, description = "To `/`, or to `/#/?error=TEXT&code=CODE`", body = String, content_type = "text/plain")))]
 pub async fn callback(State(api): State<Api>, request: Request) -> Response {
     finish_in_browser(&api, request).await.unwrap_or_else(show_failure)
 }
@@ -84,17 +88,26 @@ pub async fn start_device(State(api): State<Api>, request: Request) -> Result<Re
 
 /// Returns an access token once the person has confirmed a device sign-in.
 #[utoipa::path(post, path = "/v1/sign-in/device/token", tag = "sign-in", request_body = DevicePoll,
+    params(("tenant" = Option<String>, Query, description = "The tenant to sign in to, which accepts its invitation")),
     responses((status = 200, description = "The token, or that there is none yet", body = DeviceStatus)))]
 pub async fn poll_device(State(api): State<Api>, request: Request) -> Result<Response, Failure> {
     if !relay::is_voter(&api) {
         return relay::to_voter(&api, request).await;
     }
+    // Only the console shows the terms of service.
+    let intent = Intent {
+        sign_up: false,
+        ..intent(&request)?
+    };
     let poll: DevicePoll = body::parse(&body::read(&api, request).await?)?;
     let (token, slow_down) = match provider(&api)?.poll_device(&poll.device_code).await {
         Err(SignInError::Rejected { code, .. }) if code == "authorization_pending" => (None, false),
         Err(SignInError::Rejected { code, .. }) if code == "slow_down" => (None, true),
         Err(SignInError::Busy) => (None, true),
-        grant => (Some(issue(&api, grant).await?.0.reveal().expose().clone()), false),
+        who => (
+            Some(issue(&api, who, &intent).await?.0.reveal().expose().clone()),
+            false,
+        ),
     };
     Ok(Json(DeviceStatus { token, slow_down }).into_response())
 }
@@ -103,7 +116,8 @@ async fn start_in_browser(api: &Api, request: Request) -> Result<Response, Failu
     if !relay::is_voter(api) {
         return relay::to_voter(api, request).await;
     }
-    let (seed, redirect_uri) = (Seed::draw(api.parts().entropy.as_ref()), redirect_uri(&request));
+    let seed = Seed::draw(api.parts().entropy.as_ref()).with(&intent(&request)?);
+    let redirect_uri = redirect_uri(&request);
     let url = provider(api)?.authorization_url(&seed, &redirect_uri).await?;
     let cookie = Cookie::SignIn.set(api, seed.0.expose(), Some(SIGN_IN_WITHIN_S));
     Ok(redirect(url.as_str(), vec![cookie]))
@@ -130,11 +144,11 @@ async fn finish_in_browser(api: &Api, request: Request) -> Result<Response, Fail
         .filter(|seed| seed.has_state(&callback.state))
         .ok_or(SignInError::State)?;
     let description = callback.error_description;
-    let grant = match callback.error {
+    let who = match callback.error {
         Some(code) => Err(SignInError::Rejected { code, description }),
         None => provider.exchange_code(&seed, &callback.code, &redirect_uri).await,
     };
-    let (bearer, expires) = issue(api, grant).await?;
+    let (bearer, expires) = issue(api, who, &seed.intent().unwrap_or_default()).await?;
     let cookies = vec![
         cookie::session(api, &bearer, Some(expires.0)),
         Cookie::SignIn.clear(api),
@@ -144,57 +158,20 @@ async fn finish_in_browser(api: &Api, request: Request) -> Result<Response, Fail
 
 fn provider(api: &Api) -> Result<&Provider, Failure> {
     let provider = api.oidc.as_deref().ok_or(SignInError::NotConfigured)?;
-    let version = api.parts().committed.state().cluster.level;
-    if version < SIGN_IN {
-        let detail = format!(
-            "single sign-on requires cluster version {SIGN_IN}, but the cluster is at {version}; upgrade every node first"
-        );
-        return Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail));
-    }
+    commit::require_version(&api.parts().committed.state(), SIGN_IN)?;
     Ok(provider)
 }
 
-/// Commits the session's token, and returns it with its expiry.
-async fn issue(api: &Api, grant: Result<Grant, SignInError>) -> Result<(Bearer, Timestamp), Failure> {
-    // Strangers can provoke a rejection by the provider at will, so that one stays out of the log.
-    let Grant { person, rule } = grant.inspect_err(|error| {
-        if !matches!(
-            error,
-            SignInError::Rejected { .. } | SignInError::State | SignInError::Busy
-        ) {
-            tracing::warn!(cause = ?error.to_string(), "sign-in failed");
-        }
-    })?;
-    let parts = api.parts();
-    let bearer = Bearer::draw(parts.entropy.as_ref());
-    // The leader checks the longest session against its own clock.
-    let now = Timestamp(parts.clock.wall_ms()).min(parts.standing.time());
-    let expires = now.plus(provider(api)?.settings.session);
-    let token = AccessToken {
-        token: bearer.id,
-        secret: bearer.digest(),
-        role: rule.role,
-        tenant: rule.tenant,
-        project: rule.project,
-        note: "single sign-on".to_owned(),
-        expires: Some(expires),
-    };
-    let setting = Setting::SignIn { token, person }.into();
-    let proposal = parts.propose.propose(by_node(parts.node, Command::Set { setting }));
-    match tokio::time::timeout(parts.limits.propose_timeout, proposal).await {
-        Ok(Outcome::Applied { .. }) => Ok((bearer, expires)),
-        Ok(Outcome::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
-        // The code is used up, so repeating the request cannot help.
-        Ok(Outcome::Unknown { .. }) | Err(_) => {
-            let detail =
-                "the cluster has no quorum and cannot record a sign-in; sign in again later, or use an access token";
-            Err(Failure::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "sign-in-unavailable",
-                detail,
-            ))
-        }
-    }
+fn intent(request: &Request) -> Result<Intent, Failure> {
+    let Query(mut intent) = Query::<Intent>::try_from_uri(request.uri())?;
+    // Browsers spell it `zh-CN`.
+    intent.language = format!("{:.2}", intent.language).to_ascii_lowercase();
+    Ok(intent)
+}
+
+async fn issue(api: &Api, who: Result<Identity, SignInError>, intent: &Intent) -> Result<(Bearer, Timestamp), Failure> {
+    let who = who.inspect_err(SignInError::log)?;
+    commit::session(api, &who, intent, provider(api)?.settings.session).await
 }
 
 fn redirect_uri(request: &Request) -> String {
@@ -208,5 +185,6 @@ fn redirect(location: &str, cookies: Vec<String>) -> Response {
 
 /// Sends the browser to the console's sign-in page, which shows the error.
 fn show_failure(failure: Failure) -> Response {
-    redirect(&format!("/#/?error={}", segment(&failure.problem().detail)), Vec::new())
+    let (detail, code) = (segment(&failure.problem().detail), &failure.problem().code);
+    redirect(&format!("/#/?error={detail}&code={code}"), Vec::new())
 }

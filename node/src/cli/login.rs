@@ -9,7 +9,8 @@ use holdfast_client::credentials::context::Contexts;
 use holdfast_client::credentials::{Credentials, CredentialsError, Overrides};
 use holdfast_client::invitation::{FetchError, Invitation, ParseError};
 use holdfast_client::wire::session::{DevicePoll, DeviceSignIn, DeviceStatus, Session, SignInMethods, SignedOut};
-use holdfast_client::{Client, ClientError};
+use holdfast_client::{Client, ClientError, segment};
+use holdfast_proto::id::Name;
 use reqwest::Method;
 use serde_json::json;
 
@@ -30,11 +31,14 @@ pub struct LoginArgs {
     /// Sign in through the identity provider; without an invitation, to the context's cluster.
     #[arg(long)]
     sso: bool,
+    /// Tenant to sign in to through the identity provider, which accepts its invitation [default: your group's, or the last one].
+    #[arg(long)]
+    tenant: Option<Name>,
     /// Replace another cluster's or an operator's credentials.
     #[arg(long)]
     force: bool,
     /// Print the cluster's invitation for single sign-on, which holds no token, and exit.
-    #[arg(long, conflicts_with_all = ["invitation", "sso", "force"])]
+    #[arg(long, conflicts_with_all = ["invitation", "sso", "tenant", "force"])]
     print_invitation: bool,
 }
 
@@ -58,26 +62,36 @@ pub(super) fn login(args: &LoginArgs, named: Option<&str>, console: &mut Console
     }
     let contexts = Contexts::locate(console.env)?;
     let name = named.map_or_else(|| contexts.selected(console.env), |name| Ok(name.to_owned()))?;
-    let mut credentials = match args.sso && args.invitation.is_empty() {
+    let mut credentials = match (args.sso || args.tenant.is_some()) && args.invitation.is_empty() {
         true => context::within(named, console, |console| console.credentials())?,
         false => accept(read_invitation(&args.invitation, console)?, console)?,
     };
-    credentials.bearer.take_if(|_| args.sso);
+    credentials
+        .bearer
+        .take_if(|_| args.sso || (args.tenant.is_some() && args.invitation.is_empty()));
     block_on(async {
         let path = contexts.path(&name);
         if !args.force {
             check_replaceable(&name, &path, &credentials, console).await?;
         }
         if credentials.bearer.is_none() {
-            credentials.bearer = Some(device_flow(&connect(&credentials, console)?, console).await?);
+            let client = connect(&credentials, console)?;
+            credentials.bearer = Some(device_flow(&client, args.tenant.as_ref(), console).await?);
         }
         let session = session(&credentials, console).await??;
+        // An invitation's token has its own tenant, and an older node ignores the choice.
+        if let Some(tenant) = args.tenant.as_ref().filter(|_| args.tenant != session.tenant) {
+            return Err(CliError::Usage(format!(
+                "the token is not for tenant {tenant}; nothing was saved"
+            )));
+        }
         credentials.write(&path)?;
         named.map(|name| contexts.select(name)).transpose()?;
         context::warn_of_overrides(&name, console);
         let result = json!({ "context": name, "cluster": credentials.cluster, "session": session });
         console.show(&result, |console, _| {
-            let who = session.person.clone().unwrap_or_else(|| session.token.to_string());
+            let who = session.user.as_ref().or(session.person.as_ref());
+            let who = who.cloned().unwrap_or_else(|| session.token.to_string());
             let tenant = session.tenant.as_ref().map(|tenant| format!(", tenant {tenant}"));
             let until = session
                 .expires_ms
@@ -227,7 +241,7 @@ async fn check_replaceable(name: &str, path: &Path, new: &Credentials, console: 
     )))
 }
 
-async fn device_flow(client: &Client, console: &mut Console<'_>) -> Result<Bearer, CliError> {
+async fn device_flow(client: &Client, tenant: Option<&Name>, console: &mut Console<'_>) -> Result<Bearer, CliError> {
     let started: DeviceSignIn = client.ask("/v1/sign-in/device", &json!({})).await?.body;
     // Also with --json: nothing happens until a person has read it.
     let prompt = format!(
@@ -238,11 +252,13 @@ async fn device_flow(client: &Client, console: &mut Console<'_>) -> Result<Beare
     let poll = DevicePoll {
         device_code: started.device_code,
     };
+    let query = tenant.map(|tenant| format!("?tenant={}", segment(tenant.as_str())));
+    let path = format!("/v1/sign-in/device/token{}", query.unwrap_or_default());
     let deadline_ms = console.clock.boot_ms().saturating_add(started.expires_in_ms);
     let mut interval_ms = started.interval_ms;
     loop {
         tokio::time::sleep(Duration::from_millis(interval_ms)).await;
-        let status: DeviceStatus = client.ask("/v1/sign-in/device/token", &poll).await?.body;
+        let status: DeviceStatus = client.ask(&path, &poll).await?.body;
         if let Some(token) = status.token {
             return Ok(token.parse().map_err(CredentialsError::Token)?);
         }

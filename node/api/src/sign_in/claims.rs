@@ -2,36 +2,76 @@
 
 use serde_json::Value;
 
-use super::config::{Rule, Settings};
+use super::config::{Rule, Settings, UnverifiedEmail};
 use super::error::SignInError;
+use super::identity::{Identity, hash};
 
-/// Who signed in, and with which rights.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Grant {
-    pub person: String,
-    pub rule: Rule,
-}
+/// The longest address that SMTP carries.
+const EMAIL_BYTES_MAX: usize = 254;
 
-/// Applies the first rule whose group the person is in. Each claim comes from the first of `sources` that has it.
-pub(super) fn grant(settings: &Settings, sources: &[&Value]) -> Result<Grant, SignInError> {
-    let person = claim(sources, &settings.name_claim)?
-        .as_str()
-        .filter(|name| !name.is_empty());
-    let person = person.ok_or_else(|| SignInError::ClaimMissing(settings.name_claim.clone()))?;
-    let no_group = || SignInError::NoGroup(person.to_owned());
-    let groups = match claim(sources, &settings.groups_claim)? {
-        Value::Array(groups) => groups.as_slice(),
-        group => std::slice::from_ref(group),
+/// Each claim comes from the first of `sources` that has it.
+pub(super) fn identify(settings: &Settings, sources: &[&Value]) -> Result<Identity, SignInError> {
+    let text = |name: &str| {
+        let text = claim(settings, sources, name)?.as_str().filter(|text| !text.is_empty());
+        text.map(str::to_owned)
+            .ok_or_else(|| SignInError::ClaimMissing(name.to_owned()))
     };
-    let applies = |rule: &&Rule| groups.iter().any(|group| group.as_str() == Some(rule.group.as_str()));
-    Ok(Grant {
-        rule: settings.rules.iter().find(applies).ok_or_else(no_group)?.clone(),
-        person: person.to_owned(),
+    let issuer = settings.issuer.trim_end_matches('/');
+    let subject = hash("holdfast sign-up subject", &format!("{issuer} {}", text("sub")?));
+    let (person, has_rules) = match (text(&settings.name_claim), settings.unverified_email()) {
+        // Nobody can choose this name, and it is no address, so it is never another person's.
+        (Err(SignInError::EmailUnverified), policy) if policy != UnverifiedEmail::Reject => {
+            (format!("user-{subject:.16}"), policy == UnverifiedEmail::Ignore)
+        }
+        (name, _) => (name?, true),
+    };
+    let is_address = |email: &String| {
+        email.len() <= EMAIL_BYTES_MAX && !email.contains(char::is_control) && email.parse::<lettre::Address>().is_ok()
+    };
+    let nickname = sources
+        .iter()
+        .find_map(|source| source["email"].as_str().or(source["preferred_username"].as_str()));
+    Ok(Identity {
+        rule: match has_rules {
+            true => rule(settings, sources, &person),
+            false => Err(SignInError::EmailUnverified),
+        },
+        email: text("email").ok().filter(is_address),
+        nickname: nickname.unwrap_or_default().to_owned(),
+        person,
+        subject,
     })
 }
 
+/// Returns the first rule whose group the person is in.
+fn rule(settings: &Settings, sources: &[&Value], person: &str) -> Result<Rule, SignInError> {
+    let name = settings.groups_claim.as_str();
+    // Entra ID replaces a long list with a reference to its own API.
+    let has_overage = sources.iter().any(|source| source["_claim_names"].get(name).is_some());
+    let groups = match claim(settings, sources, name) {
+        Err(_) if settings.rules.is_empty() => return Err(SignInError::NoGroup(person.to_owned())),
+        Err(_) if has_overage => return Err(SignInError::GroupOverage),
+        groups => groups?,
+    };
+    let applies = |rule: &&Rule| match groups {
+        Value::Array(groups) => groups.iter().any(|group| *group == rule.group),
+        // Zitadel maps each role to the organizations that grant it.
+        Value::Object(roles) => roles
+            .get(&rule.group)
+            .and_then(Value::as_object)
+            .is_some_and(|grants| !grants.is_empty()),
+        group => *group == rule.group,
+    };
+    settings
+        .rules
+        .iter()
+        .find(applies)
+        .cloned()
+        .ok_or_else(|| SignInError::NoGroup(person.to_owned()))
+}
+
 /// Finds a claim by its name, or else by a dotted path such as `realm_access.roles`.
-fn claim<'a>(sources: &[&'a Value], name: &str) -> Result<&'a Value, SignInError> {
+fn claim<'a>(settings: &Settings, sources: &[&'a Value], name: &str) -> Result<&'a Value, SignInError> {
     let mut error = SignInError::ClaimMissing(name.to_owned());
     for &source in sources {
         let nested = || name.split('.').try_fold(source, |value, key| value.get(key));
@@ -40,7 +80,8 @@ fn claim<'a>(sources: &[&'a Value], name: &str) -> Result<&'a Value, SignInError
         };
         // At some providers, anyone can enter another person's address. Some send the flag as a string.
         let verified = &source["email_verified"];
-        if name != "email" || *verified == true || *verified == "true" {
+        let is_trusted = settings.unverified_email() == UnverifiedEmail::Trust;
+        if name != "email" || is_trusted || *verified == true || *verified == "true" {
             return Ok(value);
         }
         error = SignInError::EmailUnverified;
@@ -59,7 +100,9 @@ mod tests {
     fn group(claims: (&str, &str), sources: &[&Value]) -> Result<String, SignInError> {
         let rules = ["admins", "staff", "a@example.com"].map(|group| json!({ "group": group, "role": "operator" }));
         let settings = json!({ "name_claim": claims.0, "groups_claim": claims.1, "rules": rules });
-        grant(&serde_json::from_value(settings).unwrap(), sources).map(|grant| grant.rule.group)
+        Ok(identify(&serde_json::from_value(settings).unwrap(), sources)?
+            .rule?
+            .group)
     }
 
     #[test]

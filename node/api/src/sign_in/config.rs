@@ -34,9 +34,25 @@ pub(super) struct Settings {
     pub scopes: Vec<String>,
     pub name_claim: String,
     pub groups_claim: String,
+    pub unverified_email: Option<UnverifiedEmail>,
+    pub trusted_audiences: Vec<String>,
     #[serde(deserialize_with = "session")]
     pub session: Span,
     pub rules: Vec<Rule>,
+}
+
+/// What happens to a person whose address the provider has not verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum UnverifiedEmail {
+    /// They cannot sign in if the address would be their name.
+    Reject,
+    /// They get a generated name, and can sign up, but no rule applies to them.
+    SignUp,
+    /// They get a generated name.
+    Ignore,
+    /// The address counts as verified.
+    Trust,
 }
 
 /// What the members of a group may do.
@@ -62,6 +78,8 @@ impl Default for Settings {
             scopes: vec!["email".to_owned(), "profile".to_owned()],
             name_claim: "email".to_owned(),
             groups_claim: "groups".to_owned(),
+            unverified_email: None,
+            trusted_audiences: Vec::new(),
             session: Span::seconds(12 * 3_600),
             rules: Vec::new(),
         }
@@ -69,6 +87,15 @@ impl Default for Settings {
 }
 
 impl Settings {
+    pub(super) fn unverified_email(&self) -> UnverifiedEmail {
+        // Authentik, whose issuers have this path, reports every address as unverified.
+        self.unverified_email
+            .unwrap_or(match self.issuer.contains("/application/o/") {
+                true => UnverifiedEmail::Ignore,
+                false => UnverifiedEmail::SignUp,
+            })
+    }
+
     /// The `scope` parameter.
     pub(super) fn scope(&self) -> String {
         let others = self
@@ -90,7 +117,6 @@ impl TryFrom<Settings> for Config {
         for (key, is_missing) in [
             ("issuer", settings.issuer.is_empty()),
             ("client_id", settings.client_id.is_empty()),
-            ("rules", settings.rules.is_empty()),
             (
                 "device_client_id",
                 settings.device_client_id.is_none() && settings.device_client_secret_file.is_some(),
@@ -102,8 +128,8 @@ impl TryFrom<Settings> for Config {
         }
         for (index, rule) in settings.rules.iter().enumerate() {
             let fault = match rule.role {
-                Role::Subscriber | Role::Metrics => "must have the role operator, tenant or read-only",
-                Role::Tenant if rule.tenant.is_none() => "requires `tenant`",
+                Role::Subscriber | Role::Metrics => "must have the role operator, tenant, member or read-only",
+                Role::Tenant | Role::Member if rule.tenant.is_none() => "requires `tenant`",
                 _ if settings.rules[..index].iter().any(|other| other.group == rule.group) => {
                     "appears twice; only the first would apply"
                 }
@@ -166,6 +192,7 @@ mod tests {
     fn ordinary_spellings_are_accepted() {
         assert_eq!(read(""), Ok(Config(None)));
         assert_eq!(read(VALID).unwrap().0.unwrap().scope(), "openid groups");
+        assert!(read(&VALID.replace("rules", "# rules")).is_ok());
         let discovery = VALID.replace("realms/a", "realms/a/.well-known/openid-configuration");
         assert_eq!(read(&discovery), read(VALID));
         for local in ["http://localhost:8080", "http://127.0.0.1", "http://[::1]"] {
@@ -181,7 +208,7 @@ mod tests {
             ("https://", "http://localhost.", "expected an https:// URL"),
             ("client_id", "# client_id", "requires `client_id`"),
             ("client_id", "client_secret", "unknown field `client_secret`"),
-            ("rules", "# rules", "requires `rules`"),
+            ("operator", "member", "requires `tenant`"),
             ("8h", "91d", "from 1m to 90d"),
             (", tenant = \"blue\"", "", "requires `tenant`"),
             ("operator", "metrics", "must have the role"),

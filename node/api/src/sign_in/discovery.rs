@@ -69,15 +69,21 @@ impl Cache {
 
 async fn fetch(settings: &Settings) -> Fetched {
     let http = Http::new(settings.ca_file.as_deref())?;
-    let issuer = IssuerUrl::new(settings.issuer.clone());
-    let issuer = issuer.map_err(|error| SignInError::Misconfigured(error.to_string()))?;
-    let metadata = Metadata::discover_async(issuer, &http)
-        .await
-        .map_err(|error| match error {
-            DiscoveryError::Request(error) => error,
-            DiscoveryError::Validation(cause) => SignInError::Misconfigured(cause),
-            other => SignInError::Response(chain(&other)),
-        })?;
+    let issuer = |text: String| IssuerUrl::new(text).map_err(|error| SignInError::Misconfigured(error.to_string()));
+    let mut found = Metadata::discover_async(issuer(settings.issuer.clone())?, &http).await;
+    if matches!(found, Err(DiscoveryError::Validation(_))) {
+        // An issuer has the same discovery URL with and without a final slash.
+        let other = settings
+            .issuer
+            .strip_suffix('/')
+            .map_or_else(|| format!("{}/", settings.issuer), str::to_owned);
+        found = Metadata::discover_async(issuer(other)?, &http).await.or(found);
+    }
+    let metadata = found.map_err(|error| match error {
+        DiscoveryError::Request(error) => error,
+        DiscoveryError::Validation(cause) => SignInError::Misconfigured(cause),
+        other => SignInError::Response(chain(&other)),
+    })?;
     Ok(Arc::new(Discovery { http, metadata }))
 }
 

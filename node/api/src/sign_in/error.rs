@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use holdfast_base::error::chain;
+use holdfast_proto::id::TenantId;
 use openidconnect::ClaimsVerificationError;
 
 use crate::problem::Failure;
@@ -33,7 +34,7 @@ pub(super) enum SignInError {
     #[error("the ID token is invalid: {0}")]
     Invalid(String),
     #[error(
-        "the identity provider has not verified your email address; verify it, or ask an operator to set `name_claim`"
+        "the identity provider has not verified your email address; verify it, or ask an operator to set `unverified_email`"
     )]
     EmailUnverified,
     #[error("the identity provider sent no `{0}` claim; ask an operator to check `scopes` and the claim's name")]
@@ -42,6 +43,36 @@ pub(super) enum SignInError {
     NoGroup(String),
     #[error("too many sign-ins at once; try again in a moment")]
     Busy,
+    #[error(
+        "you are in too many groups for the identity provider to list; ask an operator to send only the application's groups, or to use app roles"
+    )]
+    GroupOverage,
+    #[error("{0} has no account yet; sign up, or open the link in your invitation")]
+    SignUpRequired(String),
+    #[error("your sign-up is waiting for the operator's approval")]
+    SignUpPending,
+    #[error("the operator has rejected your sign-up")]
+    SignUpRejected,
+    #[error("you have not accepted your invitation yet; open its link, or run `holdfast login --sso --tenant NAME`")]
+    InvitationPending,
+    #[error("{0} is not a member of tenant {1}; ask its administrator to invite this name")]
+    NotMember(String, TenantId),
+    #[error("you were removed from the tenant that you signed up for; ask its administrator for an invitation")]
+    Removed,
+    #[error("the cluster has no quorum and cannot record a sign-in; sign in again later, or use an access token")]
+    NoQuorum,
+}
+
+impl SignInError {
+    /// Logs what an operator may have to fix. Strangers can provoke the rest at will.
+    pub(super) fn log(&self) {
+        match self {
+            Self::Rejected { .. } | Self::State | Self::Busy => {}
+            Self::SignUpRequired(_) | Self::SignUpPending | Self::SignUpRejected => {}
+            Self::InvitationPending | Self::NotMember(..) | Self::Removed => {}
+            _ => tracing::warn!(cause = ?self.to_string(), "sign-in failed"),
+        }
+    }
 }
 
 impl From<ClaimsVerificationError> for SignInError {
@@ -74,6 +105,13 @@ impl From<SignInError> for Failure {
             SignInError::ClaimMissing(_) => (StatusCode::FORBIDDEN, "claim-missing"),
             SignInError::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             SignInError::NoGroup(_) => (StatusCode::FORBIDDEN, "no-mapped-group"),
+            SignInError::GroupOverage => (StatusCode::FORBIDDEN, "group-overage"),
+            SignInError::SignUpRequired(_) => (StatusCode::FORBIDDEN, "sign-up-required"),
+            SignInError::SignUpPending => (StatusCode::FORBIDDEN, "sign-up-pending"),
+            SignInError::SignUpRejected => (StatusCode::FORBIDDEN, "sign-up-rejected"),
+            SignInError::InvitationPending => (StatusCode::FORBIDDEN, "invitation-pending"),
+            SignInError::NotMember(..) | SignInError::Removed => (StatusCode::FORBIDDEN, "member-unknown"),
+            SignInError::NoQuorum => (StatusCode::SERVICE_UNAVAILABLE, "sign-in-unavailable"),
         };
         Self::new(status, code, error.to_string().trim_end())
     }

@@ -18,10 +18,12 @@ use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::claims::{self, Grant};
+use super::choice::Intent;
+use super::claims;
 use super::config::{Config, Settings};
 use super::discovery::{AGE_MS_MAX, AGE_MS_MIN, Cache, Discovery};
 use super::error::SignInError;
+use super::identity::Identity;
 use crate::admission::Bucket;
 
 /// Strangers can start sign-ins, and a flood under the cluster's client ID would get it throttled by the provider.
@@ -40,6 +42,16 @@ impl Seed {
         let mut bytes = [0; 32];
         entropy.fill(&mut bytes);
         Self(Secret::new(BASE64.encode(bytes)))
+    }
+
+    /// Appends the intent, which the state then covers too.
+    pub(super) fn with(self, intent: &Intent) -> Self {
+        let intent = BASE64.encode(serde_json::json!(intent).to_string());
+        Self(Secret::new(format!("{}~{intent}", self.0.expose())))
+    }
+
+    pub(super) fn intent(&self) -> Option<Intent> {
+        serde_json::from_slice(&BASE64.decode(self.0.expose().split_once('~')?.1).ok()?).ok()
     }
 
     fn derive(&self, purpose: &str) -> String {
@@ -123,7 +135,7 @@ impl Provider {
         seed: &Seed,
         code: &str,
         redirect_uri: &str,
-    ) -> Result<Grant, SignInError> {
+    ) -> Result<Identity, SignInError> {
         let verifier = seed.verifier();
         let form = [
             ("grant_type", "authorization_code"),
@@ -163,7 +175,7 @@ impl Provider {
     }
 
     /// Polls once. The client repeats it, so no node holds a request open while the person signs in.
-    pub(super) async fn poll_device(&self, device_code: &str) -> Result<Grant, SignInError> {
+    pub(super) async fn poll_device(&self, device_code: &str) -> Result<Identity, SignInError> {
         let (seed, code) = device_code.split_once('.').ok_or(SignInError::State)?;
         let verifier = Seed(Secret::new(seed.to_owned())).verifier();
         let form = [
@@ -200,7 +212,7 @@ impl Provider {
         client: Client<'_>,
         form: &[(&str, &str)],
         nonce: Option<&str>,
-    ) -> Result<Grant, SignInError> {
+    ) -> Result<Identity, SignInError> {
         let missing = |what: &str| SignInError::Response(format!("it has no `{what}`"));
         let discovery = self.discover(AGE_MS_MAX).await?;
         let endpoint = discovery.metadata.token_endpoint();
@@ -216,21 +228,29 @@ impl Provider {
             }
             result => result?,
         };
-        let grant = claims::grant(&self.settings, &[&claims]);
-        let (Err(SignInError::ClaimMissing(_) | SignInError::EmailUnverified), Some(endpoint), Some(access_token)) = (
-            &grant,
-            discovery.metadata.userinfo_endpoint(),
-            tokens["access_token"].as_str(),
-        ) else {
-            return grant;
+        let identity = claims::identify(&self.settings, &[&claims]);
+        let is_decided = identity.as_ref().is_ok_and(|who| {
+            !matches!(
+                who.rule,
+                Err(SignInError::ClaimMissing(_) | SignInError::EmailUnverified)
+            )
+        });
+        let is_complete = is_decided && identity.as_ref().is_ok_and(|who| who.email.is_some());
+        let endpoint = discovery.metadata.userinfo_endpoint().filter(|_| !is_complete);
+        let Some((endpoint, access_token)) = endpoint.zip(tokens["access_token"].as_str()) else {
+            return identity;
         };
         // In the code flow, a provider may leave these claims to the UserInfo endpoint, as Okta does.
         let request = discovery.http.0.get(endpoint.url().clone()).bearer_auth(access_token);
-        let user_info = discovery.http.json(request).await?;
-        if user_info["sub"] != claims["sub"] {
-            return Err(SignInError::Response("UserInfo describes another person".to_owned()));
+        match discovery.http.json(request).await {
+            Ok(user_info) if user_info["sub"] == claims["sub"] => {
+                claims::identify(&self.settings, &[&claims, &user_info])
+            }
+            // It was asked only for an address to send email to.
+            _ if is_decided && self.settings.name_claim != "email" => identity,
+            Ok(_) => Err(SignInError::Response("UserInfo describes another person".to_owned())),
+            Err(error) => Err(error),
         }
-        claims::grant(&self.settings, &[&claims, &user_info])
     }
 
     /// Checks issuer, audience, signature, expiry and nonce, and returns all claims.
@@ -244,17 +264,21 @@ impl Provider {
         let invalid = |error: serde_json::Error| SignInError::Invalid(error.to_string());
         let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms().saturating_sub(CLOCK_SKEW_MS));
         let (id, metadata) = (ClientId::new(client.0.to_owned()), &discovery.metadata);
+        let token: CoreIdToken = text.parse().map_err(invalid)?;
+        let payload = text.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
+        let claims: Value = serde_json::from_slice(&payload.unwrap_or_default()).map_err(invalid)?;
+        // Zitadel adds its project and all sibling clients as audiences, and names the client that asked in `azp`.
+        let (is_own, trusted) = (claims["azp"] == client.0, &self.settings.trusted_audiences);
         // A public client's verifier rejects `none` and HMAC whatever is allowed here.
         let verifier = CoreIdTokenVerifier::new_public_client(id, metadata.issuer().clone(), metadata.jwks().clone())
             .allow_any_alg()
+            .set_other_audience_verifier_fn(move |other| is_own || trusted.iter().any(|one| one == other.as_str()))
             .set_time_fn(move || now.into());
-        let token: CoreIdToken = text.parse().map_err(invalid)?;
         match nonce {
             Some(nonce) => token.claims(&verifier, &Nonce::new(nonce.to_owned()))?,
             None => token.claims(&verifier, |_: Option<&Nonce>| Ok(()))?,
         };
-        let payload = text.split('.').nth(1).and_then(|payload| BASE64.decode(payload).ok());
-        serde_json::from_slice(&payload.unwrap_or_default()).map_err(invalid)
+        Ok(claims)
     }
 }
 

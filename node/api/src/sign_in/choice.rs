@@ -1,0 +1,127 @@
+//! Chooses what a verified person signs in to: a rule's grant, a membership, or a new tenant.
+
+use holdfast_proto::billing::account::Status;
+use holdfast_proto::customer::member::{Membership, MembershipStatus};
+use holdfast_proto::customer::sign_up::{Application, ApplicationStatus, SignUpMode};
+use holdfast_proto::id::TenantId;
+use holdfast_proto::tenant::Role;
+use holdfast_storage::machine::State;
+use serde::{Deserialize, Serialize};
+
+use super::config::Rule;
+use super::error::SignInError;
+use super::identity::Identity;
+
+/// What the person asked for when the sign-in began.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Intent {
+    pub sign_up: bool,
+    pub tenant: Option<TenantId>,
+    pub language: String,
+}
+
+/// A membership, with its tenant and the name by which that knows the person.
+#[derive(Clone, Copy)]
+pub(crate) struct Seat<'a> {
+    pub tenant: &'a TenantId,
+    pub user: &'a str,
+    pub member: &'a Membership,
+}
+
+impl Seat<'_> {
+    pub(crate) fn role(&self) -> Role {
+        if self.member.is_admin {
+            Role::Tenant
+        } else {
+            Role::Member
+        }
+    }
+
+    /// Whether its tenant accepts the sign-in.
+    pub(crate) fn is_open(&self, state: &State) -> bool {
+        (self.member.is_mapped || state.may_invite(self.tenant))
+            && state.books.account(self.tenant).status != Status::Closed
+    }
+}
+
+/// Returns all invited and active memberships, by tenant.
+pub(crate) fn seats(state: &State) -> impl Iterator<Item = Seat<'_>> {
+    let all = state.tenants.keys().flat_map(move |tenant| {
+        state
+            .members_of(tenant)
+            .map(move |(user, member)| Seat { tenant, user, member })
+    });
+    all.filter(|seat| seat.member.status != MembershipStatus::Removed)
+}
+
+pub(super) enum Choice<'a> {
+    Rule(&'a Rule),
+    Seat(Seat<'a>),
+}
+
+/// Whether the person asks for a tenant of their own, and has neither a rule nor an earlier application.
+pub(super) fn must_apply(state: &State, who: &Identity, intent: &Intent) -> bool {
+    intent.sign_up && intent.tenant.is_none() && who.rule.is_err() && status(state, who).is_none()
+}
+
+pub(super) fn choose<'a>(state: &'a State, who: &'a Identity, intent: &Intent) -> Result<Choice<'a>, SignInError> {
+    if let Ok(rule) = &who.rule
+        && (intent.tenant.is_none() || intent.tenant == rule.tenant)
+    {
+        return Ok(Choice::Rule(rule));
+    }
+    // A founder keeps their tenant when their address changes or becomes verified.
+    let founded = Vec::from_iter(applications(state, who).map(|(person, own)| (&own.tenant, person)));
+    let is_founder = |seat: &Seat<'_>| founded.contains(&(seat.tenant, seat.user));
+    let mut own = Vec::from_iter(
+        seats(state).filter(|seat| !seat.member.is_mapped && (who.has_name(seat.user) || is_founder(seat))),
+    );
+    own.sort_by_key(|seat| {
+        (
+            seat.is_open(state),
+            intent.sign_up && is_founder(seat),
+            seat.member.signed_in,
+        )
+    });
+    if let Some(tenant) = &intent.tenant {
+        let named = own.into_iter().rfind(|seat| seat.tenant == tenant);
+        return named
+            .map(Choice::Seat)
+            .ok_or_else(|| SignInError::NotMember(who.person.clone(), tenant.clone()));
+    }
+    // Anyone can invite anyone, so an invitation counts only when its tenant is named.
+    let active = own.iter().rfind(|seat| seat.member.status == MembershipStatus::Active);
+    let is_applicant = intent.sign_up || active.is_none();
+    let can_sign_up = state
+        .storefront()
+        .is_some_and(|settings| settings.sign_up != SignUpMode::Off);
+    Err(match (status(state, who), active, &who.rule) {
+        (Some(ApplicationStatus::Pending), ..) if is_applicant => SignInError::SignUpPending,
+        (Some(ApplicationStatus::Rejected), ..) if is_applicant => SignInError::SignUpRejected,
+        (_, Some(seat), _) => return Ok(Choice::Seat(*seat)),
+        (_, _, Err(SignInError::GroupOverage)) => SignInError::GroupOverage,
+        (None, ..) if can_sign_up => SignInError::SignUpRequired(who.person.clone()),
+        _ if own.iter().any(|seat| seat.is_open(state)) => SignInError::InvitationPending,
+        (None, _, Err(error)) => error.clone(),
+        _ => SignInError::Removed,
+    })
+}
+
+fn applications<'a>(state: &'a State, who: &'a Identity) -> impl Iterator<Item = (&'a str, &'a Application)> {
+    state
+        .applications()
+        .filter(move |(person, application)| who.has_name(person) || application.identities.contains(&who.subject))
+}
+
+/// Returns the status of the person's application. A rejection also covers other spellings of the mailbox.
+fn status(state: &State, who: &Identity) -> Option<ApplicationStatus> {
+    let hashes = who.hashes();
+    let rejected = state.applications().filter(|(_, other)| {
+        other.status == ApplicationStatus::Rejected && other.identities.iter().any(|hash| hashes.contains(hash))
+    });
+    applications(state, who)
+        .chain(rejected)
+        .next()
+        .map(|(_, application)| application.status)
+}

@@ -1,0 +1,118 @@
+//! Commits a verified person's sign-up and session.
+
+use axum::http::StatusCode;
+use holdfast_base::bearer::Bearer;
+use holdfast_client::wire::problem::code;
+use holdfast_consensus::Outcome;
+use holdfast_proto::billing::policy::Language;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::customer::CustomerAction;
+use holdfast_proto::customer::mail::Contact;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::tenant::{AccessToken, Role};
+use holdfast_proto::time::{Span, Timestamp};
+use holdfast_proto::version::SELF_SERVICE;
+use holdfast_storage::machine::{Machine, State};
+
+use super::choice::{self, Choice, Intent};
+use super::error::SignInError;
+use super::identity::Identity;
+use crate::Api;
+use crate::problem::Failure;
+use crate::read::{Reading, fresh};
+
+/// Returns the session's token and its expiry.
+pub(super) async fn session(
+    api: &Api,
+    who: &Identity,
+    intent: &Intent,
+    length: Span,
+) -> Result<(Bearer, Timestamp), Failure> {
+    let parts = api.parts();
+    let mut reading = fresh(api).await.map_err(|_| SignInError::NoQuorum)?;
+    let language = match intent.language.as_str() {
+        "zh" => Language::Zh,
+        "en" => Language::En,
+        _ => reading.state.current_policy().language.unwrap_or_default(),
+    };
+    let contact = Contact {
+        email: who.email.clone(),
+        language,
+    };
+    if choice::must_apply(&reading.state, who, intent) {
+        let action = CustomerAction::SignUp(
+            who.person.clone(),
+            who.application(parts.entropy.as_ref()),
+            contact.clone(),
+        );
+        propose(api, &reading, Setting::Customer(action.into())).await?;
+        reading = fresh(api).await.map_err(|_| SignInError::NoQuorum)?;
+    }
+    let choice = choice::choose(&reading.state, who, intent).inspect_err(SignInError::log)?;
+    let is_mapped = matches!(choice, Choice::Rule(_));
+    let (person, role, tenant, project) = match choice {
+        Choice::Rule(rule) => (who.person.clone(), rule.role, rule.tenant.clone(), rule.project.clone()),
+        Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
+    };
+    let bearer = Bearer::draw(parts.entropy.as_ref());
+    // The leader checks the longest session against its own clock.
+    let expires = Timestamp(parts.clock.wall_ms()).min(reading.now).plus(length);
+    let token = AccessToken {
+        token: bearer.id,
+        secret: bearer.digest(),
+        role,
+        tenant,
+        project,
+        note: "single sign-on".to_owned(),
+        expires: Some(expires),
+    };
+    let setting = match role == Role::Member || (role == Role::Tenant && reading.state.cluster.level >= SELF_SERVICE) {
+        true => Setting::Customer(Box::new(CustomerAction::Enter {
+            token,
+            person,
+            is_mapped,
+            contact,
+        })),
+        false => Setting::SignIn { token, person },
+    };
+    propose(api, &reading, setting).await?;
+    Ok((bearer, expires))
+}
+
+pub(super) fn require_version(state: &State, needed: u32) -> Result<(), Failure> {
+    let version = state.cluster.level;
+    if version < needed {
+        let detail = format!(
+            "single sign-on requires cluster version {needed}, but the cluster is at {version}; upgrade every node first"
+        );
+        return Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail));
+    }
+    Ok(())
+}
+
+/// Tries the command on a copy of the state first, so that strangers cannot fill the log with rejected attempts.
+async fn propose(api: &Api, reading: &Reading, setting: Setting) -> Result<(), Failure> {
+    let (parts, command) = (
+        api.parts(),
+        Command::Set {
+            setting: setting.into(),
+        },
+    );
+    require_version(&reading.state, command.level())?;
+    let (mut state, mut trial) = (State::clone(&reading.state), by_node(parts.node, command.clone()));
+    // The last entry of an idle cluster is old, and the limit on sign-ups depends on the time.
+    (state.applied.stamp, trial.stamp) = (reading.now, reading.now);
+    if let Err(rejection) = Machine::new(state)
+        .apply_unheard(reading.state.applied.index + 1, &trial)
+        .outcome
+    {
+        return Err(Failure::refused(rejection, None));
+    }
+    let proposal = parts.propose.propose(by_node(parts.node, command));
+    match tokio::time::timeout(parts.limits.propose_timeout, proposal).await {
+        Ok(Outcome::Applied { .. }) => Ok(()),
+        Ok(Outcome::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
+        // The code is used up, so repeating the request cannot help.
+        Ok(Outcome::Unknown { .. }) | Err(_) => Err(SignInError::NoQuorum.into()),
+    }
+}
