@@ -43,6 +43,10 @@ mod link;
 mod list;
 pub mod log;
 #[doc(hidden)]
+pub mod mail;
+#[doc(hidden)]
+pub mod member;
+#[doc(hidden)]
 pub mod merge;
 pub mod metrics;
 pub mod middleware;
@@ -51,10 +55,13 @@ mod offer;
 pub mod order;
 mod parameter;
 #[doc(hidden)]
+pub mod payment;
+#[doc(hidden)]
 pub mod peer;
 pub mod preview;
 mod pricing;
 pub mod problem;
+mod profile;
 pub mod queue;
 pub mod quote;
 pub mod read;
@@ -77,6 +84,8 @@ pub mod source;
 mod ssh;
 pub mod state;
 mod storage;
+#[doc(hidden)]
+pub mod storefront;
 pub mod subscription;
 mod telemetry;
 mod template;
@@ -227,7 +236,9 @@ pub struct Api {
     grants: Arc<auth::grant::Grants>,
     rollups: Arc<telemetry::rollups::Rollups>,
     utilization: Arc<gpu_hours::Cache>,
+    catalog: Arc<storefront::catalog::Cache>,
     goodput: Arc<goodput::Cache>,
+    mail: Arc<mail::Mailer>,
     requests: Arc<Requests>,
     histograms: Arc<metrics::histograms::Histograms>,
     compressors: Arc<Compressors>,
@@ -240,6 +251,7 @@ pub struct Api {
     backups: Arc<backup::Backups>,
     link_domain: Option<Arc<holdfast_gateway::link::Domain>>,
     oidc: Option<Arc<sign_in::Provider>>,
+    payments: Arc<payment::Payments>,
     /// Set on the clone that serves a request for one output stream.
     log_stream: Option<(Stream, Arc<dyn Logs>)>,
 }
@@ -260,7 +272,9 @@ impl Api {
             grants: Arc::default(),
             rollups: Arc::default(),
             utilization: Arc::default(),
+            catalog: Arc::default(),
             goodput: Arc::default(),
+            mail: Arc::default(),
             requests: Arc::default(),
             histograms: Arc::default(),
             accounts: Arc::default(),
@@ -272,6 +286,7 @@ impl Api {
             backups: Arc::default(),
             link_domain: None,
             oidc: None,
+            payments: Arc::default(),
             log_stream: None,
             parts: Arc::new(parts),
         }
@@ -334,6 +349,14 @@ impl Api {
     pub fn with_oidc(self, config: &sign_in::Config) -> Self {
         let oidc = sign_in::Provider::new(config, self.parts.clock.clone()).map(Arc::new);
         Self { oidc, ..self }
+    }
+
+    /// Takes online payments, if they are configured.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_payments(self, config: &payment::Config) -> Self {
+        let payments = Arc::new(payment::Payments::new(config));
+        Self { payments, ..self }
     }
 
     fn jobs(&self) -> Result<&Arc<dyn Jobs>, JobError> {

@@ -43,11 +43,11 @@ pub(crate) async fn list(
     }
     Ok(reading.answer(&OfferList {
         currency: state.currency(state.cluster.tariff).to_owned(),
-        offers: offers(state, &tenant, reading.now),
+        offers: offers(state, Some(&tenant), reading.now),
     }))
 }
 
-fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<GpuOffer> {
+pub(crate) fn offers(state: &Machine, tenant: Option<&TenantId>, now: Timestamp) -> Vec<GpuOffer> {
     // No lease is placed on a GPU whose reservation begins within the time allowed for a start.
     let soon = Window {
         from: now,
@@ -85,9 +85,16 @@ fn offers(state: &Machine, tenant: &TenantId, now: Timestamp) -> Vec<GpuOffer> {
     offers.into_values().collect()
 }
 
-fn priced(state: &Machine, tenant: &TenantId, gpu: &Device) -> GpuOffer {
+/// Returns what a tenant pays for one GPU with this list price.
+pub(crate) fn discounted(state: &Machine, tenant: Option<&TenantId>, micros: u64) -> u64 {
+    tenant.map_or(micros, |tenant| {
+        state.net_rate(state.cluster.tariff, tenant, micros, DEVICE_MILLI)
+    })
+}
+
+fn priced(state: &Machine, tenant: Option<&TenantId>, gpu: &Device) -> GpuOffer {
     let tariff = state.cluster.tariff;
-    let price = |plan| Some(state.net_rate(tariff, tenant, state.price(tariff, &gpu.model, plan)?, DEVICE_MILLI));
+    let price = |plan| Some(discounted(state, tenant, state.price(tariff, &gpu.model, plan)?));
     GpuOffer {
         model: gpu.model.clone(),
         memory_mib: gpu.memory_mib,

@@ -4,6 +4,7 @@
 //! documentation, so a route that is not documented cannot exist. The one rule: each line says whose token the endpoint takes.
 
 mod constraints;
+mod members;
 pub mod openapi;
 mod parameter;
 
@@ -24,6 +25,8 @@ use utoipa::openapi::{RefOr, Schema};
 use self::parameter::Parameters;
 use crate::auth::{Needs, require};
 use crate::list::table::List;
+use crate::member;
+use crate::payment::{self, stripe, top_up};
 use crate::problem::{self, Failure};
 use crate::report::endpoint as report;
 use crate::ssh;
@@ -35,6 +38,7 @@ use crate::{
 };
 use crate::{account, connect, files, image, list, pricing, secret, session, sign_in, storage, upload};
 use crate::{audit, clock, fleet, gpu_hours, offer, recipe, replica, service, telemetry};
+use crate::{profile, storefront};
 
 /// One endpoint.
 pub struct Route {
@@ -64,11 +68,14 @@ pub fn table() -> Vec<Route> {
         .chain(job_routes())
         .chain(report_routes())
         .chain(account_routes())
+        .chain(payment_routes())
         .chain(pricing_routes())
         .chain(sign_in_routes())
+        .chain(storefront_routes())
         .chain(monitoring_routes())
         .chain(service_routes())
         .chain(workspace_routes())
+        .chain(member_routes())
         .collect()
 }
 
@@ -109,6 +116,17 @@ fn workspace_routes() -> Vec<Route> {
 }
 
 #[rustfmt::skip]
+fn member_routes() -> Vec<Route> {
+    vec![
+        route::<member::__path_list, _, _>(Needs::Reads, member::list),
+        route::<member::__path_set, _, _>(Needs::Leases, member::set),
+        route::<member::__path_remove, _, _>(Needs::Leases, member::remove),
+        route::<member::__path_create_token, _, _>(Needs::Leases, member::create_token),
+        route::<member::__path_share, _, _>(Needs::Leases, member::share),
+    ]
+}
+
+#[rustfmt::skip]
 fn service_routes() -> Vec<Route> {
     vec![
         route::<service::__path_create, _, _>(Needs::Leases, service::create),
@@ -134,6 +152,20 @@ fn sign_in_routes() -> Vec<Route> {
         route::<sign_in::__path_callback, _, _>(Needs::Nothing, sign_in::callback),
         route::<sign_in::__path_start_device, _, _>(Needs::Nothing, sign_in::start_device),
         route::<sign_in::__path_poll_device, _, _>(Needs::Nothing, sign_in::poll_device),
+    ]
+}
+
+#[rustfmt::skip]
+fn storefront_routes() -> Vec<Route> {
+    vec![
+        route::<storefront::public::__path_show, _, _>(Needs::Nothing, storefront::public::show),
+        route::<storefront::__path_show, _, _>(Needs::Operator, storefront::show),
+        route::<storefront::__path_set, _, _>(Needs::Operator, storefront::set),
+        route::<storefront::__path_sign_ups, _, _>(Needs::Operator, storefront::sign_ups),
+        route::<storefront::__path_approve, _, _>(Needs::Operator, storefront::approve),
+        route::<storefront::__path_reject, _, _>(Needs::Operator, storefront::reject),
+        route::<profile::__path_show, _, _>(Needs::AnyToken, profile::show),
+        route::<profile::__path_set, _, _>(Needs::AnyToken, profile::set),
     ]
 }
 
@@ -179,8 +211,24 @@ fn account_routes() -> Vec<Route> {
         route::<account::__path_remove_limit, _, _>(Needs::Operator, account::remove_limit),
         route::<account::__path_set_budget, _, _>(Needs::Operator, account::set_budget),
         route::<account::__path_remove_budget, _, _>(Needs::Operator, account::remove_budget),
-        route::<account::__path_set_address, _, _>(Needs::Operator, account::set_address),
+        route::<account::__path_set_address, _, _>(Needs::Leases, account::set_address),
+        route::<crate::mail::__path_show, _, _>(Needs::Operator, crate::mail::show),
+        route::<crate::mail::__path_test, _, _>(Needs::Operator, crate::mail::test),
+        route::<crate::mail::__path_contact, _, _>(Needs::Operator, crate::mail::contact),
+        route::<crate::mail::__path_set_contact, _, _>(Needs::Operator, crate::mail::set_contact),
         route::<account::transaction::__path_post, _, _>(Needs::Operator, account::transaction::post),
+    ]
+}
+
+/// A provider's signature takes the place of a token.
+#[rustfmt::skip]
+fn payment_routes() -> Vec<Route> {
+    vec![
+        route::<top_up::__path_methods, _, _>(Needs::Reads, top_up::methods),
+        route::<top_up::__path_create, _, _>(Needs::Leases, top_up::create),
+        route::<payment::list::__path_list, _, _>(Needs::Reads, payment::list::list),
+        route::<stripe::webhook::__path_receive, _, _>(Needs::Nothing, stripe::webhook::receive),
+        route::<payment::callback::__path_receive, _, _>(Needs::Nothing, payment::callback::receive),
     ]
 }
 
@@ -303,10 +351,14 @@ pub fn router(api: &Api) -> Router {
     let mut router = Router::new();
     for route in table() {
         let (parameters, list) = (Arc::new(Parameters::of(&route)), route.list());
-        let serve = match list.filter(|list| !list.order.is_empty()) {
+        let is_open = members::is_open(&route);
+        let mut serve = match list.filter(|list| !list.order.is_empty()) {
             Some(list) => route.serve.route_layer(from_fn_with_state(list, list::layer::page)),
             None => route.serve,
         };
+        if !is_open {
+            serve = serve.route_layer(from_fn(members::reject));
+        }
         let guarded = serve
             .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
             .route_layer(from_fn_with_state(api.clone(), crate::revocation::guard))

@@ -109,6 +109,7 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/workspaces/{name}/restore" | "/v1/volumes/{name}/restore") => Some(json!({ "snapshot": 1 })),
         ("put", _) if path.ends_with("/mirror") => Some(json!({ "url": format!("s3://bucket{path}") })),
         ("post", _) if path.ends_with("/mirror/check") => Some(json!({ "url": null })),
+        ("put", "/v1/shares") => Some(json!({ "kind": "service", "name": "kept", "shared": true })),
         ("post", "/v1/volumes") => Some(json!({ "name": "data" })),
         ("put", "/v1/health/policy") => Some(json!({ "migrate": true })),
         ("post", "/v1/leases" | "/v1/quotes" | "/v1/previews") => Some(order),
@@ -129,6 +130,7 @@ fn call(method: &str, path: &str, lease: LeaseId, ending: LeaseId) -> (String, O
         ("post", "/v1/tokens") => Some(json!({ "kind": "access", "role": "read-only" })),
         ("put", "/v1/tenants/{tenant}/limits") => Some(json!({ "models": { "h100": 4 }, "micros_per_hour_max": null })),
         ("put", "/v1/tenants/{tenant}/status") => Some(json!({ "status": "suspended" })),
+        ("put", "/v1/tenants/{tenant}/contact") => Some(json!({ "email": "blue@example.com" })),
         ("put", "/v1/tenants/{tenant}/address") => Some(json!({ "address": "Blue Ltd" })),
         ("put", "/v1/tenants/{tenant}/budget" | "/v1/tenants/{tenant}/credit-limit") => {
             Some(json!({ "amount_micros": 5 }))
@@ -169,6 +171,7 @@ fn fill(method: &str, path: &str, lease: LeaseId) -> String {
         .replace("{service}", if method == "delete" { "gone" } else { "kept" })
         .replace("{lease}", &lease.to_string())
         .replace("{port}", "80")
+        .replace("{user}", if method == "delete" { "gone" } else { "kept" })
         .replace("{files}", "cache")
         .replace("{month}", "current")
         .replace("{node}", "n1")
@@ -183,6 +186,11 @@ fn fill(method: &str, path: &str, lease: LeaseId) -> String {
     } else {
         filled
     }
+}
+
+fn member(user: &str) -> Command {
+    let action = json!({ "set-member": ["default", user, {}] });
+    crate::member::command(serde_json::from_value(action).unwrap())
 }
 
 fn template(name: &str) -> Command {
@@ -256,6 +264,7 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     });
     for name in ["kept", "gone"] {
         world.operate(template(name));
+        world.operate(member(name));
         let instance = LeaseOrder::new(1, 60_000, vec!["true".to_owned()]);
         let (client, order) = (
             world.client(Some(&world.operator)),
@@ -350,7 +359,12 @@ async fn every_documented_operation_answers_as_it_is_documented() {
                     | ("post", "/v1/nodes/{node}/abandon")
                     // It has no link domain; the workspaces and services suites cover these.
                     | ("post", "/v1/leases/{lease}/links/{port}/ticket" | "/v1/services/{service}/ticket")
+                    // It has no SMTP server.
+                    | ("post", "/v1/mail/test")
+                    // It has no payment provider; the customers suite covers these.
+                    | ("post", "/v1/top-ups" | "/v1/payments/stripe" | "/v1/payments/callback/{provider}")
                     // It has no identity provider.
+                    | ("post", "/v1/sign-ups/{person}/approve" | "/v1/sign-ups/{person}/reject") | ("put", "/v1/profile")
                     | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
                     | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")
             );

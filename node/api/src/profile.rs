@@ -1,0 +1,76 @@
+//! `/v1/profile`: a person's address, language and tenants.
+
+use axum::extract::State;
+use axum::response::Response;
+use holdfast_client::wire::cluster::Applied;
+use holdfast_proto::customer::CustomerAction;
+use holdfast_proto::customer::member::MembershipStatus;
+use holdfast_storage::machine::State as Machine;
+
+use crate::auth::Caller;
+use crate::body::{Named, Posted};
+use crate::problem::Failure;
+use crate::read::Reading;
+use crate::sign_in::{is_same_name, seats};
+use crate::storefront::wire::{Profile, ProfileOrder, ProfileTenant};
+use crate::token::access_role_word;
+use crate::{Api, storefront};
+
+/// Returns the profile of the person who is signed in.
+#[utoipa::path(get, path = "/v1/profile", tag = "sign-in",
+    params(("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
+    responses((status = 200, description = "The profile", body = Profile)))]
+pub(crate) async fn show(caller: Caller, reading: Reading) -> Response {
+    let state = &reading.state;
+    let person = state
+        .person_of(caller.token)
+        .filter(|person| state.user_of(caller.token) == Some(*person));
+    let contact = person
+        .and_then(|person| state.contact_of(person))
+        .cloned()
+        .unwrap_or_default();
+    // A token that the person created may be in other hands.
+    let present = person.filter(|_| state.parent_of(caller.token).is_none());
+    reading.answer(&Profile {
+        tenants: present.map_or_else(Vec::new, |person| tenants(state, person, contact.email.as_deref())),
+        email: contact.email,
+        language: contact.language,
+        email_enabled: state.storefront().is_some_and(|settings| settings.email),
+    })
+}
+
+/// Sets the language of the person's email.
+#[utoipa::path(put, path = "/v1/profile", tag = "sign-in", request_body = ProfileOrder,
+    responses((status = 200, description = "Profile changed", body = Applied)))]
+pub(crate) async fn set(
+    State(api): State<Api>,
+    caller: Caller,
+    Named(request): Named,
+    Posted(order): Posted<ProfileOrder>,
+) -> Result<Response, Failure> {
+    storefront::apply(&api, &caller, request, CustomerAction::SetLanguage(order.language)).await
+}
+
+fn tenants(state: &Machine, person: &str, email: Option<&str>) -> Vec<ProfileTenant> {
+    let is_own = |name: &str| is_same_name(name, person) || email.is_some_and(|email| is_same_name(name, email));
+    // Another tenant may know the person under another name, with the same verified address.
+    let has_address =
+        |user: &str| email.is_some() && state.contact_of(user).and_then(|contact| contact.email.as_deref()) == email;
+    let mut own = Vec::from_iter(
+        seats(state).filter(|seat| (is_own(seat.user) || has_address(seat.user)) && seat.is_open(state)),
+    );
+    // Only one rule applies to a person at a time.
+    let latest = own
+        .iter()
+        .filter(|seat| seat.member.is_mapped)
+        .filter_map(|seat| seat.member.signed_in)
+        .max();
+    own.retain(|seat| !seat.member.is_mapped || seat.member.signed_in == latest);
+    own.sort_by_key(|seat| (seat.tenant, seat.member.status != MembershipStatus::Active));
+    own.dedup_by_key(|seat| seat.tenant);
+    Vec::from_iter(own.iter().map(|seat| ProfileTenant {
+        tenant: seat.tenant.clone(),
+        role: access_role_word(seat.role()).to_owned(),
+        status: seat.member.status,
+    }))
+}

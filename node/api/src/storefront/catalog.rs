@@ -1,0 +1,79 @@
+//! What comes with each GPU model, and how many are free. Strangers can request it, so it is cached.
+
+use std::collections::BTreeMap;
+
+use holdfast_client::wire::offer::GpuOffer;
+use holdfast_proto::billing::money::scale;
+use holdfast_proto::id::{Name, NodeId};
+use holdfast_storage::machine::State;
+use tokio::sync::Mutex;
+
+use crate::read::Reading;
+use crate::{Api, offer};
+
+/// Every GPU is visited at most this often.
+const AGE_MS_MAX: u64 = 2_000;
+
+/// One GPU's share of its node.
+#[derive(Clone)]
+pub(super) struct Share {
+    pub cpu_milli: u32,
+    pub memory_mib: u32,
+    pub disk_bytes: Option<u64>,
+}
+
+type Models = Vec<(GpuOffer, Share)>;
+
+/// The models, with the boot time until which they are used.
+#[derive(Default)]
+pub(crate) struct Cache(Mutex<(u64, Models)>);
+
+pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
+    let (clock, state) = (&api.parts().clock, &reading.state);
+    let mut cached = api.catalog.0.lock().await;
+    if clock.boot_ms() >= cached.0 {
+        let mut shares = least_shares(state, &free_disk(api).await);
+        let offers = offer::offers(state, None, reading.now).into_iter();
+        let models = offers.filter_map(|offer| shares.remove(&offer.model).map(|share| (offer, share)));
+        *cached = (clock.boot_ms() + AGE_MS_MAX, models.collect());
+    }
+    cached.1.clone()
+}
+
+/// Returns the free bytes of the nodes for which they are known.
+async fn free_disk(api: &Api) -> BTreeMap<NodeId, u64> {
+    let footprint = api.parts().footprint.clone();
+    let disk = tokio::task::spawn_blocking(move || footprint.measure()).await;
+    BTreeMap::from_iter(disk.ok().map(|disk| (api.parts().node, disk.free_bytes)))
+}
+
+fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, u64>) -> BTreeMap<Name, Share> {
+    let mut shares = BTreeMap::<Name, Share>::new();
+    for node in state.present_nodes() {
+        let Some(inventory) = &node.inventory else { continue };
+        let gpus = Vec::from_iter(state.devices_of(node.spec.node).map(|slot| &slot.device));
+        let all_mib: u64 = gpus.iter().map(|gpu| u64::from(gpu.memory_mib)).sum();
+        // By default, one workload may fill at most half of a disk.
+        let disk_bytes = free_disk
+            .get(&node.spec.node)
+            .map(|free| two_digits(free / gpus.len().max(2) as u64));
+        for gpu in gpus {
+            let part = |whole: u32| scale(whole.into(), gpu.memory_mib.into(), all_mib.max(1)) as u32;
+            let (cpu_milli, memory_mib) = (part(inventory.cpu_milli), part(inventory.memory_mib));
+            let least = shares.entry(gpu.model.clone()).or_insert(Share {
+                cpu_milli,
+                memory_mib,
+                disk_bytes,
+            });
+            least.cpu_milli = least.cpu_milli.min(cpu_milli);
+            least.memory_mib = least.memory_mib.min(memory_mib);
+            least.disk_bytes = least.disk_bytes.into_iter().chain(disk_bytes).min();
+        }
+    }
+    shares
+}
+
+/// Rounds down, so that the figure does not show what tenants write.
+fn two_digits(bytes: u64) -> u64 {
+    bytes - bytes % 10_u64.pow(bytes.max(10).ilog10() - 1)
+}
