@@ -18,6 +18,7 @@ mod copy;
 pub mod daemon;
 pub mod doctor;
 pub mod drain;
+mod email;
 pub mod error;
 pub mod event;
 mod exec;
@@ -38,6 +39,7 @@ mod leases;
 mod link;
 pub mod log;
 mod login;
+mod member;
 mod model;
 pub mod node;
 mod open;
@@ -62,8 +64,10 @@ mod service;
 mod services;
 pub mod shape;
 pub mod show;
+mod sign_up;
 mod ssh;
 mod storage;
+mod storefront;
 pub mod subscribe;
 mod tariff;
 mod tco;
@@ -177,8 +181,16 @@ pub enum Command {
     /// Manage tenants, quotas and limits.
     #[command(subcommand)]
     Tenant(tenant::TenantCommand),
+    /// Members and sharing.
+    #[command(flatten)]
+    Team(member::TeamCommand),
     /// Show tenants' balances, spend, credit limits and budgets.
     Balance(account::balance::BalanceArgs),
+    /// Add funds through the operator's payment provider.
+    TopUp(account::payment::TopUpArgs),
+    /// List online payments.
+    #[command(subcommand)]
+    Payment(account::payment::PaymentCommand),
     /// Record payments and refunds, and set credit limits.
     #[command(subcommand)]
     Credit(account::credit::CreditCommand),
@@ -261,9 +273,18 @@ pub enum Command {
     /// List and edit the programs that --template runs.
     #[command(subcommand)]
     Template(template::TemplateCommand),
+    /// Show and change public prices, sign-up and email (operator).
+    #[command(subcommand)]
+    Storefront(storefront::StorefrontCommand),
+    /// List, approve and reject sign-ups (operator).
+    #[command(subcommand)]
+    SignUp(sign_up::SignUpCommand),
     /// SSH access.
     #[command(flatten)]
     Ssh(ssh::SshCommand),
+    /// Check email delivery, and set tenants' contacts.
+    #[command(subcommand)]
+    Email(email::EmailCommand),
     /// Manage secrets for workloads.
     #[command(subcommand, alias = "secrets")]
     Secret(secret::SecretCommand),
@@ -343,7 +364,7 @@ pub enum Command {
     Invoice(report::InvoiceArgs),
     /// List monthly totals per tenant.
     Invoices(report::InvoicesArgs),
-    /// Show GPU hours and cost by tenant, project, model, plan or lease.
+    /// Show GPU hours and cost by tenant, user, project, model, plan or lease.
     Usage(report::UsageArgs),
     /// Show the availability of leases, and SLA credits.
     Sla(report::SlaArgs),
@@ -513,18 +534,24 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
         Command::Fleet(command) => return command.run(client, console).await,
         Command::Top => return top::top(client, console).await,
         Command::Workspace(command) => command.run(client, console).await?,
+        Command::Team(command) => command.run(client, console).await?,
         Command::Volume(command) => command.run(client, console).await?,
+        Command::Storefront(command) => command.run(client, console).await?,
+        Command::SignUp(command) => command.run(client, console).await?,
         Command::Audit(args) => audit::audit(args, client, console).await?,
         Command::Copy(args) => copy::copy(args, client, console).await?,
         Command::Open(args) => open::open(args, client, console).await?,
         Command::Template(command) => template::template(command, client, console).await?,
         Command::PortForward(args) => port::forward(args, client, console).await?,
         Command::Storage(command) => storage::storage(command, client, console).await?,
+        Command::Email(command) => email::email(command, client, console).await?,
         Command::Secret(command) => secret::secret(command, client, console).await?,
         Command::Image(command) => image::image(command, client, console).await?,
         Command::Token(command) => token::token(command, client, console).await?,
         Command::Tenant(command) => tenant::tenant(command, client, console).await?,
         Command::Balance(args) => account::balance::balance(args, client, console).await?,
+        Command::TopUp(args) => account::payment::top_up(args, client, console).await?,
+        Command::Payment(command) => account::payment::payment(command, client, console).await?,
         Command::Credit(command) => account::credit::credit(command, client, console).await?,
         Command::Budget(command) => account::budget::budget(command, client, console).await?,
         Command::Price(command) => price::price(command, client, console).await?,

@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 use super::error::CliError;
 
-const GROUPS: [(&str, &str); 14] = [
+const GROUPS: [(&str, &str); 15] = [
     ("Sign in", "login logout context console"),
     ("Workspaces and volumes", "workspace volume"),
     ("Run jobs", "run lease recipe leases show logs why renew resize release"),
@@ -15,6 +15,7 @@ const GROUPS: [(&str, &str); 14] = [
         "Work with a job",
         "exec cp port-forward open template secret image storage",
     ),
+    ("Members and sharing", "member share unshare"),
     ("SSH", "ssh ssh-config ssh-key"),
     ("Size, tune and serve models", "fit finetune service experts"),
     ("Checkpoints and failover", "checkpoints checkpoint transfers migrate"),
@@ -22,8 +23,11 @@ const GROUPS: [(&str, &str); 14] = [
         "Find and reserve capacity",
         "gpus plan quote queue reserve reservations unreserve",
     ),
-    ("Tenants and prices", "tenant token price tariff tco"),
-    ("Billing", "bill usage invoice invoices sla balance credit budget"),
+    ("Tenants and prices", "tenant token price tariff storefront sign-up tco"),
+    (
+        "Billing",
+        "bill usage invoice invoices sla balance top-up payment credit budget",
+    ),
     ("Set up a node", "doctor init join serve completions help"),
     (
         "Operate the cluster",
@@ -31,7 +35,7 @@ const GROUPS: [(&str, &str); 14] = [
     ),
     (
         "Events",
-        "events audit subscribe subscriptions acknowledge unsubscribe webhook note",
+        "events audit subscribe subscriptions acknowledge unsubscribe webhook email note",
     ),
     ("Try and measure", "demo bench replay chaos"),
 ];

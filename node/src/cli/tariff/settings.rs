@@ -38,6 +38,7 @@ pub(super) enum Setting<'a> {
     Days(&'a mut Option<u32>),
     Quota(&'a mut Option<u32>),
     CreditLimit(&'a mut Option<u64>),
+    Credit(&'a mut Option<u64>),
     Objective(&'a mut Option<u32>),
     Zone(&'a mut Option<String>),
     Locale(&'a mut Option<Language>),
@@ -49,7 +50,7 @@ pub(super) enum Setting<'a> {
 
 /// Returns the table, key and member of each setting, in the order of the file.
 #[rustfmt::skip]
-pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 31] {
+pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Setting<'_>); 32] {
     use Setting::*;
     [
         ("fees", "storage_per_gb_month", Price(&mut policy.storage_micros_per_gb_month)),
@@ -79,6 +80,7 @@ pub(super) fn settings(policy: &mut Policy) -> [(&'static str, &'static str, Set
         ("sla", "objective", Objective(&mut policy.sla_objective_ppm)),
         ("new_tenants", "credit_limit", CreditLimit(&mut policy.new_tenant_credit_limit_micros)),
         ("new_tenants", "devices", Quota(&mut policy.new_tenant_devices_max)),
+        ("new_tenants", "trial_credit", Credit(&mut policy.trial_credit_micros)),
         ("tax", "name", Line(&mut policy.tax_name)),
         ("tax", "rate", Percent(&mut policy.tax_ppm)),
         ("tax", "included", Switch(&mut policy.tax_included)),
@@ -132,6 +134,10 @@ impl Setting<'_> {
             Self::CreditLimit(member) if is_unlimited(text) => *member = None,
             Self::CreditLimit(member) if text.trim().eq_ignore_ascii_case("prepaid") => *member = Some(0),
             Self::CreditLimit(member) => *member = Some(amount(text, currency, CAP_MICROS_MAX)?),
+            Self::Credit(member) if is_none(text) => *member = None,
+            Self::Credit(member) => {
+                *member = Some(amount(text, currency, CAP_MICROS_MAX)?).filter(|micros| *micros > 0)
+            }
             Self::Objective(member) => {
                 *member = Some(share(text, 0..=WHOLE_PPM)?).filter(|ppm| *ppm != SLA_OBJECTIVE_PPM)
             }
@@ -166,7 +172,7 @@ impl Setting<'_> {
             Self::Line(member) | Self::Lines(member) => quoted(member),
             Self::Days(member) | Self::Quota(member) => member.map_or(quoted("none"), |count| count.to_string()),
             Self::CreditLimit(Some(0)) => quoted("prepaid"),
-            Self::CreditLimit(member) => member.map_or(quoted("none"), micros),
+            Self::CreditLimit(member) | Self::Credit(member) => member.map_or(quoted("none"), micros),
             Self::Objective(member) => quoted(percent(member.unwrap_or(SLA_OBJECTIVE_PPM))),
             Self::Locale(member) => serde_json::json!(member.unwrap_or_default()).to_string(),
             Self::Months(member) => member.map_or(quoted("all"), |months| months.to_string()),
