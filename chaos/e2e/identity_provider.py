@@ -5,6 +5,7 @@ with IdentityProvider({"member": Person(["blue-team"])}) as provider, Cluster() 
     provider.register(cluster.add("--config", config).address)
 
 Its sign-in page has the field "Name" and the button "Sign in". A person's email address is NAME@example.com.
+Any email address also works as a name: that person is verified and has no groups claim.
 """
 
 import json
@@ -24,12 +25,13 @@ CLIENT_ID = "holdfast"
 
 @dataclass
 class Person:
-    groups: list[str]
+    groups: list[str] | None = None
     email_verified: bool = True
     # Claims to replace in the ID token, such as {"aud": "other"}. None removes one.
     id_token: dict[str, object] = field(default_factory=dict)
     # A rotated key is new and published; a forged one is new and has the current key's ID.
     signing_key: Literal["current", "rotated", "forged"] = "current"
+    email: str | None = None
 
 
 def install() -> Path:
@@ -47,8 +49,9 @@ def install() -> Path:
 class IdentityProvider:
     """Leaving the `with` block stops the provider and deletes its files."""
 
-    def __init__(self, people: Mapping[str, Person], redirect_uris: Sequence[str] = ()) -> None:
+    def __init__(self, people: Mapping[str, Person], redirect_uris: Sequence[str] = (), issuer_path: str = "") -> None:
         packages = install() / "node_modules"
+        self.issuer_path = issuer_path
         self.people = dict(people)
         self.redirect_uris = list(redirect_uris)
         self.root = Path(tempfile.mkdtemp(prefix="hf-oidc-"))
@@ -79,6 +82,7 @@ class IdentityProvider:
         settings = {
             "client_id": CLIENT_ID,
             "client_secret": self.secret.read_text().strip(),
+            "issuer_path": self.issuer_path,
             "redirect_uris": self.redirect_uris,
             "people": {name: asdict(person) for name, person in self.people.items()},
         }
@@ -91,10 +95,11 @@ class IdentityProvider:
         self.redirect_uris += [f"https://{address}/v1/sign-in/oidc/callback" for address in addresses]
         self.save()
 
-    def config(self, rules: Sequence[Mapping[str, str]]) -> str:
+    def config(self, rules: Sequence[Mapping[str, str]], **settings: object) -> str:
         """Returns the `[oidc]` section of holdfast.toml."""
         keys = {"issuer": self.issuer, "client_id": CLIENT_ID, "client_secret_file": str(self.secret)}
-        tables = [("[oidc]", {**keys, "name": "Test SSO"}), *(("[[oidc.rules]]", rule) for rule in rules)]
+        tables: list[tuple[str, Mapping[str, object]]] = [("[oidc]", {**keys, "name": "Test SSO", **settings})]
+        tables += [("[[oidc.rules]]", rule) for rule in rules]
         lines = []
         for header, table in tables:
             lines += [header, *(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in table.items())]

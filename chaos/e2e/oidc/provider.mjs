@@ -8,6 +8,9 @@ import Provider from "oidc-provider";
 
 // Read on each use: a node's redirect URI is known only after the node has started.
 const settings = () => JSON.parse(readFileSync(process.argv[2], "utf8"));
+// Anyone who enters an email address has an account, as at a provider with open registration.
+const stranger = { email_verified: true, id_token: {}, signing_key: "current" };
+const person = (name) => new Map(Object.entries(settings().people)).get(name) ?? (name.includes("@") && stranger);
 const newKey = () => ({ kid: randomUUID(), ...generateKeyPairSync("rsa", { modulusLength: 2048 }) });
 const key = newKey();
 const rotatedKeys = [];
@@ -21,7 +24,7 @@ function page(ctx, title, body) {
 
 const server = createServer().listen(0, "127.0.0.1");
 await once(server, "listening");
-const issuer = `http://127.0.0.1:${server.address().port}`;
+const issuer = `http://127.0.0.1:${server.address().port}${settings().issuer_path}`;
 const provider = new Provider(issuer, {
   clients: [
     {
@@ -39,8 +42,9 @@ const provider = new Provider(issuer, {
   pkce: { required: () => true },
   ttl: { AccessToken: 600, DeviceCode: 600, Grant: 600, IdToken: 600, Interaction: 600, Session: 600 },
   findAccount(_, name) {
-    const { groups, email_verified } = settings().people[name];
-    const claims = { sub: name, preferred_username: name, email: `${name}@example.com`, email_verified, groups };
+    const { groups, email_verified } = person(name);
+    const email = person(name).email ?? (name.includes("@") ? name : `${name}@example.com`);
+    const claims = { sub: name, preferred_username: name, email, email_verified, groups };
     return { accountId: name, claims: () => claims };
   },
   renderError(ctx, error) {
@@ -70,7 +74,7 @@ async function interact(ctx) {
   }
   const accountId = new URLSearchParams(await text(ctx.req)).get("login");
   let result = { error: "access_denied", error_description: "unknown person" };
-  if (Object.hasOwn(settings().people, accountId)) {
+  if (person(accountId)) {
     const grant = new provider.Grant({ accountId, clientId: params.client_id });
     grant.addOIDCScope(params.scope);
     result = { login: { accountId }, consent: { grantId: await grant.save() } };
@@ -82,7 +86,7 @@ async function interact(ctx) {
 /** Applies a person's `id_token` claims and `signing_key`. */
 function alter(token) {
   const claims = JSON.parse(Buffer.from(token.split(".")[1], "base64url"));
-  const { id_token, signing_key } = settings().people[claims.sub];
+  const { id_token, signing_key } = person(claims.sub);
   if (signing_key === "current" && Object.keys(id_token).length === 0) return token;
   const signer = signing_key === "current" ? key : newKey();
   if (signing_key === "rotated") rotatedKeys.push({ ...signer.publicKey.export({ format: "jwk" }), kid: signer.kid });
@@ -100,7 +104,12 @@ provider.use(async (ctx, next) => {
   if (ctx.body?.device_code) ctx.body.interval = 1;
   if (ctx.body?.id_token) ctx.body.id_token = alter(ctx.body.id_token);
 });
-server.on("request", provider.callback());
+const respond = provider.callback();
+server.on("request", (request, response) => {
+  // As at Authentik, discovery is below the issuer's path and the endpoints are not.
+  request.url = request.url.replace(settings().issuer_path || "/", "/");
+  respond(request, response);
+});
 console.log(`issuer ${issuer}`);
 // Ends with its parent, however that ends.
 process.stdin.on("end", () => process.exit()).resume();
