@@ -34,7 +34,9 @@ function checkCurrency(written: string, currency: string | undefined): void {
 }
 
 /** Returns the micro-units of `2.90`, `.5`, `$1,000.50` or `2.90 USD`. With `currency`, another one is rejected. */
-export function parseAmount(text: string, currency?: string): number {
+export function parseAmount(typed: string, currency?: string): number {
+  // An input method may type full-width digits and signs.
+  const text = typed.replace(/[！-～]/g, (wide) => wide.normalize("NFKC"));
   if (/^\D*-/.test(text)) throw new Error(t("An amount cannot be negative."));
   const [, before = "", digits = "", after = ""] = /^([^\d.,]*)([\d.,]*)(.*)$/s.exec(text) ?? [];
   if (digits.includes(",") && !GROUPED.test(digits)) {

@@ -42,7 +42,8 @@ export function rate(microsPerHour: number, currency: string): string {
 
 export function time(ms: number, timeZone?: string): string {
   return new Date(ms).toLocaleString(language.value, {
-    dateStyle: "medium",
+    // The longer Chinese form breaks in the middle of a date.
+    dateStyle: language.value === "en" ? "medium" : "short",
     timeStyle: "medium",
     hourCycle: "h23",
     timeZone,

@@ -7,7 +7,7 @@ import { duration, money, number, rate } from "../format";
 import { t, word } from "../text";
 import { Badge, Facts, type Tone } from "../ui/layout";
 import { Table } from "../ui/table";
-import { Balance, Bar } from "./parts";
+import { Amounts, Balance, Bar } from "./parts";
 
 export type Account = Schemas["AccountView"];
 export type Tenant = Schemas["TenantView"];
@@ -50,13 +50,13 @@ export function AccountStatus({ status }: { status: Account["status"] }): JSX.El
 
 function lasts({ lasts_ms, limits, micros_per_hour }: Account): string {
   if (typeof lasts_ms === "number") return duration(lasts_ms);
-  if (!limits.some((limit) => limit.stop && !limit.project)) return t("No limit");
+  if (!limits.some((limit) => limit.stop && !limit.project && !limit.user)) return t("No limit");
   return t(micros_per_hour ? "Beyond this month" : "Not spending");
 }
 
 /** Whether funds, or a budget that stops the whole tenant, have run out. */
 export function isBlocked({ limits }: Account): boolean {
-  return limits.some(({ stop, project, level }) => stop && !project && level === "exhausted");
+  return limits.some(({ stop, project, user, level }) => stop && !project && !user && level === "exhausted");
 }
 
 export function AccountFigures({ account }: { account: Account }): JSX.Element {
@@ -71,7 +71,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
         </p>
       )}
       {blocked && <p class="banner">{t("Funds or a budget have run out. New leases are rejected.")}</p>}
-      <Facts
+      <Amounts
         items={[
           [t("Balance"), <Balance key="balance" micros={account.balance_micros} currency={currency} />],
           ...others.map(([currency, micros]): [string, JSX.Element] => [
@@ -87,7 +87,8 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
   );
 }
 
-export function limitName({ kind, project, limit_micros }: Limit): string {
+export function limitName({ kind, project, user, limit_micros }: Limit): string {
+  if (user) return t("Monthly budget of {user}", { user });
   if (kind === "funds") return t(limit_micros ? "Credit limit" : "Prepaid");
   return project ? t("Monthly budget of {project}", { project }) : t("Monthly budget");
 }
@@ -106,11 +107,12 @@ export function Limits({
     <Table
       label={t("Credit limit and budgets")}
       rows={limits}
-      rowKey={(limit) => `${limit.kind}/${limit.project ?? ""}`}
+      rowKey={(limit) => `${limit.kind}/${limit.project ?? ""}/${limit.user ?? ""}`}
       empty={t("No credit limit or budget. Workloads are never stopped for lack of funds.")}
       columns={[
         {
           title: t("Limit"),
+          name: true,
           cell: (limit) => (
             <>
               {limitName(limit)}

@@ -4,6 +4,7 @@ import { useEffect, useId, useRef, useState } from "preact/hooks";
 import type { Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, time } from "../format";
+import { eventTitle } from "../operator/event-title";
 import { t } from "../text";
 import { Badge, Copyable } from "../ui/layout";
 import { Loaded } from "../ui/states";
@@ -13,15 +14,14 @@ import { metered, PagedTable } from "./parts";
 type Entry = Schemas["BillEntry"];
 
 function EventCell({ found: { event, text }, entry }: { found: Evidence; entry: Entry }): JSX.Element {
-  const type = event.type.replace("holdfast.", "");
   return (
     <details class="evidence">
       <summary>
-        <code>{type}</code> {event.id === entry.opened_at && <Badge tone="busy">{t("starts the charge")}</Badge>}{" "}
+        {eventTitle(event)} {event.id === entry.opened_at && <Badge tone="busy">{t("starts the charge")}</Badge>}{" "}
         {event.id === entry.posted_at && <Badge tone="good">{t("posts the charge")}</Badge>}
-        {text && <div lang="en">{text}</div>}
       </summary>
-      <pre>{JSON.stringify(event.data, null, 2)}</pre>
+      {text && <p lang="en">{text}</p>}
+      <pre>{JSON.stringify({ id: event.id, type: event.type, data: event.data }, null, 2)}</pre>
     </details>
   );
 }
@@ -47,7 +47,6 @@ function Events({ entry, lease }: { entry: Entry; lease?: string | null }): JSX.
                 : t("This charge is still running, so no event has posted it yet.")
             }
             columns={[
-              { title: t("Position"), cell: ({ event }) => <code>{event.id}</code> },
               {
                 title: t("Time"),
                 minor: true,

@@ -6,7 +6,7 @@ import { useQuery } from "../api/query";
 import { parameter, setParameters } from "../location";
 import { seesAll, session } from "../session";
 import { t } from "../text";
-import { Field } from "../ui/form";
+import { Field, PLAIN } from "../ui/form";
 
 export type Values = (name: string) => string;
 
@@ -107,4 +107,17 @@ export function Edit(props: {
 /** Whether the user changed an `Edit` or `Check`. Sending only those leaves another operator's changes alone. */
 export function edited(value: Values, name: string): boolean {
   return value(name) !== value(`${name}.was`);
+}
+
+/** Asks for a name before something is destroyed. See `checkTyped`. */
+export function TypedName({ name }: { name: string }): JSX.Element {
+  return (
+    <Field label={t("Type {name} to confirm", { name })}>
+      <input name="typed" required {...PLAIN} />
+    </Field>
+  );
+}
+
+export function checkTyped(value: Values, name: string): void {
+  if (value("typed").trim() !== name) throw new Error(t("The name does not match. Nothing was changed."));
 }

@@ -139,6 +139,7 @@ function Lines({ invoice }: { invoice: Document }): JSX.Element {
         columns={[
           {
             title: t("Item"),
+            name: true,
             cell: (line) => (
               <>
                 <Subject id={subject(line)} /> {line.label}
@@ -199,9 +200,11 @@ function Payments({ invoice: { payments, currency, ...invoice } }: { invoice: Do
           { title: t("Time"), minor: true, cell: (payment) => time(payment.at_ms, invoice.time_zone) },
           {
             title: t("Reference"),
+            name: true,
             cell: (payment) => (
               <>
-                {payment.reference}
+                {/* Every other payment must have a reference. */}
+                {payment.reference || kindTitle("trial-credit")}
                 <div class="muted">{payment.note}</div>
               </>
             ),
@@ -320,7 +323,7 @@ export function Invoice({ id }: { id: string }): JSX.Element {
           <>
             <Finality final={invoice.is_final} />
             <span>{invoice.tenant}</span>
-            {invoice.as_of_ms ? <span>· {t("Counted up to {time}", { time: time(invoice.as_of_ms) })}</span> : null}
+            {invoice.as_of_ms ? <span>{t("Counted up to {time}", { time: time(invoice.as_of_ms) })}</span> : null}
           </>
         )
       }

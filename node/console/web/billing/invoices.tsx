@@ -47,7 +47,7 @@ function List({ tenant }: { tenant?: string }): JSX.Element {
               minor: true,
               cell: (row) => row.number,
             },
-            seesAll() && { title: t("Tenant"), cell: (row) => row.tenant },
+            seesAll() && { title: t("Tenant"), name: true, cell: (row) => row.tenant },
             { title: t("Status"), cell: (row) => (row.due ? <Due totals={row} /> : <Finality final={row.is_final} />) },
             {
               title: t("Subtotal"),

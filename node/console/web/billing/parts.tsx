@@ -5,7 +5,7 @@ import { money, number, round } from "../format";
 import { link } from "../location";
 import { language } from "../preferences";
 import { type Text, t } from "../text";
-import { Badge } from "../ui/layout";
+import { Badge, Facts } from "../ui/layout";
 import { Pager, Table, usePaging } from "../ui/table";
 import "./billing.css";
 
@@ -18,7 +18,7 @@ export const REPORT_MS = 30_000;
 const KINDS: Record<Schemas["EntryKind"], Text> = {
   gpu: "GPU time",
   grace: "Grace period",
-  minimum: "Top-up to the minimum charge",
+  minimum: "Minimum charge",
   reservation: "Reserved GPUs",
   cancellation: "Cancellation fee",
   storage: "Storage",
@@ -32,6 +32,7 @@ const KINDS: Record<Schemas["EntryKind"], Text> = {
   rounding: "Rounding",
   tax: "Tax",
   payment: "Payment",
+  "trial-credit": "Trial credit",
   payout: "Payout",
 };
 
@@ -92,6 +93,15 @@ export function byCurrency<T extends { currency: string }>(rows: readonly T[]): 
 
 export function Balance({ micros, currency }: { micros: number; currency: string }): JSX.Element {
   return <span class={round(micros, currency) < 0 ? "owed" : ""}>{money(micros, currency)}</span>;
+}
+
+/** Large figures whose tiles widen, so that an amount stays on one line. */
+export function Amounts({ items }: Parameters<typeof Facts>[0]): JSX.Element {
+  return (
+    <div class="amounts">
+      <Facts items={items} />
+    </div>
+  );
 }
 
 export function Finality({ final }: { final: boolean }): JSX.Element {

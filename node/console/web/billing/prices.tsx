@@ -4,7 +4,7 @@ import { amountText, parseAmount } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
 import { money, time } from "../format";
-import { parameter, setParameters } from "../location";
+import { link, parameter, setParameters } from "../location";
 import { isOperator } from "../session";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
@@ -12,7 +12,8 @@ import { Card, Facts, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Check, Edit, edited, found, Search, type Values } from "./inputs";
 import { PagedTable } from "./parts";
-import { type Changes, differences, PLANS, type Plan, price, setPrices, terms } from "./tariff";
+import { GROUPS, shownText } from "./settings";
+import { type Changes, differences, PLANS, type Plan, type Pricing, price, setPrices } from "./tariff";
 
 interface Props {
   pricing: Schemas["PricingView"];
@@ -38,7 +39,7 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
     <DialogButton
       label={t(model ? "Edit" : "Add model")}
       title={model ?? t("New GPU model")}
-      look={model ? "small" : "primary"}
+      look={model ? "small" : ""}
       submit={submit}
     >
       {!model && (
@@ -69,6 +70,23 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
   );
 }
 
+export function Differences({ label, now, later }: { label: string; now: Pricing; later: Pricing }): JSX.Element {
+  return (
+    <PagedTable
+      label={label}
+      rows={differences(now, later)}
+      rowKey={({ name }) => name}
+      limit={25}
+      empty={t("The scheduled tariff equals the current one.")}
+      columns={[
+        { title: t("Item"), cell: ({ name }) => name },
+        { title: t("Current value"), name: true, cell: ({ now }) => <span class="address">{now ?? "–"}</span> },
+        { title: t("New value"), name: true, cell: ({ later }) => <strong class="address">{later ?? "–"}</strong> },
+      ]}
+    />
+  );
+}
+
 function Scheduled({ pricing, done }: Props): JSX.Element | null {
   const { scheduled } = pricing;
   if (!scheduled) return null;
@@ -88,18 +106,7 @@ function Scheduled({ pricing, done }: Props): JSX.Element | null {
         )
       }
     >
-      <PagedTable
-        label={t("Scheduled change")}
-        rows={differences(pricing, scheduled)}
-        rowKey={({ name }) => name}
-        limit={10}
-        empty={t("The scheduled tariff equals the current one.")}
-        columns={[
-          { title: t("Item"), cell: ({ name }) => name },
-          { title: t("Current value"), numeric: true, cell: ({ now }) => now ?? "–" },
-          { title: t("New value"), numeric: true, cell: ({ later }) => <strong>{later ?? "–"}</strong> },
-        ]}
-      />
+      <Differences label={t("Scheduled change")} now={pricing} later={scheduled} />
     </Card>
   );
 }
@@ -142,7 +149,7 @@ function PriceList({ pricing, done }: Props): JSX.Element {
         rows={found(models, (model) => model)}
         rowKey={(model) => model}
         filters={parameter("q")}
-        limit={15}
+        limit={8}
         empty={t("No model matches.")}
         columns={[
           { title: t("GPU model"), cell: (model) => (installed.has(model) ? <strong>{model}</strong> : model) },
@@ -179,20 +186,35 @@ export function Prices(): JSX.Element {
           currency: pricing.tariff.currency,
         })
       }
-      actions={pricing && isOperator() && <EditPrices pricing={pricing} done={done} />}
+      actions={
+        pricing &&
+        isOperator() && (
+          <>
+            <EditPrices pricing={pricing} done={done} />
+            <a class="button primary" href={link("/prices/edit")}>
+              {t("Edit tariff")}
+            </a>
+          </>
+        )
+      }
     >
       <Loaded query={query}>
         {(pricing) => (
           <>
             <Scheduled pricing={pricing} done={done} />
+            <PriceList pricing={pricing} done={done} />
             <div class="tariff">
-              <PriceList pricing={pricing} done={done} />
-              <Card title={t("Fees and rules")}>
-                <Facts list items={terms(pricing)} />
-                {isOperator() && (
-                  <p class="muted">{t("Change these, or schedule a tariff, with holdfast tariff apply.")}</p>
-                )}
-              </Card>
+              {GROUPS.map(([title, settings]) => (
+                <Card key={title} title={t(title)}>
+                  <Facts
+                    list
+                    items={settings.map((one) => [
+                      t(one.label),
+                      shownText(pricing.policy, one, pricing.tariff.currency),
+                    ])}
+                  />
+                </Card>
+              ))}
             </div>
           </>
         )}

@@ -14,6 +14,7 @@ type Row = Schemas["UsageRow"];
 export const GROUPINGS = {
   model: "GPU model",
   project: "Project",
+  user: "User",
   lease: "Lease",
   plan: "Plan",
   tenant: "Tenant",
@@ -101,7 +102,10 @@ export function Months({ tenant }: { tenant?: string }): JSX.Element {
 }
 
 function groupName(by: Grouping, name: string): ComponentChildren {
-  if (!name) return <span class="muted">{t(by === "project" ? "No project" : "Other charges")}</span>;
+  if (!name)
+    return (
+      <span class="muted">{t(by === "project" ? "No project" : by === "user" ? "No user" : "Other charges")}</span>
+    );
   if (by === "lease") return <Subject id={name} />;
   if (by === "tenant") return <a href={link("/usage", { tenant: name, month: parameter("month") })}>{name}</a>;
   return by === "plan" ? word(name) : name;
@@ -122,7 +126,7 @@ export function Breakdown({ by, tenant, title }: { by: Grouping; tenant?: string
           limit={20}
           empty=""
           columns={[
-            { title: t(GROUPINGS[by]), cell: (row) => groupName(by, row.group[by] ?? "") },
+            { title: t(GROUPINGS[by]), name: true, cell: (row) => groupName(by, row.group[by] ?? "") },
             {
               title: t("Share"),
               minor: true,

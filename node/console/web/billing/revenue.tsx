@@ -2,10 +2,10 @@
 import type { JSX } from "preact";
 import { money } from "../format";
 import { t } from "../text";
-import { Card, Facts, Page } from "../ui/layout";
+import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { type Totals, useInvoices } from "./invoices";
-import { byCurrency, lastYear, total } from "./parts";
+import { Amounts, byCurrency, lastYear, total } from "./parts";
 import { apiLink, Breakdown, Months, PeriodChoice, period } from "./report";
 
 function Figures({ invoices }: { invoices: Totals[] }): JSX.Element {
@@ -15,7 +15,7 @@ function Figures({ invoices }: { invoices: Totals[] }): JSX.Element {
   return (
     <>
       {byCurrency(within).map(([currency, rows]) => (
-        <Facts
+        <Amounts
           key={currency}
           items={[
             [

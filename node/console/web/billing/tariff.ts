@@ -1,12 +1,12 @@
 // Reading, changing and comparing tariffs.
 import { api, body, type Schemas } from "../api/client";
-import { duration, money, number, rate } from "../format";
+import { money } from "../format";
 import { type Text, t } from "../text";
-import { percent } from "./parts";
+import { SETTINGS, shownText } from "./settings";
 
 export type Plan = Schemas["Plan"];
 type Tariff = Schemas["Tariff"];
-type Pricing = Pick<Schemas["PricingView"], "tariff" | "policy">;
+export type Pricing = Pick<Schemas["PricingView"], "tariff" | "policy">;
 
 export const PLANS: [Plan, Text][] = [
   ["on-demand", "On demand"],
@@ -21,7 +21,7 @@ export function price(tariff: Tariff, model: string, plan: Plan): number | undef
   return tariff.prices.find((price) => price.model === model && price.plan === plan)?.micros_per_device_hour;
 }
 
-function changed(tariff: Tariff, version: number, model: string, changes: Changes): Tariff {
+export function changed(tariff: Tariff, version: number, model: string, changes: Changes): Tariff {
   const prices = tariff.prices.filter((price) => price.model !== model || !changes.has(price.plan));
   for (const [plan, micros] of changes)
     if (micros !== null) prices.push({ model, plan, micros_per_device_hour: micros });
@@ -61,72 +61,25 @@ export async function setPrices(typed: string, changes: Changes, scheduledToo: b
   return model;
 }
 
-/** Every fee and rule, as a label and its value. */
-export function terms({ tariff: { currency }, policy }: Pricing): [string, string][] {
-  const fee = (micros: number | undefined, unit: string): string =>
-    micros ? `${money(micros, currency, true)}/${unit}` : t("No charge");
-  // The defaults are those of proto/src/billing/cpu.rs.
-  const cpu = (micros: number | null | undefined, usd: number): string =>
-    micros != null || currency === "USD" ? rate(micros ?? usd, currency) : t("None");
-  const span = (ms: number | undefined): string => (ms ? duration(ms) : t("None"));
-  const flag = (value: boolean | undefined): string => t(value ? "Yes" : "No");
-  const limit = (value: number | null | undefined, show: (value: number) => string): string =>
-    typeof value === "number" ? show(value) : t("No limit");
-  const each = (text: Text, rates: Record<string, number> = {}): [string, string][] =>
-    Object.entries(rates).map(([tenant, ppm]) => [t(text, { tenant }), percent(ppm)]);
-  return [
-    [t("Core without a GPU"), cpu(policy.cpu?.core_micros_per_hour, 40_000)],
-    [t("GiB of memory without a GPU"), cpu(policy.cpu?.gib_micros_per_hour, 5_000)],
-    [t("Storage"), fee(policy.storage_micros_per_gb_month, t("GB-month"))],
-    [t("Cross-zone transfer"), fee(policy.transfer_micros_per_gb, "GB")],
-    [t("Minimum charge"), span(policy.minimum)],
-    [t("Longest grace period"), span(policy.grace_max)],
-    [t("Tax"), `${percent(policy.tax_ppm ?? 0)} (${policy.tax_name})`],
-    [t("Tax included in prices"), flag(policy.tax_included)],
-    ...each("Tax for {tenant}", policy.tenant_tax),
-    ...(policy.commitments ?? []).map(({ months, discount_ppm }): [string, string] => [
-      t("{months}-month commitment", { months }),
-      t("{percent} discount", { percent: percent(discount_ppm) }),
-    ]),
-    ...each("Discount for {tenant}", policy.discounts),
-    [t("Floating spot prices"), flag(policy.spot_floating)],
-    [t("Spot price notice"), span(policy.spot_notice)],
-    [t("Spot reclaim notice"), span(policy.reclaim_notice)],
-    [t("Free if reclaimed in the first hour"), flag(policy.free_first_hour)],
-    [t("SLA credits"), flag(policy.sla_credits)],
-    [t("Availability objective"), percent(policy.sla_objective_ppm ?? 999_500)],
-    ...(policy.sla_tiers ?? []).map((tier): [string, string] => [
-      t("SLA credit below {percent}", { percent: percent(tier.below_ppm) }),
-      percent(tier.credit_ppm),
-    ]),
-    [t("Most lost work credited"), span(policy.lost_work_max ?? 0)],
-    [
-      t("Credit limit of new tenants"),
-      limit(policy.new_tenant_credit_limit_micros, (micros) => money(micros, currency)),
-    ],
-    [t("GPU quota of new tenants"), limit(policy.new_tenant_devices_max, number)],
-    [t("Notice before funds run out"), span(policy.stop_notice)],
-    [t("Unpaid volumes kept for"), limit(policy.keep_unpaid, duration)],
-    [t("Months of records kept"), policy.keep_months ? number(policy.keep_months) : t("No limit")],
-    [t("Seller"), policy.seller || t("None")],
-    [t("Seller's tax ID"), policy.seller_tax_id || t("None")],
-    [t("Billing time zone"), policy.time_zone || "UTC"],
-    [t("Invoice language"), t(policy.language === "zh" ? "Simplified Chinese" : "English")],
-    [t("First invoice number"), policy.first_invoice_number || t("None")],
-    [t("Days to pay"), limit(policy.due_days, number)],
-  ];
-}
-
 /** What differs between two tariffs. */
 export function differences(now: Pricing, then: Pricing): { name: string; now?: string; later?: string }[] {
   const settings = (pricing: Pricing): Map<string, string> => {
     const { prices, currency } = pricing.tariff;
     const title = (plan: Plan): string => t(PLANS.find(([known]) => known === plan)?.[1] ?? "Plan");
-    const listed = prices.map((price): [string, string] => [
-      `${price.model} · ${title(price.plan)}`,
-      money(price.micros_per_device_hour, currency, true),
+    // A new currency changes every price, so those with a new number come first.
+    const isKept = ({ model, plan }: Schemas["Price"]): number =>
+      Number(price(now.tariff, model, plan) === price(then.tariff, model, plan));
+    const listed = prices
+      .toSorted((one, other) => isKept(one) - isKept(other))
+      .map((price): [string, string] => [
+        `${price.model} · ${title(price.plan)}`,
+        money(price.micros_per_device_hour, currency, true),
+      ]);
+    const terms = SETTINGS.map((setting): [string, string] => [
+      t(setting.label),
+      shownText(pricing.policy, setting, currency),
     ]);
-    return new Map([...listed, ...terms(pricing)]);
+    return new Map([[t("Currency"), currency], ...terms, ...listed]);
   };
   const [before, after] = [settings(now), settings(then)];
   const names = [...new Set([...before.keys(), ...after.keys()])];

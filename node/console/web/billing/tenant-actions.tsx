@@ -1,13 +1,12 @@
-// The dialogs in which an operator creates a tenant and changes its account.
+// The dialogs in which an operator changes a tenant and its account.
 import type { JSX } from "preact";
 import { amountText, parseAmount } from "../amount";
-import { api, body, type Schemas } from "../api/client";
+import { api, type Schemas } from "../api/client";
 import { money, round } from "../format";
-import { link } from "../location";
 import { t } from "../text";
 import { DialogButton, Field } from "../ui/form";
 import { type Account, type Customer, limitName } from "./account";
-import { Check, Edit, edited, type Values } from "./inputs";
+import { Check, checkTyped, Edit, edited, TypedName, type Values } from "./inputs";
 
 type Limit = Schemas["SpendLimitView"];
 
@@ -21,14 +20,14 @@ function about({ tenant }: Account): { path: { tenant: string } } {
   return { path: { tenant } };
 }
 
-function quota(value: Values): number | null {
+export function quota(value: Values): number | null {
   const text = value("devices").trim();
   if (text && !/^\d{1,9}$/.test(text))
     throw new Error(t("The GPU quota must be a whole number, or empty for no limit."));
   return text ? Number(text) : null;
 }
 
-function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.Element {
+export function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.Element {
   return (
     <>
       <Edit
@@ -39,28 +38,6 @@ function TenantInputs({ tenant }: { tenant?: Customer["tenant"] }): JSX.Element 
       />
       <Check name="trusted" label={t("Trusted: its workloads run without a sandbox")} initial={tenant?.trusted} />
     </>
-  );
-}
-
-export function CreateTenant(): JSX.Element {
-  const submit = async (value: Values): Promise<undefined> => {
-    const [tenant, devices_max] = [value("name").trim(), quota(value) ?? undefined];
-    // The same request changes an existing tenant.
-    const { tenants } = await body(api.GET("/v1/tenants", { params: { query: { name: tenant } } }));
-    if (tenants.length) throw new Error(t("Tenant {tenant} already exists.", { tenant }));
-    await api.PUT("/v1/tenants/{tenant}", {
-      params: { path: { tenant } },
-      body: { devices_max, trusted: Boolean(value("trusted")) },
-    });
-    location.hash = link("/tenants", { tenant });
-  };
-  return (
-    <DialogButton label={t("Create tenant")} title={t("New tenant")} look="primary" submit={submit}>
-      <Field label={t("Name")}>
-        <input name="name" required autocomplete="off" />
-      </Field>
-      <TenantInputs />
-    </DialogButton>
   );
 }
 
@@ -88,55 +65,6 @@ export function EditTenant({ account, tenant, done }: Props & Customer): JSX.Ele
         initial={amountText(tenant.micros_per_hour_max)}
       />
       <Edit name="address" label={t("Name and address on invoices")} initial={account.address} rows={3} />
-    </DialogButton>
-  );
-}
-
-export function RecordPayment({ account, done }: Props): JSX.Element {
-  const others = Object.keys(account.other_balances_micros);
-  const submit = async (value: Values): Promise<JSX.Element> => {
-    const [currency, reference] = [value("currency") || account.currency, value("reference").trim()];
-    const amount_micros = parseAmount(value("amount"), currency);
-    if (!amount_micros) throw new Error(t("A payment must be more than zero."));
-    await api.POST("/v1/tenants/{tenant}/transactions", {
-      params: about(account),
-      body: { kind: "payment", amount_micros, currency, reference, note: value("note").trim() },
-    });
-    done();
-    return (
-      <p role="status">
-        {t("Recorded {amount} with the reference {reference}.", {
-          amount: money(amount_micros, currency, true),
-          reference,
-        })}
-      </p>
-    );
-  };
-  return (
-    <DialogButton
-      label={t("Record payment")}
-      title={t("Payment from {tenant}", { tenant: account.tenant })}
-      look="primary"
-      submit={submit}
-    >
-      <Field label={others.length ? t("Amount") : `${t("Amount")} (${account.currency})`}>
-        <input name="amount" required inputMode="decimal" autocomplete="off" />
-      </Field>
-      {others.length > 0 && (
-        <Field label={t("Currency")}>
-          <select name="currency">
-            {[account.currency, ...others].map((code) => (
-              <option key={code}>{code}</option>
-            ))}
-          </select>
-        </Field>
-      )}
-      <Field label={t("Reference")} hint={t("Such as the bank transfer’s ID. Each can be used only once.")}>
-        <input name="reference" required autocomplete="off" />
-      </Field>
-      <Field label={t("Note")} hint={t("Optional; shown on the invoice.")}>
-        <input name="note" autocomplete="off" />
-      </Field>
     </DialogButton>
   );
 }
@@ -241,6 +169,29 @@ export function SetStatus({ account, done }: Props): JSX.Element {
             : "It can run workloads again. A closed tenant needs new tokens.",
         )}
       </p>
+    </DialogButton>
+  );
+}
+
+export function CloseTenant({ account, done }: Props): JSX.Element {
+  const submit = async (value: Values): Promise<undefined> => {
+    checkTyped(value, account.tenant);
+    await api.PUT("/v1/tenants/{tenant}/status", { params: about(account), body: { status: "closed" } });
+    done();
+  };
+  return (
+    <DialogButton label={t("Close tenant")} title={account.tenant} look="danger" submit={submit}>
+      <p>
+        {t(
+          "This revokes its tokens, and permanently deletes its services, workspaces, volumes, images, checkpoints and outputs.",
+        )}
+      </p>
+      <p>
+        {t("End its leases and commitments first. Its invoices and its balance of {amount} remain.", {
+          amount: money(account.balance_micros, account.currency),
+        })}
+      </p>
+      <TypedName name={account.tenant} />
     </DialogButton>
   );
 }

@@ -18,16 +18,10 @@ import {
   useCustomers,
 } from "./account";
 import { found, Search } from "./inputs";
+import { CreateTenant } from "./onboard";
 import { Balance, PagedTable } from "./parts";
-import {
-  CreateTenant,
-  EditTenant,
-  RecordPayment,
-  RemoveLimit,
-  SetBudget,
-  SetCreditLimit,
-  SetStatus,
-} from "./tenant-actions";
+import { CloseTenant, EditTenant, RemoveLimit, SetBudget, SetCreditLimit, SetStatus } from "./tenant-actions";
+import { Transaction } from "./transaction";
 
 function Trust({ tenant: { trusted } }: { tenant: Tenant }): JSX.Element {
   return <Badge tone={trusted ? "busy" : "plain"}>{trusted ? "trusted" : "sandboxed"}</Badge>;
@@ -39,12 +33,14 @@ function Standing({ account }: Pick<Customer, "account">): JSX.Element {
 }
 
 function List(): JSX.Element {
+  const query = useCustomers(undefined);
+  const currency = query.data?.[0]?.account.currency;
   return (
-    <Page title={t("Tenants")} actions={isOperator() && <CreateTenant />}>
+    <Page title={t("Tenants")} actions={isOperator() && currency && <CreateTenant currency={currency} />}>
       <div class="filters">
         <Search label={t("Find a tenant")} />
       </div>
-      <Loaded query={useCustomers(undefined)}>
+      <Loaded query={query}>
         {(customers) => (
           <PagedTable
             label={t("Tenants")}
@@ -55,6 +51,7 @@ function List(): JSX.Element {
             columns={[
               {
                 title: t("Tenant"),
+                name: true,
                 cell: ({ account: { tenant } }) => <a href={link("/tenants", { tenant })}>{tenant}</a>,
               },
               { title: t("Status"), cell: ({ account }) => <Standing account={account} /> },
@@ -102,14 +99,24 @@ function List(): JSX.Element {
 function Account({ customer, done }: { customer: Customer; done: () => void }): JSX.Element {
   const { account } = customer;
   const [props, tenant] = [{ account, done }, account.tenant];
-  const actions = (limit: Schemas["SpendLimitView"]): JSX.Element => (
-    <div class="row end">
-      {limit.kind === "budget" && <SetBudget {...props} budget={limit} />}
-      <RemoveLimit {...props} limit={limit} />
-    </div>
-  );
+  const actions = (limit: Schemas["SpendLimitView"]): JSX.Element =>
+    limit.user ? (
+      <a href={link("/members", { tenant })}>{t("Members")}</a>
+    ) : (
+      <div class="row end">
+        {limit.kind === "budget" && <SetBudget {...props} budget={limit} />}
+        <RemoveLimit {...props} limit={limit} />
+      </div>
+    );
   const pages = (
-    ["Leases", "Usage", "Invoices", ...(isOperator() ? (["Tokens", "Secrets"] as const) : [])] as const
+    [
+      "Leases",
+      "Commitments",
+      "Usage",
+      "Invoices",
+      "Availability",
+      ...(isOperator() ? (["Tokens", "Secrets"] as const) : []),
+    ] as const
   ).map((page) => (
     <a key={page} href={link(`/${page.toLowerCase()}`, { tenant })}>
       {t(page)}
@@ -118,6 +125,13 @@ function Account({ customer, done }: { customer: Customer; done: () => void }): 
   return (
     <>
       <AccountFigures account={account} />
+      {isOperator() && (
+        <div class="row">
+          {(["payment", "refund", "adjustment", "payout"] as const).map((kind) => (
+            <Transaction key={kind} kind={kind} {...props} />
+          ))}
+        </div>
+      )}
       <Card
         title={t("Credit limit and budgets")}
         actions={
@@ -180,9 +194,9 @@ function One({ name }: { name: string }): JSX.Element {
         customer &&
         isOperator() && (
           <>
-            <RecordPayment account={customer.account} done={done} />
             <EditTenant {...customer} done={done} />
             <SetStatus account={customer.account} done={done} />
+            {customer.account.status !== "closed" && <CloseTenant account={customer.account} done={done} />}
           </>
         )
       }

@@ -4,11 +4,11 @@ import { money, rate } from "../format";
 import { parameter } from "../location";
 import { seesAll } from "../session";
 import { t } from "../text";
-import { Card, Facts, Page } from "../ui/layout";
+import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { AccountFigures, type Customer, Limits, Quotas, useCustomers } from "./account";
 import { Choice, chosenTenant, TenantChoice } from "./inputs";
-import { total } from "./parts";
+import { Amounts, total } from "./parts";
 import { apiLink, Breakdown, GROUPINGS, type Grouping, Months, PeriodChoice, period } from "./report";
 
 /** Every account is counted in the tariff's currency. */
@@ -16,7 +16,7 @@ function Everyone({ customers }: { customers: Customer[] }): JSX.Element | null 
   const currency = customers[0]?.account.currency;
   if (!currency) return null;
   return (
-    <Facts
+    <Amounts
       items={[
         [
           t("Spent this month"),

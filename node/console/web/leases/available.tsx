@@ -4,7 +4,7 @@ import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
 import { bytes, number, rate } from "../format";
 import { link, parameter, setParameters } from "../location";
-import { mayRent } from "../session";
+import { isAdmin, mayRent } from "../session";
 import { t, word } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
@@ -23,7 +23,13 @@ export function useOffers(tenant: string): Query<Offers> {
   return useQuery(tenant, load, { on: ({ type }) => CHANGES.test(type), everyMs: REFRESH_MS, keep: true });
 }
 
-function Model({ offer, currency }: { offer: Offers["offers"][number]; currency: string }): JSX.Element {
+interface ModelProps {
+  offer: Offers["offers"][number];
+  currency: string;
+  listed?: Schemas["PublicModel"];
+}
+
+function Model({ offer, currency, listed }: ModelProps): JSX.Element {
   const { model } = offer;
   const launch = (choice: Record<string, string>): string =>
     link("/launch", { model, tenant: parameter("tenant"), ...choice });
@@ -32,6 +38,16 @@ function Model({ offer, currency }: { offer: Offers["offers"][number]; currency:
   // Without a price of its own, a reservation costs the same as on demand.
   const reserved = offer.reserved_micros === offer.on_demand_micros ? null : offer.reserved_micros;
   const prices = { "on-demand": offer.on_demand_micros, spot: offer.spot_micros, reserved };
+  // The list lacks the discount of a tenant that an operator has chosen.
+  const discount = (offer.on_demand_micros ?? 1) / (listed?.on_demand_micros || 1);
+  const term = (months: number): JSX.Element | string => {
+    const text = t("{months}-month commitment", { months });
+    return isAdmin() ? (
+      <a href={link("/commitments", { model, months: String(months), tenant: parameter("tenant") })}>{text}</a>
+    ) : (
+      text
+    );
+  };
   const free = ({ free, total }: { free: number; total: number }): string =>
     t("{free} of {total} free", { free: number(free), total: number(total) });
   return (
@@ -39,14 +55,36 @@ function Model({ offer, currency }: { offer: Offers["offers"][number]; currency:
       title={`${model.toUpperCase()} · ${bytes(offer.memory_mib * 2 ** 20)}`}
       actions={<span class={`badge ${offer.free ? "good" : "warn"}`}>{free(offer)}</span>}
     >
-      <dl class="offer-prices">
-        {Object.entries(prices).map(([plan, micros]) => (
-          <div key={plan}>
-            <dt>{micros == null ? word(plan) : choice(word(plan), { plan })}</dt>
-            <dd>{micros == null ? "–" : rate(micros, currency)}</dd>
-          </div>
-        ))}
-      </dl>
+      <div class="stack">
+        {listed && (
+          <p class="muted">
+            {[
+              t("{count} CPU cores", { count: number(listed.cpu_milli / 1_000, { maximumFractionDigits: 2 }) }),
+              t("{size} memory", { size: bytes(listed.host_memory_mib * 2 ** 20) }),
+              listed.disk_bytes && t("{size} disk", { size: bytes(listed.disk_bytes) }),
+            ]
+              .filter(Boolean)
+              .join(" · ")}
+          </p>
+        )}
+        <dl class="offer-prices">
+          {Object.entries(prices).map(
+            ([plan, micros]) =>
+              micros != null && (
+                <div key={plan}>
+                  <dt>{choice(word(plan), { plan })}</dt>
+                  <dd>{rate(micros, currency)}</dd>
+                </div>
+              ),
+          )}
+          {listed?.commitments.map(({ months, micros }) => (
+            <div key={months}>
+              <dt>{term(months)}</dt>
+              <dd>{rate(Math.round(micros * discount), currency)}</dd>
+            </div>
+          ))}
+        </dl>
+      </div>
       <ul class="offer-zones">
         {offer.zones.map((zone) => (
           <li key={zone.zone}>
@@ -70,10 +108,13 @@ function Model({ offer, currency }: { offer: Offers["offers"][number]; currency:
 export function Available(): JSX.Element {
   const tenant = parameter("tenant");
   const offers = useOffers(tenant);
+  const listed = useQuery(null, () => body(api.GET("/v1/public")), {
+    on: ({ type }) => /^holdfast\.(node-|tariff-set|policy-set)/.test(type),
+  }).data?.models;
   return (
     <Page
       title={t("Available GPUs")}
-      subtitle={t("Prices are per GPU and billed by the second.")}
+      subtitle={t("Prices and resources are per GPU. Billing is by the second.")}
       actions={<TenantField value={tenant} none={t("Default")} change={(tenant) => setParameters({ tenant })} />}
     >
       <Loaded query={offers}>
@@ -81,7 +122,12 @@ export function Available(): JSX.Element {
           offers.length ? (
             <div class="offers">
               {offers.map((offer) => (
-                <Model key={offer.model} offer={offer} currency={currency} />
+                <Model
+                  key={offer.model}
+                  offer={offer}
+                  currency={currency}
+                  listed={listed?.find(({ model }) => model === offer.model)}
+                />
               ))}
             </div>
           ) : (
@@ -89,6 +135,11 @@ export function Available(): JSX.Element {
           )
         }
       </Loaded>
+      {mayRent() && (
+        <p>
+          <a href={link("/workspaces", { tenant })}>{t("For Jupyter or SSH, create a workspace.")}</a>
+        </p>
+      )}
     </Page>
   );
 }

@@ -2,6 +2,7 @@
 import type { JSX } from "preact";
 import { ApiError, api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
+import { READING_RANGES, timeRange } from "../operator/range";
 import { t } from "../text";
 import { Chart } from "../ui/chart";
 import { Card } from "../ui/layout";
@@ -11,7 +12,7 @@ import type { LeaseView } from "./status";
 const REFRESH_MS = 5_000;
 
 const MEASURES = [
-  { title: "Utilisation", unit: "%", member: "utilisation_permille", per: 10, max: 100 },
+  { title: "Utilization", unit: "%", member: "utilisation_permille", per: 10, max: 100 },
   { title: "GPU memory", unit: "GiB", member: "memory_used_mib", per: 1_024, max: undefined },
   { title: "Power", unit: "W", member: "power_mw", per: 1_000, max: undefined },
   { title: "Temperature", unit: "°C", member: "temperature_c", per: 1, max: undefined },
@@ -44,12 +45,19 @@ function Measures({ set: { times_ms, series, total } }: { set: Schemas["SeriesSe
   );
 }
 
-export function Charts({ lease: { id, epoch, status } }: { lease: LeaseView }): JSX.Element {
+export function Charts({ lease: { id, epoch, status, since_ms, as_of_ms } }: { lease: LeaseView }): JSX.Element {
+  const [rangeMs, range] = timeRange(READING_RANGES, "24h");
+  const until = status === "ended" ? since_ms : as_of_ms || Date.now();
   const load = (): Promise<Schemas["SeriesSet"]> =>
-    body(api.GET("/v1/leases/{lease}/series", { params: { path: { lease: id } } }));
-  const query = useQuery([id, epoch], load, { keep: true, everyMs: status === "ended" ? undefined : REFRESH_MS });
+    body(
+      api.GET("/v1/leases/{lease}/series", { params: { path: { lease: id }, query: { since_ms: until - rangeMs } } }),
+    );
+  const query = useQuery([id, epoch, rangeMs], load, {
+    keep: true,
+    everyMs: status === "ended" ? undefined : REFRESH_MS,
+  });
   return (
-    <Card title={t("GPU activity")}>
+    <Card title={t("GPU activity")} actions={range}>
       {query.error instanceof ApiError && [404, 410].includes(query.error.status) ? (
         <Empty>{t("No readings from these GPUs.")}</Empty>
       ) : (

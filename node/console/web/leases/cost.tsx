@@ -2,6 +2,7 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { type Query, useQuery } from "../api/query";
+import { kindTitle } from "../billing/parts";
 import { duration, money, rate, round, time } from "../format";
 import { type Text, t, word } from "../text";
 import { Card } from "../ui/layout";
@@ -64,7 +65,7 @@ function charges(bill: Bill, cpuOnly?: boolean): Charge[] {
     events: [open.opened_at],
   }));
   const other = other_entries.map((entry, index) => ({
-    what: [word(entry.kind), entry.note].filter(Boolean).join(": "),
+    what: [kindTitle(entry.kind), entry.note].filter(Boolean).join(": "),
     from: entry.from_ms,
     micros: other_rounded_micros?.[index] ?? round(entry.amount_micros, currency),
     events: [entry.opened_at, entry.posted_at],
@@ -82,13 +83,9 @@ interface CostProps {
 function Charges({ bill, lines, name, cpuOnly }: Omit<CostProps, "bill"> & { bill: Bill }): JSX.Element {
   const [{ currency }, rows] = [bill, charges(bill, cpuOnly)];
   const known = new Map(lines.map((line) => [line.cursor, line]));
-  const explain = (cursor: string): JSX.Element => {
+  const explain = (cursor: string): JSX.Element | undefined => {
     const line = known.get(cursor);
-    return (
-      <li key={cursor}>
-        <code>{cursor}</code> {line ? `${time(line.at_ms)} · ${sentence(line, name, currency)}` : t("Log position")}
-      </li>
-    );
+    return line && <li key={cursor}>{`${time(line.at_ms)} · ${sentence(line, name, currency)}`}</li>;
   };
   const what = ({ what, events }: Charge): JSX.Element => (
     <div class="lease-charge">

@@ -36,6 +36,8 @@ interface Context {
   currency?: string;
   /** The name of the checkpoint that the event commits or resumes from. */
   checkpoint?: string | null;
+  /** Replaces the end reason. */
+  stopped?: string;
 }
 
 /** A checkpoint's name, or else its number. That may be a count or an epoch, so it is never called a step. */
@@ -107,12 +109,12 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-displaced": () => displaced(data),
     "lease-resized": () => t("Size limit set to {count} GPUs", { count: data.devices }),
     "lease-renewed": () => t("Renewed to {time} in total", { time: duration(data.duration) }),
-    "lease-ending": () => t("Stopping: {reason}", { reason: word(reason) }),
+    "lease-ending": () => t("Stopping: {reason}", { reason: word(context.stopped ?? reason) }),
     "allocation-ended": () => t("Its resources on {node} were freed", { node }),
     "lease-ended": () =>
       data.exit_code === null
-        ? t("Ended: {reason}", { reason: word(reason) })
-        : t("Ended: {reason}, exit code {code}", { reason: word(reason), code: data.exit_code }),
+        ? t("Ended: {reason}", { reason: word(context.stopped ?? reason) })
+        : t("Ended: {reason}, exit code {code}", { reason: word(context.stopped ?? reason), code: data.exit_code }),
     "lease-charged": () =>
       currency ? t("Charged {amount}", { amount: money(data.amount_micros, currency) }) : t("Charged"),
     "checkpoint-committed": () =>

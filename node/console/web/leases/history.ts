@@ -39,6 +39,6 @@ export function useNodeNames(lease: LeaseView): NodeName {
   };
 }
 
-export function sentence(line: Line, node: NodeName, currency: string): string {
-  return describe(line.event, { node, currency, checkpoint: line.checkpoint }) ?? line.text;
+export function sentence(line: Line, node: NodeName, currency: string, stopped?: string): string {
+  return describe(line.event, { node, currency, stopped, checkpoint: line.checkpoint }) ?? line.text;
 }

@@ -3,6 +3,7 @@ import type { JSX } from "preact";
 import { useId } from "preact/hooks";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
+import { session } from "../session";
 import { type Text, t, word } from "../text";
 import { Field } from "../ui/form";
 import type { Offers } from "./available";
@@ -24,13 +25,15 @@ interface InputProps {
   example?: string;
   /** Makes it a text area. */
   rows?: number;
+  required?: boolean;
   suggestions?: string[];
 }
 
-function Input({ form, name, label, hint, example, rows, suggestions }: InputProps): JSX.Element {
+export function Input({ required, form, name, label, hint, example, rows, suggestions }: InputProps): JSX.Element {
   const [id, error] = [useId(), form.errors[name]];
   const shared = {
     id,
+    required,
     value: form.draft[name],
     placeholder: example,
     spellcheck: false,
@@ -84,53 +87,103 @@ function RecipeField({ form }: { form: Form }): JSX.Element {
   return <Select form={{ ...form, change }} name="recipe" label="Recipe" options={options} />;
 }
 
-export function MainFields({ form }: { form: Form }): JSX.Element {
-  const { offers, currency } = form.offers;
-  const models = offers.map(({ model, free }) => [
+export function HardwareFields({ form }: { form: Form }): JSX.Element {
+  const models = form.offers.offers.map(({ model, free }) => [
     model,
     t("{model} ({free} free)", { model: model.toUpperCase(), free }),
   ]);
-  const session = t("Runs in a shell. Leave it empty for a session that you use through the terminal.");
+  return (
+    <>
+      {" "}
+      <Select form={form} name="model" label="GPU model" options={[...models, ["", t("Any")]]} />
+      <Input form={form} name="gpus" label="Number of GPUs" />
+    </>
+  );
+}
+
+export function ImageField({ form }: { form: Form }): JSX.Element {
+  const images = useQuery(null, () => body(api.GET("/v1/images"))).data?.images.map(({ name }) => name);
+  return (
+    <Input
+      form={form}
+      name="image"
+      label="Image"
+      hint={t("A catalog name or a registry reference.")}
+      suggestions={images}
+    />
+  );
+}
+
+export function VariableFields({ form }: { form: Form }): JSX.Element {
+  const tenant = form.draft.tenant || undefined;
+  const secrets = useQuery(tenant, () => body(api.GET("/v1/secrets", { params: { query: { tenant } } }))).data?.secrets;
+  return (
+    <>
+      {" "}
+      <Input
+        form={form}
+        name="secrets"
+        label="Secrets"
+        hint={t("Names of stored secrets, separated by commas.")}
+        suggestions={secrets}
+      />
+      <Input form={form} name="environment" label="Environment" rows={2} hint={t("Write NAME=VALUE on each line.")} />
+    </>
+  );
+}
+
+/** Offered only where an email could be sent. */
+export function NotifyField({ form: { draft, change } }: { form: Form }): JSX.Element | null {
+  const profile = useQuery(null, () => body(api.GET("/v1/profile"))).data;
+  // Email for a token without a user goes to its tenant's contact.
+  if (!profile?.email_enabled || (session.value?.user && !profile.email)) return null;
+  return (
+    <label class="check">
+      <input
+        type="checkbox"
+        checked={Boolean(draft.notify)}
+        onChange={() => change({ notify: draft.notify ? "" : "yes" })}
+      />
+      {t("Send an email when it ends")}
+    </label>
+  );
+}
+
+export function MainFields({ form }: { form: Form }): JSX.Element {
+  const { currency } = form.offers;
+  const hint = t("Runs in a shell. Leave it empty for a session that you use through the terminal.");
   return (
     <div class="launch-fields">
       <RecipeField form={form} />
-      <Select form={form} name="model" label="GPU model" options={[...models, ["", t("Any")]]} />
-      <Input form={form} name="gpus" label="Number of GPUs" />
+      <ImageField form={form} />
+      <HardwareFields form={form} />
       <Input form={form} name="duration" label="Duration" hint={t("Such as 2h, 90min or 1d 12h.")} />
       <Select form={form} name="plan" label="Plan" options={PLANS.map((plan) => [plan, word(plan)])} />
       <Input form={form} name="name" label="Name" hint={t("Optional.")} />
       <Input form={form} name="cap" label="Cost cap" hint={t("Optional, in {currency}.", { currency })} />
       <TenantField value={form.draft.tenant} none={t("Default")} change={(tenant) => form.change({ tenant })} />
-      <Input form={form} name="command" label="Command" rows={3} example="python train.py" hint={session} />
+      <Input form={form} name="command" label="Command" rows={3} example="python train.py" hint={hint} />
     </div>
   );
 }
 
 export function MoreFields({ form }: { form: Form }): JSX.Element {
-  const tenant = form.draft.tenant || undefined;
-  const images = useQuery(null, () => body(api.GET("/v1/images"))).data?.images.map(({ name }) => name);
-  const secrets = useQuery(tenant, () => body(api.GET("/v1/secrets", { params: { query: { tenant } } }))).data?.secrets;
   const zones = [...new Set(form.offers.offers.flatMap(({ zones }) => zones.map(({ zone }) => zone)))].sort();
   const ranks = [
     ["", t("Every node")],
     ["yes", t("Rank 0, for mpirun")],
   ];
   const hints = {
-    image: t("A catalog name or a registry reference."),
     nodes: t("Splits the GPUs evenly."),
     checkpoints: t("Replicated to another zone, and restored after a failover."),
-    secrets: t("Names of stored secrets, separated by commas."),
-    environment: t("Write NAME=VALUE on each line."),
     outputs: t("Paths to keep after the lease ends, one on each line."),
   };
   return (
     <div class="launch-fields">
-      <Input form={form} name="image" label="Image" hint={hints.image} suggestions={images} />
       <Input form={form} name="nodes" label="Nodes" hint={hints.nodes} />
       <Select form={form} name="zone" label="Zone" options={[["", t("Any")], ...zones.map((zone) => [zone, zone])]} />
       <Input form={form} name="checkpoints" label="Checkpoint directory" hint={hints.checkpoints} />
-      <Input form={form} name="secrets" label="Secrets" hint={hints.secrets} suggestions={secrets} />
-      <Input form={form} name="environment" label="Environment" rows={2} hint={hints.environment} />
+      <VariableFields form={form} />
       <Input form={form} name="outputs" label="Outputs" rows={2} hint={hints.outputs} />
       <Input form={form} name="inputs" label="Inputs" rows={2} hint={t("Write s3://BUCKET/KEY:PATH on each line.")} />
       <Select form={form} name="mpi" label="Command runs on" options={ranks} />

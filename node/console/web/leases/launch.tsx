@@ -1,18 +1,20 @@
 // The launch form, with a live quote and the equivalent command.
 import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
-import { ApiError, api, body, requestId, type Schemas } from "../api/client";
+import { api, body, type Schemas } from "../api/client";
 import { type Query, useAction, useQuery } from "../api/query";
 import { link, parameter } from "../location";
 import { t } from "../text";
 import { Card, Copyable, Page } from "../ui/layout";
 import { Empty, Failure, Loaded } from "../ui/states";
 import { type Offers, useOffers } from "./available";
-import { type Form, MainFields, MoreFields } from "./launch-fields";
+import { type Form, MainFields, MoreFields, NotifyField } from "./launch-fields";
+import { useOnce } from "./once";
 import { BLANK, commandLine, type Draft, type Order, readDraft } from "./order";
 import { Outlook } from "./outlook";
 import { Price } from "./quote";
 import { useSettled } from "./settled";
+import { UploadField, UploadProgress, useUpload } from "./upload-field";
 
 const REFRESH_MS = 3_000;
 
@@ -22,7 +24,7 @@ interface Quoted {
   preview: Schemas["Preview"];
 }
 
-function useQuote(typed: Order | undefined): Query<Quoted | undefined> {
+export function useQuote(typed: Order | undefined): Query<Quoted | undefined> {
   const order = useSettled(typed);
   const load = async (): Promise<Quoted | undefined> => {
     if (!order) return undefined;
@@ -35,25 +37,34 @@ function useQuote(typed: Order | undefined): Query<Quoted | undefined> {
   return useQuery(order ?? null, load, { keep: true, everyMs: REFRESH_MS });
 }
 
-/** Returns a function that requests a lease. While an outcome is unknown, the same order repeats the same request. */
-function useSubmit(): (order: Order, reservation: Order["reservation"]) => Promise<void> {
-  const open = useRef<{ key: string; id: string; body: Order }>();
-  return async (order, reservation) => {
-    const key = JSON.stringify(order);
-    if (open.current?.key !== key) open.current = { key, id: requestId(), body: { ...order, reservation } };
-    const request = { body: open.current.body, params: { header: { "Holdfast-Request-Id": open.current.id } } };
-    try {
-      location.hash = link(`/leases/${(await body(api.POST("/v1/leases", request))).lease}`);
-    } catch (error) {
-      if (error instanceof ApiError && [400, 403, 409, 410, 422].includes(error.status)) open.current = undefined;
-      throw error;
-    }
-  };
+/** Without `quoted`, the form has errors. */
+export function LiveQuote({ quoted }: { quoted?: Query<Quoted | undefined> }): JSX.Element {
+  return quoted ? (
+    <Loaded query={quoted}>
+      {(shown) =>
+        shown && (
+          <>
+            <Price quote={shown.quote} order={shown.order} />
+            <Outlook preview={shown.preview} />
+          </>
+        )
+      }
+    </Loaded>
+  ) : (
+    <Empty>{t("Correct the marked fields to get a quote.")}</Empty>
+  );
 }
 
 function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Element {
   const { order, errors } = readDraft(draft, offers.currency);
-  const [quoted, submit, action] = [useQuote(order), useSubmit(), useAction()];
+  const [quoted, once, upload, action] = [useQuote(order), useOnce<Order>(), useUpload(), useAction()];
+  const submit = async (typed: Order, reservation: Order["reservation"]): Promise<void> => {
+    const whole = { ...(await upload.attach(typed)), reservation };
+    const { lease } = await once([typed, whole.job?.upload?.root], whole, (request) =>
+      body(api.POST("/v1/leases", request)),
+    );
+    location.hash = link(`/leases/${lease}`);
+  };
   const [[more, setMore], form] = [useState(Boolean(draft.zone)), { draft, errors, offers, change }];
   const send = (event: SubmitEvent & { currentTarget: HTMLFormElement }): void => {
     event.preventDefault();
@@ -68,6 +79,8 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
     <form class="launch" onSubmit={send}>
       <Card title={t("Workload")}>
         <MainFields form={form} />
+        <UploadField upload={upload} />
+        <NotifyField form={form} />
         <details open={more || Boolean(draft.recipe)} onToggle={(event) => setMore(event.currentTarget.open)}>
           <summary>{t("More options")}</summary>
           <MoreFields form={form} />
@@ -75,28 +88,17 @@ function LaunchForm({ draft, offers, change }: Omit<Form, "errors">): JSX.Elemen
       </Card>
       <div class="stack">
         <Card title={t("Quote")}>
-          {order ? (
-            <Loaded query={quoted}>
-              {(shown) =>
-                shown && (
-                  <>
-                    <Price quote={shown.quote} order={shown.order} />
-                    <Outlook preview={shown.preview} />
-                  </>
-                )
-              }
-            </Loaded>
-          ) : (
-            <Empty>{t("Correct the marked fields to get a quote.")}</Empty>
-          )}
+          <LiveQuote quoted={order && quoted} />
+          <UploadProgress upload={upload} />
           {action.error && action.error.message !== quoted.error?.message && <Failure error={action.error} />}
           <button type="submit" class="primary" disabled={action.busy}>
             {t("Launch")}
           </button>
         </Card>
-        {order && (
+        {/* `holdfast run` uploads files, but needs a command. */}
+        {order && !(upload.files.size && order.kind === "session") && (
           <Card title={t("Equivalent command")}>
-            <Copyable text={commandLine(order)} />
+            <Copyable text={commandLine(order, upload.files.size ? "run" : "lease")} />
           </Card>
         )}
       </div>

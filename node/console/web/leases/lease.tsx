@@ -8,6 +8,7 @@ import { mayRent } from "../session";
 import { t } from "../text";
 import { Goodput } from "../ui/goodput";
 import { Page } from "../ui/layout";
+import { Owner, Share } from "../ui/share";
 import { Empty, Loaded } from "../ui/states";
 import { Actions } from "./actions";
 import { Charts } from "./charts";
@@ -17,6 +18,7 @@ import { about, useHistory, useNodeNames } from "./history";
 import { Logs } from "./logs";
 import { LeaseStatus, type LeaseView, workspaceOf } from "./status";
 import { Details, Figures, Notices } from "./summary";
+import { Tabs } from "./tabs";
 import { TerminalCard } from "./terminal";
 import { Timeline } from "./timeline";
 import "./lease.css";
@@ -26,21 +28,44 @@ const REFRESH_MS = 2_000;
 
 function Sections({ lease }: { lease: LeaseView }): JSX.Element {
   const [history, name] = [useHistory(lease.id), useNodeNames(lease)];
+  // An open terminal keeps its output when the lease ends.
+  const [wasLive] = useState(lease.status !== "ended");
   const bill = useBill(lease.id, lease.status !== "ended");
   return (
     <>
       <Figures lease={lease} />
       <Notices lease={lease} />
-      <Loaded query={history}>{(lines) => <Timeline lease={lease} lines={lines} name={name} />}</Loaded>
-      <Logs lease={lease} />
-      {mayRent() && <TerminalCard lease={lease} />}
-      {lease.devices_min > 0 && (lease.epoch > 0 || lease.charged_micros > 0) && <Charts lease={lease} />}
-      <div class="columns">
-        <Files lease={lease} />
-        <Details lease={lease} />
-      </div>
-      {lease.goodput && <Goodput goodput={lease.goodput} />}
-      <Cost bill={bill} lines={history.data ?? []} name={name} cpuOnly={!lease.devices_min} />
+      <Tabs
+        label={t("Lease")}
+        tabs={[
+          { name: "logs", title: t("Logs"), keep: true, view: <Logs lease={lease} /> },
+          mayRent() &&
+            wasLive && { name: "terminal", title: t("Terminal"), keep: true, view: <TerminalCard lease={lease} /> },
+          {
+            name: "timeline",
+            title: t("Timeline"),
+            view: <Loaded query={history}>{(lines) => <Timeline lease={lease} lines={lines} name={name} />}</Loaded>,
+          },
+          lease.devices_min > 0 &&
+            (lease.epoch > 0 || lease.charged_micros > 0) && {
+              name: "gpus",
+              title: t("GPUs"),
+              view: (
+                <>
+                  <Charts lease={lease} />
+                  {lease.goodput && <Goodput goodput={lease.goodput} />}
+                </>
+              ),
+            },
+          { name: "files", title: t("Files"), view: <Files lease={lease} /> },
+          {
+            name: "cost",
+            title: t("Cost"),
+            view: <Cost bill={bill} lines={history.data ?? []} name={name} cpuOnly={!lease.devices_min} />,
+          },
+          { name: "details", title: t("Details"), view: <Details lease={lease} /> },
+        ]}
+      />
     </>
   );
 }
@@ -79,11 +104,18 @@ export function Lease({ id: given }: { id: string }): JSX.Element {
         <LeaseStatus lease={lease} />
       </span>
       {lease.label && <span>{lease.id}</span>}
+      {(lease.owner || lease.shared) && <Owner owner={lease.owner} shared={lease.shared} />}
       {name && <a href={link(`/workspaces/${name}`, { tenant: lease.tenant })}>{t("Workspace {name}", { name })}</a>}
     </>
   );
   const actions = lease && !unknown && mayRent() && !["ending", "ended"].includes(lease.status) && (
-    <Actions lease={lease} />
+    <>
+      {/* A workspace or a service is shared as a whole, on its own page. */}
+      {!name && lease.kind !== "service" && (
+        <Share kind="lease" name={lease.id} tenant={lease.tenant} owner={lease.owner} shared={lease.shared} />
+      )}
+      <Actions lease={lease} />
+    </>
   );
   return (
     <Page title={lease?.label ?? (id || t("Lease"))} subtitle={subtitle} actions={actions}>

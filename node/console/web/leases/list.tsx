@@ -10,6 +10,7 @@ import { mayRent, seesAll } from "../session";
 import { type Text, t, word } from "../text";
 import { Field } from "../ui/form";
 import { Page } from "../ui/layout";
+import { Owner } from "../ui/share";
 import { Loaded } from "../ui/states";
 import { type Column, Pager, Table, usePaging } from "../ui/table";
 import { places } from "./describe";
@@ -35,7 +36,7 @@ const GROUPS: [value: string, title: Text, Status[]][] = [
   ["ended", "Ended", ["ended"]],
 ];
 
-function columns(): (Column<LeaseView> | false)[] {
+function columns(leases: LeaseView[]): (Column<LeaseView> | false)[] {
   const name = ({ id, label }: LeaseView): JSX.Element => (
     <span class="lease-name">
       <a href={link(`/leases/${id}`)}>{label ?? id}</a> {label && <span class="muted">{id}</span>}
@@ -46,10 +47,17 @@ function columns(): (Column<LeaseView> | false)[] {
     { title: t("Lease"), cell: name },
     { title: t("Status"), cell: (lease) => <LeaseStatus lease={lease} /> },
     seesAll() && { title: t("Tenant"), cell: (lease) => lease.tenant, minor: true },
-    { title: t("GPUs"), cell: gpus, minor: true },
-    { title: t("Plan"), cell: (lease) => word(lease.plan), minor: true },
+    !seesAll() &&
+      leases.some(({ owner }) => owner) && {
+        title: t("Owner"),
+        cell: (lease) => <Owner {...lease} />,
+        minor: true,
+        name: true,
+      },
+    { title: t("GPUs"), cell: (lease) => <span class="whole">{gpus(lease)}</span>, minor: true },
+    { title: t("Plan"), cell: (lease) => <span class="whole">{word(lease.plan)}</span>, minor: true },
     { title: t("Nodes"), cell: (lease) => places(lease.members.map(({ label }) => label)) || "–", minor: true },
-    { title: t("Requested"), cell: (lease) => time(lease.requested_ms), minor: true },
+    { title: t("Requested"), cell: (lease) => <span class="whole">{time(lease.requested_ms)}</span>, minor: true },
     { title: t("Cost"), cell: cost, numeric: true },
   ];
 }
@@ -114,7 +122,7 @@ export function Leases(): JSX.Element {
               label={t("Lease list")}
               rows={page.leases}
               rowKey={({ id }) => id}
-              columns={columns()}
+              columns={columns(page.leases)}
               empty={empty}
             />
             <Pager paging={paging} shown={page.leases.length} page={page} />

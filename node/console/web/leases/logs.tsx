@@ -35,7 +35,12 @@ async function follow({ buffer, lease, rank, changed }: Reader, signal: AbortSig
     const path = `/v1/leases/${id}/logs?follow=true&raw=true&${start}${rank && `&rank=${rank}`}`;
     try {
       for await (const record of ndjson<Schemas["LogLine"]>(path, signal, SILENCE_MS)) {
-        buffer.add(record);
+        // The timeline calls an epoch a placement, and in a training log the word means something else.
+        const note = record.note?.replace(
+          /^— epoch (\d+) on /,
+          (_, epoch) => `— ${t("Placement {epoch}", { epoch })} · `,
+        );
+        buffer.add({ ...record, note });
         changed("open");
       }
       // A node that shuts down also ends the stream.

@@ -25,6 +25,7 @@ export const BLANK = {
   mpi: "",
   bitstream: "",
   recipe: "",
+  notify: "",
 };
 /** The form's fields as typed. */
 export type Draft = typeof BLANK;
@@ -138,6 +139,7 @@ export function readDraft(draft: Draft, currency: string): { order?: Order; erro
     zones: draft.zone ? [draft.zone] : [],
     environment: optional("environment", environment),
     checkpoint_dir: optional("checkpoints", String),
+    notify: draft.notify ? true : undefined,
     job: {
       image: optional("image", parseImage),
       secrets: optional("secrets", secrets),
@@ -157,7 +159,8 @@ export function shellWords(words: string[]): string {
   return words.map(quote).join(" ");
 }
 
-export function commandLine(order: Order): string {
+/** `run` also uploads the current directory. */
+export function commandLine(order: Order, verb: "lease" | "run" = "lease"): string {
   const flag = (name: string, ...values: (string | number | false | null | undefined)[]): string[] =>
     values.flatMap((value) => {
       if (!value) return [];
@@ -165,7 +168,7 @@ export function commandLine(order: Order): string {
     });
   const { job, kind } = order;
   return shellWords([
-    ...["holdfast", "lease", `${order.devices}x${order.models?.[0] ?? "any"}`],
+    ...["holdfast", verb, `${order.devices}x${order.models?.[0] ?? "any"}`],
     ...flag("for", spellDuration(order.duration_ms)),
     ...flag("plan", order.plan !== "on-demand" && order.plan),
     ...flag("cap", order.cap_micros && order.cap_micros / 1e6),
@@ -182,6 +185,7 @@ export function commandLine(order: Order): string {
     ...(job?.mpi ? ["--mpi"] : []),
     ...flag("checkpoint-dir", order.checkpoint_dir),
     ...flag("kind", kind === "session" && kind),
+    ...(order.notify ? ["--notify"] : []),
     "--detach",
     ...(kind === "session" ? [] : ["--", ...order.command]),
   ]);

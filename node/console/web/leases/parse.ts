@@ -38,9 +38,15 @@ function withUnits(text: string): number {
 }
 
 /** Returns milliseconds. */
-export function parseDuration(text: string): number {
+export function parseSpan(text: string): number {
   const ms = slurm(plain(text)) ?? withUnits(plain(text));
   if (Number.isNaN(ms)) throw new Error(t("Use numbers with units, such as 2h, 90min or 1d 12h."));
+  return ms;
+}
+
+/** Like `parseSpan`, within the limits of a lease. */
+export function parseDuration(text: string): number {
+  const ms = parseSpan(text);
   if (ms < SECOND || ms > DURATION_MAX) throw new Error(t("Use between 1 second and 400 days."));
   return ms;
 }

@@ -1,7 +1,8 @@
 // A lease's status and size at a glance.
 import type { JSX } from "preact";
-import type { Schemas } from "../api/client";
-import { t } from "../text";
+import { api, body, type Schemas } from "../api/client";
+import { useQuery } from "../api/query";
+import { type Text, t } from "../text";
 import { Badge, type Tone } from "../ui/layout";
 
 export type LeaseView = Schemas["LeaseView"];
@@ -19,10 +20,37 @@ const TONES: Record<string, Tone> = {
   capped: "warn",
 };
 
+const STOPS: Record<string, Text> = {
+  funds: "out of funds",
+  budget: "over budget",
+  storage: "over storage quota",
+  suspended: "account suspended",
+  closed: "account closed",
+};
+
+type Status = Pick<LeaseView, "id" | "status" | "end_reason" | "notice" | "cap_micros">;
+
+/** Why its account ended a lease, if it did. The end reason says only `capped` or `released`. */
+export function stopReason({ end_reason, notice, cap_micros }: Status): Text | undefined {
+  if (end_reason && notice) return STOPS[notice.cause];
+  // An archived lease has no notice any more.
+  return end_reason === "capped" && !cap_micros ? "account limit" : undefined;
+}
+
+/** Lists leave the notice out. */
+function Capped({ lease }: { lease: Status }): JSX.Element {
+  const { data } = useQuery(lease.id, () =>
+    body(api.GET("/v1/leases/{lease}", { params: { path: { lease: lease.id } } })),
+  );
+  return <Badge tone="warn">{stopReason(data ?? lease) ?? "capped"}</Badge>;
+}
+
 /** An ended lease shows why it ended. `active` reads "running", because the word also translates an account's status. */
-export function LeaseStatus({ lease }: { lease: Pick<LeaseView, "status" | "end_reason"> }): JSX.Element {
+export function LeaseStatus({ lease }: { lease: Status }): JSX.Element {
   const status = (lease.status === "ended" && lease.end_reason) || lease.status;
-  return <Badge tone={TONES[status] ?? "plain"}>{status === "active" ? "running" : status}</Badge>;
+  if (status === "capped" && !lease.notice) return <Capped lease={lease} />;
+  const stopped = lease.status === "ended" && stopReason(lease);
+  return <Badge tone={TONES[status] ?? "plain"}>{stopped || (status === "active" ? "running" : status)}</Badge>;
 }
 
 /** Such as `8 × H100`. */

@@ -2,16 +2,18 @@
 import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
+import { Amounts } from "../billing/parts";
 import { duration, money, rate, share, time } from "../format";
 import { link } from "../location";
 import { seesAll } from "../session";
 import { t, word } from "../text";
 import { Card, Copyable, Facts } from "../ui/layout";
+import { TopUpLink } from "../ui/states";
 import { Table } from "../ui/table";
 import { about } from "./history";
 import { shellWords } from "./order";
 import { Outlook } from "./outlook";
-import { gpus, type LeaseView } from "./status";
+import { gpus, type LeaseView, stopReason } from "./status";
 
 const REFRESH_MS = 5_000;
 
@@ -38,20 +40,37 @@ function Waiting({ lease: { id, waits_because, devices_min } }: { lease: LeaseVi
   );
 }
 
+function stopText(lease: LeaseView): string | undefined {
+  const { notice, end_reason } = lease;
+  if (!notice)
+    return stopReason(lease) && t("This lease was stopped because funds, a budget or the storage quota ran out.");
+  const cause = word(CAUSES[notice.cause] ?? notice.cause);
+  if (end_reason) return t("This lease was stopped: {cause}.", { cause });
+  return t("This lease will be stopped at {time}, with a grace period of {grace}: {cause}.", {
+    time: time(notice.stop_ms),
+    grace: duration(notice.grace_ms),
+    cause,
+  });
+}
+
+function Stop({ lease }: { lease: LeaseView }): JSX.Element | null {
+  const [text, { notice, tenant }] = [stopText(lease), lease];
+  if (!text) return null;
+  return (
+    <p class="callout warn row spread" role="alert">
+      {text}
+      {(!notice || notice.cause === "funds") &&
+        (seesAll() ? <a href={link("/tenants", { tenant })}>{t("Open {name}", { name: tenant })}</a> : <TopUpLink />)}
+    </p>
+  );
+}
+
 export function Notices({ lease }: { lease: LeaseView }): JSX.Element {
-  const { notice, failover, status, progress, stall } = lease;
+  const { failover, status, progress, stall } = lease;
   const waits = status === "pending" || (status === "migrating" && lease.waits_because);
   return (
     <>
-      {notice && status !== "ended" && (
-        <p class="callout warn" role="alert">
-          {t("This lease will be stopped at {time}, with a grace period of {grace}: {cause}.", {
-            time: time(notice.stop_ms),
-            grace: duration(notice.grace_ms),
-            cause: word(CAUSES[notice.cause] ?? notice.cause),
-          })}
-        </p>
-      )}
+      <Stop lease={lease} />
       {stall?.since_ms && (
         <p class="callout warn" role="alert">
           {t("Stalled: no output, no checkpoint and flat, low GPU power since {time}.", { time: time(stall.since_ms) })}
@@ -69,7 +88,7 @@ export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
   const { currency, expires_ms, as_of_ms = 0, micros_per_hour } = lease;
   const ended = lease.status === "ended";
   return (
-    <Facts
+    <Amounts
       items={[
         [t("GPUs"), gpus(lease)],
         [t("Plan"), word(lease.plan)],
@@ -80,7 +99,7 @@ export function Figures({ lease }: { lease: LeaseView }): JSX.Element {
         ],
         !ended && expires_ms
           ? [t("Time left"), duration(expires_ms - as_of_ms)]
-          : [t("Duration"), duration(lease.duration_ms)],
+          : [t("Booked for"), duration(lease.duration_ms)],
         lease.goodput != null && [t("Goodput"), share(lease.goodput.share_ppm, 1e6)],
         lease.exit_code != null && [t("Exit code"), lease.exit_code],
       ]}

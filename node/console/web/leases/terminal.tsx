@@ -44,9 +44,8 @@ function Screen({ lease, rank, reopen }: { lease: LeaseView; rank: string; reope
   );
 }
 
-export function TerminalCard({ lease }: { lease: LeaseView }): JSX.Element | null {
+export function TerminalCard({ lease }: { lease: LeaseView }): JSX.Element {
   const [[open, setOpen], [rank, setRank], [opened, setOpened]] = [useState(false), useState("0"), useState(0)];
-  if (!open && lease.status === "ended") return null;
   const active = lease.status === "active";
   const actions = (
     <>

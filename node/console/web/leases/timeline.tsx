@@ -9,7 +9,7 @@ import { places, unpack } from "./describe";
 import { type Line, type NodeName, sentence } from "./history";
 import { Lanes } from "./lanes";
 import { fold, type Lane, type Outage, sameNodes } from "./phases";
-import type { LeaseView } from "./status";
+import { type LeaseView, stopReason } from "./status";
 import "./timeline.css";
 
 const OUTAGES_MAX = 3;
@@ -68,7 +68,13 @@ function advice({ event, text }: Line): string | false {
 
 function EventList({ lease, lines, name }: Story): JSX.Element {
   const [[routine, setRoutine], [count, setCount]] = [useState(false), useState(EVENTS_STEP)];
-  const chosen = lines.filter(({ event }) => routine || !ROUTINE.test(event.type));
+  const isCheckpoint = (line?: Line): boolean => line?.event.type === "holdfast.checkpoint-committed";
+  // Of consecutive checkpoints, only the newest matters.
+  const chosen = routine
+    ? lines
+    : lines
+        .filter(({ event }) => !ROUTINE.test(event.type))
+        .filter((line, at, all) => !(isCheckpoint(line) && isCheckpoint(all[at + 1])));
   return (
     <div class="lease-events">
       <div class="row spread">
@@ -89,8 +95,10 @@ function EventList({ lease, lines, name }: Story): JSX.Element {
                 {time(line.at_ms)}
               </time>
               <span>
-                {sentence(line, name, lease.currency)}
-                {advice(line) && <small class="muted">{advice(line)}</small>}
+                {sentence(line, name, lease.currency, stopReason(lease))}
+                {advice(line) && !(lease.notice && line.event.type.endsWith("lease-ended")) && (
+                  <small class="muted">{advice(line)}</small>
+                )}
               </span>
             </li>
           ))}

@@ -76,7 +76,8 @@ export function openTerminal(box: HTMLElement, path: string, ended: (ending: End
   terminal.open(box);
   fit.fit();
   terminal.focus();
-  const [socket, resize] = [connect(terminal, path, ended), new ResizeObserver(() => fit.fit())];
+  // In a hidden tab it has no width, and keeps its size.
+  const [socket, resize] = [connect(terminal, path, ended), new ResizeObserver(() => box.clientWidth && fit.fit())];
   resize.observe(box);
   return () => {
     socket.onclose = null;

@@ -1,6 +1,6 @@
-// The operator's home page: totals, the heat map, and what needs attention.
+// The fleet: totals, the heat map, and what needs attention.
 import type { JSX } from "preact";
-import { api, body, type Schemas } from "../api/client";
+import { api, body, noQuorum, type Schemas } from "../api/client";
 import { topics, useQuery } from "../api/query";
 import { number } from "../format";
 import { link } from "../location";
@@ -28,9 +28,13 @@ function Totals({ nodes, gpus, readings, cluster }: Inventory & { cluster?: Sche
   return (
     <Facts
       items={[
-        [t("Nodes ready"), part(nodes.filter((node) => node.status === "ready").length, nodes.length)],
+        // Without a quorum, nothing can record that a node is lost.
+        [
+          t("Nodes ready"),
+          noQuorum.value ? t("Unknown") : part(nodes.filter((node) => node.status === "ready").length, nodes.length),
+        ],
         [t("GPUs leased"), part(gpus.filter((gpu) => gpu.leased).length, gpus.length)],
-        [t("Mean utilisation"), busy.length ? `${Math.round(sum(busy) / busy.length)} %` : "–"],
+        [t("Mean utilization"), busy.length ? `${Math.round(sum(busy) / busy.length)} %` : "–"],
         [t("GPU power"), watts.length ? `${number(sum(watts) / 1_000, { maximumFractionDigits: 1 })} kW` : "–"],
         [t("Placed leases"), cluster ? number(cluster.leases - cluster.leases_pending) : "–"],
         [t("Queued leases"), cluster ? <a href={link("/queue")}>{number(cluster.leases_pending)}</a> : "–"],

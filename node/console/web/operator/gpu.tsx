@@ -2,8 +2,8 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { bytes, duration, number, time } from "../format";
-import { link, parameter, setParameters } from "../location";
+import { bytes, number, time } from "../format";
+import { link } from "../location";
 import { isOperator } from "../session";
 import { t } from "../text";
 import { Chart } from "../ui/chart";
@@ -12,14 +12,9 @@ import { Card, Facts, Page } from "../ui/layout";
 import { Empty, Loaded } from "../ui/states";
 import { type GpuView, gpuName, holders, useGpus, useReadings } from "./inventory";
 import { MEASURES, MEMORY, type Measure, shown, UTILISATION } from "./measures";
-import { Health, LeaseLinks, ReasonField, Switch } from "./parts";
+import { Health, LeaseLinks, ReasonField } from "./parts";
+import { READING_RANGES, timeRange } from "./range";
 
-const RANGES = new Map([
-  ["15m", 900_000],
-  ["1h", 3_600_000],
-  ["6h", 21_600_000],
-  ["24h", 86_400_000],
-]);
 const HISTORY_POLL_MS = 5_000;
 
 type Series = Schemas["SeriesSet"];
@@ -34,19 +29,13 @@ async function loadHistory(gpu: string, sinceMs: number): Promise<Series> {
 }
 
 function History({ gpu }: { gpu: GpuView }): JSX.Element {
-  const range = RANGES.has(parameter("range")) ? parameter("range") : "24h";
-  const load = (): Promise<Series> => loadHistory(gpu.id, Date.now() - (RANGES.get(range) ?? 0));
-  const history = useQuery(range, load, { everyMs: HISTORY_POLL_MS, keep: true });
-  const choices = [...RANGES].map(([name, ms]): [string, string] => [name, duration(ms)]);
+  const [rangeMs, range] = timeRange(READING_RANGES, "24h");
+  const load = (): Promise<Series> => loadHistory(gpu.id, Date.now() - rangeMs);
+  const history = useQuery(rangeMs, load, { everyMs: HISTORY_POLL_MS, keep: true });
   const top = (measure: Measure): number | undefined =>
     measure === UTILISATION ? 100 : measure === MEMORY ? gpu.memory_mib / MEMORY.scale : undefined;
   return (
-    <Card
-      title={t("History")}
-      actions={
-        <Switch label={t("Time range")} choices={choices} value={range} choose={(range) => setParameters({ range })} />
-      }
-    >
+    <Card title={t("History")} actions={range}>
       <Loaded query={history}>
         {({ times_ms, series }) => (
           <div class="columns">

@@ -5,9 +5,11 @@ import { topics, useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
 import { duration, time } from "../format";
 import { link } from "../location";
+import { isOperator } from "../session";
 import { t, word } from "../text";
-import { Badge, Card, Copyable, Facts, Page, type Tone } from "../ui/layout";
+import { Badge, Card, Facts, Page, type Tone } from "../ui/layout";
 import { Loaded } from "../ui/states";
+import { MaintenanceAction } from "./maintenance";
 
 const REFRESH = { on: topics("node"), everyMs: 5_000 };
 const TONES: Record<string, Tone> = { draining: "busy", running: "busy", done: "good", failed: "bad" };
@@ -68,7 +70,7 @@ function Maintenance({ reason, nodes }: Schemas["MaintenanceView"]): JSX.Element
         rows={nodes}
         rowKey={({ node }) => node}
         filters=""
-        empty={<Copyable text="holdfast maintenance start --parallel 1" />}
+        empty={t("No maintenance has run yet.")}
         columns={[
           { title: t("Node"), cell: ({ node, label }) => <a href={link(`/nodes/${node}`)}>{label}</a> },
           { title: t("Status"), cell: ({ phase }) => <Badge tone={TONES[phase] ?? "plain"}>{word(phase)}</Badge> },
@@ -91,7 +93,10 @@ export function Health(): JSX.Element {
       <Card title={t("Policy")}>
         <Loaded query={health}>{(data) => <Policy {...data} />}</Loaded>
       </Card>
-      <Card title={t("Maintenance")}>
+      <Card
+        title={t("Maintenance")}
+        actions={isOperator() && run.data && <MaintenanceAction run={run.data} done={run.reload} />}
+      >
         <Loaded query={run}>{(data) => <Maintenance {...data} />}</Loaded>
       </Card>
     </Page>

@@ -6,6 +6,7 @@ import { time } from "../format";
 import { link } from "../location";
 import { t, word } from "../text";
 import { Badge, Copyable, Facts } from "../ui/layout";
+import { eventTitle, typeTitle } from "./event-title";
 import { eventName, type NodeView } from "./inventory";
 import { LeaseLinks } from "./parts";
 
@@ -15,15 +16,8 @@ export function when({ event }: Entry): number {
   return Date.parse(event.time);
 }
 
-/** The event's type, with a note where that alone would mislead. */
-export function What({ entry }: { entry: Entry }): JSX.Element {
-  const { cordoned } = entry.event.data as { cordoned?: boolean };
-  const note = "sign_in" in entry && entry.sign_in ? t("Signed in") : cordoned === false && t("Uncordoned");
-  return (
-    <>
-      <code>{eventName(entry.event)}</code> {note && <span class="muted unbroken">({note})</span>}
-    </>
-  );
+export function what(entry: Entry): string {
+  return entry.sign_in ? t("Signed in") : eventTitle(entry.event);
 }
 
 export function Subject({ entry, nodes }: { entry: Entry; nodes?: NodeView[] }): JSX.Element {
@@ -32,15 +26,17 @@ export function Subject({ entry, nodes }: { entry: Entry; nodes?: NodeView[] }):
   if (node) return <a href={link(`/nodes/${subject}`)}>{node.label}</a>;
   if (/^lease-\d+$/.test(subject)) return <LeaseLinks ids={[subject]} />;
   if (/^GPU-[\da-f-]{36}$/.test(subject)) return <a href={link(`/gpus/${subject}`)}>{subject.slice(0, 12)}</a>;
+  if (/^tok-[\da-f]+$/.test(subject))
+    return <span title={subject}>{(entry.event.data as { note?: string }).note || t("Token")}</span>;
   return <>{subject}</>;
 }
 
 export function Actor({ entry: { actor } }: { entry: Entry }): JSX.Element {
   if (!actor) return <span class="muted">{t("The cluster")}</span>;
-  const about = [actor.role && word(actor.role), actor.tenant, actor.person ? actor.token : actor.note];
+  const about = [actor.role && word(actor.role), actor.tenant];
   return (
     <div class="actor">
-      <div>{actor.person ?? actor.token}</div>
+      <div title={actor.token}>{actor.person || actor.note || t("Unnamed token")}</div>
       <small class="muted">{about.filter(Boolean).join(" · ")}</small>
     </div>
   );
@@ -63,7 +59,7 @@ export function EntryDialog({ entry, close }: { entry: Entry; close: () => void 
     <dialog ref={dialog} class="log-entry" aria-labelledby={id} onClose={close}>
       <form method="dialog" class="stack">
         <div class="row spread">
-          <h2 id={id}>{eventName(event)}</h2>
+          <h2 id={id}>{what(entry)}</h2>
           <button type="submit" class="small">
             {t("Close")}
           </button>
@@ -72,9 +68,11 @@ export function EntryDialog({ entry, close }: { entry: Entry; close: () => void 
           list
           items={[
             [t("Time"), time(when(entry))],
-            [t("Position"), event.id],
-            [t("Topic"), event.topic],
+            [t("Type"), <code key="type">{eventName(event)}</code>],
+            [t("ID"), event.id],
+            [t("Topic"), typeTitle(event.topic)],
             entry.actor && [t("Who"), <Actor key="actor" entry={entry} />],
+            entry.actor && [t("Token"), entry.actor.token],
             !!event.request && [t("Request ID"), event.request],
           ]}
         />

@@ -10,9 +10,10 @@ import { t } from "../text";
 import { Card, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Pager, Table, usePaging } from "../ui/table";
+import { typeTitle } from "./event-title";
 import { Choice, TenantChoice, Typed } from "./filters";
 import { type NodeView, useNodes } from "./inventory";
-import { Actor, type Entry, EntryDialog, Outcome, Subject, What, when } from "./log-entry";
+import { Actor, type Entry, EntryDialog, Outcome, Subject, what, when } from "./log-entry";
 
 const TOPICS = ["lease", "placement", "node", "telemetry", "billing", "security", "cluster"];
 const FILTERS = ["actor", "topic", "type", "lease", "tenant", "node"];
@@ -24,8 +25,8 @@ function Filters({ audit, nodes }: { audit?: boolean; nodes?: NodeView[] }): JSX
   return (
     <div class="filters log-filters">
       {audit && <Typed name="actor" label={t("Person or token")} />}
-      <Choice name="topic" label={t("Topic")} choices={TOPICS.map((topic) => [topic, topic])} />
-      <Choice name="type" label={t("Type")} choices={types.data?.map((type) => [type, type]) ?? []} />
+      <Choice name="topic" label={t("Topic")} choices={TOPICS.map((topic) => [topic, typeTitle(topic)])} />
+      <Choice name="type" label={t("Type")} choices={types.data?.map((type) => [type, typeTitle(type)]) ?? []} />
       <Typed name="lease" label={t("Lease")} example="lease-12" />
       <TenantChoice />
       <Choice name="node" label={t("Node")} choices={nodes?.map(({ id, label }) => [id, label]) ?? []} />
@@ -73,12 +74,12 @@ function Entries({
           !!audit && { title: t("Who"), cell: (entry) => <Actor entry={entry} /> },
           {
             title: t(audit ? "What" : "Type"),
-            cell: (entry) => <What entry={entry} />,
+            cell: what,
           },
           { title: t("Subject"), minor: true, cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
           audit
             ? { title: t("Outcome"), minor: true, cell: (entry) => <Outcome entry={entry} /> }
-            : { title: t("Topic"), minor: true, cell: ({ event }) => event.topic },
+            : { title: t("Topic"), minor: true, cell: ({ event }) => typeTitle(event.topic) },
           { title: t("Data"), numeric: true, cell: data },
         ]}
       />
@@ -149,7 +150,7 @@ export function RecentEvents({ nodes }: { nodes: NodeView[] }): JSX.Element {
             empty={t("No entries match.")}
             columns={[
               { title: t("Time"), cell: clock },
-              { title: t("Type"), cell: (entry) => <What entry={entry} /> },
+              { title: t("Type"), cell: what },
               { title: t("Subject"), cell: (entry) => <Subject entry={entry} nodes={nodes} /> },
             ]}
           />

@@ -11,7 +11,7 @@ export interface Measure {
   scale: number;
 }
 
-export const UTILISATION: Measure = { title: "Utilisation", unit: "%", field: "utilisation_permille", scale: 10 };
+export const UTILISATION: Measure = { title: "Utilization", unit: "%", field: "utilisation_permille", scale: 10 };
 export const TEMPERATURE: Measure = { title: "Temperature", unit: "°C", field: "temperature_c", scale: 1 };
 export const POWER: Measure = { title: "Power", unit: "W", field: "power_mw", scale: 1_000 };
 export const MEMORY: Measure = { title: "Memory used", unit: "GiB", field: "memory_used_mib", scale: 1_024 };

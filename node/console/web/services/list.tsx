@@ -6,15 +6,13 @@ import { useQuery } from "../api/query";
 import { PagedTable } from "../billing/parts";
 import { money, number, rate } from "../format";
 import { link } from "../location";
-import { seesAll } from "../session";
+import { mayRent, seesAll } from "../session";
 import { t } from "../text";
-import { Badge, Copyable, Page, type Tone } from "../ui/layout";
+import { Badge, Page, type Tone } from "../ui/layout";
+import { Owner } from "../ui/share";
 import { Loaded } from "../ui/states";
 
 export type ServiceView = Omit<Schemas["ServiceView"], "instance">;
-
-const EXAMPLE =
-  "holdfast service create chat 1xh100 --instances 1-8 --health /health -- sh -c 'vllm serve MODEL --port $PORT'";
 
 /** Requests and cost change without an event that the console follows. */
 export const REFRESH = {
@@ -43,7 +41,17 @@ export function Status({ of: { status } }: { of: { status: string } }): JSX.Elem
 export function Services(): JSX.Element {
   const query = useQuery("services", () => body(api.GET("/v1/services")), REFRESH);
   return (
-    <Page title={t("Services")} subtitle={t("HTTP endpoints behind the gateway, scaled with their load.")}>
+    <Page
+      title={t("Services")}
+      subtitle={t("HTTP endpoints behind the gateway, scaled with their load.")}
+      actions={
+        mayRent() && (
+          <a class="button primary" href={link("/new-service")}>
+            {t("New service")}
+          </a>
+        )
+      }
+    >
       <Loaded query={query}>
         {({ services }) => (
           <PagedTable
@@ -51,20 +59,27 @@ export function Services(): JSX.Element {
             rows={services}
             rowKey={({ tenant, name }) => `${tenant}/${name}`}
             filters=""
-            empty={
-              <>
-                <p>{t("No services yet. Create one from your project's directory:")}</p>
-                <Copyable text={EXAMPLE} />
-              </>
-            }
+            empty={t("No services yet.")}
             columns={[
               {
                 title: t("Name"),
+                name: true,
                 cell: ({ tenant, name }) => <a href={link(`/services/${name}`, { tenant })}>{name}</a>,
               },
               { title: t("Status"), cell: (service) => <Status of={service} /> },
               seesAll() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
-              { title: t("Instances"), cell: ({ ready, desired }) => `${ready} / ${desired}`, numeric: true },
+              services.some(({ owner }) => owner) && {
+                title: t("Owner"),
+                cell: (one) => <Owner {...one} />,
+                minor: true,
+                name: true,
+              },
+              {
+                title: t("Instances"),
+                cell: ({ ready, desired }) => `${ready} / ${desired}`,
+                numeric: true,
+                minor: true,
+              },
               { title: t("Requests"), cell: ({ usage }) => number(usage.requests), numeric: true, minor: true },
               { title: t("Rate"), cell: (one) => rate(one.micros_per_hour, one.currency), numeric: true, minor: true },
               { title: t("Cost"), cell: (one) => money(one.cost_micros, one.currency), numeric: true },

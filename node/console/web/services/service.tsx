@@ -2,64 +2,28 @@
 import type { JSX } from "preact";
 import { api, body } from "../api/client";
 import { useQuery } from "../api/query";
+import { Amounts } from "../billing/parts";
 import { money, number, rate, time } from "../format";
 import { link, parameter } from "../location";
-import { mayRent, seesAll } from "../session";
+import { timeRange } from "../operator/range";
+import { mayManage, mayRent } from "../session";
 import { t } from "../text";
 import { Chart } from "../ui/chart";
-import { DialogButton, Field } from "../ui/form";
 import { Card, Copyable, Facts, Page } from "../ui/layout";
-import { OpenButton } from "../ui/open";
+import { Owner, Share } from "../ui/share";
 import { Loaded } from "../ui/states";
 import { Table } from "../ui/table";
-import { REFRESH, type ServiceView, Status } from "./list";
+import { Delete, Open, type Props, RollBack, Scale } from "./actions";
+import { Keys } from "./keys";
+import { REFRESH, Status } from "./list";
 
 const MINUTE_MS = 60_000;
 
-interface Props {
-  service: ServiceView;
-}
-
-function paramsOf({ name, tenant }: ServiceView): { path: { service: string }; query: { tenant: string } } {
-  return { path: { service: name }, query: { tenant } };
-}
-
-function Open({ service }: Props): JSX.Element {
-  const { name, tenant, host_url, options } = service;
-  const [label, params] = [t("Open {name}", { name }), paramsOf(service)];
-  if (host_url && (options?.access ?? "private") !== "private")
-    return <OpenButton label={label} ticket={() => body(api.POST("/v1/services/{service}/ticket", { params }))} />;
-  return (
-    <DialogButton label={label} title={label} look="primary">
-      <p>
-        {host_url
-          ? t("This service is private. Run this on your computer to open it in your browser:")
-          : t("This cluster has no domain for links. Run this on your computer to open it in your browser:")}
-      </p>
-      <Copyable text={`holdfast service open ${name}${seesAll() ? ` --tenant ${tenant}` : ""}`} />
-    </DialogButton>
-  );
-}
-
-function Scale({ service }: Props): JSX.Element {
-  const submit = async (value: (name: string) => string): Promise<undefined> => {
-    const range = { instances_min: Number(value("min")), instances_max: Number(value("max")) };
-    const settings = { ...service.settings, ...range };
-    await api.POST("/v1/services/{service}/update", { params: paramsOf(service), body: { settings } });
-  };
-  return (
-    <DialogButton label={t("Scale")} title={service.name} submit={submit}>
-      <Field label={t("Fewest instances")} hint={t("With 0, an idle service costs nothing.")}>
-        <input name="min" type="number" min={0} required defaultValue={service.settings.instances_min} />
-      </Field>
-      <Field label={t("Most instances")}>
-        <input name="max" type="number" min={0} required defaultValue={service.settings.instances_max} />
-      </Field>
-    </DialogButton>
-  );
-}
-
-function Charts({ service: { minutes, decisions, created_ms } }: Props): JSX.Element {
+function Charts({
+  service: { minutes: all, decisions, created_ms },
+  rangeMs,
+}: Props & { rangeMs: number }): JSX.Element {
+  const minutes = all.filter(({ at_ms }) => at_ms >= (all.at(-1)?.at_ms ?? 0) - rangeMs);
   const times = minutes.map(({ at_ms }) => at_ms);
   // The first and the last minute are incomplete. Rollups come every ten seconds.
   const seconds = (at: number): number =>
@@ -104,6 +68,7 @@ function Charts({ service: { minutes, decisions, created_ms } }: Props): JSX.Ele
 
 function Details({ service }: Props): JSX.Element {
   const { settings, usage, currency, fallback_revision: fallback } = service;
+  const [rangeMs, range] = timeRange(["5m", "15m", "1h"], "1h");
   const access = { private: t("Private"), "signed-in": t("Signed-in"), public: t("Public") };
   return (
     <>
@@ -119,24 +84,30 @@ function Details({ service }: Props): JSX.Element {
           })}
         </p>
       )}
+      <Amounts
+        items={[
+          [t("Instances"), `${service.ready} / ${service.desired}`],
+          [t("Requests"), number(usage.requests)],
+          [t("Errors"), number(usage.errors)],
+          [t("Rate"), rate(service.micros_per_hour, currency)],
+          [t("Cost so far"), money(service.cost_micros, currency)],
+        ]}
+      />
       <Card title={t("Endpoint")}>
         {service.host_url && <Copyable text={service.host_url} />}
         {service.url && <Copyable text={service.url} />}
         <Facts
+          list
           items={[
             [t("Access"), access[service.options?.access ?? "private"]],
-            [t("Instances"), `${service.ready} / ${service.desired}`],
             [t("Range"), `${settings.instances_min}–${settings.instances_max}`],
             [t("Revision"), service.status === "halted" ? service.stable_revision : service.revision],
-            [t("Requests"), number(usage.requests)],
-            [t("Errors"), number(usage.errors)],
-            [t("Rate"), rate(service.micros_per_hour, currency)],
-            [t("Cost so far"), money(service.cost_micros, currency)],
           ]}
         />
       </Card>
-      <Card title={t("Last hour")}>
-        <Charts service={service} />
+      <Keys service={service} />
+      <Card title={t("Traffic")} actions={range}>
+        <Charts service={service} rangeMs={rangeMs} />
       </Card>
       <Card title={t("Instances")}>
         <Table
@@ -167,38 +138,42 @@ function Details({ service }: Props): JSX.Element {
           ]}
         />
       </Card>
-      <Card title={t("API keys")}>
-        <Table
-          label={t("API keys")}
-          rows={service.keys}
-          rowKey={({ id }) => id}
-          empty={<Copyable text={`holdfast service key create ${service.name}`} />}
-          columns={[
-            { title: t("Note"), cell: ({ id, note }) => note || id },
-            { title: t("Requests"), cell: (key) => number(key.usage.requests), numeric: true },
-            { title: t("Input"), cell: (key) => number(key.usage.input_tokens), numeric: true },
-            { title: t("Output"), cell: (key) => number(key.usage.output_tokens), numeric: true },
-          ]}
-        />
-      </Card>
     </>
   );
 }
 
-export function Service({ id }: { id: string }): JSX.Element {
+export function Service({ id: given }: { id: string }): JSX.Element {
+  // Unlike decodeURIComponent, this does not throw on a malformed address.
+  const id = new URLSearchParams(`name=${given}`).get("name") || "-";
   const params = { path: { service: id }, query: { tenant: parameter("tenant") || undefined } };
   const query = useQuery(params, () => body(api.GET("/v1/services/{service}", { params })), REFRESH);
   const service = query.data;
   return (
     <Page
       title={id}
-      subtitle={service && <Status of={service} />}
+      subtitle={
+        service && (
+          <>
+            <Status of={service} />
+            {(service.owner || service.shared) && <Owner owner={service.owner} shared={service.shared} />}
+          </>
+        )
+      }
       actions={
         service &&
         mayRent() && (
           <>
             <Open service={service} />
             <Scale service={service} />
+            <RollBack service={service} />
+            <Share
+              kind="service"
+              name={service.name}
+              tenant={service.tenant}
+              owner={service.owner}
+              shared={service.shared}
+            />
+            {mayManage(service.owner) && <Delete service={service} />}
           </>
         )
       }

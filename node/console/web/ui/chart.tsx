@@ -10,6 +10,8 @@ import { Empty } from "./states";
 
 const HEIGHT = 170;
 const COLOURS = 8;
+const DOTS_MAX = 30;
+const DAY_MS = 86_400_000;
 
 interface ChartProps {
   title: string;
@@ -22,26 +24,39 @@ interface ChartProps {
   max?: number;
 }
 
+/** Few values get a dot each, because a single one draws no line. */
+function isSparse(plot: uPlot, series: number): boolean {
+  return [...(plot.data[series] ?? [])].filter((value) => value !== null).length <= DOTS_MAX;
+}
+
 function options(labels: string[], unit: string, max: number | undefined, locale: string): uPlot.Options {
   const colour = (name: string): string => getComputedStyle(document.body).getPropertyValue(name);
   const line = { stroke: colour("--line"), width: 1 };
   const axis = { stroke: colour("--muted"), grid: line, ticks: line };
   const clock = (ms: number, seconds: boolean): string =>
     new Date(ms).toLocaleTimeString(locale, { timeStyle: seconds ? "medium" : "short", hourCycle: "h23" });
+  const day = (ms: number): string => new Date(ms).toLocaleDateString(locale, { month: "short", day: "numeric" });
+  const tick = (ms: number, step: number): string =>
+    step >= DAY_MS || new Date(ms).setHours(0, 0, 0, 0) === ms ? day(ms) : clock(ms, step < 60_000);
   const value = (_: uPlot, at: number | null): string =>
     at === null ? "–" : `${number(at, { maximumFractionDigits: 1 })} ${unit}`;
   return {
     width: 300,
     height: HEIGHT,
     ms: 1,
-    scales: { y: { range: (_, __, top) => [0, max ?? (top || 1) * 1.1] } },
-    axes: [
-      { ...axis, space: 80, size: 30, values: (_, at, __, ___, step) => at.map((ms) => clock(ms, step < 60_000)) },
-      axis,
-    ],
+    scales: {
+      y: { range: (_, __, top) => [0, max ?? (top || 1) * 1.1] },
+    },
+    axes: [{ ...axis, space: 80, size: 30, values: (_, at, __, ___, step) => at.map((ms) => tick(ms, step)) }, axis],
     series: [
-      { label: t("Time"), value: (_, ms) => (ms === null ? "–" : clock(ms, true)) },
-      ...labels.map((label, index) => ({ label, value, width: 2, stroke: colour(`--series-${index % COLOURS}`) })),
+      { label: t("Time"), value: (_, ms) => (ms === null ? "–" : `${day(ms)} ${clock(ms, true)}`) },
+      ...labels.map((label, index) => ({
+        label,
+        value,
+        width: 2,
+        points: { show: isSparse },
+        stroke: colour(`--series-${index % COLOURS}`),
+      })),
     ],
   };
 }

@@ -4,6 +4,7 @@ import { useState } from "preact/hooks";
 import { number } from "../format";
 import { t } from "../text";
 import { Empty } from "./states";
+import "./table.css";
 
 export interface Column<T> {
   title: string;
@@ -12,6 +13,8 @@ export interface Column<T> {
   numeric?: boolean;
   /** Hidden on a phone. */
   minor?: boolean;
+  /** Text that users chose. It may break anywhere rather than push amounts out of view. */
+  name?: boolean;
 }
 
 interface TableProps<T> {
@@ -25,7 +28,8 @@ interface TableProps<T> {
 export function Table<T>({ label, rows, rowKey, columns, empty }: TableProps<T>): JSX.Element {
   if (!rows.length) return <Empty>{empty}</Empty>;
   const shown = columns.filter((column) => column !== false);
-  const style = (column: Column<T>): string => `${column.numeric ? "numeric" : ""} ${column.minor ? "minor" : ""}`;
+  const style = (column: Column<T>): string =>
+    `${column.numeric ? "numeric" : ""} ${column.minor ? "minor" : ""} ${column.name ? "name" : ""}`;
   return (
     // biome-ignore lint/a11y/noNoninteractiveTabindex: a region that scrolls must be reachable by keyboard
     <section class="table" aria-label={label} tabIndex={0}>

@@ -36,4 +36,15 @@ export const health = {
   Use: "用途",
   "By model": "按型号",
   "By tenant": "按租户",
+  "Choose at least one node.": "请至少选择一个节点。",
+  "Start maintenance": "开始维护",
+  "Stop maintenance": "停止维护",
+  "Each node is drained, runs the maintenance command in its configuration, and must pass its checks.":
+    "每个节点会先排空，再运行其配置中的维护命令，并须通过检查。",
+  "Nodes at a time": "同时维护的节点数",
+  "Drain deadline": "排空期限",
+  "Leases without a checkpoint then restart elsewhere.": "到期后，没有检查点的租约会在其他节点重新启动。",
+  "Timeout for each node": "每个节点的超时时间",
+  "Maintenance starts on no further node.": "不再对其余节点开始维护。",
+  "No maintenance has run yet.": "尚未进行过维护。",
 };

@@ -1,6 +1,6 @@
 export const operator = {
   // Shared
-  Utilisation: "利用率",
+  Utilization: "利用率",
   Temperature: "温度",
   Power: "功耗",
   "Memory used": "已用显存",
@@ -38,7 +38,7 @@ export const operator = {
   // Fleet
   "Nodes ready": "就绪节点",
   "GPUs leased": "已租 GPU",
-  "Mean utilisation": "平均利用率",
+  "Mean utilization": "平均利用率",
   "GPU power": "GPU 功耗",
   "Placed leases": "已调度租约",
   "Queued leases": "排队租约",
@@ -221,10 +221,11 @@ export const operator = {
   Subject: "对象",
   Outcome: "结果",
   "The cluster": "集群",
-  Position: "位置",
   "Request ID": "请求 ID",
   "Newest first. New entries appear as they happen.": "最新的在前，新记录会实时显示。",
   "Newest first. Updates are paused.": "最新的在前，更新已暂停。",
   "Pause updates": "暂停更新",
   "Resume updates": "恢复更新",
+  Unknown: "未知",
+  "Unnamed token": "未命名令牌",
 } as const;

@@ -1,0 +1,146 @@
+// The dialog that quotes and buys a commitment.
+import type { JSX } from "preact";
+import { useRef, useState } from "preact/hooks";
+import { api, body, type Schemas } from "../api/client";
+import { useQuery } from "../api/query";
+import { money, rate, time } from "../format";
+import { useOnce } from "../leases/once";
+import { GPUS_MAX, parseName } from "../leases/order";
+import { parseCount } from "../leases/parse";
+import { useSettled } from "../leases/settled";
+import { TenantField } from "../leases/tenant-field";
+import { parameter } from "../location";
+import { t, word } from "../text";
+import { DialogButton, Field, PLAIN } from "../ui/form";
+import { Facts } from "../ui/layout";
+import { Loaded } from "../ui/states";
+import { chosenTenant, type Values } from "./inputs";
+import { percent } from "./parts";
+
+/** The generated type is `unknown`, because the schema has alternatives. */
+interface Order {
+  tenant?: string;
+  models: string[];
+  devices: number;
+  months: number;
+  label?: string;
+}
+
+interface Quoted {
+  order: Order;
+  quote: Schemas["ReservationQuote"];
+}
+
+interface Props {
+  models: string[];
+  terms: Schemas["CommitmentTerm"][];
+}
+
+function Quote({ quote }: Quoted): JSX.Element {
+  const { currency, fees, total_micros, tax_micros = 0 } = quote;
+  const amount = money(total_micros + tax_micros, currency);
+  return (
+    <>
+      <div class="quote">
+        <Facts
+          list
+          items={[
+            [t("Rate"), rate(quote.micros_per_hour, currency)],
+            [t("Ends"), time(quote.until_ms)],
+            tax_micros > 0 && [t("Subtotal"), money(total_micros, currency)],
+            tax_micros > 0 && [
+              `${word(fees?.tax_name || "Tax")} ${percent(fees?.tax_ppm ?? 0)}`,
+              money(tax_micros, currency),
+            ],
+            [t("Total"), <strong key="total">{amount}</strong>],
+          ]}
+        />
+      </div>
+      <label class="check">
+        <input key={total_micros + tax_micros} type="checkbox" required />
+        {t("I agree to pay {amount}, even if I cancel or leave the GPUs unused.", { amount })}
+      </label>
+    </>
+  );
+}
+
+/** `shown` gets the quote while it matches the inputs. */
+function Inputs({ models, terms, shown }: Props & { shown: { current?: Quoted } }): JSX.Element {
+  const [draft, setDraft] = useState({
+    tenant: chosenTenant() ?? "",
+    model: models.find((model) => model === parameter("model")) ?? models[0] ?? "",
+    gpus: "1",
+    months: String((terms.find(({ months }) => String(months) === parameter("months")) ?? terms[0])?.months),
+  });
+  const settled = useSettled(draft);
+  const load = async (): Promise<Quoted> => {
+    const { tenant, model, gpus, months } = settled;
+    const order = {
+      tenant: tenant || undefined,
+      models: [model],
+      devices: parseCount(gpus, GPUS_MAX),
+      months: Number(months),
+    };
+    return { order, quote: await body(api.POST("/v1/reservations/quote", { body: order })) };
+  };
+  const quoted = useQuery(settled, load, { everyMs: 3_000 });
+  shown.current = JSON.stringify(settled) === JSON.stringify(draft) ? quoted.data : undefined;
+  const bind = (name: keyof typeof draft): object => ({
+    value: draft[name],
+    onInput: (event: { currentTarget: { value: string } }) => setDraft({ ...draft, [name]: event.currentTarget.value }),
+  });
+  return (
+    <>
+      <TenantField value={draft.tenant} none={t("Default")} change={(tenant) => setDraft({ ...draft, tenant })} />
+      <div class="launch-fields">
+        <Field label={t("GPU model")}>
+          <select {...bind("model")}>
+            {models.map((model) => (
+              <option key={model} value={model}>
+                {model.toUpperCase()}
+              </option>
+            ))}
+          </select>
+        </Field>
+        <Field label={t("Number of GPUs")}>
+          <input {...bind("gpus")} inputMode="numeric" {...PLAIN} />
+        </Field>
+      </div>
+      <Field label={t("Commitment term")}>
+        <select {...bind("months")}>
+          {terms.map(({ months, discount_ppm }) => (
+            <option key={months} value={months}>
+              {t("{months}-month commitment", { months })} ·{" "}
+              {t("{percent} discount", { percent: percent(discount_ppm) })}
+            </option>
+          ))}
+        </select>
+      </Field>
+      <Field label={t("Name")} hint={t("Optional.")}>
+        <input name="name" {...PLAIN} />
+      </Field>
+      <Loaded query={quoted}>{(data) => <Quote {...data} />}</Loaded>
+    </>
+  );
+}
+
+export function BuyCommitment({ done }: { done: () => void }): JSX.Element | null {
+  const [shown, once] = [useRef<Quoted>(), useOnce<Order>()];
+  const { data } = useQuery(null, async (): Promise<Props> => {
+    const [{ policy }, { offers }] = await Promise.all([body(api.GET("/v1/pricing")), body(api.GET("/v1/offers"))]);
+    return { terms: policy.commitments ?? [], models: offers.map(({ model }) => model) };
+  });
+  if (!data?.terms.length || !data.models.length) return null;
+  const submit = async (value: Values): Promise<undefined> => {
+    if (!shown.current) throw new Error(t("There is no quote for this choice yet."));
+    const name = value("name").trim();
+    const order = { ...shown.current.order, label: name ? parseName(name) : undefined };
+    await once(order, order, (request) => api.POST("/v1/reservations", request));
+    done();
+  };
+  return (
+    <DialogButton label={t("Buy commitment")} title={t("New commitment")} look="primary" submit={submit}>
+      <Inputs {...data} shown={shown} />
+    </DialogButton>
+  );
+}
