@@ -66,6 +66,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: 'Webhook {{ $labels.subscription }} has undelivered events. See `holdfast webhook show`.'}
+      - alert: HoldfastEmailDelayed
+        expr: min(holdfast_email_delay_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: 'An email has waited for over an hour. See `holdfast email show`.'}
       - alert: HoldfastSubscriberStalled
         expr: max by (owner, subscription) (holdfast_subscription_lag_entries > 100000 and time() - holdfast_subscription_acknowledged_timestamp_seconds > 3600)
         for: 5m

@@ -32,7 +32,7 @@ pub const ZONE: &str = "a";
 pub struct Config {
     /// Folder of everything that the node remembers.
     pub data: PathBuf,
-    /// The HTTP proxy of image pulls, buckets, backups, webhooks and sign-in.
+    /// The HTTP proxy of image pulls, buckets, backups, webhooks, payments and sign-in.
     pub proxy: Option<holdfast_api::delivery::proxy::ProxyUrl>,
     /// Hosts, domains and networks that are reached without it.
     pub no_proxy: Vec<String>,
@@ -56,6 +56,10 @@ pub struct Config {
     pub ssh: holdfast_ssh::Config,
     /// Single sign-on.
     pub oidc: holdfast_api::sign_in::Config,
+    /// Online payments.
+    pub payments: holdfast_api::payment::Config,
+    /// The SMTP server, on voters.
+    pub email: Option<holdfast_api::mail::Config>,
     /// The event log.
     pub events: EventConfig,
     /// Disk space that is allocated in advance.
@@ -278,6 +282,8 @@ impl Default for Config {
             gateway: holdfast_gateway::Config::default(),
             ssh: holdfast_ssh::Config::default(),
             oidc: holdfast_api::sign_in::Config::default(),
+            payments: holdfast_api::payment::Config::default(),
+            email: None,
             events: EventConfig::default(),
             backup: holdfast_job::backup::Config::default(),
             webhooks: WebhookConfig::default(),

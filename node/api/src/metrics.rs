@@ -109,6 +109,7 @@ pub async fn metrics(State(api): State<Api>) -> Response {
     let accounts = account::views(&reading.state, reading.now, &|_| true).unwrap_or_default();
     accounts::write(&mut out, &accounts);
     crate::fleet::write_metrics(&mut out, &reading.state);
+    crate::mail::write_metrics(&mut out, &reading);
     if leadership.leader == Some(parts.node) {
         crate::gpu_hours::write_metrics(&api, &reading, &mut out).await;
     }

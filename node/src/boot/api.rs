@@ -73,6 +73,7 @@ pub(super) fn start(
         .with_jobs(jobs)
         .with_links(&config.gateway)
         .with_oidc(&config.oidc)
+        .with_payments(&config.payments)
         .with_tenant_limits(config.tenant_limits)
         .with_check_logs(devices.checks.logs.clone())
         .with_backups(storage.backups.clone());
@@ -81,6 +82,7 @@ pub(super) fn start(
     link.router.open_door(Arc::new(LaneService::new(&built)));
     super::ssh::start(beginning, shared, link, &built);
     dispatcher::start(&built);
+    holdfast_api::mail::start(&built, config.email.as_ref());
     holdfast_api::metrics::start(&built);
     let listener = beginning.sockets.https.try_clone().map_err(|error| failed(&error))?;
     let pages = holdfast_console::pages::router();

@@ -24,6 +24,9 @@ pub struct JobArgs {
     /// --retries left, or else exit with 124 [default: only warn, after 15m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     stall: Option<Span>,
+    /// Send an email when the lease ends: to you, or without single sign-on to the tenant's contact.
+    #[arg(long)]
+    notify: bool,
     /// Run in a container: a catalog or saved image (see `holdfast image list`), a registry reference, or a local .tar archive.
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(super) image: Option<String>,
@@ -193,7 +196,7 @@ impl JobArgs {
         self.volume.iter().find(covers).map(|volume| volume.source.as_str())
     }
 
-    /// How the image is run, and the stall timeout.
+    /// How the image is run, the stall timeout, and the email at the end.
     pub(super) fn options(&self, command: &[String]) -> Result<LeaseOptions, CliError> {
         let has_image = self.image.is_some() || self.workspace.is_some();
         if !has_image && (self.args || self.entrypoint.is_some()) {
@@ -201,6 +204,7 @@ impl JobArgs {
         }
         let mut options = LeaseOptions::default();
         options.from_workspace.clone_from(&self.workspace);
+        options.notify = self.notify.then_some(true);
         options.stall_ms = self.stall.map(|timeout| timeout.0);
         (options.entrypoint, options.image_args) = (self.entrypoint.clone(), self.args.then_some(true));
         let has_program = command.first().is_some_and(|program| !program.starts_with('-'));

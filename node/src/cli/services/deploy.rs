@@ -30,7 +30,7 @@ use super::settings::{ScalingArgs, schedule};
 use super::{Target, model};
 
 /// Flags of `lease` that make no sense for an instance.
-const UNFIT: [(&str, &str); 10] = [
+const UNFIT: [(&str, &str); 11] = [
     ("quiet", "--quiet"),
     ("no_gpu", "--no-gpu"),
     ("kind", "--kind"),
@@ -39,6 +39,7 @@ const UNFIT: [(&str, &str); 10] = [
     ("entrypoint", "--entrypoint"),
     ("args", "--args"),
     ("stall", "--stall"),
+    ("notify", "--notify"),
     ("public_port", "--public-port"),
     ("template", "--template"),
 ];

@@ -52,6 +52,7 @@ class Options(StartOptions, total=False):
     resume_from: str | None
     nodes: int | None
     from_workspace: str | None
+    notify: bool | None
 
 
 def strings(value: str | Sequence[str]) -> list[str]:
@@ -103,6 +104,7 @@ MEMBERS: dict[str, tuple[str, Callable[[Any], object]]] = {
     "inputs": ("job.inputs", lambda texts: list(map(_input, strings(texts)))),
     "outputs": ("job.outputs", lambda texts: list(map(_output, strings(texts)))),
     "from_workspace": ("from_workspace", _same),
+    "notify": ("notify", _same),
     "volumes": ("job.volumes", lambda texts: list(map(_volume, strings(texts)))),
     "templates": ("templates", strings),
     "ports": ("ports", list),

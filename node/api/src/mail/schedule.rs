@@ -1,0 +1,138 @@
+//! Chooses the messages to send next: round-robin among tenants, with exponential backoff for the server and for each message.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_proto::customer::mail::MailId;
+use holdfast_proto::id::TenantId;
+
+use super::smtp::Fault;
+
+/// Messages for one connection, and so the most that a leader's death repeats.
+const BATCH_MAX: usize = 20;
+const SERVER_BACKOFF_MS_MAX: u64 = 5 * 60_000;
+const MESSAGE_BACKOFF_MS_MAX: u64 = 30 * 60_000;
+/// How long a recipient must be rejected without a clear reason; RFC 5321 suggests giving up after four to five days.
+const UNCLEAR_MS_MAX: u64 = 5 * 86_400_000;
+
+#[derive(Default)]
+struct Backoff {
+    delay_ms: u64,
+    failed_ms: u64,
+}
+
+impl Backoff {
+    fn fail(&mut self, now_ms: u64, most_ms: u64) {
+        (self.failed_ms, self.delay_ms) = (now_ms, (self.delay_ms * 2).clamp(1_000, most_ms));
+    }
+
+    fn is_over(&self, now_ms: u64) -> bool {
+        now_ms >= self.failed_ms + self.delay_ms
+    }
+}
+
+/// One leader's memory of its attempts. Times are on the boot clock.
+#[derive(Default)]
+pub(super) struct Schedule {
+    server: Backoff,
+    deferred: BTreeMap<MailId, Backoff>,
+    last_tenant: Option<TenantId>,
+    accepted_ms: u64,
+    /// Delivered or given up, but not yet recorded in the log.
+    pub(super) done: BTreeSet<MailId>,
+}
+
+impl Schedule {
+    /// `outbox` has each tenant's messages oldest first.
+    pub(super) fn next<'a, T>(
+        &self,
+        outbox: impl Iterator<Item = (&'a MailId, T)>,
+        now_ms: u64,
+    ) -> Vec<(&'a MailId, T)> {
+        if !self.server.is_over(now_ms) {
+            return Vec::new();
+        }
+        let (mut turns, mut due) = (BTreeMap::new(), BTreeMap::new());
+        for (id, mail) in outbox.filter(|(id, _)| !self.done.contains(id)) {
+            let backoff = self.deferred.get(id);
+            if backoff.is_none_or(|backoff| backoff.is_over(now_ms)) {
+                let turn = *turns.entry(&id.tenant).and_modify(|turn| *turn += 1).or_insert(0_usize);
+                let was_served = Some(&id.tenant) <= self.last_tenant.as_ref();
+                // Retries go last, so that a message that breaks the connection blocks no other.
+                due.insert((backoff.map(|backoff| backoff.failed_ms), turn, was_served, id), mail);
+            }
+        }
+        due.into_iter()
+            .take(BATCH_MAX)
+            .map(|((.., id), mail)| (id, mail))
+            .collect()
+    }
+
+    pub(super) fn server_failed(&mut self, now_ms: u64) {
+        self.server.fail(now_ms, SERVER_BACKOFF_MS_MAX);
+    }
+
+    /// Records an attempt at a message that was queued `age_ms` ago, and returns whether it was the last.
+    pub(super) fn attempted(&mut self, id: &MailId, fault: Option<Fault>, age_ms: u64, now_ms: u64) -> bool {
+        self.last_tenant = Some(id.tenant.clone());
+        let earlier = self.deferred.remove(id);
+        // Only a message that got through since the last attempt shows that the settings are not to blame.
+        let others_pass = earlier
+            .as_ref()
+            .is_some_and(|earlier| self.accepted_ms > earlier.failed_ms);
+        match fault {
+            None => (self.server, self.accepted_ms) = (Backoff::default(), now_ms),
+            Some(Fault::Recipient) => {}
+            Some(Fault::Unclear) if age_ms > UNCLEAR_MS_MAX && others_pass => {}
+            Some(fault) => {
+                if fault == Fault::Server {
+                    self.server_failed(now_ms);
+                }
+                let mut backoff = earlier.unwrap_or_default();
+                backoff.fail(now_ms, MESSAGE_BACKOFF_MS_MAX);
+                self.deferred.insert(id.clone(), backoff);
+                return false;
+            }
+        }
+        self.done.insert(id.clone());
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::id::Cursor;
+
+    use super::*;
+
+    fn id(tenant: &str, index: u64) -> MailId {
+        MailId {
+            tenant: tenant.parse().unwrap(),
+            cursor: Cursor { index, sub: 0 },
+        }
+    }
+
+    #[test]
+    fn a_backlog_does_not_delay_another_tenant() {
+        let outbox = Vec::from_iter((0..100).map(|index| id("blue", index)).chain([id("red", 100)]));
+        let batch = Schedule::default().next(outbox.iter().map(|id| (id, ())), 0);
+        assert_eq!(
+            (batch.len(), batch[0].0, batch[1].0),
+            (BATCH_MAX, &outbox[0], &outbox[100])
+        );
+    }
+
+    #[test]
+    fn an_unclear_rejection_is_final_only_after_days_and_while_other_messages_pass() {
+        let (mut schedule, rejected, old) = (Schedule::default(), id("blue", 1), UNCLEAR_MS_MAX + 1);
+        assert!(!schedule.attempted(&rejected, Some(Fault::Unclear), old, 1));
+        assert!(!schedule.attempted(&rejected, Some(Fault::Unclear), old, 2));
+        for (now_ms, fault, age_ms, is_last) in [
+            (10, Fault::Unclear, 0, false),
+            (20, Fault::Server, old, false),
+            (30, Fault::Unclear, old, true),
+        ] {
+            assert!(schedule.attempted(&id("red", now_ms), None, 0, now_ms));
+            assert_eq!(schedule.attempted(&rejected, Some(fault), age_ms, now_ms), is_last);
+        }
+    }
+}

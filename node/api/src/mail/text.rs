@@ -1,0 +1,267 @@
+//! The subject and text of each message, in English and Simplified Chinese.
+
+use holdfast_client::segment;
+use holdfast_proto::billing::display::amount;
+use holdfast_proto::billing::month::Month;
+use holdfast_proto::billing::policy::Language;
+use holdfast_proto::customer::mail::{Mail, MailTopic};
+use holdfast_proto::id::{LeaseId, Name, TenantId};
+use holdfast_proto::lease::EndReason;
+use holdfast_proto::time::Timestamp;
+use holdfast_proto::volume::{UnpaidNotice, UnpaidStage, VolumeKind};
+use holdfast_storage::machine::State;
+
+/// Formats the text in a writer's language.
+macro_rules! say {
+    ($writer:expr, $english:literal, $chinese:literal) => {
+        match $writer.language {
+            Language::En => std::fmt::format(format_args!($english)),
+            Language::Zh => std::fmt::format(format_args!($chinese)),
+        }
+    };
+}
+
+/// A subject, and paragraphs of which the empty ones are left out.
+type Content = (String, Vec<String>);
+
+pub(super) struct Letter {
+    pub(super) operator: String,
+    pub(super) subject: String,
+    pub(super) body: String,
+    pub(super) date: Timestamp,
+}
+
+pub(super) struct Writer<'a> {
+    state: &'a State,
+    language: Language,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(state: &'a State, language: Language) -> Self {
+        Self { state, language }
+    }
+
+    pub(super) fn letter(&self, tenant: &TenantId, mail: &Mail) -> Letter {
+        let at = mail.created;
+        let content = match &mail.topic {
+            MailTopic::LowBalance {
+                left_micros,
+                micros_per_hour,
+                currency,
+            } => self.low_balance(tenant, at, *left_micros, *micros_per_hour, currency),
+            MailTopic::Stopped { names, more } => self.stopped(tenant, at, names, *more),
+            MailTopic::Unpaid { volumes, more } => self.unpaid(tenant, volumes, *more),
+            MailTopic::Invoice { month, currency } => self.invoice(tenant, *month, currency),
+            MailTopic::Ended {
+                lease,
+                label,
+                reason,
+                exit_code,
+            } => self.ended(at, *lease, label.as_ref(), *reason, *exit_code),
+            MailTopic::Approved => (
+                say!(self, "Your account is ready", "您的账户已开通"),
+                vec![
+                    say!(
+                        self,
+                        "Your sign-up was approved. You can now sign in to the account {tenant}.",
+                        "您的注册申请已通过，现在可以登录账户 {tenant}。"
+                    ),
+                    self.link(say!(self, "Sign in:", "登录："), ""),
+                ],
+            ),
+        };
+        self.sign(content, at)
+    }
+
+    pub(super) fn test(&self, node: &str, at: Timestamp) -> Letter {
+        let time = self.time(at);
+        let paragraphs = vec![
+            say!(
+                self,
+                "Node {node} sent this test at {time}.",
+                "这是节点 {node} 于 {time} 发送的测试邮件。"
+            ),
+            self.link(say!(self, "Console:", "控制台："), ""),
+        ];
+        self.sign((say!(self, "Test message", "测试邮件"), paragraphs), at)
+    }
+
+    fn low_balance(&self, tenant: &TenantId, at: Timestamp, micros: i64, per_hour: u64, currency: &str) -> Content {
+        let (time, left, rate) = (self.time(at), amount(micros, currency), amount(per_hour, currency));
+        let lasts_ms = (i128::from(micros.max(0)) * 3_600_000).checked_div(per_hour.into());
+        // A forecast beyond 49 days would say nothing.
+        let forecast = lasts_ms.and_then(|ms| u32::try_from(ms).ok()).map(|ms| {
+            let end = self.time(Timestamp(at.0 + u64::from(ms)));
+            say!(
+                self,
+                "At {rate} an hour, that lasts until about {end}.",
+                "按每小时 {rate} 计算，预计可用至 {end}。"
+            )
+        });
+        let paragraphs = vec![
+            say!(
+                self,
+                "The account {tenant} had {left} left to spend at {time}.",
+                "截至 {time}，账户 {tenant} 的可用金额为 {left}。"
+            ),
+            forecast.unwrap_or_default(),
+            say!(
+                self,
+                "When the funds run out, its workloads are stopped.",
+                "余额用尽后，运行中的任务将被停止。"
+            ),
+            self.top_up(),
+        ];
+        (
+            say!(self, "Low balance: {left} left", "余额不足：剩余 {left}"),
+            paragraphs,
+        )
+    }
+
+    fn stopped(&self, tenant: &TenantId, at: Timestamp, names: &[String], more: u32) -> Content {
+        let time = self.time(at);
+        let paragraphs = vec![
+            say!(
+                self,
+                "The account {tenant} ran out of funds, so these workloads were stopped at {time}:",
+                "账户 {tenant} 的余额已用尽，以下任务已于 {time} 停止："
+            ),
+            self.list(names.iter().cloned(), more),
+            say!(
+                self,
+                "Stopping a workspace keeps its files. After a top-up, you can start it again.",
+                "停止工作区不会删除其中的文件，充值后即可重新启动。"
+            ),
+            self.top_up(),
+        ];
+        (
+            say!(self, "Workloads stopped for lack of funds", "余额用尽，任务已停止"),
+            paragraphs,
+        )
+    }
+
+    /// All of a message's volumes are at the same stage.
+    fn unpaid(&self, tenant: &TenantId, volumes: &[UnpaidNotice], more: u32) -> Content {
+        let stage = volumes.first().map(|notice| notice.stage);
+        let lines = volumes.iter().map(|notice| {
+            let (name, time) = (&notice.volume.name, self.time(notice.deadline));
+            match notice.volume.kind {
+                VolumeKind::Workspace => say!(self, "Workspace {name}: {time}", "工作区 {name}：{time}"),
+                VolumeKind::Image => say!(self, "Saved image {name}: {time}", "镜像 {name}：{time}"),
+                _ => say!(self, "Volume {name}: {time}", "数据卷 {name}：{time}"),
+            }
+        });
+        let subject = match stage {
+            Some(UnpaidStage::Deleted) => say!(self, "Your unpaid files were deleted", "您的文件已因欠费被删除"),
+            Some(UnpaidStage::LastWarning) => say!(
+                self,
+                "Last notice: your files will be deleted",
+                "最后通知：您的文件即将被删除"
+            ),
+            _ => say!(self, "Top up to keep your files", "请充值以保留您的文件"),
+        };
+        let opening = match stage {
+            Some(UnpaidStage::Deleted) => say!(
+                self,
+                "The account {tenant} was not topped up by the deadline, so these were deleted:",
+                "账户 {tenant} 未在期限前充值，以下内容已被删除："
+            ),
+            _ => say!(
+                self,
+                "The account {tenant} has no funds for its storage. Without a top-up, these will be permanently deleted:",
+                "账户 {tenant} 的余额不足以支付存储费用。如不充值，以下内容将在所列时间被永久删除："
+            ),
+        };
+        (subject, vec![opening, self.list(lines, more), self.top_up()])
+    }
+
+    fn invoice(&self, tenant: &TenantId, month: Month, currency: &str) -> Content {
+        let page = format!(
+            "invoices/{month}?tenant={}&currency={currency}",
+            segment(tenant.as_str())
+        );
+        let paragraphs = vec![
+            say!(
+                self,
+                "The {currency} invoice of the account {tenant} for {month} is ready.",
+                "账户 {tenant} 的 {month} 账单（{currency}）已出账。"
+            ),
+            self.link(say!(self, "View or download it:", "查看或下载："), &page),
+        ];
+        (say!(self, "Your invoice for {month}", "您的 {month} 账单"), paragraphs)
+    }
+
+    fn ended(
+        &self,
+        at: Timestamp,
+        lease: LeaseId,
+        label: Option<&Name>,
+        reason: EndReason,
+        code: Option<i32>,
+    ) -> Content {
+        let name = label.map_or_else(|| lease.to_string(), |label| format!("{label} ({lease})"));
+        let subject = match reason {
+            EndReason::Completed => say!(self, "Job {name} completed", "任务 {name} 已完成"),
+            EndReason::Failed => say!(self, "Job {name} failed", "任务 {name} 运行失败"),
+            EndReason::Released => say!(self, "Job {name} was released", "任务 {name} 已释放"),
+            EndReason::Expired => say!(self, "Job {name} reached its time limit", "任务 {name} 已到期"),
+            EndReason::Preempted => say!(self, "Job {name} was preempted", "任务 {name} 已被抢占"),
+            EndReason::Capped => say!(
+                self,
+                "Job {name} reached a spending limit",
+                "任务 {name} 已达到费用上限"
+            ),
+            EndReason::NotStarted => say!(self, "Job {name} did not start in time", "任务 {name} 未能按时启动"),
+        };
+        let time = self.time(at);
+        let paragraphs = vec![
+            say!(self, "{subject}. It ended at {time}.", "{subject}，结束时间为 {time}。"),
+            code.map(|code| say!(self, "Exit code: {code}", "退出码：{code}"))
+                .unwrap_or_default(),
+            self.link(say!(self, "Logs and cost:", "日志与费用："), &format!("leases/{lease}")),
+        ];
+        (subject, paragraphs)
+    }
+
+    fn sign(&self, (subject, mut paragraphs): Content, date: Timestamp) -> Letter {
+        let settings = self.state.storefront();
+        let name = settings
+            .map(|settings| settings.name.trim())
+            .filter(|name| !name.is_empty());
+        let operator = name.unwrap_or("Holdfast").to_owned();
+        let support = settings.and_then(|settings| settings.support.as_ref());
+        let support = support.map(|address| say!(self, "Support: {address}\n", "客服邮箱：{address}\n"));
+        paragraphs.retain(|paragraph| !paragraph.is_empty());
+        paragraphs.push(format!("-- \n{operator}\n{}", support.unwrap_or_default()));
+        Letter {
+            subject: format!("[{operator}] {subject}"),
+            body: paragraphs.join("\n\n"),
+            operator,
+            date,
+        }
+    }
+
+    fn list(&self, items: impl Iterator<Item = String>, more: u32) -> String {
+        let rest = (more > 0).then(|| say!(self, "and {more} more", "另有 {more} 项"));
+        Vec::from_iter(items.chain(rest).map(|item| format!("- {item}"))).join("\n")
+    }
+
+    fn top_up(&self) -> String {
+        self.link(say!(self, "Top up:", "充值："), "top-up")
+    }
+
+    /// Empty if the console has no public address.
+    fn link(&self, title: String, page: &str) -> String {
+        let origin = self.state.storefront().and_then(|settings| settings.url.as_deref());
+        origin
+            .map(|origin| format!("{title}\n{}/#/{page}", origin.trim_end_matches('/')))
+            .unwrap_or_default()
+    }
+
+    /// Writes a moment in the tariff's zone, such as `2027-01-15 16:00 (Asia/Shanghai)`.
+    fn time(&self, at: Timestamp) -> String {
+        let policy = self.state.current_policy();
+        let local = policy.zone().local(at).to_string().replace('T', " ");
+        format!("{local:.16} ({})", policy.time_zone.as_deref().unwrap_or("UTC"))
+    }
+}
