@@ -403,8 +403,14 @@ pub trait Jobs: Send + Sync + 'static {
     /// Encrypts a secret.
     fn seal(self: Arc<Self>, tenant: TenantId, name: String, value: String) -> JobFuture<Sealed>;
 
-    /// Pins an image reference with the tenant's credentials.
-    fn resolve(self: Arc<Self>, tenant: TenantId, reference: String, from_catalog: bool) -> JobFuture<Pinned>;
+    /// Pins an image reference with the credentials of a user of the tenant.
+    fn resolve(
+        self: Arc<Self>,
+        tenant: TenantId,
+        user: Option<String>,
+        reference: String,
+        from_catalog: bool,
+    ) -> JobFuture<Pinned>;
 
     /// Asks each node whether it has a pinned image that the tenant may use.
     fn has_image(self: Arc<Self>, tenant: TenantId, pinned: String) -> FromNodes<bool>;
@@ -440,15 +446,16 @@ pub trait Jobs: Send + Sync + 'static {
     ) -> JobFuture<()>;
 
     /// Fails unless a volume, which need not exist yet, can be mirrored to this URL.
-    fn check_mirror(self: Arc<Self>, volume: VolumeName, url: String) -> JobFuture<()>;
+    fn check_mirror(self: Arc<Self>, volume: VolumeName, user: Option<String>, url: String) -> JobFuture<()>;
 
     /// Finds the copy that a URL means.
-    fn describe_mirror(self: Arc<Self>, tenant: TenantId, url: String) -> JobFuture<MirrorCopy>;
+    fn describe_mirror(self: Arc<Self>, tenant: TenantId, user: Option<String>, url: String) -> JobFuture<MirrorCopy>;
 
     /// Stores and replicates that copy and its image archive. Closing `progress` cancels it.
     fn fetch_mirror(
         self: Arc<Self>,
         volume: VolumeName,
+        user: Option<String>,
         url: String,
         progress: Sender<Frame>,
     ) -> JobFuture<(NewSnapshot, Option<Shard>)>;

@@ -67,10 +67,11 @@ fn mismatch(code: &str, detail: String) -> Failure {
 }
 
 /// Chooses and pins an order's image, and rejects an image or a volume that no node could serve. Returns what the image asks of
-/// the lease's placement, and the lease's mounts.
+/// the lease's placement, and the lease's mounts. The registry is asked with the login of `user`.
 pub(crate) async fn admit(
     api: &Api,
     tenant: &TenantId,
+    user: Option<String>,
     order: &mut LeaseOrder,
     root: Option<Mount>,
 ) -> Result<Fields, Failure> {
@@ -79,7 +80,7 @@ pub(crate) async fn admit(
     }
     require_active(api, tenant).await?;
     let state = fresh(api).await?.state;
-    Ok(admit_in(api, &state, tenant, order, root).await?.0)
+    Ok(admit_in(api, &state, tenant, user, order, root).await?.0)
 }
 
 pub(crate) fn is_listed(state: &Machine, name: &Name) -> bool {
@@ -102,11 +103,12 @@ pub(crate) async fn admit_in(
     api: &Api,
     state: &Machine,
     tenant: &TenantId,
+    user: Option<String>,
     order: &mut LeaseOrder,
     root: Option<Mount>,
 ) -> Result<(Fields, Option<String>), Failure> {
     check_folder(api, tenant, order)?;
-    let mut fields = volume::take_mounts(state, tenant, order, root)?;
+    let mut fields = volume::take_mounts(state, tenant, user.as_deref(), order, root)?;
     let request = Request {
         state,
         tenant,
@@ -133,7 +135,7 @@ pub(crate) async fn admit_in(
         image.variant = request
             .variant(&image.name, &volumes, order.rdma)
             .map_err(|detail| mismatch("image-mismatch", detail))?;
-        pinned = resolve(api, tenant, &image).await?;
+        pinned = resolve(api, tenant, user, &image).await?;
         (image.pinned, image.architectures) = (Some(pinned.reference.clone()), pinned.architectures.clone());
     }
     let mut built_for = format!("image {} is built for {}", image.name, image.architectures.join(", "));
@@ -152,7 +154,12 @@ pub(crate) async fn admit_in(
 }
 
 /// Checks that a tenant may use the image that a mirror names. Of an archive, only the name is kept.
-pub(crate) async fn readmit(api: &Api, tenant: &TenantId, image: Option<Image>) -> Result<Option<Image>, Failure> {
+pub(crate) async fn readmit(
+    api: &Api,
+    tenant: &TenantId,
+    user: Option<String>,
+    image: Option<Image>,
+) -> Result<Option<Image>, Failure> {
     let Some(Image {
         name,
         archive,
@@ -190,7 +197,7 @@ pub(crate) async fn readmit(api: &Api, tenant: &TenantId, image: Option<Image>) 
     let found = api
         .jobs()?
         .clone()
-        .resolve(tenant.clone(), reference.clone(), variant.is_some())
+        .resolve(tenant.clone(), user, reference.clone(), variant.is_some())
         .await;
     let found =
         found.map_err(|error| mismatch("image-unavailable", format!("cannot use the mirror's image: {error}")))?;
@@ -213,12 +220,12 @@ fn repository(reference: &str) -> &str {
         .map_or(named, |(repository, _)| repository)
 }
 
-async fn resolve(api: &Api, tenant: &TenantId, image: &Image) -> Result<Pinned, Failure> {
+async fn resolve(api: &Api, tenant: &TenantId, user: Option<String>, image: &Image) -> Result<Pinned, Failure> {
     let reference = image.variant.as_ref().map_or(&image.name, |variant| &variant.reference);
     let resolved = api
         .jobs()?
         .clone()
-        .resolve(tenant.clone(), reference.clone(), image.variant.is_some());
+        .resolve(tenant.clone(), user, reference.clone(), image.variant.is_some());
     resolved.await.map_err(|error| match error {
         JobError::Busy(_) => error.into(),
         _ => mismatch("image-unavailable", error.to_string()),

@@ -20,6 +20,7 @@ use holdfast_client::wire::options::{LeaseRequest, Options};
 use holdfast_proto::command::Command;
 use holdfast_proto::device::DeviceKind;
 use holdfast_proto::event::{Event, EventRecord};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, DeviceId, LeaseId};
 use holdfast_proto::lease::Plan;
 use holdfast_proto::limits::DEVICE_MILLI;
@@ -72,7 +73,8 @@ pub(crate) async fn create_with_options(
     Resolved(LeaseRequest { mut order, options, .. }): Resolved<LeaseRequest>,
 ) -> Result<Response, Failure> {
     let tenant = tenant_of(&caller, order.tenant.clone())?;
-    let mut fields = crate::image::admit(&api, &tenant, &mut order, volume::copied_root(&options)).await?;
+    let user = crate::secret::user_for(&api, &caller, None);
+    let mut fields = crate::image::admit(&api, &tenant, user, &mut order, volume::copied_root(&options)).await?;
     volume::sync_mounts(&api, &caller, request, &tenant, &fields).await?;
     crate::upload::measure(&api, &tenant, &mut order.job).await?;
     // From version 19, the state machine chooses the reservation.
@@ -294,9 +296,10 @@ pub async fn history(
 pub fn view(state: &Machine, lease: &Lease, now: Timestamp) -> LeaseView {
     let requested = &lease.requested;
     let placement = lease.placement.as_ref();
+    let ownership = state.ownership(&Entity::Lease(lease.id()));
     LeaseView {
-        owner: None,
-        shared: false,
+        owner: ownership.owner.map(str::to_owned),
+        shared: ownership.is_shared,
         id: lease.id(),
         tenant: requested.tenant.clone(),
         project: requested.project.clone(),

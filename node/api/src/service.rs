@@ -95,7 +95,8 @@ pub(crate) async fn create(
     };
     check_time_zones(&settings)?;
     instance.kind = LeaseKind::Service;
-    let mut admitted = crate::image::admit(&api, &name.tenant, &mut instance, None).await?;
+    let user = crate::secret::user_for(&api, &caller, None);
+    let mut admitted = crate::image::admit(&api, &name.tenant, user, &mut instance, None).await?;
     let mounts = admitted.mounts.as_deref_mut().unwrap_or_default();
     revise::pin(&api, (&caller, request), &name.tenant, mounts).await?;
     crate::upload::measure(&api, &name.tenant, &mut instance.job).await?;
@@ -124,7 +125,7 @@ pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Readin
         .state
         .services
         .iter()
-        .filter(|(name, _)| caller.sees(&name.tenant));
+        .filter(|(name, _)| caller.sees_service(&reading.state, name));
     let services = visible
         .filter_map(|(name, service)| view::of(&api, &reading, &caller, name, service, &gateways))
         .collect();
@@ -149,7 +150,7 @@ pub(crate) async fn show(
         .state
         .services
         .get(&name)
-        .filter(|_| caller.sees(&name.tenant))
+        .filter(|_| caller.sees_service(&reading.state, &name))
         .ok_or_else(|| unknown(&name))?;
     let gateways = view::gateways(&reading.state, api.parts().node);
     let shown = view::of(&api, &reading, &caller, &name, service, &gateways).ok_or_else(|| unknown(&name))?;

@@ -95,10 +95,15 @@ pub(crate) fn obtain<S: Source>(
     let Some(version) = version.filter(|_| (parts.state)().cluster.level >= version::ACCOUNTING) else {
         return source.download(&|_| Ok(())).map(drop);
     };
+    // A copy is used without asking its origin for access. For an image, the API has asked with the owner's login.
+    let scoped = match S::IS_IMAGE || preparation.scope.is_empty() {
+        true => name.to_owned(),
+        false => format!("{}\0{name}", preparation.scope),
+    };
     let key = Key {
         tenant: preparation.tenant.clone(),
-        source_id: source_id(preparation.tenant, name),
-        version: blake3::hash(format!("{name}\0{version}").as_bytes()).to_string(),
+        source_id: source_id(preparation.tenant, &scoped),
+        version: blake3::hash(format!("{scoped}\0{version}").as_bytes()).to_string(),
         is_image: S::IS_IMAGE,
     };
     let mut download = Download {

@@ -20,6 +20,7 @@ use holdfast_executor::supervisor::spec::Spec;
 use holdfast_proto::id::LeaseId;
 
 pub(crate) use self::run_file::{RunFile, VisitRun};
+use crate::cache_scope;
 use crate::context::{CACHES_DIR, PUBLIC_DIR, Parts};
 use crate::oci;
 use crate::tree::{self, Dir, Entry, Visit, normal};
@@ -62,7 +63,8 @@ fn whole(directory: PathBuf) -> Place {
     (directory, PathBuf::new())
 }
 
-fn roots_of(parts: &Parts, directory: &Path, container: &Container, layers: Layers) -> Vec<(PathBuf, Option<Place>)> {
+fn roots_of(parts: &Parts, run: RunKey, container: &Container, layers: Layers) -> Vec<(PathBuf, Option<Place>)> {
+    let (state, directory) = ((parts.state)(), &parts.directory(run));
     // An overlay is used through its mount while that exists. Afterwards only what the workload wrote is left.
     let overlay = |mount: &str, upper: PathBuf| {
         let mounted = enter::outside(directory, &Path::new(STAGE).join(mount)).ok();
@@ -84,7 +86,8 @@ fn roots_of(parts: &Parts, directory: &Path, container: &Container, layers: Laye
             .parent()
             .filter(|volume| volume.starts_with(parts.runs.join(VOLUMES_DIR)));
         let is_own = source.starts_with(directory)
-            || source.starts_with(parts.runs.join(CACHES_DIR))
+            || (source.starts_with(parts.runs.join(CACHES_DIR))
+                && !cache_scope::is_withheld(&state, run.lease, &source))
             || volume.is_some_and(|volume| volume.extension().is_none());
         (is_own && !source.ends_with(PUBLIC_DIR) && !source.is_file()).then(|| whole(source))
     };
@@ -112,7 +115,7 @@ fn view(parts: &Parts, run: RunKey, layers: Layers) -> io::Result<View> {
             (
                 cwd,
                 container.extras()?.owner.or(uid),
-                roots_of(parts, &directory, container, layers),
+                roots_of(parts, run, container, layers),
             )
         }
         None => {

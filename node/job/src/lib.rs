@@ -26,6 +26,7 @@ mod archive;
 pub mod backup;
 pub mod boards;
 mod bucket;
+mod cache_scope;
 mod cdi;
 pub mod confine;
 mod context;

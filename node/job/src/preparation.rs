@@ -18,6 +18,8 @@ const REPORT_EVERY_MS: u64 = 5_000;
 pub(crate) struct Preparation<'a> {
     pub(crate) parts: &'a Parts,
     pub(crate) tenant: &'a TenantId,
+    /// See [`crate::cache_scope::of`].
+    pub(crate) scope: String,
     pub(crate) run: RunKey,
     rank: u32,
     pub(crate) began_ms: u64,
@@ -33,6 +35,7 @@ impl<'a> Preparation<'a> {
         Self {
             parts,
             tenant,
+            scope: crate::cache_scope::of(&(parts.state)(), tenant, run.lease),
             run,
             rank,
             began_ms: parts.clock.boot_ms(),

@@ -201,7 +201,7 @@ impl Wanted {
             self.fill_workspace(preparation, &secrets, owner)?;
         }
         self.seed_checkpoints(parts, plan.as_ref())?;
-        let cache = storage::claim_cache(parts, directory, self.tenant(), owner)?;
+        let cache = storage::claim_cache(parts, directory, self.tenant(), &preparation.scope, owner)?;
         self.prefetch_models(
             preparation,
             image.as_ref(),

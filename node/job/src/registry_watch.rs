@@ -17,8 +17,10 @@ use crate::voter::{self, Request};
 /// A failing registry is asked less often than this; see `registry::resolve`.
 const TICK: Duration = Duration::from_secs(5);
 
-/// The waiting leases by tenant, pinned reference, and whether that is from the catalog.
-fn waiting(state: &State) -> BTreeMap<(TenantId, String, bool), Vec<LeaseId>> {
+/// A tenant, the user whose login is used, a pinned reference, and whether that is from the catalog.
+type Lookup = (TenantId, Option<String>, String, bool);
+
+fn waiting(state: &State) -> BTreeMap<Lookup, Vec<LeaseId>> {
     let mut waiting: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for lease in state
         .leases
@@ -30,7 +32,8 @@ fn waiting(state: &State) -> BTreeMap<(TenantId, String, bool), Vec<LeaseId>> {
             && let Some(image) = fields.job.as_ref().and_then(|job| job.image.as_ref())
             && let Some(pinned) = image.pinned.clone()
         {
-            let key = (lease.requested.tenant.clone(), pinned, image.variant.is_some());
+            let user = state.owner_of(lease.id().index).map(str::to_owned);
+            let key = (lease.requested.tenant.clone(), user, pinned, image.variant.is_some());
             waiting.entry(key).or_default().push(lease.id());
         }
     }
@@ -52,7 +55,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
         let (mut images, mut failed) = (Vec::from_iter(images.into_iter().flatten()), BTreeSet::new());
         let first = parts.entropy.random_u64().checked_rem(images.len() as u64).unwrap_or(0);
         images.rotate_left(first as usize);
-        for ((tenant, reference, from_catalog), leases) in images {
+        for ((tenant, user, reference, from_catalog), leases) in images {
             if !failed.insert(tenant.clone()) {
                 continue;
             }
@@ -61,6 +64,7 @@ pub(crate) fn watch(parts: &Weak<Parts>) {
                 reference,
                 from_catalog,
                 in_full: true,
+                user,
             };
             if voter::ask(&parts, &request).is_ok_and(|pinned: Pinned| !pinned.is_stale) {
                 failed.remove(&tenant);

@@ -7,9 +7,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use holdfast_api::backend::JobError;
 use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::secret::Secret;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::Job;
 use holdfast_proto::setting::Sealed;
+use holdfast_proto::volume::VolumeName;
 use holdfast_storage::machine::State;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
@@ -113,18 +115,52 @@ pub fn open_secret(data: &Path, tenant: &TenantId, name: &str, sealed: &Sealed) 
     Keys::load(data)?.open(tenant, name, sealed)
 }
 
-/// The secrets that a job's nodes need: those that it names, and the credentials for its image and its buckets.
-pub(crate) fn needed<'a>(state: &State, tenant: &TenantId, job: &'a Job) -> Vec<&'a str> {
-    let registry = job
-        .image
-        .iter()
-        .filter(|image| image.pinned.is_some())
-        .map(|_| REGISTRY_AUTH);
-    let buckets = BUCKET_VARIABLES.into_iter().filter(|_| job.urls().next().is_some());
-    let optional = registry
-        .chain(buckets)
-        .filter(|name| state.secret(tenant, name).is_some());
-    job.secrets.iter().map(String::as_str).chain(optional).collect()
+/// The user whose secrets are used.
+#[derive(Clone, Copy)]
+pub(crate) struct Owner<'a> {
+    pub(crate) tenant: &'a TenantId,
+    pub(crate) user: Option<&'a str>,
+}
+
+impl<'a> Owner<'a> {
+    /// A user without a membership has only the tenant's secrets. That is everyone while nodes of an earlier release run.
+    pub(crate) fn new(state: &State, tenant: &'a TenantId, user: Option<&'a str>) -> Self {
+        let user = user.filter(|user| state.membership(tenant, user).is_some());
+        Self { tenant, user }
+    }
+
+    pub(crate) fn of_volume(state: &'a State, volume: &'a VolumeName) -> Self {
+        Self::new(
+            state,
+            &volume.tenant,
+            state.ownership(&Entity::Volume(volume.clone())).owner,
+        )
+    }
+
+    /// Returns the stored names of those of these credentials that are set.
+    pub(crate) fn credentials(self, state: &State, names: &[&str]) -> Vec<String> {
+        names
+            .iter()
+            .filter_map(|name| state.credential_for(self.tenant, self.user, name))
+            .collect()
+    }
+
+    /// Returns the stored names of what a job's nodes need: its secrets, and the credentials for its image and its buckets.
+    pub(crate) fn needed(self, state: &State, job: &Job) -> Result<Vec<String>, JobError> {
+        let registry = job
+            .image
+            .iter()
+            .filter(|image| image.pinned.is_some())
+            .map(|_| REGISTRY_AUTH);
+        let buckets = BUCKET_VARIABLES.into_iter().filter(|_| job.urls().next().is_some());
+        let mut stored = self.credentials(state, &Vec::from_iter(registry.chain(buckets)));
+        for name in &job.secrets {
+            let or_private = self.user.map_or("", |_| ", or is no longer shared");
+            let missing = || JobError::Invalid(format!("secret {name} has been removed{or_private}"));
+            stored.push(state.secret_for(self.tenant, self.user, name).ok_or_else(missing)?);
+        }
+        Ok(stored)
+    }
 }
 
 #[cfg(test)]

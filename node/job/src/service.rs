@@ -189,12 +189,19 @@ impl backend::Jobs for Jobs {
         Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
     }
 
-    fn resolve(self: Arc<Self>, tenant: TenantId, reference: String, from_catalog: bool) -> JobFuture<Pinned> {
+    fn resolve(
+        self: Arc<Self>,
+        tenant: TenantId,
+        user: Option<String>,
+        reference: String,
+        from_catalog: bool,
+    ) -> JobFuture<Pinned> {
         let request = Request::Resolve {
             tenant,
             reference,
             from_catalog,
             in_full: true,
+            user,
         };
         Box::pin(async move { self.parts.blocking(move |parts| voter::ask(parts, &request)).await })
     }
@@ -257,21 +264,22 @@ impl backend::Jobs for Jobs {
         self.serve(move |parts| volume_files::upload::run(parts, volume, bytes, input, &output))
     }
 
-    fn check_mirror(self: Arc<Self>, volume: VolumeName, url: String) -> JobFuture<()> {
-        self.serve(move |parts| mirror::check(parts, &volume, &url))
+    fn check_mirror(self: Arc<Self>, volume: VolumeName, user: Option<String>, url: String) -> JobFuture<()> {
+        self.serve(move |parts| mirror::check(parts, &volume, user.as_deref(), &url))
     }
 
-    fn describe_mirror(self: Arc<Self>, tenant: TenantId, url: String) -> JobFuture<MirrorCopy> {
-        self.serve(move |parts| mirror::restore::describe(parts, &tenant, &url))
+    fn describe_mirror(self: Arc<Self>, tenant: TenantId, user: Option<String>, url: String) -> JobFuture<MirrorCopy> {
+        self.serve(move |parts| mirror::restore::describe(parts, &tenant, user.as_deref(), &url))
     }
 
     fn fetch_mirror(
         self: Arc<Self>,
         volume: VolumeName,
+        user: Option<String>,
         url: String,
         progress: Sender<Frame>,
     ) -> JobFuture<(NewSnapshot, Option<Shard>)> {
-        self.serve(move |parts| mirror::restore::fetch(parts, &volume, &url, &progress))
+        self.serve(move |parts| mirror::restore::fetch(parts, &volume, user.as_deref(), &url, &progress))
     }
 
     fn scratch(self: Arc<Self>, lease: LeaseId, path: String, selection: Selection) -> JobFuture<Archive> {

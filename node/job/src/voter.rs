@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use holdfast_api::backend::JobError;
 use holdfast_client::wire::storage::NodeFiles;
 use holdfast_net::{Class, Refusal, Service};
+use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::frame;
 use holdfast_proto::id::{LeaseId, NodeId, TenantId};
 use holdfast_proto::node::NodeStatus;
@@ -23,7 +24,7 @@ use crate::download_cache::{self, Key};
 use crate::mpi::KEY_VARIABLE;
 use crate::registry::{self, Registry};
 use crate::scratch::storage;
-use crate::secret::{self, Keys, REGISTRY_AUTH, Values};
+use crate::secret::{self, Keys, Owner, REGISTRY_AUTH, Values};
 
 /// The frame kind of these requests, in the control class.
 pub const KIND: u16 = frame::kind::NODE + 0xa0;
@@ -46,6 +47,8 @@ pub(crate) enum Request {
     Reveal(LeaseId),
     /// Returns a tenant's `Values` for buckets, to a node that may vote or that holds one of its mirrored volumes.
     RevealBucket(TenantId),
+    /// The same for one of its users.
+    RevealUserBucket(TenantId, String),
     /// Returns a `Pinned`; for an earlier release, only its first two members as a pair.
     Resolve {
         tenant: TenantId,
@@ -53,6 +56,9 @@ pub(crate) enum Request {
         from_catalog: bool,
         #[serde(default)]
         in_full: bool,
+        /// Whose login is used.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        user: Option<String>,
     },
     /// Returns whether the node has this pinned image for the tenant.
     HasImage(TenantId, String),
@@ -108,7 +114,7 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
     let state = (parts.state)();
     match request {
         Request::Seal { tenant, name, value } => {
-            if name == REGISTRY_AUTH {
+            if split_secret(&name).0 == REGISTRY_AUTH {
                 registry::check_secret(&value)?;
             }
             let mut nonce = [0; _];
@@ -124,7 +130,8 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
                 .zip(state.job_of(lease))
                 .ok_or_else(|| JobError::Invalid(format!("{lease} is not placed on this node")))?;
             let tenant = &found.requested.tenant;
-            let mut values = open(parts, &state, tenant, &secret::needed(&state, tenant, job))?;
+            let owner = Owner::new(&state, tenant, state.owner_of(lease.index));
+            let mut values = open(parts, &state, tenant, &owner.needed(&state, job)?)?;
             if job.mpi {
                 values.insert(KEY_VARIABLE.to_owned(), Keys::load(&parts.data)?.of_gang(lease));
             }
@@ -135,19 +142,22 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
             reference,
             from_catalog,
             in_full,
+            user,
         } => {
-            let names = Vec::from_iter(state.secret(&tenant, REGISTRY_AUTH).map(|_| REGISTRY_AUTH));
+            let owner = Owner::new(&state, &tenant, user.as_deref());
+            let names = owner.credentials(&state, &[REGISTRY_AUTH]);
             let restricted = !from_catalog && state.sandbox_uid(&tenant).is_some();
             let registry = Registry::new(parts, &reference, &open(parts, &state, &tenant, &names)?, restricted)?;
             drop(state);
-            let pinned = registry.resolve(&tenant)?;
+            let pinned = registry.resolve(owner)?;
             Ok(if in_full {
                 json!(pinned)
             } else {
                 json!((pinned.reference, pinned.architectures))
             })
         }
-        Request::RevealBucket(tenant) => Ok(json!(open_for_mirror(parts, &state, from, &tenant)?)),
+        Request::RevealBucket(tenant) => open_for_mirror(parts, &state, from, &tenant, None),
+        Request::RevealUserBucket(tenant, user) => open_for_mirror(parts, &state, from, &tenant, Some(&user)),
         Request::HasImage(tenant, pinned) => Ok(json!(parts.has_image(&tenant, &pinned))),
         Request::Download(key) => Ok(json!(download_cache::status(parts, &key))),
         Request::Elect(key, failed) => Ok(json!(download_cache::elect(key, from, &failed))),
@@ -161,37 +171,39 @@ fn answer(parts: &Parts, from: NodeId, index: u64, request: Request) -> Result<V
     }
 }
 
-fn open_for_mirror(parts: &Parts, state: &State, from: NodeId, tenant: &TenantId) -> Result<Values, JobError> {
-    let mirrored = state
+fn open_for_mirror(
+    parts: &Parts,
+    state: &State,
+    from: NodeId,
+    tenant: &TenantId,
+    user: Option<&str>,
+) -> Result<Value, JobError> {
+    let mut heads = state
         .volumes()
-        .filter(|volume| volume.name.tenant == *tenant && volume.record.mirror.is_some());
-    if !state.may_vote(from)
-        && !mirrored
-            .filter_map(|volume| volume.head())
-            .any(|head| head.holders.contains(&from))
-    {
+        .filter(|volume| volume.name.tenant == *tenant && volume.record.mirror.is_some())
+        .filter(|volume| Owner::of_volume(state, volume.name).user == user)
+        .filter_map(|volume| volume.head());
+    if !state.may_vote(from) && !heads.any(|head| head.holders.contains(&from)) {
         return Err(JobError::Invalid(
             "this node holds no mirrored volume of the tenant".to_owned(),
         ));
     }
-    let names = secret::BUCKET_VARIABLES
-        .into_iter()
-        .filter(|name| state.secret(tenant, name).is_some());
-    open(parts, state, tenant, &Vec::from_iter(names))
+    let names = Owner { tenant, user }.credentials(state, &secret::BUCKET_VARIABLES);
+    Ok(json!(open(parts, state, tenant, &names)?))
 }
 
-fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[&str]) -> Result<Values, JobError> {
+/// Takes stored names, and returns the values by variable.
+fn open(parts: &Parts, state: &State, tenant: &TenantId, names: &[String]) -> Result<Values, JobError> {
     if names.is_empty() {
         return Ok(Values::new());
     }
     let keys = Keys::load(&parts.data)?;
-    let open = |name: &&str| {
-        let sealed = state
-            .secret(tenant, name)
-            .ok_or_else(|| JobError::Invalid(format!("secret {name} has been removed")))?;
-        Ok(((*name).to_owned(), keys.open(tenant, name, sealed)?))
-    };
-    names.iter().map(open).collect()
+    let sealed = names
+        .iter()
+        .filter_map(|name| Some((name, state.secret(tenant, name)?)));
+    sealed
+        .map(|(name, sealed)| Ok((split_secret(name).0.to_owned(), keys.open(tenant, name, sealed)?)))
+        .collect()
 }
 
 /// Blocks.

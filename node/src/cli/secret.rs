@@ -17,6 +17,7 @@ use rustix::termios::{self, LocalModes, OptionalActions};
 use super::console::Console;
 use super::error::CliError;
 use super::job::text;
+use super::render;
 use super::services::tenant_query;
 
 /// What to do with secrets.
@@ -54,6 +55,9 @@ pub struct Owner {
     /// Tenant, for an operator [default: the token's, or `default`].
     #[arg(long)]
     tenant: Option<Name>,
+    /// Member, for an administrator [default: a member's own secrets, or else the tenant's].
+    #[arg(long)]
+    user: Option<String>,
 }
 
 impl Owner {
@@ -63,10 +67,17 @@ impl Owner {
                 "a secret's name must be a variable name, such as HF_TOKEN".to_owned(),
             ));
         }
+        let mut query = tenant_query(self.tenant.as_ref());
+        if let Some(user) = self.user.as_ref().filter(|_| name.is_some()) {
+            query = format!(
+                "{query}{}user={}",
+                if query.is_empty() { '?' } else { '&' },
+                segment(user)
+            );
+        }
         Ok(format!(
-            "/v1/secrets{}{}",
+            "/v1/secrets{}{query}",
             name.map(|name| format!("/{name}")).unwrap_or_default(),
-            tenant_query(self.tenant.as_ref())
         ))
     }
 
@@ -114,6 +125,22 @@ pub(super) fn read_value(name: &str, console: &mut Console<'_>) -> Result<String
     }
 }
 
+/// One name on each line, followed by the secrets that are members' or shared.
+fn describe(list: &SecretList) -> String {
+    let views = list.owned.iter().filter(|view| view.personal || view.shared);
+    let rows = Vec::from_iter(views.map(|view| {
+        let member = view.owner.as_deref().filter(|_| view.personal).unwrap_or("-");
+        let shared = if view.shared { "yes" } else { "no" };
+        vec![view.name.clone(), render::plain(member), shared.to_owned()]
+    }));
+    let names = list.secrets.join("\n");
+    if rows.is_empty() {
+        return names;
+    }
+    let table = render::table(u16::MAX, &["SECRET", "MEMBER", "SHARED"], rows);
+    format!("{names}\n\n{table}").trim_start().to_owned()
+}
+
 pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mut Console<'_>) -> Result<(), CliError> {
     match command {
         SecretCommand::Set { name, value, of } => {
@@ -139,8 +166,12 @@ pub(super) async fn secret(command: SecretCommand, client: &Client, console: &mu
             console.show(&done, |_, _| format!("secret {name} set"))
         }
         SecretCommand::List(of) => {
-            let list: SecretList = client.get(&of.path(None)?).await?.body;
-            console.show(&list, |_, list| list.secrets.join("\n"))
+            let mut list: SecretList = client.get(&of.path(None)?).await?.body;
+            if of.user.is_some() {
+                list.owned.retain(|view| view.personal && view.owner == of.user);
+                list.secrets = list.owned.iter().map(|view| view.name.clone()).collect();
+            }
+            console.show(&list, |_, list| describe(list))
         }
         SecretCommand::Remove { name, of } => {
             let done: Applied = client

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::options::ServiceRequestOptions;
 use holdfast_client::wire::service::ServiceUpdate;
-use holdfast_proto::fields::Fields;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{RequestId, TenantId};
 use holdfast_proto::lease::LeaseKind;
 use holdfast_proto::service::{InstanceTemplate, ServiceName};
@@ -36,11 +36,17 @@ pub(super) async fn next(
         return Ok(None);
     }
     let state = fresh(api).await?.state;
-    let current = state.services.get(name).and_then(|service| service.current());
+    let current = state
+        .services
+        .get(name)
+        .filter(|_| caller.sees_service(&state, name))
+        .and_then(|service| service.current());
     let before = state.template_of(current.ok_or_else(|| unknown(name))?);
     let mut order = instance.unwrap_or_else(|| template::to_order(&before));
     order.kind = LeaseKind::Service;
-    let mut admitted = readmit(api, &before, &mut order).await?;
+    let service = Entity::Service(name.tenant.clone(), name.name.clone());
+    let user = crate::secret::user_for(api, caller, Some(service));
+    let mut admitted = readmit(api, user, &before, &mut order).await?;
     let mounts = admitted.mounts.as_deref_mut().unwrap_or_default();
     let is_at = |mount: &Mount, path: &String| Path::new(template::path_of(mount)) == Path::new(path);
     if let Some(path) = refresh
@@ -97,7 +103,12 @@ pub(super) async fn pin(
 }
 
 /// Like [`admit`], but an image that stays keeps its digest, whatever its tag names by now.
-async fn readmit(api: &Api, before: &InstanceTemplate, order: &mut LeaseOrder) -> Result<Fields, Failure> {
+async fn readmit(
+    api: &Api,
+    user: Option<String>,
+    before: &InstanceTemplate,
+    order: &mut LeaseOrder,
+) -> Result<Fields, Failure> {
     let (earlier, tenant) = (template::to_order(before), &before.lease.tenant);
     let host_paths = |order: &LeaseOrder| {
         Vec::from_iter(
@@ -115,7 +126,7 @@ async fn readmit(api: &Api, before: &InstanceTemplate, order: &mut LeaseOrder) -
         || (order.rdma && !earlier.rdma)
         || (has_variant && host_paths(order) != host_paths(&earlier));
     if order.job.image != earlier.job.image || moves {
-        return admit(api, tenant, order, None).await;
+        return admit(api, tenant, user, order, None).await;
     }
     let mut fields = before.fields.clone();
     let job = fields.job.take().unwrap_or_default();
@@ -123,7 +134,7 @@ async fn readmit(api: &Api, before: &InstanceTemplate, order: &mut LeaseOrder) -
         order.job.volumes = job.volumes;
     } else {
         order.job.image = None;
-        let named = admit(api, tenant, order, None).await?.mounts.unwrap_or_default();
+        let named = admit(api, tenant, user, order, None).await?.mounts.unwrap_or_default();
         let mounts = Vec::from_iter(
             fields
                 .mounts

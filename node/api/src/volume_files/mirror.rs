@@ -7,6 +7,7 @@ use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::job::Frame;
 use holdfast_client::wire::workspace::{MirrorOrder, WorkspaceStart};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::LeaseId;
 use holdfast_proto::image::Image;
 use holdfast_proto::job::split_url;
@@ -19,12 +20,13 @@ use crate::admission::require_active;
 use crate::auth::Caller;
 use crate::backend::JobError;
 use crate::body::{Named, Posted};
+use crate::command::rehearse;
 use crate::problem::Failure;
 use crate::read::fresh;
 use crate::volume::{Defaults, act, find};
 use crate::workspace::Target;
 use crate::workspace::lifecycle::FIXED;
-use crate::{Api, image};
+use crate::{Api, image, secret};
 
 fn check_url(url: &str) -> Result<(), Failure> {
     let is_valid = split_url(url).is_some() && url.len() <= TEXT_BYTES_MAX;
@@ -37,7 +39,7 @@ fn check_url(url: &str) -> Result<(), Failure> {
 }
 
 /// Fails if another volume of the tenant has this mirror.
-async fn check_unused(api: &Api, name: &VolumeName, url: &str) -> Result<(), Failure> {
+async fn check_unused(api: &Api, caller: &Caller, name: &VolumeName, url: &str) -> Result<(), Failure> {
     check_url(url)?;
     let state = fresh(api).await?.state;
     let is_same = |other: &String| other.trim_end_matches('/') == url.trim_end_matches('/');
@@ -47,10 +49,14 @@ async fn check_unused(api: &Api, name: &VolumeName, url: &str) -> Result<(), Fai
     others
         .find(|other| other.record.mirror.iter().any(is_same))
         .map_or(Ok(()), |other| {
+            let other = match caller.sees_volume(&state, other.name) {
+                true => other.name.to_string(),
+                false => "a colleague's volume or workspace".to_owned(),
+            };
             Err(Failure::new(
                 StatusCode::CONFLICT,
                 "mirror-in-use",
-                format!("{url} is the mirror of {}; choose another prefix", other.name),
+                format!("{url} is the mirror of {other}; choose another prefix"),
             ))
         })
 }
@@ -68,27 +74,36 @@ pub(crate) async fn set(
     Posted(order): Posted<MirrorOrder>,
 ) -> Result<Response, Failure> {
     if let Some(url) = &order.url {
-        check_unused(&api, &name, url).await?;
+        check_unused(&api, &caller, &name, url).await?;
     }
     Ok(act(&api, &caller, request, &name, VolumeAction::SetMirror(order.url))
         .await?
         .applied())
 }
 
-/// Checks that the tenant's secrets can write to a prefix, and that it holds no other mirror. The name need not exist yet.
+/// Checks that the owner's secrets can write to a prefix, and that it holds no other mirror. The name need not exist yet.
 #[utoipa::path(post, path = "/v1/workspaces/{name}/mirror/check", tag = "workspaces", request_body = MirrorOrder,
     params(("name" = String, Path, description = "Its name"),
         ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)")),
     responses((status = 200, description = "The prefix can be used", body = MirrorOrder)))]
 pub(crate) async fn check(
     State(api): State<Api>,
+    caller: Caller,
     Target(name): Target,
     Posted(order): Posted<MirrorOrder>,
 ) -> Result<Json<MirrorOrder>, Failure> {
+    // The check uses the owner's credentials.
+    if caller.is_member()
+        && let state = fresh(&api).await?.state
+        && state.volume(&name).is_ok()
+    {
+        rehearse(&api, &caller, &state, VolumeAction::SetMirror(None).on(name.clone()))?;
+    }
     if let Some(url) = &order.url {
         require_active(&api, &name.tenant).await?;
-        check_unused(&api, &name, url).await?;
-        api.jobs()?.clone().check_mirror(name, url.clone()).await?;
+        check_unused(&api, &caller, &name, url).await?;
+        let user = secret::user_for(&api, &caller, Some(Entity::Volume(name.clone())));
+        api.jobs()?.clone().check_mirror(name, user, url.clone()).await?;
     }
     Ok(Json(order))
 }
@@ -126,7 +141,11 @@ impl Import {
     ) -> Result<(), Failure> {
         check_url(&url)?;
         let (Self { api, name, .. }, jobs) = (self, self.api.jobs()?);
-        let mut copy = jobs.clone().describe_mirror(name.tenant.clone(), url.clone()).await?;
+        let user = secret::user_for(api, &self.caller, Some(Entity::Volume(name.clone())));
+        let mut copy = jobs
+            .clone()
+            .describe_mirror(name.tenant.clone(), user.clone(), url.clone())
+            .await?;
         let digest = |image: &Image| (image.pinned.clone(), image.archive.as_ref().map(|archive| archive.root));
         if copy.kind != name.kind {
             return Err(JobError::Invalid(format!(
@@ -136,7 +155,7 @@ impl Import {
             .into());
         }
         if volume.is_none() {
-            copy.image = image::readmit(api, &name.tenant, copy.image).await?;
+            copy.image = image::readmit(api, &name.tenant, user.clone(), copy.image).await?;
         } else if find(&api.parts().committed.state(), name)?
             .record
             .image
@@ -151,7 +170,7 @@ impl Import {
         }
         let (snapshot, archive) = jobs
             .clone()
-            .fetch_mirror(name.clone(), copy.url, output.clone())
+            .fetch_mirror(name.clone(), user, copy.url, output.clone())
             .await?;
         let mut note = None;
         if let Some(volume) = volume {

@@ -31,7 +31,7 @@ use crate::order::{self, OfTenant, conditions, resources, shares, tenant_of};
 use crate::problem::Failure;
 use crate::quote::{limited, powered};
 use crate::read::fresh;
-use crate::volume::{Defaults, Step, act, find, outcome, sync_mounts};
+use crate::volume::{Defaults, Step, act, find_for, outcome, sync_mounts};
 use crate::{Api, image, link, upload};
 
 /// Members of a lease request that a workspace does not take.
@@ -73,7 +73,7 @@ impl Launch {
         name: &VolumeName,
         start: &WorkspaceStart,
     ) -> Result<Self, Failure> {
-        let members = Defaults::of(find(state, name)?.record).start.merged(start);
+        let members = Defaults::of(find_for(state, caller, name)?.record).start.merged(start);
         let (has_duration, tenant) = (members.0.contains_key("duration_ms"), name.tenant.clone());
         let LeaseRequest { mut order, options, .. } = parse(state, members)?;
         order.label = Some(name.name.clone());
@@ -81,7 +81,8 @@ impl Launch {
             order.command = IDLE.map(str::to_owned).into();
         }
         let root = Mount::new(name.kind, name.name.clone(), String::new(), true);
-        let (mut fields, _) = image::admit_in(api, state, &tenant, &mut order, Some(root)).await?;
+        let user = crate::secret::user_for(api, caller, None);
+        let (mut fields, _) = image::admit_in(api, state, &tenant, user, &mut order, Some(root)).await?;
         powered(state, &resources(order.clone()), &conditions(&order))?;
         fields.merge(&link::admit(state, &tenant, &order, &options)?);
         fields.merge(&order::fields(&order));
@@ -166,12 +167,19 @@ fn without_image(mut start: WorkspaceStart) -> WorkspaceStart {
 }
 
 /// Pins a new workspace's image, and returns the action that creates it.
-async fn define(api: &Api, state: &Machine, tenant: &TenantId, start: WorkspaceStart) -> Result<VolumeAction, Failure> {
+async fn define(
+    api: &Api,
+    caller: &Caller,
+    state: &Machine,
+    tenant: &TenantId,
+    start: WorkspaceStart,
+) -> Result<VolumeAction, Failure> {
     let LeaseRequest {
         mut order, mut options, ..
     } = parse(state, start.clone())?;
     require_active(api, tenant).await?;
-    let (fields, require_cuda) = image::admit_in(api, state, tenant, &mut order, None).await?;
+    let user = crate::secret::user_for(api, caller, None);
+    let (fields, require_cuda) = image::admit_in(api, state, tenant, user, &mut order, None).await?;
     link::workspace_defaults(state, &order, &mut options);
     let mut start = WorkspaceStart::default().after(&without_image(start));
     start
@@ -210,7 +218,9 @@ pub(crate) async fn create(
     let created = match outcome(&state, &caller, step) {
         Some(earlier) => earlier?,
         None => {
-            let command = define(&api, &state, &name.tenant, order.start).await?.on(name.clone());
+            let command = define(&api, &caller, &state, &name.tenant, order.start)
+                .await?
+                .on(name.clone());
             let trial = simulate(&api, &caller, &state, command.clone())?;
             let launch = Launch::plan(&api, &caller, trial.state(), &name, &first).await?;
             sync_mounts(&api, &caller, request, &name.tenant, &launch.fields).await?;
@@ -263,7 +273,7 @@ pub(crate) async fn start(
 ) -> Result<Response, Failure> {
     check_members(&members)?;
     let state = fresh(&api).await?.state;
-    let volume = find(&state, &name)?;
+    let volume = find_for(&state, &caller, &name)?;
     let mut defaults = Defaults::of(volume.record);
     defaults.start = defaults.start.after(&members);
     let next = defaults.encode();
@@ -274,8 +284,10 @@ pub(crate) async fn start(
         )));
     }
     let done = launch(&api, &caller, request, &state, &name, &members).await?;
+    // A colleague's options apply to this start only.
+    let is_owner = caller.acts_for(&state, state.owner_of(volume.id().index));
     // A late retry must not replace the defaults of a newer start.
-    if next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {
+    if is_owner && next != volume.record.request && volume.status.writer.is_none_or(|last| last.index <= done.index) {
         let lease = LeaseId::from_index(done.index);
         // A task of its own outlives a client that disconnects.
         if let Ok(Err(failure)) = tokio::spawn(remember(api, caller, request, name, next)).await {
@@ -299,7 +311,7 @@ pub(crate) async fn stop(
     Target(name): Target,
 ) -> Result<Response, Failure> {
     let state = fresh(&api).await?.state;
-    let writer = state.writer_of(find(&state, &name)?);
+    let writer = state.writer_of(find_for(&state, &caller, &name)?);
     if let Some(lease) = writer
         .filter(|lease| lease.end_reason().is_none())
         .map(|lease| lease.id())

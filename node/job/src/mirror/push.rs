@@ -23,6 +23,7 @@ use super::plan;
 use super::remote::{Permit, Remote, Tables, admit_check};
 use crate::bucket::{Writer, in_parallel};
 use crate::context::Parts;
+use crate::secret;
 use crate::volume::into_io;
 use crate::volume_files::{self, download};
 
@@ -54,9 +55,10 @@ fn check_successor(state: &State, volume: VolumeRef<'_>, newest: &Manifest, url:
 }
 
 /// Fails unless a volume, which need not exist yet, can be mirrored to `url`.
-pub(crate) fn check(parts: &Parts, name: &VolumeName, url: &str) -> io::Result<()> {
+pub(crate) fn check(parts: &Parts, name: &VolumeName, user: Option<&str>, url: &str) -> io::Result<()> {
     let _turn = admit_check(&name.tenant)?;
-    let (state, remote) = ((parts.state)(), Remote::open(parts, &name.tenant, url)?);
+    let state = (parts.state)();
+    let remote = Remote::open(parts, secret::Owner::new(&state, &name.tenant, user), url)?;
     if let Some(newest) = remote.manifests()?.pop() {
         let volume = state.volume(name).map_err(|_| taken(url))?;
         if newest.owner != owner_of(parts, &state, volume)? {
@@ -224,7 +226,7 @@ pub(super) fn run(
     tables: &mut Tables,
 ) -> io::Result<()> {
     let (remote, owner) = (
-        Remote::open(parts, &volume.name.tenant, url)?,
+        Remote::open(parts, secret::Owner::of_volume(state, volume.name), url)?,
         owner_of(parts, state, volume)?,
     );
     let (newest, index) = (remote.manifests()?.pop(), state.applied.index);

@@ -13,7 +13,7 @@ use super::format::{MANIFEST_BYTES_MAX, MANIFESTS, Manifest, ManifestName, PACKS
 use crate::bucket::{Bucket, in_parallel};
 use crate::context::Parts;
 use crate::lock;
-use crate::secret::Values;
+use crate::secret::{Owner, Values};
 use crate::slots::{Slot, Slots};
 use crate::voter::{self, Request};
 
@@ -34,8 +34,12 @@ pub(super) fn admit_check(tenant: &TenantId) -> io::Result<Slot<'static>> {
 pub(super) struct Remote(pub(super) Bucket);
 
 impl Remote {
-    pub(super) fn open(parts: &Parts, tenant: &TenantId, url: &str) -> io::Result<Self> {
-        let secrets: Values = voter::ask(parts, &Request::RevealBucket(tenant.clone())).map_err(io::Error::other)?;
+    pub(super) fn open(parts: &Parts, owner: Owner<'_>, url: &str) -> io::Result<Self> {
+        let request = match owner.user {
+            Some(user) => Request::RevealUserBucket(owner.tenant.clone(), user.to_owned()),
+            None => Request::RevealBucket(owner.tenant.clone()),
+        };
+        let secrets: Values = voter::ask(parts, &request).map_err(io::Error::other)?;
         if !secrets.contains_key("AWS_ACCESS_KEY_ID") {
             return Err(io::Error::other(
                 "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY with `holdfast secret set`",

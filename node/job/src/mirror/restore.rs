@@ -21,6 +21,7 @@ use super::remote::{Permit, Remote, Tables, admit_check};
 use crate::bucket::in_parallel;
 use crate::context::{Parts, size};
 use crate::lock;
+use crate::secret::Owner;
 use crate::volume::into_io;
 use crate::volume_files::{admit, admit_list, take_turn};
 
@@ -32,12 +33,13 @@ const LIST_GROWTH: u64 = 6;
 const PROGRESS_SHIFT: u32 = 26;
 
 /// Opens the newest copy below a prefix, or the one whose manifest `url` names. Also returns the URL of that manifest.
-fn open(parts: &Parts, tenant: &TenantId, url: &str) -> io::Result<(Remote, Manifest, String)> {
+fn open(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::Result<(Remote, Manifest, String)> {
     let named = url
         .rsplit_once(&format!("/{MANIFESTS}/"))
         .and_then(|(prefix, name)| Some((prefix, ManifestName::parse(name)?)));
     let prefix = named.map_or(url.trim_end_matches('/'), |(prefix, _)| prefix);
-    let remote = Remote::open(parts, tenant, prefix)?;
+    let owner = Owner::new(&(parts.state)(), tenant, user);
+    let remote = Remote::open(parts, owner, prefix)?;
     let name = match named {
         Some((_, name)) => name,
         None => remote
@@ -50,7 +52,7 @@ fn open(parts: &Parts, tenant: &TenantId, url: &str) -> io::Result<(Remote, Mani
         .map(|manifest| (remote, manifest, format!("{prefix}/{MANIFESTS}/{name}")))
 }
 
-pub(crate) fn describe(parts: &Parts, tenant: &TenantId, url: &str) -> io::Result<MirrorCopy> {
+pub(crate) fn describe(parts: &Parts, tenant: &TenantId, user: Option<&str>, url: &str) -> io::Result<MirrorCopy> {
     let _turn = admit_check(tenant)?;
     let (
         _,
@@ -62,7 +64,7 @@ pub(crate) fn describe(parts: &Parts, tenant: &TenantId, url: &str) -> io::Resul
             ..
         },
         url,
-    ) = open(parts, tenant, url)?;
+    ) = open(parts, tenant, user, url)?;
     Ok(MirrorCopy {
         url,
         kind,
@@ -175,6 +177,7 @@ impl Reader<'_> {
 pub(crate) fn fetch(
     parts: &Parts,
     name: &VolumeName,
+    user: Option<&str>,
     url: &str,
     progress: &Sender<Frame>,
 ) -> io::Result<(NewSnapshot, Option<Shard>)> {
@@ -184,7 +187,7 @@ pub(crate) fn fetch(
             .then_some(())
             .ok_or(io::ErrorKind::BrokenPipe.into())
     };
-    let (_turn, (remote, manifest, _)) = (take_turn(tenant, permit)?, open(parts, tenant, url)?);
+    let (_turn, (remote, manifest, _)) = (take_turn(tenant, permit)?, open(parts, tenant, user, url)?);
     let table_bytes: u64 = manifest.packs.iter().map(|pack| pack.table_bytes() as u64).sum();
     let _memory = admit_list(
         tenant,

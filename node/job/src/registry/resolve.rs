@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use holdfast_api::backend::{JobError, Pinned};
 use holdfast_api::delivery::egress::Reach;
-use holdfast_proto::id::TenantId;
 use serde_json::Value;
 
 use super::head::{self, Head};
 use super::{AUTH_FILE, DEFAULT_HOST, HUB_HOSTS, Registry, Source, tags};
 use crate::context::IMAGES_DIR;
 use crate::oci::config::{Config, architecture};
-use crate::secret::REGISTRY_AUTH;
+use crate::secret::{Owner, REGISTRY_AUTH};
 use crate::slots::Slots;
 use crate::tool;
 
@@ -33,20 +32,24 @@ type Check<'a> = &'a dyn Fn() -> io::Result<()>;
 
 impl Registry<'_> {
     /// Returns the image as its registry has it now, or during an outage as it had it last.
-    pub(crate) fn resolve(&self, tenant: &TenantId) -> Result<Pinned, JobError> {
+    pub(crate) fn resolve(&self, owner: Owner<'_>) -> Result<Pinned, JobError> {
         let restricted = self.sources.iter().any(|source| source.restricted);
         let key = format!("{}{} {} {restricted}", self.repository, self.version, self.auth);
         let (key, now_ms) = (blake3::hash(key.as_bytes()).to_hex(), self.parts.clock.wall_ms());
         // Its own entry too, which other tenants' lookups cannot push out.
         let is_public = self.auth["auths"].as_object().is_none_or(serde_json::Map::is_empty);
-        let owners: Vec<_> = is_public.then_some(None).into_iter().chain([Some(tenant)]).collect();
+        let owners: Vec<_> = is_public
+            .then_some(None)
+            .into_iter()
+            .chain([Some(owner.tenant)])
+            .collect();
         let known = owners.iter().find_map(|owner| tags::find(self.parts, *owner, &key));
         let is_paused = |known: &&tags::Entry| (now_ms..=now_ms + PAUSE_MS).contains(&known.until_ms);
         if let Some(known) = known.as_ref().filter(is_paused) {
             return Ok(known.pinned.clone());
         }
         let known = known.map(|known| known.pinned);
-        let (head, pinned) = self.ask(tenant, known.clone())?;
+        let (head, pinned) = self.ask(owner, known.clone())?;
         let is_down = matches!(head, Head::Unknown | Head::Failing(_));
         let entry = pinned.as_ref().ok().map(|pinned| tags::Entry {
             key: key.to_string(),
@@ -65,16 +68,16 @@ impl Registry<'_> {
         pinned
     }
 
-    fn ask(&self, tenant: &TenantId, known: Option<Pinned>) -> Result<(Head, Result<Pinned, JobError>), JobError> {
+    fn ask(&self, owner: Owner<'_>, known: Option<Pinned>) -> Result<(Head, Result<Pinned, JobError>), JobError> {
         let in_time = self.within(LOOKUP_MS_MAX, "the registry did not respond in time");
         let turn = LOOKUPS.take(
-            tenant,
+            owner.tenant,
             self.within(LOOKUP_WAIT_MS, "too many image lookups are running; try again"),
         );
         let _turn = turn.map_err(|error| JobError::Busy(error.to_string()))?;
         let (head, look_up) = (self.head(), || self.first(|source| self.look_up(source, &in_time)));
         let last = || {
-            let last = known.clone().or_else(|| self.pinned_by_a_lease(tenant));
+            let last = known.clone().or_else(|| self.pinned_by_a_lease(owner));
             last.map(|last| Pinned { is_stale: true, ..last })
         };
         let failing =
@@ -100,10 +103,18 @@ impl Registry<'_> {
         Ok((head, pinned))
     }
 
-    /// What the tenant's newest lease of this reference got, perhaps from another voter.
-    fn pinned_by_a_lease(&self, tenant: &TenantId) -> Option<Pinned> {
+    /// What the owner's newest lease of this reference got, perhaps from another voter.
+    fn pinned_by_a_lease(&self, owner: Owner<'_>) -> Option<Pinned> {
         let (state, wanted) = ((self.parts.state)(), format!("{}{}", self.repository, self.version));
-        let own = state.leases.values().filter(|lease| lease.requested.tenant == *tenant);
+        let login = |user: Option<&str>| state.credential_for(owner.tenant, user, REGISTRY_AUTH);
+        let member = owner.user.filter(|user| state.is_restricted(owner.tenant, user));
+        // An outage must not give anyone an image that a colleague's login has pulled.
+        let own = state.leases.values().filter(|lease| {
+            let user = state.owner_of(lease.id().index);
+            lease.requested.tenant == *owner.tenant
+                && (member.is_none() || member == user)
+                && login(user) == login(owner.user)
+        });
         let images = own.filter_map(|lease| state.job_of(lease.id())?.image.as_ref());
         let named = images.filter(|image| {
             let name = image.variant.as_ref().map_or(&image.name, |variant| &variant.reference);

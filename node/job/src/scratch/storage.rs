@@ -60,9 +60,18 @@ pub(crate) fn changed(path: &Path) {
     lock(&SIZES).remove(path);
 }
 
-/// Returns the cache of one of a tenant's users for a run, creating it if necessary.
-pub(crate) fn claim_cache(parts: &Parts, run: &Path, tenant: &TenantId, owner: Option<u32>) -> io::Result<PathBuf> {
-    let (caches, name) = (parts.runs.join(CACHES_DIR), format!("{tenant}.{}", owner.unwrap_or(0)));
+/// Returns the cache of one of a tenant's scopes and uids for a run, creating it if necessary.
+pub(crate) fn claim_cache(
+    parts: &Parts,
+    run: &Path,
+    tenant: &TenantId,
+    scope: &str,
+    owner: Option<u32>,
+) -> io::Result<PathBuf> {
+    let (caches, name) = (
+        parts.runs.join(CACHES_DIR),
+        format!("{tenant}.{}{scope}", owner.unwrap_or(0)),
+    );
     let path = caches.join(&name);
     let quota = (parts.state)().storage_quota(tenant);
     if quota.is_some_and(|quota| quota < CACHE_BYTES_MIN) {
