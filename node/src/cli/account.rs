@@ -3,6 +3,7 @@
 pub(super) mod balance;
 pub(super) mod budget;
 pub(super) mod credit;
+pub(super) mod payment;
 pub(super) mod status;
 
 use clap::Args;

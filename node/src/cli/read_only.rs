@@ -11,6 +11,7 @@ pub(super) fn reads(command: &Command) -> bool {
         Command::Tenant(command) => matches!(command, tenant::TenantCommand::List),
         Command::Secret(command) => matches!(command, secret::SecretCommand::List(_)),
         Command::Service(command) => command.is_read(),
+        Command::Team(command) => command.is_read(),
         Command::Ssh(command) => command.is_read(),
         Command::Fleet(command) => command.is_read(),
         Command::Workspace(workspace::WorkspaceCommand::Shared(verb)) => verb.is_read(),
@@ -19,6 +20,8 @@ pub(super) fn reads(command: &Command) -> bool {
         Command::Image(command) => matches!(command, image::ImageCommand::List),
         Command::Price(command) => matches!(command, price::PriceCommand::List),
         Command::Tariff(command) => matches!(command, tariff::TariffCommand::Show { .. }),
+        Command::Storefront(command) => matches!(command, super::storefront::StorefrontCommand::Show),
+        Command::SignUp(command) => matches!(command, super::sign_up::SignUpCommand::List { .. }),
         Command::Webhook(command) => {
             matches!(
                 command,
@@ -29,6 +32,7 @@ pub(super) fn reads(command: &Command) -> bool {
         Command::Nodes
         | Command::Gpus
         | Command::Balance(_)
+        | Command::Payment(_)
         | Command::Plan(_)
         | Command::ListQueue(_)
         | Command::Reservations

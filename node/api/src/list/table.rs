@@ -103,6 +103,10 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
             filter("trusted", Kind::Flag, &["/trusted"], "Only trusted, or only sandboxed, tenants"),
         ]),
         list("/v1/accounts", "accounts", &[Ascending("/tenant")], vec![tenant(), status(Kind::any_variant::<Status>())]),
+        list("/v1/payments", "payments", &[Descending("/at_ms"), Ascending("/reference")], vec![tenant()]),
+        list("/v1/sign-ups", "sign_ups", &[Ascending("/created_ms"), Ascending("/person")], vec![
+            status(Kind::any_of(&["pending", "approved", "rejected"])),
+        ]),
         list("/v1/tokens", "tokens", &[Descending("/created_ms"), Ascending("/id")], vec![
             filter("kind", Kind::any_of(&["access", "join"]), &["/kind"], "Filter by kind"),
             filter("role", Kind::Text, &["/role"], "Filter by role"),
@@ -119,6 +123,10 @@ pub(crate) static LISTS: LazyLock<Vec<List>> = LazyLock::new(|| {
             name(&["/name"]),
             owner(),
             filter("status", Kind::Text, &["/status"], "Filter by one status"),
+        ]),
+        list("/v1/members", "members", &[Ascending("/user")], vec![
+            filter("user", Kind::Text, &["/user"], "Filter by user"),
+            status(Kind::any_of(&["invited", "active", "removed"])),
         ]),
         list("/v1/ssh-keys", "keys", &[Ascending("/name")], vec![name(&["/name"])]),
         list("/v1/secrets", "secrets", &[Ascending("")], vec![

@@ -6,7 +6,7 @@ use holdfast_client::wire::account::{AccountList, AccountView, SpendLimitKind, S
 use holdfast_proto::billing::account::{Level, Status};
 use holdfast_proto::billing::display;
 
-use super::Tenant;
+use super::{Tenant, payment};
 use crate::cli::console::Console;
 use crate::cli::error::CliError;
 use crate::cli::render::{self, word};
@@ -27,13 +27,34 @@ pub(in crate::cli) async fn balance(
 ) -> Result<(), CliError> {
     if !args.tenant.name().is_empty() {
         let account: AccountView = client.get(&args.tenant.path("account")).await?.body;
-        return console.show(&account, details);
+        console.show(&account, details)?;
+        suggest_top_up(&account, client, console).await;
+        return Ok(());
     }
     let list: AccountList = client.get("/v1/accounts").await?.body;
     console.show(&list, |console, list| match &list.accounts[..] {
         [account] => details(console, account),
         accounts => overview(console, accounts),
-    })
+    })?;
+    if let [account] = &list.accounts[..] {
+        suggest_top_up(account, client, console).await;
+    }
+    Ok(())
+}
+
+/// Says how to pay if funds are low or owed, and the cluster takes online payments.
+async fn suggest_top_up(account: &AccountView, client: &Client, console: &mut Console<'_>) {
+    let is_low = |limit: &SpendLimitView| limit.kind == SpendLimitKind::Funds && limit.level != Level::Ok;
+    if !console.json
+        && account.status != Status::Closed
+        && (account.balance_micros < 0 || account.limits.iter().any(is_low))
+        && payment::methods(client)
+            .await
+            .is_ok_and(|offer| !offer.methods.is_empty())
+    {
+        let tenant = &account.tenant;
+        console.tell(&format!("Add funds with `holdfast top-up AMOUNT --tenant {tenant}`."));
+    }
 }
 
 fn overview(console: &Console<'_>, accounts: &[AccountView]) -> String {
@@ -102,6 +123,7 @@ fn name(limit: &SpendLimitView, currency: &str) -> String {
     match (limit.kind, &limit.project) {
         (SpendLimitKind::Funds, _) if limit.limit_micros == 0 => "prepaid".to_owned(),
         (SpendLimitKind::Funds, _) => format!("credit limit of {amount}"),
+        (SpendLimitKind::Budget, _) if let Some(user) = &limit.user => format!("budget of {amount} for {user}"),
         (SpendLimitKind::Budget, None) => format!("budget of {amount}"),
         (SpendLimitKind::Budget, Some(project)) => format!("budget of {amount} for {project}"),
     }
@@ -122,7 +144,9 @@ pub(super) fn balances(account: &AccountView) -> String {
 
 /// Why the tenant cannot run workloads, if it cannot.
 pub(super) fn obstacle(account: &AccountView) -> Option<String> {
-    let blocks = |limit: &&SpendLimitView| limit.stop && limit.project.is_none() && limit.level == Level::Exhausted;
+    let blocks = |limit: &&SpendLimitView| {
+        limit.stop && limit.project.is_none() && limit.user.is_none() && limit.level == Level::Exhausted
+    };
     let cause = match (
         account.status,
         account.limits.iter().find(blocks).map(|limit| limit.kind),

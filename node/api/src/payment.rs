@@ -1,0 +1,75 @@
+//! Online payments: top-ups through Stripe Checkout or a payment link, and the reports that credit them.
+//!
+//! Only voters hold the secrets and may record a payment. Other nodes pass the unchanged request to the leader, which verifies it.
+
+pub(crate) mod callback;
+mod config;
+mod ledger;
+pub(crate) mod list;
+mod signature;
+pub(crate) mod stripe;
+pub(crate) mod top_up;
+pub mod wire;
+
+use std::sync::OnceLock;
+
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::Response;
+use holdfast_client::wire::FORWARDED;
+use holdfast_client::wire::problem::code;
+
+pub use self::config::Config;
+use crate::problem::Failure;
+use crate::{Api, body, worker};
+
+/// A node's payment settings and caches.
+#[derive(Default)]
+pub(crate) struct Payments {
+    config: Config,
+    http: OnceLock<reqwest::Client>,
+    sessions: top_up::SessionLimit,
+    dates: list::Dates,
+}
+
+impl Payments {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            config: config.clone(),
+            ..Self::default()
+        }
+    }
+}
+
+fn is_voter(api: &Api) -> bool {
+    let parts = api.parts();
+    parts.committed.state().cluster.voters.contains(&parts.node)
+}
+
+async fn relay(api: &Api, request: Request) -> Result<Response, Failure> {
+    let (head, unread) = request.into_parts();
+    let bytes = body::read(api, Request::from_parts(head.clone(), unread)).await?;
+    if head.headers.contains_key(FORWARDED) {
+        return Err(Failure::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            code::BUSY,
+            "the leader is changing; retry",
+        ));
+    }
+    worker::relay(api, Request::from_parts(head, bytes.into())).await
+}
+
+fn off(detail: &str) -> Failure {
+    Failure::new(StatusCode::CONFLICT, "payments-off", detail)
+}
+
+/// The cause can name files and keys, so only the log gets it.
+fn unavailable(cause: &str) -> Failure {
+    tracing::warn!(?cause, "online payments are unavailable");
+    let detail = "online payment is unavailable; try again later, or ask the operator to check the node's log";
+    Failure::new(StatusCode::SERVICE_UNAVAILABLE, "payments-unavailable", detail)
+}
+
+fn invalid_amount(detail: String) -> Failure {
+    Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "payment-amount", detail)
+}

@@ -1,0 +1,176 @@
+//! Commits verified payments and reversals.
+//!
+//! Money that cannot be credited is owed back to its payer. It is stored as a reversal named `CAUSE:TENANT` of the payment
+//! `uncredited:REFERENCE`, which never gets a receipt: it is replicated, and posts nothing.
+
+use axum::http::StatusCode;
+use holdfast_client::wire::problem::code;
+use holdfast_consensus::Outcome;
+use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
+use holdfast_proto::command::{Command, by_node};
+use holdfast_proto::customer::CustomerAction;
+use holdfast_proto::customer::payment::{OnlinePayment, Receipt, Reversal};
+use holdfast_proto::fields::Entity;
+use holdfast_proto::rejection::Rejection;
+use holdfast_proto::setting::Setting;
+use holdfast_proto::version::SELF_SERVICE;
+use holdfast_storage::machine::state::State;
+
+use super::wire::UncreditedPayment;
+use crate::Api;
+use crate::problem::Failure;
+
+pub(super) const UNCREDITED: &str = "uncredited";
+/// Most uncredited payments that are stored per provider; every node keeps them in memory. Further ones are only logged.
+const UNCREDITED_MAX: usize = 1_000;
+
+/// A payment as its provider reports it.
+pub(super) struct Received {
+    /// `METHOD:ID`. No method's ID has a colon, so providers cannot collide.
+    pub reference: String,
+    pub tenant: String,
+    pub micros: u64,
+    pub currency: String,
+}
+
+pub(super) fn method_of(reference: &str) -> &str {
+    reference.split(':').next().unwrap_or_default()
+}
+
+pub(super) fn find<'a>(state: &'a State, reference: &str) -> Option<&'a OnlinePayment> {
+    state
+        .fields_of(&Entity::Payment(reference.to_owned()))
+        .payment
+        .as_deref()
+}
+
+pub(super) fn receipt<'a>(state: &'a State, reference: &str) -> Option<&'a Receipt> {
+    find(state, reference)?.receipt.as_ref()
+}
+
+pub(super) fn check_version(state: &State) -> Result<(), Failure> {
+    let version = state.cluster.level;
+    if version >= SELF_SERVICE {
+        return Ok(());
+    }
+    let detail = format!(
+        "online payments require cluster version {SELF_SERVICE}, but the cluster is at {version}; upgrade every node first"
+    );
+    Err(Failure::new(StatusCode::CONFLICT, code::LEVEL_TOO_LOW, detail))
+}
+
+pub(super) async fn commit(api: &Api, action: CustomerAction) -> Result<(), Failure> {
+    let parts = api.parts();
+    check_version(&parts.committed.state())?;
+    let setting = Setting::Customer(Box::new(action)).into();
+    let proposal = parts.propose.propose(by_node(parts.node, Command::Set { setting }));
+    match tokio::time::timeout(parts.limits.propose_timeout, proposal).await {
+        Ok(Outcome::Applied { .. }) => Ok(()),
+        Ok(Outcome::Refused { rejection, index }) => Err(Failure::refused(rejection, Some(index))),
+        Ok(Outcome::Unknown { .. }) | Err(_) => {
+            let detail = "the cluster has not confirmed this report; send it again";
+            Err(Failure::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                code::OUTCOME_UNKNOWN,
+                detail,
+            ))
+        }
+    }
+}
+
+/// Credits a payment once. `checked` is the result of the provider's own rules, which do not apply to a repeat.
+pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), Failure>) -> Result<(), Failure> {
+    let Received {
+        reference,
+        tenant,
+        micros,
+        currency,
+    } = received;
+    if let Some(result) = repeat(api, received) {
+        return result;
+    }
+    let attempt = async {
+        checked?;
+        let receipt = Receipt {
+            tenant: tenant.parse()?,
+            micros: *micros,
+            currency: currency.clone(),
+            note: String::new(),
+        };
+        commit(api, CustomerAction::Pay(reference.clone(), receipt)).await
+    };
+    let Err(failure) = attempt.await else { return Ok(()) };
+    let problem = failure.problem();
+    if matches!(problem.rejection, Some(Rejection::ReferenceUsed { .. })) {
+        // Without a receipt, an operator has recorded it.
+        crate::read::fresh(api).await?;
+        return repeat(api, received).unwrap_or(Ok(()));
+    }
+    tracing::error!(?reference, ?tenant, micros, ?currency, cause = ?problem.detail, "cannot credit a payment");
+    if problem.code != code::OUTCOME_UNKNOWN {
+        keep_uncredited(api, received, &problem.code).await?;
+    }
+    Err(failure)
+}
+
+/// Returns the result for a reference that has been credited.
+fn repeat(api: &Api, received: &Received) -> Option<Result<(), Failure>> {
+    let (state, reference) = (api.parts().committed.state(), received.reference.clone());
+    let known = receipt(&state, &reference)?;
+    let is_same = received.tenant.parse().ok() == Some(known.tenant.clone())
+        && (known.micros, &known.currency) == (received.micros, &received.currency);
+    if !is_same {
+        tracing::error!(
+            ?reference,
+            "a provider has reported different payments with one reference"
+        );
+        return Some(Err(Failure::refused(Rejection::ReferenceUsed { reference }, None)));
+    }
+    Some(Ok(()))
+}
+
+async fn keep_uncredited(api: &Api, received: &Received, cause: &str) -> Result<(), Failure> {
+    let (state, payment) = (
+        api.parts().committed.state(),
+        format!("{UNCREDITED}:{}", received.reference),
+    );
+    let count = uncredited(&state)
+        .filter(|other| method_of(&other.reference) == method_of(&received.reference))
+        .count();
+    if count >= UNCREDITED_MAX || find(&state, &payment).is_some() {
+        return Ok(());
+    }
+    let mut reference = format!("{cause}:{}", received.tenant.escape_debug());
+    reference.truncate(reference.floor_char_boundary(REFERENCE_BYTES_MAX));
+    let reversal = Reversal {
+        micros: received.micros,
+        currency: received.currency.clone(),
+        is_dispute: false,
+        is_returned: false,
+    };
+    commit(
+        api,
+        CustomerAction::Reverse {
+            payment,
+            reference,
+            reversal,
+        },
+    )
+    .await
+}
+
+/// Returns every payment that was once rejected, including those that are settled by now.
+pub(super) fn uncredited(state: &State) -> impl Iterator<Item = UncreditedPayment> {
+    state.payments().filter_map(|(key, payment)| {
+        let reference = key.strip_prefix(UNCREDITED)?.strip_prefix(':')?;
+        let (name, owed) = payment.reversals.first_key_value()?;
+        let (cause, tenant) = name.split_once(':')?;
+        Some(UncreditedPayment {
+            reference: reference.to_owned(),
+            tenant: tenant.to_owned(),
+            amount_micros: owed.micros,
+            currency: owed.currency.clone(),
+            cause: cause.to_owned(),
+        })
+    })
+}
