@@ -271,7 +271,10 @@ fn payment(entry: &Entry) -> InvoicePayment {
         at_ms: entry.until.0,
         amount_micros: entry.amount_micros.saturating_neg(),
         reference: entry.reference.clone(),
-        note: entry.note.clone(),
+        note: match entry.kind {
+            Kind::TrialCredit => super::words::title(entry.kind).to_owned(),
+            _ => entry.note.clone(),
+        },
         posted_at: entry.posted_at,
     }
 }

@@ -1,8 +1,9 @@
 //! The list of invoices, from the totals that the state keeps in memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_client::wire::report::{InvoiceList, InvoiceTotals};
+use holdfast_proto::billing::ledger::{Kind, Record};
 use holdfast_proto::billing::money::{round, tax};
 use holdfast_proto::billing::month::Month;
 use holdfast_storage::machine::billing::Statement;
@@ -83,8 +84,38 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
         });
     }
     mark_due(ledger, &mut invoices);
+    exclude_trials(ledger, only, &mut invoices);
     invoices.retain(|totals| only.is_none_or(|only| only == totals.month));
     InvoiceList { invoices }
+}
+
+/// Takes trial credit, which is no cash, out of what was paid. The totals do not separate it, so this reads the records of
+/// each month in which a listed tenant signed up. Blocks on the disk.
+fn exclude_trials(ledger: &Ledger<'_>, only: Option<Month>, invoices: &mut [InvoiceTotals]) {
+    let (mut seen, mut trials) = (BTreeSet::new(), BTreeMap::new());
+    let firsts = invoices.iter().filter(|totals| seen.insert(totals.tenant.clone()));
+    let sign_ups = firsts.filter(|totals| ledger.state.tenant_fields(&totals.tenant).founder.is_some());
+    let months: BTreeSet<Month> = sign_ups.map(|totals| totals.month).collect();
+    for month in months
+        .into_iter()
+        .filter(|month| only.is_none_or(|only| only == *month))
+    {
+        let read = ledger.state.books.records(month, |record| {
+            if let Record::Entry(entry) = record
+                && entry.kind == Kind::TrialCredit
+            {
+                trials.insert((month, entry.item.tenant, entry.item.currency), entry.amount_micros);
+            }
+        });
+        // The list must outlive its records.
+        if let Err(error) = read {
+            tracing::warn!(%month, %error, "cannot read billing records; trial credit is listed as paid");
+        }
+    }
+    for totals in invoices {
+        let trial = trials.get(&(totals.month, totals.tenant.clone(), totals.currency.clone()));
+        totals.paid_micros = totals.paid_micros.saturating_add(trial.copied().unwrap_or(0));
+    }
 }
 
 /// Payments and credits settle the oldest invoice first, so what a tenant owes now is on its newest ones.

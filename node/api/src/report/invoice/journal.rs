@@ -9,7 +9,7 @@ use holdfast_client::wire::report::Invoice;
 use holdfast_proto::billing::ledger::{Book, Entry, Kind, Subject};
 
 use super::style::Style;
-use super::text::heading;
+use super::text::{heading, reversal};
 use crate::report::words::{self, annotated, decimal, title_for};
 
 /// Names contain no spaces, colons or semicolons, so they are valid parts of an account name.
@@ -45,8 +45,10 @@ pub(in crate::report) fn journal(invoice: &Invoice, style: &Style, entries: &[En
         let title_for = stored.map_or(title_for(entry.kind, entry.item.gpu_milli), |volume| {
             words::storage_title(volume.kind)
         });
+        let what = reversal(&entry.reference, &entry.note, style)
+            .unwrap_or_else(|| annotated(style.say(title_for), &entry.reference, &entry.note));
         // A semicolon would start a comment, in which text can become tags.
-        let what = plain(&annotated(style.say(title_for), &entry.reference, &entry.note)).replace(';', ",");
+        let what = plain(&what).replace(';', ",");
         let mark = if invoice.is_final || entry.posted_at.is_some() {
             '*'
         } else {

@@ -141,6 +141,14 @@ pub(super) fn totals(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
     rows
 }
 
+/// Describes a refund or dispute of a Stripe payment. The ledger stores its note in English, with the payment's reference last.
+pub(super) fn reversal(reference: &str, note: &str, style: &Style) -> Option<String> {
+    let (phrase, payment) = note.rsplit_once(' ')?;
+    let id = reference.strip_prefix("stripe:")?.trim_end_matches("/returned");
+    let is_reversal = payment.starts_with("stripe:") && phrase.ends_with(" of");
+    is_reversal.then(|| annotated(&style.fill(&format!("{phrase} {{}}"), &[payment]), id, ""))
+}
+
 /// Returns the rows that lead from the opening to the closing balance.
 pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
     let payments = invoice.payments.iter().map(|payment| {
@@ -149,7 +157,12 @@ pub(super) fn account(invoice: &Invoice, style: &Style) -> Vec<(String, i64)> {
         } else {
             Kind::Payment
         };
-        let what = annotated(style.say(title(kind)), &payment.reference, &payment.note);
+        let what = match payment.reference.as_str() {
+            // All money has a reference.
+            "" => style.say(title(Kind::TrialCredit)).to_owned(),
+            reference => reversal(reference, &payment.note, style)
+                .unwrap_or_else(|| annotated(style.say(title(kind)), reference, &payment.note)),
+        };
         (format!("{} {what}", style.day(payment.at_ms)), payment.amount_micros)
     });
     let closing = match invoice.closing_balance_micros {
