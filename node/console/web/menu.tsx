@@ -10,7 +10,7 @@ const ICONS: Partial<Record<Text, string>> = {
   Home: "M2 7.5 8 2l6 5.5V14h-4v-4H6v4H2z",
   Rent: "M4 4h8v8H4zM6 1v3m4-3v3M6 12v3m4-3v3M1 6h3m-3 4h3m8-4h3m-3 4h3",
   Account: "M1 3h14v10H1zM1 6h14M4 10h3",
-  "Team and access": "M3 7h10v7H3zM5 7V5a3 3 0 0 1 6 0v2",
+  Team: "M3 7h10v7H3zM5 7V5a3 3 0 0 1 6 0v2",
   Business: "M2 2v12h12M5 10l3-4 2 2 4-4",
   Operate: "M2 2h12v5H2zM2 9h12v5H2zM4 4.5h2m-2 7h2",
 };

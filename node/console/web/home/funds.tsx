@@ -3,6 +3,7 @@ import { signal } from "@preact/signals";
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
+import { AccountFigures } from "../billing/account";
 import { duration } from "../format";
 import { seesAll, session } from "../session";
 import { t } from "../text";
@@ -22,6 +23,15 @@ export function useOwnAccount(): void {
     if (tenant) account.value = await body(api.GET("/v1/tenants/{tenant}/account", { params: { path: { tenant } } }));
   };
   useQuery(null, load, { on: REFRESH.on, everyMs: BALANCE_MS });
+}
+
+/** The account's figures, with a banner only for budgets: `FundsWarning` covers the funds. */
+export function OwnFigures(): JSX.Element | null {
+  if (!account.value) return null;
+  const limits = account.value.limits.map((limit) =>
+    limit.kind === "funds" ? { ...limit, level: "ok" as const } : limit,
+  );
+  return <AccountFigures account={{ ...account.value, limits }} />;
 }
 
 export function FundsWarning(): JSX.Element | null {

@@ -2,7 +2,6 @@
 import type { JSX } from "preact";
 import { api, body, type Schemas } from "../api/client";
 import { useQuery } from "../api/query";
-import { AccountFigures } from "../billing/account";
 import { money, rate } from "../format";
 import { gpus, LeaseStatus, workspaceOf } from "../leases/status";
 import { link } from "../location";
@@ -14,7 +13,7 @@ import { Table } from "../ui/table";
 import { Tile } from "../workspaces/list";
 import { Create } from "../workspaces/start";
 import { isStarted, REFRESH } from "../workspaces/status";
-import { account } from "./funds";
+import { OwnFigures } from "./funds";
 import { QuickStart } from "./quick-start";
 
 const [TILES_MAX, LEASES_MAX] = [4, 10];
@@ -74,7 +73,7 @@ export function TenantHome(): JSX.Element {
   const query = useQuery(null, () => body(api.GET("/v1/workspaces")), REFRESH);
   return (
     <Page title={t("Home")} actions={mayRent() && <Create done={query.reload} />}>
-      {account.value && <AccountFigures account={account.value} />}
+      <OwnFigures />
       <Loaded query={query}>
         {({ workspaces }) =>
           workspaces.length ? (

@@ -37,7 +37,7 @@ function Model({ offer, currency }: { offer: Schemas["PublicModel"]; currency: s
       {on_demand_micros != null && (
         <p>
           <strong class="headline">{rate(on_demand_micros, currency)}</strong>{" "}
-          <span class="muted whole">{t("on demand")}</span>
+          <span class="muted">{t("on demand")}</span>
         </p>
       )}
       <Facts

@@ -5,10 +5,9 @@ import { amountText, parseAmount } from "../amount";
 import { api, body, type Schemas } from "../api/client";
 import { reloadAll } from "../api/live";
 import { useAction, useQuery } from "../api/query";
-import { AccountFigures } from "../billing/account";
 import { Edit, type Values } from "../billing/inputs";
 import { money, round } from "../format";
-import { account } from "../home/funds";
+import { account, OwnFigures } from "../home/funds";
 import { link, parameter } from "../location";
 import { languageCode } from "../preferences";
 import { t } from "../text";
@@ -115,7 +114,7 @@ export function TopUp(): JSX.Element {
           {t("The payment was cancelled.")}
         </p>
       )}
-      {account.value && <AccountFigures account={account.value} />}
+      <OwnFigures />
       <div class="columns level">
         <Card title={t("Add funds")}>
           <Loaded query={offer}>

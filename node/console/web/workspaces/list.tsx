@@ -93,7 +93,12 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
   );
   const name = (volume: View): JSX.Element => (
     <>
-      {volume.name}
+      {volume.name} <State of={volume} />
+      {(volume.owner || volume.shared) && (
+        <div class="muted">
+          <Owner {...volume} />
+        </div>
+      )}
       <div class="narrow muted">{bytes(volume.bytes)}</div>
       <Warnings of={volume} />
     </>
@@ -110,14 +115,7 @@ function Volumes({ tenant }: { tenant?: string }): JSX.Element {
             empty={t("No volumes. Jobs and workspaces mount one with --volume NAME:/data.")}
             columns={[
               { title: t("Name"), cell: name, name: true },
-              { title: t("Status"), cell: (volume) => <State of={volume} /> },
               seesAll() && { title: t("Tenant"), cell: ({ tenant }) => tenant, minor: true },
-              volumes.some(({ owner, shared }) => owner || shared) && {
-                title: t("Owner"),
-                cell: (volume) => <Owner {...volume} />,
-                name: true,
-                minor: true,
-              },
               { title: t("Used by"), cell: (volume) => <Users volume={volume} />, minor: true },
               { title: t("Files saved"), cell: saved, minor: true },
               { title: t("Size"), cell: (volume) => bytes(volume.bytes), numeric: true, minor: true },

@@ -1,5 +1,5 @@
 export const home = {
-  "Team and access": "团队与权限",
+  Team: "团队",
   "Payments received but not credited": "已收款但未入账",
   "Emails that cannot be delivered": "无法送达的邮件",
   "Sign-ups waiting for approval": "待审核的注册申请",
