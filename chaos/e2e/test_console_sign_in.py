@@ -1,16 +1,13 @@
 """Sign-in against a real OpenID Connect provider: the code flow, the device flow, invitations and contexts."""
 
-import json
 import re
-import ssl
 import subprocess
-from urllib import request
-from urllib.error import HTTPError
-from urllib.parse import unquote, urlencode
+from urllib.parse import unquote
 
 import pytest
 
 from cluster import Cluster, wait
+from customers import Browser, device_login
 from identity_provider import IdentityProvider, Person
 
 BLUE = ["blue-team"]
@@ -50,50 +47,6 @@ def cluster(provider):
         provider.register(voter.address, worker.address)
         cluster.ok("tenant", "set", "blue", "--devices", "1")
         yield cluster
-
-
-class Browser(request.HTTPRedirectHandler):
-    """Keeps cookies and follows redirects, except those to the console's page and to `stop_at`."""
-
-    def __init__(self, node, stop_at="\0"):
-        self.origin, self.stop_at = f"https://{node.address}", stop_at
-        trust = ssl.create_default_context(cafile=node.data / "identity" / "ca.crt")
-        handlers = [request.ProxyHandler({}), request.HTTPSHandler(context=trust), request.HTTPCookieProcessor()]
-        self.opener = request.build_opener(self, *handlers)
-
-    def redirect_request(self, req, fp, code, msg, headers, newurl):
-        if newurl.split("#")[0] == f"{self.origin}/" or self.stop_at in newurl:
-            return None
-        return super().redirect_request(req, fp, code, msg, headers, newurl)
-
-    def open(self, url, form=None, **options):
-        try:
-            return self.opener.open(request.Request(url, form and urlencode(form).encode(), **options))
-        except HTTPError as response:
-            return response
-
-    def api(self, method, path):
-        return json.load(
-            self.open(self.origin + path, method=method, headers={"Origin": self.origin, "Holdfast-Csrf": 1})
-        )
-
-    def sign_in(self, name):
-        """Returns where the browser is sent at the end."""
-        page = self.open(f"{self.origin}/v1/sign-in/oidc")
-        return self.open(page.url, {"login": name}).headers["location"]
-
-    def confirm(self, url, name):
-        page = self.open(url)
-        for _ in ("code", "confirmation", "name"):
-            fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', page.read().decode()))
-            page = self.open(page.url, {**fields, "login": name})
-
-
-def device_login(cluster, name, env, *args):
-    login = cluster.spawn("login", *args, env=env)
-    login.expect("confirm the code")
-    Browser(cluster.nodes[0]).confirm(re.search(r"http://\S+", login.output())[0], name)
-    return login.process.wait(60), login.output()
 
 
 @pytest.mark.parametrize("index", [0, 1], ids=["voter", "worker"])

@@ -1,0 +1,370 @@
+"""From stranger to paying customer in Chromium, in both languages. Set SCREENSHOTS to a directory to keep pictures.
+
+With HOLDFAST_QUICK, only the journey runs, in Chinese, and opens Jupyter once.
+"""
+
+import os
+import random
+import re
+import shutil
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from playwright.sync_api import expect
+
+import links
+from browser import inspect, new_page
+from cluster import wait
+from customers import open_shop
+from smtp import SmtpServer
+from stripe_mock import StripeMock
+from tenancy import await_sandboxes
+from test_console import CONSOLE, MARKUP
+
+QUICK = bool(os.environ.get("HOLDFAST_QUICK"))
+SLOW = pytest.mark.skipif(QUICK, reason="HOLDFAST_QUICK is set")
+# A B200 uses up a small balance in seconds.
+TARIFF = """
+currency = "CNY"
+gpus = { h100 = { on_demand = 18.80, spot = 7.50 }, a100 = 9.60, b200 = 123456 }
+commitments = { 1 = "30%", 12 = "40%" }
+tax = { name = "VAT", rate = "6%", included = true }
+new_tenants = { devices = 4, trial_credit = 5 }
+"""
+CHINESE = {
+    quoted or bare: text
+    for file in sorted((CONSOLE / "web/zh").iterdir())
+    for quoted, bare, text in re.findall(r'^  (?:"(.+?)"|(\w+)):\s+"(.*)",$', file.read_text(), re.MULTILINE)
+}
+
+
+def offer_jupyter(cluster, directory):
+    """Makes the built-in template run $JUPYTER without an image, so that nothing is downloaded."""
+    directory.chmod(0o755)
+    copy = os.link if directory.stat().st_dev == Path(os.environ["JUPYTER"]).stat().st_dev else shutil.copy2
+    shutil.copytree(os.environ["JUPYTER"], directory / "venv", symlinks=True, copy_function=copy)
+    offline = "--LabApp.news_url=None --LabApp.extension_manager=readonly"
+    template = (CONSOLE.parents[1] / "deploy/templates/jupyter.toml").read_text()
+    template = template.replace("exec jupyter-lab", f"exec {directory}/venv/bin/python -m jupyterlab {offline}")
+    (directory / "jupyter.toml").write_text(re.sub(r"(?m)^(setup|default_for) = .*", "", template))
+    cluster.ok("template", "create", "jupyter", "--file", directory / "jupyter.toml")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    """The operator's whole set-up."""
+    with ExitStack() as stack:
+        enter, site = stack.enter_context, SimpleNamespace(root=tmp_path_factory.mktemp("site"))
+        # A sandbox has its own /tmp.
+        programs = Path(enter(tempfile.TemporaryDirectory(prefix="hf-jupyter-", dir="/opt")))
+        site.smtp, site.stripe = enter(SmtpServer()), enter(StripeMock())
+        toml = f"""
+            devices = {{ cpu_milli = 192000, memory_mib = 1572864 }}
+            workloads.scratch_mib = 500
+            {links.settings(site)}
+            [payments]
+            max = 500000
+        """
+        site.shop = enter(
+            open_shop(toml + site.stripe.config(site.root) + site.smtp.section(), gpus="8xh100,2xa100,2xb200")
+        )
+        cluster = site.shop.cluster
+        site.node = site.stripe.endpoint = cluster.nodes[0]
+        (site.root / "tariff.toml").write_text(TARIFF)
+        cluster.ok("tariff", "apply", site.root / "tariff.toml", "--replace")
+        site.shop.storefront(email=True, terms_url="https://gpu.example.test/terms", support="help@example.test")
+        offer_jupyter(cluster, programs)
+        await_sandboxes(cluster)
+        site.browser = enter(links.browser(site.node)).browser
+        yield site
+
+
+class Visitor:
+    """A browser of one's own. Methods take English texts, and look for them in the visitor's language."""
+
+    def __init__(self, site, language, faults):
+        self.shop, self.language, self.faults = site.shop, language, faults
+        self.page = page = new_page(site.browser, site.node, language)
+        page.on("pageerror", lambda error: faults.append(error.stack))
+        page.on("dialog", lambda dialog: faults.append(dialog.message))
+        page.on("console", lambda message: "Content Security Policy" in message.text and faults.append(message.text))
+        self.dialog, self.main = page.get_by_role("dialog"), page.get_by_role("main")
+        self.bar = page.get_by_role("region", name=self.t("Your account"))
+
+    def t(self, text, **values):
+        return (CHINESE[text] if self.language == "zh" else text).format(**values)
+
+    def click(self, text, within=None, **values):
+        button, link = (
+            (within or self.page).get_by_role(role, name=self.t(text, **values), exact=True)
+            for role in ("button", "link")
+        )
+        button.or_(link).click()
+
+    def go(self, title):
+        self.click(title, self.page.get_by_role("navigation"))
+        expect(self.page.get_by_role("heading", level=1)).to_have_text(self.t(title))
+
+    def field(self, label, **values):
+        return self.page.locator("form").get_by_label(re.compile(f"^{self.t(label, **values)}"))
+
+    def confirm(self, text):
+        self.click(text, self.dialog)
+        expect(self.dialog).to_have_count(0)
+
+    def act(self, text, within=None):
+        self.click(text, within)
+        self.confirm(text)
+
+    def sees(self, text, **values):
+        expect(self.main).to_contain_text(self.t(text, **values))
+
+    def inspect(self, name):
+        self.faults += inspect(self.page, f"{name}-{self.language}")
+        expect(self.page.locator("img, b")).to_have_count(0)
+
+    def reaches(self, name, state):
+        expect(self.page.get_by_label(self.t("State of {name}", name=name))).to_have_text(self.t(state))
+
+    def check_out(self, amount):
+        self.field("Amount in {currency}", currency="CNY").fill(amount)
+        self.click("Continue to payment")
+
+    def pay(self, amount):
+        self.check_out(amount)
+        self.page.get_by_role("button", name="Pay", exact=True).click()
+        expect(self.page.get_by_role("region", name=self.t("Payment history"))).to_contain_text(f"¥{amount}")
+
+    def upload(self, within, label, path, target=""):
+        self.click("Upload", within)
+        self.field(label).set_input_files(path)
+        self.field("Target directory").fill(target)
+        self.click("Upload", self.dialog)
+        self.confirm("Close")
+
+    def run_cell(self, code):
+        with self.page.context.expect_page() as opened:
+            self.click("Open {name}", name="Jupyter")
+        with opened.value as jupyter:
+            return links.run_cell(jupyter, code)
+
+
+@pytest.fixture(params=[pytest.param("en", marks=SLOW), "zh"])
+def visit(site, request):
+    """Opens browsers, whose pages must throw nothing and pass every inspection."""
+    faults = []
+    with ExitStack() as stack:
+
+        def visit():
+            visitor = Visitor(site, request.param, faults)
+            stack.enter_context(visitor.page.context)
+            return visitor
+
+        yield visit
+    assert faults == []
+
+
+def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_path):
+    me = visit()
+    page, email = me.page, f"stranger-{me.language}@example.com"
+    page.goto("/")
+    expect(me.main).to_contain_text(re.compile(r"H100.*¥18\.80.*¥7\.50.*¥13\.16.*¥11\.28.*GiB"))
+    me.inspect("public")
+    began = time.monotonic()
+    me.click("Sign up")
+    site.shop.authenticate(page, email)
+    expect(me.bar).to_contain_text(re.compile(rf"{email}.*¥5\.00"))
+    me.click("Top up", me.bar)
+    me.pay("50.00")
+    expect(me.bar).to_contain_text("¥55.00")
+    me.click("Start a workspace")
+    me.click("Start Jupyter on {model}", model="H100")
+    assert me.run_cell("import pathlib; pathlib.Path('result').write_text('forty-two')") == "9"
+    assert time.monotonic() - began < 120
+
+    tile, data = page.get_by_role("article", name="notebook"), random.randbytes(3_000_001)
+    # Its name is longer than a tar header.
+    (dataset := tmp_path / f"{'数据 ' * 20}.bin").write_bytes(data)
+    me.upload(tile, "Files", dataset)
+    me.click("Create workspace")
+    me.field("Name").fill("large")
+    me.field("GPU model").select_option("b200")
+    me.confirm("Create workspace")
+    me.reaches("notebook", "stopped")
+    me.sees("Little or no balance is left.")
+    me.sees("the tenant's funds are insufficient")
+    me.inspect("home-no-funds")
+    me.click("Start", page.get_by_role("article", name="large"))
+    me.click("Start", me.dialog)
+    expect(me.dialog.get_by_role("alert")).to_contain_text(me.t("The balance is too low for this."))
+    me.click("Top up", me.dialog.get_by_role("alert"))
+    me.sees("Add funds")
+
+    # The email's link leads to the same page, also through a sign-in.
+    mail = site.smtp.wait(email, {"en": "stopped for lack of funds", "zh": "任务已停止"}[me.language])
+    me.click("Sign out")
+    me.sees("Sign up")
+    page.goto(re.search(r"https://\S+/top-up", mail.text)[0])
+    page.context.clear_cookies()
+    me.click("Sign in with {provider}", provider="Test SSO")
+    site.shop.authenticate(page, email)
+    me.pay("234,567.89")
+    me.click("Edit")
+    me.field("Name, address and tax ID").fill(MARKUP)
+    me.confirm("Save")
+    me.inspect("top-up")
+
+    me.go("Home")
+    (tmp_path / "notes/deep").mkdir(parents=True)
+    (tmp_path / "notes/deep/more").write_text("+more")
+    me.upload(tile, "Or a whole directory", tmp_path / "notes")
+    me.act("Start", tile)
+    me.reaches("notebook", "running")
+    lease = page.request.get("/v1/workspaces/notebook").json()["last_lease"]
+    for path, content in [("result", b"forty-two"), ("notes/deep/more", b"+more"), (dataset.name, data)]:
+        assert content in page.request.get(f"/v1/leases/{lease}/files", params={"path": path}).body()
+    if not QUICK:
+        assert me.run_cell("!echo $(cat result notes/deep/more) *.bin") == f"forty-two+more {dataset.name}"
+        me.inspect("home")
+    me.act("Stop", tile)
+
+    me.go("Invoices")
+    me.main.get_by_role("link", name=re.compile(r"20\d\d")).first.click()
+    for text in (MARKUP, "¥50.00", "¥234,567.89", me.t("GPU time")):
+        expect(me.main).to_contain_text(text)
+
+
+@SLOW
+def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, visit, tmp_path):
+    admin, member = visit(), visit()
+    team, email = f"team-{admin.language}", f"colleague-{admin.language}@example.com"
+    site.shop.enter(admin.page, f"{team}@example.com", sign_up="true", language=admin.language)
+    admin.sees("Start Jupyter on {model}", model="H100")
+    admin.inspect("home-new")
+    admin.go("Members")
+    admin.click("Invite")
+    admin.field("Email address or sign-in name").fill(email)
+    admin.field("GPU limit").fill("0")
+    admin.field("Monthly budget in {currency}", currency="CNY").fill("¥123456")
+    admin.inspect("invite")
+    admin.click("Invite", admin.dialog)
+    expect(admin.dialog).to_contain_text("/v1/sign-in/oidc?tenant=")
+    admin.confirm("Close")
+    admin.inspect("members")
+
+    site.shop.enter(member.page, email, sign_up="true", language=member.language)
+    member.click("Invitations ({count})", count=1)
+    member.inspect("invitations")
+    member.click("Accept invitation")
+    expect(member.bar).to_contain_text(re.compile(f"{team}.* · {member.t('member')}"))
+    member.click("Start Jupyter on {model}", model="H100")
+    member.sees("This exceeds the member’s GPU limit. Stop a workload, or ask an administrator for more.")  # noqa: RUF001
+    failed = []
+    member.page.on("response", lambda response: response.status >= 400 and failed.append(response.url))
+    for link in member.page.get_by_role("navigation").get_by_role("link").all():
+        link.click()
+        expect(link).to_have_attribute("aria-current", "page")
+        expect(member.page.locator(".loading")).to_have_count(0)
+    assert [url for url in failed if "/v1/previews" not in url] == []
+
+    for who in (member, admin):
+        who.go("Secrets")
+        who.click("Set secret")
+        who.field("Name").fill("HF_TOKEN")
+        who.field("Value").fill("value")
+        who.confirm("Set secret")
+    admin.act("Share with team", admin.page.get_by_role("row").filter(has_text=team))
+    admin.inspect("secrets")
+    member.act("Share with team")
+    expect(member.page.get_by_role("row", name=member.t("shared with team"))).to_have_count(2)
+    member.act("Remove")
+    expect(member.page.get_by_role("row", name="HF_TOKEN")).to_have_count(1)
+
+    admin.go("Workspaces")
+    admin.click("Create workspace")
+    admin.field("Name").fill("common")
+    admin.confirm("Create workspace")
+    member.go("Workspaces")
+    member.sees("No workspaces yet.")
+    admin.page.get_by_role("link", name="common").click()
+    admin.act("Share with team")
+    admin.inspect("workspace-shared")
+    member.act("Stop")
+    member.reaches("common", "stopped")
+    expect(member.page.get_by_role("button", name=member.t("Delete"))).to_have_count(0)
+    member.click("Upload")
+    member.click("Upload", member.dialog)
+    member.sees("Choose files or a directory.")
+    member.inspect("upload")
+    (empty := tmp_path / "empty").touch()
+    member.field("Files").set_input_files(empty)
+    member.field("Target directory").fill("../../outside")
+    member.click("Upload", member.dialog)
+    expect(member.dialog.get_by_role("alert")).to_contain_text("has only /workspace")
+    member.confirm("Cancel")
+    member.click("Create volume")
+    member.field("Name").fill("data")
+    member.confirm("Create volume")
+    member.upload(member.page.get_by_role("row", name="data"), "Files", empty, "/new/place")
+    assert member.page.request.get("/v1/volumes/data/files?path=new/place/empty").ok
+    member.inspect("volumes")
+
+    admin.go("Members")
+    admin.act("Remove member", admin.page.get_by_role("row", name=email))
+    member.sees("Your session was revoked. Sign in again.")
+
+
+@SLOW
+def test_an_operator_requires_approval_and_sees_what_needs_attention(site, visit, request):
+    request.addfinalizer(lambda: site.shop.storefront(name="Example GPU", sign_up="open"))
+    operator, me = visit(), visit()
+    operator.page.request.post("/v1/session", headers={"authorization": f"Bearer {site.shop.operator.token}"})
+    operator.page.goto("/#/storefront")
+    operator.click("Edit")
+    operator.field("Business name").fill(MARKUP)
+    operator.field("Who can sign up").select_option("approval")
+    operator.inspect("storefront-edit")
+    operator.confirm("Save")
+    expect(operator.bar).not_to_contain_text("tok-")
+
+    me.page.goto("/")
+    me.sees("Sign in to {name}", name=MARKUP)
+    me.click("Sign up")
+    site.shop.authenticate(me.page, email := f"applicant-{me.language}@example.com")
+    me.sees("Your sign-up is waiting for approval. Sign in once the operator has approved it.")
+    me.inspect("pending")
+    operator.go("Home")
+    operator.inspect("operator-home")
+    operator.click("Sign-ups waiting for approval")
+    operator.sees("needs approval")
+    operator.inspect("storefront")
+    operator.act("Reject")
+    me.click("Sign in with {provider}", provider="Test SSO")
+    me.sees("The operator has declined your sign-up.")
+    site.smtp.sender_reply = "451 try later"
+    operator.act("Approve")
+    me.click("Sign in with {provider}", provider="Test SSO")
+    expect(me.bar).to_contain_text(email)
+
+    me.go("Top up")
+    me.check_out("10.001")
+    me.sees("The amount has too many decimals.")
+    me.check_out("10")
+    me.page.get_by_role("link", name="Back").click()
+    me.sees("The payment was cancelled.")
+    paid = site.stripe.complete(list(site.stripe.sessions)[-1])
+    paid["data"]["object"]["currency"] = "usd"
+    site.stripe.deliver(paid)
+    operator.go("Home")
+    operator.sees("Emails that cannot be delivered")
+    site.smtp.sender_reply = None
+    operator.click("Payments received but not credited")
+    expect(operator.main).to_contain_text("$10.00")
+    operator.inspect("payments")
+
+    me.page.get_by_role("button", name=re.compile("English|简体中文")).click()
+    wait(lambda: me.page.request.get("/v1/profile").json()["language"] != me.language, "the saved language")
