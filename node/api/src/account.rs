@@ -23,8 +23,10 @@ use holdfast_proto::billing::account::{AccountChange, Budget, Scope};
 use holdfast_proto::billing::ledger::Book;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::command::Command;
+use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::id::{ProjectId, RequestId, TenantId};
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::tenant::Role;
 use holdfast_proto::time::Timestamp;
 use holdfast_proto::version;
 use holdfast_storage::machine::billing::funds::Gauge;
@@ -44,7 +46,7 @@ use crate::read::{Reading, off_runtime};
     responses((status = 200, description = "Accounts", body = AccountList)))]
 pub(crate) async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     off_runtime(move || {
-        let accounts = views(&reading.state, reading.now, &|tenant| caller.sees(tenant))?;
+        let accounts = views_for(&caller, &reading, None)?;
         Ok(reading.answer(&AccountList { accounts }))
     })
     .await
@@ -56,12 +58,9 @@ pub(crate) async fn list(caller: Caller, reading: Reading) -> Result<Response, F
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The account", body = AccountView)))]
 pub(crate) async fn show(caller: Caller, reading: Reading, Path(tenant): Path<TenantId>) -> Result<Response, Failure> {
-    off_runtime(move || {
-        let chosen = |other: &TenantId| *other == tenant && caller.sees(other);
-        match views(&reading.state, reading.now, &chosen)?.first() {
-            Some(account) => Ok(reading.answer(account)),
-            None => Err(Failure::refused(Rejection::TenantUnknown { tenant }, None)),
-        }
+    off_runtime(move || match views_for(&caller, &reading, Some(&tenant))?.first() {
+        Some(account) => Ok(reading.answer(account)),
+        None => Err(Failure::refused(Rejection::TenantUnknown { tenant }, None)),
     })
     .await
 }
@@ -132,7 +131,11 @@ pub(crate) async fn remove_budget(
     params(("tenant" = String, Path, description = "Tenant name")),
     responses((status = 200, description = "Address set", body = Applied)))]
 pub(crate) async fn set_address(target: Target, Posted(order): Posted<AddressOrder>) -> Result<Response, Failure> {
-    target.change(AccountChange::Address(order.address)).await
+    if target.caller.role == Role::Operator {
+        return target.change(AccountChange::Address(order.address)).await;
+    }
+    let action = CustomerAction::SetAddress(target.tenant.clone(), order.address);
+    target.issue(crate::member::command(action)).await
 }
 
 /// The account that a request changes, and who sent the request.
@@ -210,7 +213,9 @@ pub(crate) fn views(
     let accounts = state.funds(now, chosen).into_iter().map(|(tenant, funds)| {
         let account = state.books.account(&tenant);
         let limits: Vec<_> = funds.gauges.iter().map(|gauge| limit(state, gauge)).collect();
-        let stopping = limits.iter().filter(|limit| limit.stop && limit.project.is_none());
+        let stopping = limits
+            .iter()
+            .filter(|limit| limit.stop && limit.project.is_none() && limit.user.is_none());
         let sums = drafts
             .get(&(tenant.clone(), currency.to_owned()))
             .map(|draft| draft.sums(currency));
@@ -231,6 +236,33 @@ pub(crate) fn views(
         }
     });
     Ok(accounts.collect())
+}
+
+/// Returns the accounts that a caller sees. A member gets the tenant's funds, with their own spending and budget.
+fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Result<Vec<AccountView>, Failure> {
+    let (state, now) = (&*reading.state, reading.now);
+    let chosen = |tenant: &TenantId| caller.sees_common(tenant) && only.is_none_or(|only| only == tenant);
+    let mut accounts = views(state, now, &chosen)?;
+    for account in accounts.iter_mut().filter(|_| caller.is_member()) {
+        let is_own = |user: Option<&str>| caller.acts_for(state, user);
+        account
+            .limits
+            .retain(|limit| limit.kind == SpendLimitKind::Funds || is_own(limit.user.as_deref()));
+        let runways = account.limits.iter().filter_map(|limit| limit.lasts_ms);
+        account.lasts_ms = runways.chain(account.lasts_ms).min();
+        let spent = crate::report::spent_by_user(state, now, &account.tenant)?;
+        account.spent_micros = state
+            .user_of(caller.token)
+            .and_then(|user| spent.get(user).copied())
+            .unwrap_or(0);
+        let running = state.live_leases().filter(|lease| {
+            lease.requested.tenant == account.tenant && lease.meter.runs() && is_own(state.owner_of(lease.id().index))
+        });
+        let rates = running.filter_map(|lease| Some(lease.meter.open?.micros_per_hour));
+        account.micros_per_hour = rates.fold(0, u64::saturating_add);
+        (account.billed_micros, account.address) = (None, String::new());
+    }
+    Ok(accounts)
 }
 
 fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {

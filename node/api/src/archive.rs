@@ -8,6 +8,7 @@ use holdfast_client::wire::bill::{Bill, BillLine};
 use holdfast_client::wire::lease::LeaseView;
 use holdfast_proto::condition;
 use holdfast_proto::event::{Event, EventRecord, LeaseRequested};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, LeaseId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::DEVICE_MILLI;
@@ -40,7 +41,7 @@ pub async fn find(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<A
 /// Like [`find`], but expired events are an error.
 pub(crate) async fn read(api: &Api, caller: &Caller, lease: LeaseId) -> Result<Option<Archived>, HistoryError> {
     let ended = api.parts().committed.ended_lease(lease).await?;
-    match ended.filter(|ended| caller.sees(&ended.tenant)) {
+    match ended.filter(|ended| caller.sees_lease(&api.parts().committed.state(), &ended.tenant, lease)) {
         Some(ended) => open(api, ended).await,
         None => Ok(None),
     }
@@ -69,7 +70,7 @@ pub async fn list(
     let kept = state.ended.first().map(|(end, _)| *end);
     let mut views = Vec::new();
     for ended in api.parts().committed.ended(only, kept, limit).await? {
-        if caller.sees(&ended.tenant)
+        if caller.sees_lease(state, &ended.tenant, ended.lease)
             && let Some(archived) = unless_expired(open(api, ended).await)?
         {
             views.push(archived.view(state));
@@ -119,9 +120,10 @@ impl Archived {
     /// The lease as clients see it.
     pub fn view(&self, state: &Machine) -> LeaseView {
         let (ended, requested) = (&self.ended, &self.requested);
+        let ownership = state.ownership(&Entity::Lease(ended.lease));
         LeaseView {
-            owner: None,
-            shared: false,
+            owner: ownership.owner.map(str::to_owned),
+            shared: ownership.is_shared,
             id: ended.lease,
             tenant: ended.tenant.clone(),
             project: ended.project.clone(),

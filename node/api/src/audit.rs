@@ -205,7 +205,7 @@ impl<'a> Search<'a> {
         } else {
             shown.retain(|record| !holdfast_client::history::is_periodic_save(&record.event));
         }
-        let sees_actor = caller.sees_all() || tenant.is_some_and(|tenant| caller.sees(tenant));
+        let sees_actor = caller.sees_all() || tenant.is_some_and(|tenant| caller.sees_common(tenant));
         let entry = |record: &Arc<EventRecord>| LogEntry {
             event: present(state, &without_secrets(record, Some(&caller).filter(|_| !is_audit))),
             actor: (actor.clone()).filter(|_| sees_actor && (record.request.is_some() || session.is_some())),

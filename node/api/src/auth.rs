@@ -6,6 +6,7 @@
 pub(crate) mod cookie;
 #[doc(hidden)]
 pub mod grant;
+mod owner;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub enum Needs {
     AnyToken,
     /// A token that may read: all but a subscriber's.
     Reads,
-    /// A tenant's or an operator's.
+    /// A tenant's or an operator's, or a member's where the route is open to members.
     Leases,
     /// All but a reader's: it may change what the cluster remembers of who reads its events.
     Subscribes,
@@ -65,7 +66,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    fn of(access: &Access) -> Self {
+    pub(crate) fn of(access: &Access) -> Self {
         Self {
             token: access.token.token,
             role: access.token.role,
@@ -89,8 +90,10 @@ impl Caller {
     }
 
     /// Whether the bearer sees what belongs to `tenant`.
+    ///
+    /// False for a member, who sees only a part of the tenant.
     pub fn sees(&self, tenant: &TenantId) -> bool {
-        self.sees_all() || self.tenant.as_ref() == Some(tenant)
+        !self.is_member() && self.sees_common(tenant)
     }
 
     /// The lease, unless it is not there or not the bearer's to see; the two look the same.
@@ -100,7 +103,7 @@ impl Caller {
             .leases
             .get(&lease)
             .map(AsRef::as_ref)
-            .filter(|found| self.sees(&found.requested.tenant))
+            .filter(|found| self.sees_lease(state, &found.requested.tenant, lease))
             .ok_or_else(|| Failure::refused(Rejection::LeaseUnknown { lease }, None))
     }
 
@@ -127,8 +130,8 @@ impl Caller {
             _ if self.role == Role::Metrics => needs == Needs::Everything,
             Needs::Nothing | Needs::AnyToken => true,
             Needs::Reads => self.role != Role::Subscriber,
-            Needs::Leases => matches!(self.role, Role::Operator | Role::Tenant),
-            Needs::Subscribes => self.role != Role::ReadOnly,
+            Needs::Leases => matches!(self.role, Role::Operator | Role::Tenant | Role::Member),
+            Needs::Subscribes => !matches!(self.role, Role::ReadOnly | Role::Member),
             Needs::Operator => self.role == Role::Operator,
             Needs::Everything | Needs::Fleet => self.sees_all(),
         }

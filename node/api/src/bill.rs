@@ -50,7 +50,7 @@ pub async fn bill(
         let state = state.clone();
         off_runtime(move || state.books.records_of(lease).map_err(unreadable)).await?
     };
-    records.retain(|record| caller.sees(record.tenant()));
+    records.retain(|record| caller.sees_lease(state, record.tenant(), lease));
     let is_complete = state.books.month().is_some() && !state.books.is_importing();
     let (mut bill, tenant) = match caller.lease(state, &id) {
         Ok(lease) => (from_state(lease, &reading), lease.requested.tenant.clone()),

@@ -33,7 +33,9 @@ use crate::read::Reading;
 use crate::{Api, archive};
 
 fn visible<'a>(state: &'a Machine, caller: &Caller, lease: LeaseId) -> Option<&'a CheckpointSet> {
-    state.checkpoints_of(lease).filter(|set| caller.sees(&set.tenant))
+    state
+        .checkpoints_of(lease)
+        .filter(|set| caller.sees_lease(state, &set.tenant, lease))
 }
 
 fn view(state: &Machine, checkpoint: &ShardedCheckpoint) -> CheckpointView {
@@ -231,8 +233,8 @@ pub(crate) async fn transfers(State(api): State<Api>, caller: Caller) -> Json<Tr
         Some(checkpoints) => checkpoints.transfers().await,
         None => Vec::new(),
     };
-    transfers.retain(|transfer| caller.sees(&transfer.tenant));
     let state = api.parts().committed.state();
+    transfers.retain(|transfer| caller.sees_lease(&state, &transfer.tenant, transfer.lease));
     let ids = transfers.iter().map(|transfer| transfer.lease);
     let volumes = ids
         .filter_map(|id| Some((id.to_string(), crate::volume::describe(&state, id)?)))

@@ -11,8 +11,9 @@ use holdfast_client::wire::problem::code;
 use holdfast_client::wire::{INDEX, REQUEST_ID};
 use holdfast_consensus::Outcome;
 use holdfast_proto::command::{Command, Envelope};
+use holdfast_proto::customer::CustomerAction;
 use holdfast_proto::event::Event;
-use holdfast_proto::id::RequestId;
+use holdfast_proto::id::{LeaseId, RequestId};
 use holdfast_proto::limits::COMMAND_BYTES_MAX;
 use holdfast_proto::origin;
 use holdfast_proto::setting::Setting;
@@ -106,7 +107,7 @@ pub async fn issue_many(
             continue;
         }
         // A tenant that chose its token's id could pass for a node, or for a forgotten token, in the audit log.
-        if matches!(command.split().0, Command::Set { setting } if matches!(**setting, Setting::OwnToken(_))) {
+        if matches!(command.split().0, Command::Set { setting } if creates_token(setting)) {
             ends.push(Err(Failure::bad_request("a tenant's token must be created over HTTP")));
             continue;
         }
@@ -123,10 +124,28 @@ pub async fn issue_many(
     let outcomes = tokio::time::timeout(parts.limits.propose_timeout, proposing).await;
     let mut outcomes = outcomes.unwrap_or_default().into_iter();
     let mut end = |request| match outcomes.next() {
-        Some(outcome) => ended(request, outcome),
+        Some(outcome) => ended(request, outcome).map(|done| without_colleagues(api, caller, done)),
         None => Err(Failure::unknown(request, LATE)),
     };
     ends.into_iter().map(|proposed| proposed.and_then(&mut end)).collect()
+}
+
+fn creates_token(setting: &Setting) -> bool {
+    match setting {
+        Setting::Customer(action) => matches!(**action, CustomerAction::MemberToken(..)),
+        other => matches!(other, Setting::OwnToken(_)),
+    }
+}
+
+/// An entry can also affect other leases. A member gets only the events of those that they may see.
+fn without_colleagues(api: &Api, caller: &Caller, mut done: Done) -> Done {
+    if caller.is_member() {
+        let state = api.parts().committed.state();
+        // This replica may not have applied the entry yet.
+        let is_visible = |id: LeaseId| id.index == done.index || caller.lease(&state, &id.to_string()).is_ok();
+        done.events.retain(|event| event.lease().is_some_and(is_visible));
+    }
+    done
 }
 
 /// Why an outcome is unknown when the propose timeout has passed.

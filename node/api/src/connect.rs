@@ -12,7 +12,6 @@ use holdfast_client::wire::job::{Control, Frame, NOT_STARTED};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::rejection::status_name;
 use holdfast_storage::machine::state::Lease;
-use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -22,6 +21,7 @@ use crate::auth::Caller;
 use crate::forward::{node_of, relay};
 use crate::problem::Failure;
 use crate::read::Reading;
+use crate::revocation::Subject;
 use crate::{Api, revocation};
 
 /// Time between two pings.
@@ -87,7 +87,7 @@ pub(crate) async fn connect(
     let slot = api.admit_stream(&caller.party())?;
     if node != api.parts().node {
         let peer = relay(&api, node, lease, request.uri(), request.headers()).await?;
-        return Ok(splice(api, caller, hyper::upgrade::on(request), peer, slot));
+        return Ok(splice(api, caller, request, peer, slot));
     }
     let own = api.clone();
     let work = move |input, output| async move { Ok(own.jobs()?.clone().connect(lease, input, output).await?) };
@@ -102,19 +102,21 @@ pub(crate) async fn accept<F: Future<Output = Result<u8, Failure>> + Send + 'sta
     slot: Slot,
     work: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F + Send + 'static,
 ) -> Result<Response, Failure> {
+    let subject = Subject::of(&request);
     let upgrade = WebSocketUpgrade::from_request_parts(&mut request.into_parts().0, &api).await;
     let upgrade = upgrade.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
     let upgrade = upgrade
         .max_message_size(MESSAGE_BYTES_MAX)
         .max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| async move {
-        serve(&api, &caller, socket, work).await;
+        serve(&api, &caller, &subject, socket, work).await;
         drop(slot);
     }))
 }
 
 /// Splices the client's connection to another node, which checks the caller's rights itself.
-pub(crate) fn splice(api: Api, caller: Caller, client: OnUpgrade, peer: reqwest::Response, slot: Slot) -> Response {
+pub(crate) fn splice(api: Api, caller: Caller, request: Request, peer: reqwest::Response, slot: Slot) -> Response {
+    let (subject, client) = (Subject::of(&request), hyper::upgrade::on(request));
     let mut response = peer.status().into_response();
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
         response
@@ -125,7 +127,7 @@ pub(crate) fn splice(api: Api, caller: Caller, client: OnUpgrade, peer: reqwest:
         if let (Ok(client), Ok(mut peer)) = tokio::join!(client, peer.upgrade()) {
             // The workload's node gets time to tell the client why, but may be cut off and not know of the revocation.
             let revoked = async {
-                revocation::ended(&api, &caller).await;
+                revocation::ended(&api, &caller, &subject).await;
                 tokio::time::sleep(2 * revocation::CHECK_EVERY).await;
             };
             let mut client = TokioIo::new(client);
@@ -143,6 +145,7 @@ pub(crate) fn splice(api: Api, caller: Caller, client: OnUpgrade, peer: reqwest:
 async fn serve<F: Future<Output = Result<u8, Failure>>>(
     api: &Api,
     caller: &Caller,
+    subject: &Subject,
     socket: WebSocket,
     work: impl FnOnce(mpsc::Receiver<Frame>, mpsc::Sender<Frame>) -> F,
 ) {
@@ -164,7 +167,7 @@ async fn serve<F: Future<Output = Result<u8, Failure>>>(
         let served = work(received, output.clone());
         let last = tokio::select! {
             served = served => served.map_or_else(|failure| Control::Error(failure.problem().detail.clone()), Control::Exit),
-            () = revocation::ended(api, caller) => Control::Error("the token was revoked or has expired".to_owned()),
+            reason = revocation::ended(api, caller, subject) => Control::Error(reason.to_owned()),
         };
         let _ = output.send(Frame::Control(last)).await;
         // The client closes first. Closing with its data unread would reset the connection and lose the last message.

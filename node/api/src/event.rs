@@ -9,6 +9,7 @@ pub mod channel;
 pub mod durable;
 mod far;
 pub mod filter;
+mod member;
 pub(crate) mod redact;
 pub mod ring;
 pub(crate) mod scan;
@@ -151,6 +152,7 @@ async fn subscribed(
     query: &EventQuery,
     wishes: &Wishes,
 ) -> Result<Subscribed, Failure> {
+    caller.reject_member()?;
     if *wishes != Wishes::default() {
         let detail = format!("subscription {name} has its own filter; omit the filter parameters");
         return Err(Failure::bad_request(detail));
@@ -268,13 +270,17 @@ async fn page(
         if page.end {
             break;
         }
+        let state = match filter.caller().is_member() {
+            true => member::state_at(api, filter.caller(), records.last().map(|last| last.cursor)).await,
+            false => reading.state.clone(),
+        };
         for record in &records {
             if passed.len() == limit {
                 break;
             }
             looked_at += 1;
             page.next = record.cursor;
-            if filter.passes(&reading.state, record) {
+            if filter.passes(&state, record) {
                 let redacted = redact::redacted(record, Some(filter.caller()));
                 passed.push(redacted.map_or_else(|| record.clone(), Arc::new));
             }

@@ -108,7 +108,9 @@ impl Download {
     /// The ranks of the last attempt. If that is unknown, those up to the highest that has outputs.
     fn ranks(&self, caller: &Caller, state: &Machine) -> Vec<u32> {
         let lease = caller.lease(state, &self.lease.to_string()).ok();
-        let set = state.checkpoints_of(self.lease).filter(|set| caller.sees(&set.tenant));
+        let set = state
+            .checkpoints_of(self.lease)
+            .filter(|set| caller.sees_lease(state, &set.tenant, self.lease));
         let recorded = set
             .and_then(|_| state.output_history(self.lease))
             .map(|history| history.ranks);
@@ -124,7 +126,7 @@ impl Download {
     fn outputs(&self, caller: &Caller, state: &Machine, rank: u32) -> Option<Outputs> {
         let set = state
             .checkpoints_of(self.lease)
-            .filter(|set| caller.sees(&set.tenant))?;
+            .filter(|set| caller.sees_lease(state, &set.tenant, self.lease))?;
         let shard = set.outputs.iter().find(|shard| shard.rank == rank)?;
         Some((set.tenant.clone(), shard.clone()))
     }

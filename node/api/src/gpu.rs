@@ -101,7 +101,7 @@ pub fn view(state: &Machine, slot: &Slot, caller: &Caller) -> GpuView {
     let node = state.nodes.get(&slot.node);
     let sees = |lease: &LeaseId| {
         let lease = state.leases.get(lease);
-        lease.is_some_and(|lease| caller.sees(&lease.requested.tenant))
+        lease.is_some_and(|lease| caller.sees_lease(state, &lease.requested.tenant, lease.id()))
     };
     let part = |sharer: &Sharer| PartView {
         milli: sharer.milli,

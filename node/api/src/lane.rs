@@ -81,7 +81,7 @@ impl LaneService {
                 if channel.sink.send(self.welcome()).await.is_ok() {
                     // Until then its commands are rejected with the reason; a closed channel leaves their outcome unknown.
                     let revoked = async {
-                        revocation::ended(&self.api, &caller).await;
+                        revocation::ended(&self.api, &caller, &revocation::Subject::default()).await;
                         tokio::time::sleep(self.api.limits().slow_after).await;
                     };
                     tokio::select! {

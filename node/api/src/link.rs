@@ -214,7 +214,12 @@ pub(crate) async fn service_ticket(
         name: name.parse()?,
     };
     let reading = fresh(&api).await?;
-    let Some(service) = reading.state.services.get(&name).filter(|_| caller.sees(&name.tenant)) else {
+    let Some(service) = reading
+        .state
+        .services
+        .get(&name)
+        .filter(|_| caller.sees_service(&reading.state, &name))
+    else {
         let service = name.to_string();
         return Err(Failure::refused(Rejection::ServiceUnknown { service }, None));
     };

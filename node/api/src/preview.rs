@@ -49,6 +49,7 @@ pub(crate) async fn preview_with_options(
     let mounts = crate::volume::take_mounts(
         &reading.state,
         &tenant,
+        reading.state.user_of(caller.token),
         &mut order,
         crate::volume::copied_root(&options),
     )?;

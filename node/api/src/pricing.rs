@@ -68,9 +68,9 @@ pub(crate) async fn show(caller: Caller, reading: Reading) -> Result<Response, F
 
 fn visible(policy: &Policy, caller: &Caller) -> Policy {
     let mut policy = policy.clone();
-    policy.discounts.retain(|tenant, _| caller.sees(tenant));
-    policy.tenant_tax.retain(|tenant, _| caller.sees(tenant));
-    policy.tenant_tax_ids.retain(|tenant, _| caller.sees(tenant));
+    policy.discounts.retain(|tenant, _| caller.sees_common(tenant));
+    policy.tenant_tax.retain(|tenant, _| caller.sees_common(tenant));
+    policy.tenant_tax_ids.retain(|tenant, _| caller.sees_common(tenant));
     policy.utc_offsets.clear();
     policy
 }

@@ -103,7 +103,7 @@ fn select(caller: &Caller, reading: &Reading, query: &ListQuery) -> Result<Page<
 fn tenants(state: &Machine, caller: &Caller, waits: &BTreeMap<&TenantId, u32>) -> Vec<QueueTenant> {
     let now = state.applied.stamp;
     let has = devices_of(state);
-    let all = state.tenants.keys().filter(|tenant| caller.sees(tenant));
+    let all = state.tenants.keys().filter(|tenant| caller.sees_common(tenant));
     let row = |tenant: &TenantId| QueueTenant {
         tenant: tenant.clone(),
         waiting: waits.get(tenant).copied().unwrap_or(0),

@@ -74,6 +74,7 @@ pub(crate) async fn quote_with_options(
     crate::volume::take_mounts(
         &reading.state,
         &tenant,
+        reading.state.user_of(caller.token),
         &mut order,
         crate::volume::copied_root(&options),
     )?;

@@ -210,8 +210,14 @@ fn not_free(order: &ReservationOrder, window: Window, instead: Instead) -> Rejec
     responses((status = 200, description = "Reservations", body = ReservationList)))]
 pub async fn list(caller: Caller, reading: Reading) -> Result<Response, Failure> {
     let state = &reading.state;
-    let seen = state.reservations.values().filter(|one| caller.sees(&one.made.tenant));
+    let seen = state
+        .reservations
+        .values()
+        .filter(|one| caller.sees_common(&one.made.tenant));
     let mut reservations: Vec<ReservationView> = seen.map(|one| view(state, one, reading.now)).collect();
+    for one in &mut reservations {
+        one.leases.retain(|id| caller.sees_lease(state, &one.tenant, *id));
+    }
     reservations.sort_by_key(|one| (one.from_ms, one.id));
     Ok(reading.answer(&ReservationList { reservations }))
 }

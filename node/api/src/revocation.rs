@@ -1,34 +1,74 @@
-//! Ends open streams when their token is revoked or expires.
+//! Ends open streams when their token is revoked or expires, or when sharing ends.
 
 use std::io;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
-use axum::extract::{Request, State};
+use axum::extract::{RawPathParams, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
+use holdfast_proto::fields::Entity;
+use holdfast_proto::volume::VolumeName;
 
 use crate::Api;
 use crate::auth::{Caller, holds_for, token_time};
+use crate::volume::kind_in;
 
 /// How often a silent stream checks its token. Waking every stream for every commit would cost more.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-fn is_valid(api: &Api, caller: &Caller) -> bool {
-    let parts = api.parts();
-    holds_for(&parts.committed.state(), caller, token_time(api)).is_some()
+/// The lease or volume that a member's request is about. The request ends when that is no longer shared.
+#[derive(Clone, Default)]
+pub(crate) struct Subject(Option<Entity>);
+
+impl Subject {
+    pub(crate) fn of(request: &Request) -> Self {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    fn parse(request: &Request, parameters: &RawPathParams) -> Option<Self> {
+        let member = request
+            .extensions()
+            .get::<Caller>()
+            .filter(|caller| caller.is_member())?;
+        Some(Self(Some(match parameters.iter().next()? {
+            ("lease", id) => Entity::Lease(id.parse().ok()?),
+            (_, name) => {
+                let kind = kind_in(request.uri().path())?;
+                Entity::Volume(VolumeName::new(member.tenant.as_ref()?, kind, &name.parse().ok()?))
+            }
+        })))
+    }
 }
 
-/// Completes when the caller's token is no longer valid.
-pub(crate) async fn ended(api: &Api, caller: &Caller) {
-    while is_valid(api, caller) {
-        tokio::time::sleep(CHECK_EVERY).await;
+pub(crate) const UNSHARED: &str = "it is no longer shared with you";
+
+fn check(api: &Api, caller: &Caller, subject: &Subject) -> Result<(), &'static str> {
+    let state = api.parts().committed.state();
+    holds_for(&state, caller, token_time(api)).ok_or("the token was revoked or has expired")?;
+    match &subject.0 {
+        // An import may be about to create it.
+        Some(Entity::Volume(name)) if state.volume(name).is_err() => Ok(()),
+        Some(entity) if !caller.is_admitted(&state, entity) => Err(UNSHARED),
+        _ => Ok(()),
+    }
+}
+
+/// Completes with the reason when the caller's token is no longer valid, or no longer admits to the subject.
+pub(crate) async fn ended(api: &Api, caller: &Caller, subject: &Subject) -> &'static str {
+    loop {
+        match check(api, caller, subject) {
+            Ok(()) => tokio::time::sleep(CHECK_EVERY).await,
+            Err(reason) => return reason,
+        }
     }
 }
 
 /// Aborts a streamed response, such as logs or a download, so that the client does not take it for complete.
-pub(crate) async fn guard(State(api): State<Api>, request: Request, next: Next) -> Response {
+pub(crate) async fn guard(State(api): State<Api>, path: RawPathParams, mut request: Request, next: Next) -> Response {
+    let subject = Subject::parse(&request, &path).unwrap_or_default();
+    request.extensions_mut().insert(subject.clone());
     // An event stream ends by itself, with a note that says why.
     let is_events = request.uri().path() == "/v1/events";
     let caller = request.extensions().get::<Caller>().filter(|_| !is_events).cloned();
@@ -37,20 +77,22 @@ pub(crate) async fn guard(State(api): State<Api>, request: Request, next: Next) 
         return response;
     };
     response.map(|body| {
-        let state = (body.into_data_stream(), api, caller);
-        Body::from_stream(stream::try_unfold(state, |(mut data, api, caller)| async move {
-            let next = tokio::select! {
-                biased;
-                next = data.next() => Some(next),
-                () = ended(&api, &caller) => None,
-            };
-            match next {
-                Some(None) => Ok(None),
-                Some(Some(bytes)) if is_valid(&api, &caller) => Ok(Some((bytes?, (data, api, caller)))),
-                _ => Err(axum::Error::new(io::Error::other(
-                    "the token was revoked or has expired",
-                ))),
-            }
-        }))
+        let state = (body.into_data_stream(), api, caller, subject);
+        Body::from_stream(stream::try_unfold(
+            state,
+            |(mut data, api, caller, subject)| async move {
+                let next = tokio::select! {
+                    biased;
+                    next = data.next() => Ok(next),
+                    reason = ended(&api, &caller, &subject) => Err(reason),
+                };
+                let denied = |reason| axum::Error::new(io::Error::other(reason));
+                let Some(bytes) = next.map_err(denied)? else {
+                    return Ok(None);
+                };
+                check(&api, &caller, &subject).map_err(denied)?;
+                Ok::<_, axum::Error>(Some((bytes?, (data, api, caller, subject))))
+            },
+        ))
     })
 }

@@ -352,14 +352,12 @@ pub fn router(api: &Api) -> Router {
     for route in table() {
         let (parameters, list) = (Arc::new(Parameters::of(&route)), route.list());
         let is_open = members::is_open(&route);
-        let mut serve = match list.filter(|list| !list.order.is_empty()) {
+        let serve = match list.filter(|list| !list.order.is_empty()) {
             Some(list) => route.serve.route_layer(from_fn_with_state(list, list::layer::page)),
             None => route.serve,
         };
-        if !is_open {
-            serve = serve.route_layer(from_fn(members::reject));
-        }
         let guarded = serve
+            .route_layer(from_fn_with_state(is_open, members::guard))
             .route_layer(from_fn_with_state((api.clone(), parameters), parameter::check))
             .route_layer(from_fn_with_state(api.clone(), crate::revocation::guard))
             .layer(from_fn_with_state((api.clone(), route.needs), require));

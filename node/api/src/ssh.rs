@@ -8,6 +8,7 @@ use axum::response::Response;
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::ssh::{SshKeyList, SshKeyOrder, SshKeyView, SshView};
 use holdfast_proto::command::Command;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Name, TenantId};
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::setting::Setting;
@@ -69,7 +70,7 @@ pub(crate) async fn show(reading: Reading) -> Response {
     reading.answer(&view)
 }
 
-fn view(name: &Name, stored: &SshKey, active: bool) -> SshKeyView {
+fn view(name: &Name, stored: &SshKey, owner: Option<&str>, active: bool) -> SshKeyView {
     let mut view = SshKeyView::default();
     (view.name, view.public_key) = (name.to_string(), stored.public_key().to_owned());
     (view.fingerprint, view.comment) = stored
@@ -79,6 +80,7 @@ fn view(name: &Name, stored: &SshKey, active: bool) -> SshKeyView {
         .unwrap_or_default();
     (view.token, view.person) = (stored.token, stored.person.clone());
     (view.created_ms, view.active) = (stored.created.0, active);
+    view.owner = owner.or(stored.person.as_deref()).map(str::to_owned);
     view
 }
 
@@ -96,7 +98,11 @@ pub(crate) async fn list(
     let (state, tenant, now) = (&reading.state, tenant_of(&caller, of.tenant)?, token_time(&api));
     let own = state.ssh_keys().filter(|(owner, ..)| **owner == tenant);
     let keys = own
-        .map(|(_, name, key)| view(name, key, state.ssh_key_token(&tenant, key, now).is_some()))
+        .map(|(_, name, key)| {
+            let owner = state.ownership(&Entity::SshKey(tenant.clone(), name.clone())).owner;
+            view(name, key, owner, state.ssh_key_token(&tenant, key, now).is_some())
+        })
+        .filter(|key| caller.acts_for(state, key.owner.as_deref()))
         .collect();
     Ok(reading.answer(&SshKeyList::new(tenant, keys)))
 }
@@ -140,7 +146,8 @@ pub(crate) async fn add(
     let applied = state
         .ssh_key(&tenant, &name)
         .filter(|_| state.applied.index >= done.index);
-    Ok(done.answer(StatusCode::OK, &view(&name, applied.unwrap_or(&stored), true)))
+    let shown = view(&name, applied.unwrap_or(&stored), state.user_of(caller.token), true);
+    Ok(done.answer(StatusCode::OK, &shown))
 }
 
 /// Removes an SSH key, and closes the connections that used it.

@@ -22,7 +22,7 @@ pub async fn state(State(api): State<Api>, caller: Caller, reading: Reading) -> 
     let leases = state
         .leases
         .values()
-        .filter(|lease| caller.sees(&lease.requested.tenant));
+        .filter(|lease| caller.sees_lease(state, &lease.requested.tenant, lease.id()));
     let view = StateView {
         index: state.applied.index,
         cursor: state.cluster.cursor,

@@ -62,9 +62,12 @@ pub(crate) async fn show(
     view.quota_bytes = state.storage_quota(&tenant);
     let own = state
         .checkpoint_sets()
-        .filter(|(id, set)| set.tenant == tenant && !set.is_empty() && state.volume_by_id(*id).is_none());
+        .filter(|(id, set)| set.tenant == tenant && !set.is_empty() && state.volume_by_id(*id).is_none())
+        .filter(|(id, _)| caller.sees_lease(state, &tenant, *id));
     view.volume_bytes = stored.volumes;
-    let volumes = state.volumes().filter(|volume| volume.name.tenant == tenant);
+    let volumes = state
+        .volumes()
+        .filter(|volume| volume.name.tenant == tenant && caller.sees_volume(state, volume.name));
     view.volumes.extend(volumes.map(|volume| VolumeStorage {
         kind: volume.name.kind,
         name: volume.name.name.clone(),
@@ -101,7 +104,8 @@ pub(crate) async fn delete_lease(
     let done = issue(&api, &caller, request, Command::ChangeCheckpoints { lease, change }).await?;
     let state = fresh(&api).await?.state;
     // No request can read the scratch of a lease that the state has forgotten.
-    let left = match state.leases.get(&lease).map(|found| found.requested.tenant.clone()) {
+    let tenant = state.leases.get(&lease).map(|found| found.requested.tenant.clone());
+    let left = match tenant.filter(|tenant| caller.sees_lease(&state, tenant, lease)) {
         Some(tenant) => delete_on_nodes(&api, &state, tenant, NodeFiles::Scratch, Some(lease)).await?,
         None => StorageDeleted::default(),
     };

@@ -92,7 +92,7 @@ fn watch(state: &Machine, slot: &Slot, caller: &Caller) -> Option<Watched> {
         false => state.holders(gpu).iter().find_map(|holder| {
             let lease = state.leases.get(&holder.lease)?;
             let placement = lease.placements().find(|placement| placement.epoch == holder.epoch)?;
-            let is_own = caller.sees(&lease.requested.tenant);
+            let is_own = caller.sees_lease(state, &lease.requested.tenant, lease.id());
             is_own.then_some((Some(holder.lease), placement.granted.0))
         })?,
     };

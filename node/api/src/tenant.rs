@@ -120,7 +120,7 @@ pub fn devices_of(state: &Machine) -> BTreeMap<&TenantId, u32> {
 
 /// The tenants that `caller` sees.
 pub fn views(state: &Machine, caller: &Caller) -> Vec<TenantView> {
-    let seen = state.tenants.iter().filter(|(name, _)| caller.sees(name));
+    let seen = state.tenants.iter().filter(|(name, _)| caller.sees_common(name));
     // One pass over all leases, however many tenants there are.
     let mut used: BTreeMap<&TenantId, Used> = BTreeMap::new();
     let has = devices_of(state);

@@ -6,6 +6,7 @@ mod client_events;
 pub(crate) mod client_lane;
 mod document;
 mod lists;
+mod members;
 mod past;
 mod requests;
 mod revocation;

@@ -2,7 +2,7 @@
 //!
 //! The one rule: a secret exists in the answer that makes its token and nowhere else; the log holds its digest.
 
-mod own;
+pub(crate) mod own;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -67,6 +67,10 @@ pub async fn create(
             };
             Ok(done.answer(StatusCode::CREATED, &answer))
         }
+        TokenOrder::Access { role: Role::Member, .. } if !caller.is_member() => {
+            let detail = "a member's token belongs to a user; create it with `holdfast member invite USER --token`";
+            Err(Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "out-of-range", detail))
+        }
         TokenOrder::Access { .. } if uses.is_some() => Err(Failure::bad_request("uses: applies only to join tokens")),
         TokenOrder::Access {
             role,
@@ -90,18 +94,21 @@ pub async fn create(
                 Role::Operator => Command::CreateAccessToken(access),
                 _ => own::create(&api, &caller, access, life_ms.map(Span))?,
             };
-            let done = issue(&api, &caller, request, command).await?;
-            let expires_ms = made(&done, token.id)?;
-            let answer = TokenMade {
-                id: token.id,
-                token: token.reveal().expose().clone(),
-                expires_ms,
-                join_line: None,
-                invitation: Some(crate::invitation::line(&api, Some(&token))),
-            };
-            Ok(done.answer(StatusCode::CREATED, &answer))
+            reveal(&api, &issue(&api, &caller, request, command).await?, &token)
         }
     }
+}
+
+/// Responds with a new access token's secret.
+pub(crate) fn reveal(api: &Api, done: &Done, token: &Bearer) -> Result<Response, Failure> {
+    let answer = TokenMade {
+        id: token.id,
+        token: token.reveal().expose().clone(),
+        expires_ms: made(done, token.id)?,
+        join_line: None,
+        invitation: Some(crate::invitation::line(api, Some(token))),
+    };
+    Ok(done.answer(StatusCode::CREATED, &answer))
 }
 
 /// When the token that was drawn here expires; fails when an earlier copy of the request made another one, whose secret is lost.
@@ -203,7 +210,7 @@ pub fn access_role_word(role: Role) -> &'static str {
 fn access(state: &Machine, access: &Access, now: u64) -> TokenView {
     let token = &access.token;
     TokenView {
-        owner: None,
+        owner: state.user_of(token.token).map(str::to_owned),
         id: token.token,
         kind: "access".to_owned(),
         role: access_role_word(token.role).to_owned(),

@@ -8,10 +8,11 @@ use futures_util::future::try_join_all;
 use holdfast_client::wire::lease::LeaseOrder;
 use holdfast_client::wire::options::LeaseOptions;
 use holdfast_client::wire::workspace::{SNAPSHOT_PENDING, WorkspaceStart};
-use holdfast_proto::fields::Fields;
+use holdfast_proto::fields::{Entity, Fields};
 use holdfast_proto::id::{LeaseId, Name, NodeId, RequestId, TenantId};
 use holdfast_proto::image::Image;
 use holdfast_proto::lease::{LeaseKind, Spread};
+use holdfast_proto::rejection::Rejection;
 use holdfast_proto::time::{Span, Timestamp};
 use holdfast_proto::volume::{Mount, Volume, VolumeAction, VolumeKind, VolumeName};
 use holdfast_storage::machine::State;
@@ -91,10 +92,40 @@ pub(crate) fn name_of(
     Ok(VolumeName::new(&tenant_of(caller, tenant)?, kind, &name.parse()?))
 }
 
+/// Returns the kind of volume that a request's path is about.
+pub(crate) fn kind_in(path: &str) -> Option<VolumeKind> {
+    match path.split('/').nth(2)? {
+        "workspaces" => Some(VolumeKind::Workspace),
+        "volumes" => Some(VolumeKind::Volume),
+        "saved-images" => Some(VolumeKind::Image),
+        _ => None,
+    }
+}
+
 pub(crate) fn find<'a>(state: &'a State, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
     state
         .volume(name)
         .map_err(|rejection| Failure::refused(rejection, None))
+}
+
+/// Like [`find`], but a colleague's private volume looks like none.
+pub(crate) fn find_for<'a>(state: &'a State, caller: &Caller, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
+    find_if(state, name, caller.sees_volume(state, name))
+}
+
+/// Finds a volume that a user's workloads may mount.
+fn find_usable<'a>(state: &'a State, user: Option<&str>, name: &VolumeName) -> Result<VolumeRef<'a>, Failure> {
+    let member = user.filter(|user| state.is_restricted(&name.tenant, user));
+    let ownership = state.ownership(&Entity::Volume(name.clone()));
+    find_if(state, name, member.is_none_or(|user| ownership.admits(user)))
+}
+
+fn find_if<'a>(state: &'a State, name: &VolumeName, is_visible: bool) -> Result<VolumeRef<'a>, Failure> {
+    if !is_visible {
+        let volume = Box::new(name.clone());
+        return Err(Failure::refused(Rejection::VolumeUnknown { volume }, None));
+    }
+    find(state, name)
 }
 
 pub(crate) async fn act(
@@ -149,7 +180,7 @@ pub(crate) async fn sync(
     name: &VolumeName,
 ) -> Result<Arc<State>, Failure> {
     let (reading, committed) = (fresh(api).await?, &api.parts().committed);
-    let (before, now) = (find(&reading.state, name)?, reading.now);
+    let (before, now) = (find_for(&reading.state, caller, name)?, reading.now);
     let step = Step::Snapshot(before.id()).of(request);
     // A rollback between two tries of one request is as new as one during a try.
     let is_retry = outcome(&reading.state, caller, step).is_some();
@@ -215,16 +246,21 @@ pub(crate) fn copied_root(options: &LeaseOptions) -> Option<Mount> {
     ))
 }
 
-/// A tenant's saved image takes precedence over the catalog and the registry.
-fn saved_root(state: &State, tenant: &TenantId, image: &Image) -> Option<Mount> {
+/// A tenant's saved image takes precedence over the catalog and the registry. A member's private one does so only for them,
+/// or it would replace a public image of its name for everybody.
+fn saved_root(state: &State, tenant: &TenantId, user: Option<&str>, image: &Image) -> Option<Mount> {
     let mount = Mount::new(VolumeKind::Image, image.name.parse().ok()?, String::new(), false);
-    (image.archive.is_none() && state.volume(&mount.of(tenant)).is_ok()).then_some(mount)
+    let ownership = state.ownership(&Entity::Volume(mount.of(tenant)));
+    let is_member = |user: Option<&str>| user.is_some_and(|user| state.is_restricted(tenant, user));
+    let applies = ownership.is_shared || ownership.owner == user || !(is_member(user) || is_member(ownership.owner));
+    (applies && image.archive.is_none() && state.volume(&mount.of(tenant)).is_ok()).then_some(mount)
 }
 
 /// Turns an order's saved image and named volumes into mounts, and gives it the image of its root.
 pub(crate) fn take_mounts(
     state: &State,
     tenant: &TenantId,
+    user: Option<&str>,
     order: &mut LeaseOrder,
     root: Option<Mount>,
 ) -> Result<Fields, Failure> {
@@ -234,9 +270,9 @@ pub(crate) fn take_mounts(
             root.name
         )));
     }
-    let mut mounts = Vec::from_iter(root.or_else(|| saved_root(state, tenant, order.job.image.as_ref()?)));
+    let mut mounts = Vec::from_iter(root.or_else(|| saved_root(state, tenant, user, order.job.image.as_ref()?)));
     if let Some(root) = mounts.first() {
-        order.job.image = find(state, &root.of(tenant))?.image();
+        order.job.image = find_usable(state, user, &root.of(tenant))?.image();
         if order
             .job
             .image
@@ -269,7 +305,7 @@ pub(crate) fn take_mounts(
             .writable
             .unwrap_or(!spans_nodes && order.kind != LeaseKind::Service);
         let mount = Mount::new(VolumeKind::Volume, name, named.target, writable);
-        find(state, &mount.of(tenant))?;
+        find_usable(state, user, &mount.of(tenant))?;
         if mounts.iter().any(|other| !other.is_root() && other.name == mount.name) {
             return Err(Failure::bad_request(format!(
                 "invalid field `job.volumes`: volume {} is mounted twice",

@@ -24,7 +24,7 @@ use crate::command::{Done, rehearse};
 use crate::connect::{accept, splice};
 use crate::problem::Failure;
 use crate::read::Reading;
-use crate::volume::{act, find, unsaved};
+use crate::volume::{act, find_for, unsaved};
 use crate::workspace::Target;
 use crate::{Api, worker};
 
@@ -58,7 +58,10 @@ pub(crate) async fn download(
     Target(name): Target,
     Query(query): Query<FileQuery>,
 ) -> Result<Response, Failure> {
-    let (slot, volume) = (api.admit_download(&caller.party())?, find(&reading.state, &name)?);
+    let (slot, volume) = (
+        api.admit_download(&caller.party())?,
+        find_for(&reading.state, &caller, &name)?,
+    );
     if let Some(id) = query.snapshot.filter(|id| volume.snapshot(*id).is_none()) {
         return Err(Failure::refused(
             volume.conflict(VolumeProblem::SnapshotUnknown(id)),
@@ -111,8 +114,11 @@ pub(crate) async fn import(
         // The node that has the client calls the volume by its ID, and commits what this one builds.
         let volume = state
             .volume_by_id(name.name.as_str().parse()?)
-            .filter(|volume| caller.sees(&volume.name.tenant));
-        let (volume, jobs) = (volume.map_or_else(|| find(state, &name), Ok)?.id(), api.jobs()?.clone());
+            .filter(|volume| caller.sees_volume(state, volume.name));
+        let (volume, jobs) = (
+            volume.map_or_else(|| find_for(state, &caller, &name), Ok)?.id(),
+            api.jobs()?.clone(),
+        );
         let build =
             move |input, output| async move { Ok(jobs.write_volume(volume, bytes, input, output).await.map(|()| 0)?) };
         return accept(api, caller, request, slot, build).await;
@@ -131,7 +137,7 @@ pub(crate) async fn import(
             };
             rehearse(&api, &caller, state, create.on(name.clone())).map(|()| None)?
         }
-        (_, false) => Some(find(state, &name)?),
+        (_, false) => Some(find_for(state, &caller, &name)?),
     };
     volume.map_or(Ok(()), |volume| check_writable(&api, &caller, state, volume))?;
     // A copy would silently give up the files that a lost node may still bring back.
@@ -148,7 +154,7 @@ pub(crate) async fn import(
     }
     if request.headers_mut().remove(FORWARDED).is_none() && !state.may_vote(api.parts().node) {
         let peer = worker::relay_upgrade(&api, request.uri(), request.headers()).await?;
-        return Ok(splice(api, caller, hyper::upgrade::on(request), peer, slot));
+        return Ok(splice(api, caller, request, peer, slot));
     }
     let (volume, headers) = (volume.map(VolumeRef::id), request.headers().clone());
     let import = Import {
@@ -192,7 +198,7 @@ fn check_writable(api: &Api, caller: &Caller, state: &Machine, volume: VolumeRef
     rehearse(api, caller, state, nothing.on(volume.name.clone())).map_err(|failure| {
         let writer = state
             .writer_of(volume)
-            .filter(|lease| lease.end_reason().is_none())
+            .filter(|lease| lease.end_reason().is_none() && caller.sees_lease(state, &volume.name.tenant, lease.id()))
             .map(|lease| lease.id());
         let mut mounts = writer.into_iter().flat_map(|lease| state.mounts_of(lease));
         match writer.zip(mounts.find(|mount| !mount.is_root() && mount.name == volume.name.name)) {

@@ -23,7 +23,7 @@ use crate::command::Done;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
-use crate::volume::{Defaults, act, find, name_of, sync};
+use crate::volume::{Defaults, act, find_for, kind_in, name_of, sync};
 
 /// What a request's path and `tenant` parameter name.
 pub(crate) struct Target(pub(crate) VolumeName);
@@ -45,11 +45,7 @@ impl FromRequestParts<Api> for Target {
             true => Query::<ReadQuery>::try_from_uri(&parts.uri)?.0.tenant,
             false => Query::<OfTenant>::try_from_uri(&parts.uri)?.0.tenant,
         };
-        let kind = match parts.uri.path().split('/').nth(2) {
-            Some("workspaces") => VolumeKind::Workspace,
-            Some("volumes") => VolumeKind::Volume,
-            _ => VolumeKind::Image,
-        };
+        let kind = kind_in(parts.uri.path()).unwrap_or(VolumeKind::Image);
         let path = Path::<Segments>::from_request_parts(parts, api).await;
         let path = path.map_err(|rejection| Failure::bad_request(rejection.body_text()))?;
         name_of(&Caller::from_request_parts(parts, api).await?, tenant, kind, &path.name).map(Self)
@@ -163,7 +159,7 @@ async fn copy(
         Some(_) => fresh(api).await?.state,
         None => sync(api, caller, request, &source).await?,
     };
-    let mut defaults = Defaults::of(find(&state, &source)?.record);
+    let mut defaults = Defaults::of(find_for(&state, caller, &source)?.record);
     if kind == VolumeKind::Image {
         defaults.start = WorkspaceStart::default();
     }
@@ -199,7 +195,7 @@ pub(crate) async fn show(
     reading: Reading,
     Target(name): Target,
 ) -> Result<Response, Failure> {
-    let volume = find(&reading.state, &name)?;
+    let volume = find_for(&reading.state, &caller, &name)?;
     Ok(reading.answer(&view::one(&api, &caller, &reading, volume).await))
 }
 
@@ -225,8 +221,8 @@ pub(crate) async fn delete(
         ("tenant" = Option<String>, Query, description = "The tenant, for an operator (default: `default`)"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "Snapshots", body = SnapshotList)))]
-pub(crate) async fn snapshots(reading: Reading, Target(name): Target) -> Result<Response, Failure> {
-    let volume = find(&reading.state, &name)?;
+pub(crate) async fn snapshots(caller: Caller, reading: Reading, Target(name): Target) -> Result<Response, Failure> {
+    let volume = find_for(&reading.state, &caller, &name)?;
     let all = volume.files.list.iter().rev();
     let snapshots = all.map(|one| view::snapshot(&reading.state, volume, one)).collect();
     Ok(reading.answer(&SnapshotList { snapshots }))

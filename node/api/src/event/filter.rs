@@ -143,7 +143,9 @@ impl Filter {
     /// Whether the subscriber is shown this event.
     pub fn passes(&mut self, state: &Machine, record: &EventRecord) -> bool {
         self.remember(&record.event);
-        self.may_see(state, record) && self.wants(state, record)
+        self.may_see(state, record)
+            && self.wants(state, record)
+            && (!self.caller.is_member() || super::member::sees(&self.caller, state, record))
     }
 
     fn may_see(&self, state: &Machine, record: &EventRecord) -> bool {
@@ -273,7 +275,7 @@ pub fn filter(caller: &Caller, wishes: &Wishes) -> Result<EventFilter, Failure> 
         .map(|text| kind(text).map(|(_, name)| name))
         .collect::<Result<_, _>>()?;
     let tenant: Option<TenantId> = wishes.tenant.as_deref().map(str::parse).transpose()?;
-    if let Some(tenant) = tenant.as_ref().filter(|tenant| !caller.sees(tenant)) {
+    if let Some(tenant) = tenant.as_ref().filter(|tenant| !caller.sees_common(tenant)) {
         return Err(Failure::not_allowed(format!(
             "this token cannot access tenant {tenant}"
         )));

@@ -53,7 +53,8 @@ pub(crate) fn redacted(record: &EventRecord, reader: Option<&Caller>) -> Option<
 
 /// Whether a reader may see the values of a tenant's environment variables.
 pub(crate) fn is_entitled(reader: &Caller, tenant: &TenantId) -> bool {
-    reader.role == Role::Operator || (reader.role == Role::Tenant && reader.tenant.as_ref() == Some(tenant))
+    // A member is shown only workloads in which they could open a shell.
+    matches!(reader.role, Role::Operator | Role::Tenant | Role::Member) && reader.sees_common(tenant)
 }
 
 pub(crate) fn redact(workload: &mut Workload) {

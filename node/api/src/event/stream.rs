@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::ring::Line;
-use super::{Filter, far};
+use super::{Filter, far, member};
 use crate::Api;
 use crate::auth::{holds_for, token_time};
 use crate::backend::HistoryError;
@@ -279,7 +279,8 @@ impl Feed {
         lines: &[Arc<Line>],
         place: Option<OwnedSemaphorePermit>,
     ) -> Result<bool, Stop> {
-        let state = self.api.parts().committed.state();
+        let last = lines.last().map(|line| line.record.cursor);
+        let state = member::state_at(&self.api, self.filter.caller(), last).await;
         // By the log's order, however late this subscriber reads: nothing behind its own revocation.
         let token = self.filter.caller().token;
         let revoked = |line: &Arc<Line>| line.record.event == Event::TokenRevoked { token };

@@ -47,6 +47,7 @@ pub struct ListQuery {
 pub(crate) struct Filter<'a> {
     query: &'a ListQuery,
     caller: &'a Caller,
+    state: &'a Machine,
     statuses: Vec<&'static str>,
     node: Option<NodeId>,
     /// Trimmed and in lower case.
@@ -54,7 +55,7 @@ pub(crate) struct Filter<'a> {
 }
 
 impl<'a> Filter<'a> {
-    pub(crate) fn new(query: &'a ListQuery, caller: &'a Caller, state: &Machine) -> Result<Self, Failure> {
+    pub(crate) fn new(query: &'a ListQuery, caller: &'a Caller, state: &'a Machine) -> Result<Self, Failure> {
         let wanted = |status: &&str| match &query.status {
             Some(listed) => listed.split(',').any(|one| one == *status) && (!query.ended || *status == "ended"),
             None => query.ended == (*status == "ended"),
@@ -62,6 +63,7 @@ impl<'a> Filter<'a> {
         Ok(Self {
             query,
             caller,
+            state,
             statuses: STATUSES.into_iter().filter(wanted).collect(),
             node: query.node.as_deref().map(|name| node::find(state, name)).transpose()?,
             search: query.search.as_deref().map(|text| text.trim().to_lowercase()),
@@ -82,6 +84,7 @@ impl<'a> Filter<'a> {
         ) && self.statuses.contains(&status_name(lease.status))
             && self.node.is_none_or(is_on)
             && self.passes_search(lease.id(), requested.label.as_ref())
+            && self.caller.sees_lease(self.state, &requested.tenant, lease.id())
     }
 
     fn passes_search(&self, id: LeaseId, name: Option<&Name>) -> bool {
@@ -99,7 +102,6 @@ impl<'a> Filter<'a> {
             && query.tenant.as_ref().is_none_or(|wanted| wanted == tenant)
             && query.since_ms.is_none_or(|since| at.0 >= since)
             && query.until_ms.is_none_or(|until| at.0 < until)
-            && self.caller.sees(tenant)
     }
 
     /// The archive does not record nodes.
@@ -235,6 +237,7 @@ impl Scan {
     fn add(&mut self, lease: &EndedLease, filter: &Filter<'_>, boundary: Cursor) {
         if filter.passes_request(&lease.tenant, &lease.project, &lease.label, lease.requested_at)
             && filter.passes_search(lease.lease, lease.label.as_ref())
+            && filter.caller.sees_lease(filter.state, &lease.tenant, lease.lease)
         {
             let key = match lease.end >= boundary {
                 true => Key::Recent(Reverse(lease.lease)),

@@ -198,7 +198,7 @@ pub(crate) struct UsageQuery {
         ("project" = Option<String>, Query, description = "Project (default: all that the token may see)"),
         ("month" = Option<String>, Query, description = "First month, such as 2027-01, `current` (default) or `last`"),
         ("through" = Option<String>, Query, description = "Last month (default: the first)"),
-        ("by" = Option<String>, Query, description = "Comma-separated groupings: month, tenant (default), project, model, plan, lease"),
+        ("by" = Option<String>, Query, description = "Comma-separated groupings: month, tenant (default), project, model, plan, lease, user"),
         ("format" = Option<String>, Query, description = "`json` (default), `table` or `csv`"),
         ("consistency" = Option<String>, Query, description = "`linearizable` (default) or `stale`")),
     responses((status = 200, description = "The usage",
@@ -225,7 +225,8 @@ pub(crate) async fn usage(
                 detail,
             ));
         }
-        let report = usage::report(&ledger, &scope, first..=last, &by)?;
+        let member = Some(&caller).filter(|caller| caller.is_member());
+        let report = usage::report(&ledger, &scope, first..=last, &by, member)?;
         let (format, text) = match query.format {
             ListFormat::Json => (Format::Json, json(&report)),
             ListFormat::Table => (Format::Table, usage::table(&report, &by)),

@@ -7,29 +7,34 @@ use holdfast_client::wire::report::{UsageReport, UsageRow};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind, Record, Subject};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::Month;
+use holdfast_proto::id::TenantId;
+use holdfast_proto::time::Timestamp;
+use holdfast_storage::machine::State;
 use holdfast_storage::machine::billing::tally::Tally;
 
 use super::ledger::{Ledger, Scope};
 use super::sheet;
 use super::sheet::Column::{self, Number, Text};
 use super::words::{self, amount, hours, optional};
+use crate::auth::Caller;
 use crate::problem::Failure;
 
 /// A grouping: its name, and an entry's value.
-pub(super) type Grouping = (&'static str, fn(&Entry) -> String);
+pub(super) type Grouping = (&'static str, fn(&Entry, Option<&str>) -> String);
 
-const GROUPINGS: [Grouping; 6] = [
-    ("month", |entry| entry.month.to_string()),
-    ("tenant", |entry| entry.item.tenant.to_string()),
-    ("project", |entry| optional(entry.item.project.as_ref())),
-    ("model", |entry| words::models(&entry.item.models)),
-    ("plan", |entry| words::plan(entry.item.plan).to_owned()),
-    ("lease", |entry| match entry.item.subject {
+const GROUPINGS: [Grouping; 7] = [
+    ("month", |entry, _| entry.month.to_string()),
+    ("tenant", |entry, _| entry.item.tenant.to_string()),
+    ("project", |entry, _| optional(entry.item.project.as_ref())),
+    ("model", |entry, _| words::models(&entry.item.models)),
+    ("plan", |entry, _| words::plan(entry.item.plan).to_owned()),
+    ("lease", |entry, _| match entry.item.subject {
         _ if let Some(volume) = entry.item.volume() => volume.to_string(),
         Subject::Lease(lease) => lease.to_string(),
         Subject::Reservation(reservation) => reservation.to_string(),
         Subject::Account => String::new(),
     }),
+    ("user", |_, user| user.unwrap_or_default().to_owned()),
 ];
 
 /// Returns the names of all groupings with a separator between them.
@@ -117,13 +122,31 @@ pub(super) fn report(
     scope: &Scope,
     months: RangeInclusive<Month>,
     by: &[Grouping],
+    member: Option<&Caller>,
 ) -> Result<UsageReport, Failure> {
     let books = &ledger.state.books;
     let billed = books.statements().map(|(month, ..)| month).chain([ledger.month]);
     let mut groups: BTreeMap<(Vec<String>, String), UsageRow> = BTreeMap::new();
     for month in billed.filter(|month| months.contains(month)).collect::<BTreeSet<_>>() {
+        // The state forgets owners when a month closes, and the ledger records them after the month's entries.
+        let mut owners = BTreeMap::new();
+        if books.is_closed(month) && (member.is_some() || by.iter().any(|(name, _)| *name == "user")) {
+            ledger.visit(month, scope, |record| {
+                if let Record::Owner(owner) = record {
+                    owners.insert(owner.index, owner.user);
+                }
+            })?;
+        }
+        let owner_of = |index| owners.get(&index).map(String::as_str).or(ledger.state.owner_of(index));
         net_lines(ledger, month, scope, |entry| {
-            let (values, usage) = (by.iter().map(|(_, value)| value(&entry)).collect(), usage_of(&entry));
+            let user = entry.item.subject.index().and_then(owner_of);
+            if member.is_some_and(|member| !member.acts_for(ledger.state, user)) {
+                return;
+            }
+            let (values, usage) = (
+                by.iter().map(|(_, value)| value(&entry, user)).collect(),
+                usage_of(&entry),
+            );
             add(groups.entry((values, entry.item.currency)).or_default(), &usage);
         })?;
     }
@@ -138,6 +161,26 @@ pub(super) fn report(
         is_final: books.is_closed(*months.end()),
         rows: rows.collect(),
     })
+}
+
+/// Returns what each user of a tenant has spent in the open month, as budgets count it. Blocks on the disk.
+pub(crate) fn spent_by_user(
+    state: &State,
+    now: Timestamp,
+    tenant: &TenantId,
+) -> Result<BTreeMap<String, i64>, Failure> {
+    let (ledger, currency) = (Ledger::open(state, now)?, state.currency(state.cluster.tariff));
+    let (tenant, project, mut spent) = (Some(tenant.clone()), None, BTreeMap::<String, i64>::new());
+    ledger.visit(ledger.month, &Scope { tenant, project }, |record| {
+        if let Record::Entry(entry) = record
+            && entry.item.currency == currency
+            && let Some(user) = entry.item.subject.index().and_then(|index| state.owner_of(index))
+        {
+            let sum = spent.entry(user.to_owned()).or_default();
+            *sum = sum.saturating_add(entry.amount_micros);
+        }
+    })?;
+    Ok(spent)
 }
 
 fn columns(by: &[Grouping], figures: [&'static str; 3]) -> Vec<Column<'static>> {

@@ -220,6 +220,8 @@ fn cluster_rules() -> Vec<Rule> {
         ("LimitsOrder", "priority_max", range(0, u8::MAX)),
         ("CreditLimitOrder BudgetOrder", "amount_micros", range(0, CAP_MICROS_MAX)),
         ("AddressOrder", "address", json!({ "maxLength": TEXT_BYTES_MAX, "pattern": r"^[^\x00-\x09\x0b-\x1f\x7f-\x9f]*$" })),
+        ("MemberOrder", "budget_micros", range(0, CAP_MICROS_MAX)),
+        ("MemberOrder", "devices_max", range(0, u32::MAX)),
         ("TransactionOrder", "amount_micros", range(1, CAP_MICROS_MAX)),
         ("TransactionOrder", "currency", json!({ "pattern": "^[A-Z]{3}$" })),
         ("TransactionOrder", "reference note", text()),

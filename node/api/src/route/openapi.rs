@@ -153,7 +153,7 @@ fn documented(route: Route) -> (String, HttpMethod, Operation) {
     (route.path, route.method, operation)
 }
 
-fn verb(method: &HttpMethod) -> &'static str {
+pub(super) fn verb(method: &HttpMethod) -> &'static str {
     match method {
         HttpMethod::Post => "post",
         HttpMethod::Put => "put",

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_client::segment;
 use holdfast_client::wire::service::{DecisionView, InstanceView, KeyView, MinuteView, ServiceView};
 use holdfast_gateway::link::service_label;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::NodeId;
 use holdfast_proto::node::NodeStatus;
 use holdfast_proto::service::{InstanceTemplate, Service, ServiceName, Traffic, latency_quantile};
@@ -60,18 +61,11 @@ pub(super) fn of(
         .filter(|member| member.phase() == Phase::Ready)
         .count() as u32;
     let (cost_micros, micros_per_hour) = state.service_cost(service, reading.now);
-    let decisions = service
-        .decisions
-        .iter()
-        .cloned()
-        .map(|(at, instances, reason)| DecisionView {
-            at_ms: at.0,
-            instances,
-            reason,
-        });
+    let entity = Entity::Service(name.tenant.clone(), name.name.clone());
+    let ownership = state.ownership(&entity);
     Some(ServiceView {
-        owner: None,
-        shared: false,
+        owner: ownership.owner.map(str::to_owned),
+        shared: ownership.is_shared,
         name: name.name.clone(),
         tenant: name.tenant.clone(),
         project: service.project.clone(),
@@ -97,8 +91,8 @@ pub(super) fn of(
             .instances(service)
             .map(|member| instance(state, &member))
             .collect(),
-        decisions: decisions.collect(),
-        keys: keys(service),
+        decisions: decisions(service),
+        keys: keys(state, &entity, service),
         usage: service.traffic.total,
         minutes: Vec::new(),
         currency: currency_of(state, state.cluster.tariff),
@@ -107,9 +101,20 @@ pub(super) fn of(
     })
 }
 
-fn keys(service: &Service) -> Vec<KeyView> {
+fn decisions(service: &Service) -> Vec<DecisionView> {
+    let all = service.decisions.iter().cloned();
+    all.map(|(at, instances, reason)| DecisionView {
+        at_ms: at.0,
+        instances,
+        reason,
+    })
+    .collect()
+}
+
+fn keys(state: &State, entity: &Entity, service: &Service) -> Vec<KeyView> {
+    let owners = state.fields_of(entity).key_owners.as_deref().unwrap_or_default();
     let keys = service.keys.iter().map(|(id, key)| KeyView {
-        owner: None,
+        owner: owners.iter().find(|(of, _)| of == id).map(|(_, user)| user.clone()),
         id: *id,
         note: key.note.clone(),
         created_ms: key.created.0,

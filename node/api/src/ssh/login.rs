@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use holdfast_client::connection;
 use holdfast_client::wire::job::{Control, Frame};
 use holdfast_proto::billing::account::Status;
-use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId, TokenId};
+use holdfast_proto::id::{LeaseId, Name, NodeId, TenantId};
 use holdfast_proto::lease::LeaseStatus;
 use holdfast_proto::limits::NAME_BYTES_MAX;
 use holdfast_proto::rejection::status_name;
@@ -22,7 +22,7 @@ use holdfast_storage::machine::state::Lease;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::admission::{Party, Slot};
-use crate::auth::{grant, token_time};
+use crate::auth::{Caller, grant, token_time};
 use crate::problem::Failure;
 use crate::{Api, forward, read, revocation};
 
@@ -92,8 +92,10 @@ impl Cluster for Api {
 }
 
 /// Finds a tenant's workspace, or its live lease with this ID or name.
-fn find_lease<'a>(state: &'a State, tenant: &TenantId, name: &Name) -> Result<&'a Lease, String> {
-    if let Ok(workspace) = state.volume(&VolumeName::new(tenant, VolumeKind::Workspace, name)) {
+fn find_lease<'a>(state: &'a State, caller: &Caller, tenant: &TenantId, name: &Name) -> Result<&'a Lease, String> {
+    if let Ok(workspace) = state.volume(&VolumeName::new(tenant, VolumeKind::Workspace, name))
+        && caller.sees_volume(state, workspace.name)
+    {
         let lease = state
             .writer_of(workspace)
             .filter(|lease| !matches!(lease.status, LeaseStatus::Ending(_)));
@@ -102,7 +104,9 @@ fn find_lease<'a>(state: &'a State, tenant: &TenantId, name: &Name) -> Result<&'
     }
     let id = name.as_str().parse::<LeaseId>().ok();
     let mut found = state.live_leases().filter(|lease| {
-        lease.requested.tenant == *tenant && (Some(lease.id()) == id || lease.requested.label.as_ref() == Some(name))
+        lease.requested.tenant == *tenant
+            && (Some(lease.id()) == id || lease.requested.label.as_ref() == Some(name))
+            && caller.sees_lease(state, tenant, lease.id())
     });
     match (found.next(), found.next()) {
         (Some(lease), None) => Ok(lease),
@@ -118,7 +122,7 @@ fn find_lease<'a>(state: &'a State, tenant: &TenantId, name: &Name) -> Result<&'
 
 impl KeyLogin {
     /// Returns the token whose rights the key has now.
-    fn token(&self) -> Result<TokenId, String> {
+    fn caller(&self) -> Result<Caller, String> {
         self.slot.as_ref()?;
         let (state, Self { tenant, name, .. }) = (self.api.parts().committed.state(), self);
         if state.books.account(tenant).status != Status::Active {
@@ -128,12 +132,12 @@ impl KeyLogin {
         let key = key.ok_or_else(|| format!("SSH key {name} was removed"))?;
         let token = state
             .ssh_key_token(tenant, key, token_time(&self.api))
-            .map(|access| access.token.token);
+            .map(|access| Caller::of(access));
         token.ok_or_else(|| format!("the token of SSH key {name} was revoked or has expired"))
     }
 
     /// Each channel resolves its target again, so a tunnel follows a workspace that moves.
-    fn target(&self) -> Result<(LeaseId, u32, NodeId), String> {
+    fn target(&self, caller: &Caller) -> Result<(LeaseId, u32, NodeId), String> {
         let parsed = match self.user.split('+').collect::<Vec<_>>()[..] {
             [name] if self.tenant.as_str() == DEFAULT_TENANT => name.parse::<Name>().ok().zip(Some(0)),
             [name, _] => name.parse().ok().zip(Some(0)),
@@ -143,7 +147,7 @@ impl KeyLogin {
         let (name, rank) = parsed
             .ok_or("the user name must be NAME+TENANT or NAME+TENANT+RANK, with a workspace's or lease's name")?;
         let state = self.api.parts().committed.state();
-        let lease = find_lease(&state, &self.tenant, &name)?;
+        let lease = find_lease(&state, caller, &self.tenant, &name)?;
         if lease.status != LeaseStatus::Active {
             return Err(format!(
                 "{name} is {}, not running; see `holdfast why {}`",
@@ -158,7 +162,29 @@ impl KeyLogin {
         let (api, party) = (&self.api, Party::Tenant(self.tenant.clone()));
         drop(api.admit_requests(&party, 1).map_err(detail)?);
         let _slot = api.admit_stream(&party).map_err(detail)?;
-        let (token, (lease, rank, node)) = (self.token()?, self.target()?);
+        let caller = self.caller()?;
+        let target = self.target(&caller)?;
+        let unshared = async {
+            // The key may pass to a newer token of its person. `ended` closes the connection when it has none.
+            let is_denied = |caller: Caller| !caller.sees_lease(&api.parts().committed.state(), &self.tenant, target.0);
+            while !self.caller().is_ok_and(is_denied) {
+                tokio::time::sleep(revocation::CHECK_EVERY).await;
+            }
+        };
+        tokio::select! {
+            served = self.attach(&caller, target, input, output) => served,
+            () = unshared => Err(revocation::UNSHARED.to_owned()),
+        }
+    }
+
+    async fn attach(
+        &self,
+        caller: &Caller,
+        (lease, rank, node): (LeaseId, u32, NodeId),
+        input: Receiver<Frame>,
+        output: Sender<Frame>,
+    ) -> Result<u8, String> {
+        let (api, token) = (&self.api, caller.token);
         if node == api.parts().node {
             let served = async { api.jobs()?.clone().connect(lease, input, output).await };
             return served.await.map_err(|error| error.to_string());
@@ -214,7 +240,7 @@ impl Login for KeyLogin {
     fn ended(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             loop {
-                match self.token() {
+                match self.caller() {
                     Ok(_) => tokio::time::sleep(revocation::CHECK_EVERY).await,
                     Err(reason) => return reason,
                 }

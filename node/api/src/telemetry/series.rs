@@ -87,7 +87,9 @@ pub(crate) async fn of_lease(
     let (state, log) = (&reading.state, &*api.parts().committed);
     if let Err(unknown) = caller.lease(state, &id) {
         let ended = log.ended_lease(lease).await?;
-        ended.filter(|ended| caller.sees(&ended.tenant)).ok_or(unknown)?;
+        ended
+            .filter(|ended| caller.sees_lease(state, &ended.tenant, lease))
+            .ok_or(unknown)?;
     }
     let (mut holdings, now_ms) = (holding::all(log, state, lease).await?, peer::cluster_ms(&api));
     let start = holdings.iter().map(|held| held.from_ms).min().unwrap_or(now_ms);

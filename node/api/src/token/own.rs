@@ -18,16 +18,28 @@ pub(super) const ROLES: &str =
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
 /// Fills in the caller's tenant, project and longest life where the request left them out.
-pub(super) fn create(
+pub(super) fn create(api: &Api, caller: &Caller, token: AccessToken, life: Option<Span>) -> Result<Command, Failure> {
+    match (caller.is_member(), token.role) {
+        (true, Role::Member) | (false, Role::Tenant | Role::ReadOnly | Role::Subscriber) => {}
+        (true, _) => {
+            return Err(Failure::not_allowed(
+                "permission denied: a member can create only tokens with the role member",
+            ));
+        }
+        (false, _) => return Err(Failure::not_allowed(ROLES)),
+    }
+    let setting = Box::new(Setting::OwnToken(bounded(api, caller, token, life)?));
+    Ok(Command::Set { setting })
+}
+
+/// Limits a new token to its creator's tenant, project and lifetime.
+pub(crate) fn bounded(
     api: &Api,
     caller: &Caller,
     mut token: AccessToken,
     life: Option<Span>,
-) -> Result<Command, Failure> {
+) -> Result<AccessToken, Failure> {
     let state = api.parts().committed.state();
-    if !matches!(token.role, Role::Tenant | Role::ReadOnly | Role::Subscriber) {
-        return Err(Failure::not_allowed(ROLES));
-    }
     if let Some(parent) = state.parent_of(caller.token) {
         return Err(Failure::not_allowed(format!(
             "permission denied: this token was created by {parent} and cannot create others; sign in, or use a token from an operator"
@@ -55,8 +67,7 @@ pub(super) fn create(
             format!("over by {latest}, when the creating token expires"),
         ));
     }
-    let setting = Box::new(Setting::OwnToken(token));
-    Ok(Command::Set { setting })
+    Ok(token)
 }
 
 fn too_long(life: Option<Span>, allowed: String) -> Failure {

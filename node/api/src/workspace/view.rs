@@ -8,6 +8,7 @@ use holdfast_client::wire::lease::{LeaseOrder, LeaseView};
 use holdfast_client::wire::options::LeaseRequest;
 use holdfast_client::wire::workspace::{RollbackView, SnapshotView, VolumeState, VolumeView};
 use holdfast_proto::checkpoint::ShardedCheckpoint;
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::lease::{EndReason, LeaseStatus};
 use holdfast_proto::node::{NodeRole, NodeStatus};
@@ -48,8 +49,9 @@ impl<'a> Usage<'a> {
 }
 
 pub(super) fn all(api: &Api, caller: &Caller, reading: &Reading, kind: VolumeKind) -> Vec<VolumeView> {
-    let usage = Usage::of(&reading.state, &|tenant| caller.sees(tenant));
-    let is_listed = |volume: &VolumeRef<'_>| volume.name.kind == kind && caller.sees(&volume.name.tenant);
+    let usage = Usage::of(&reading.state, &|tenant| caller.sees_common(tenant));
+    let is_listed =
+        |volume: &VolumeRef<'_>| volume.name.kind == kind && caller.sees_volume(&reading.state, volume.name);
     let listed = reading.state.volumes().filter(is_listed);
     listed
         .map(|volume| build(api, caller, reading, &usage, volume))
@@ -85,16 +87,15 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
     if !is_entitled(caller, &name.tenant) {
         redact_start(&mut start);
     }
-    let last = status.writer.and_then(|id| state.leases.get(&id));
+    let ownership = state.ownership(&Entity::Volume(name.clone()));
+    // Private leases mount shared volumes too.
+    let is_visible = |id: &LeaseId| caller.sees_lease(state, &name.tenant, *id);
+    let last = status.writer.filter(is_visible).and_then(|id| state.leases.get(&id));
     let lease = last.map(|last| lease::view(state, last, reading.now));
     let own = lease.as_ref().filter(|_| is_workspace);
     let readers = usage.readers.get(&volume.id()).cloned().unwrap_or_default();
     let unsaved = unsaved(state, volume, reading.now);
     let archive_bytes: u64 = files.uploads.iter().map(|archive| archive.bytes).sum();
-    let recovered = files
-        .list
-        .iter()
-        .filter(|one| one.name == RECOVERED && Some(one.id) != status.head);
     let links = next
         .as_ref()
         .map(|next| link::of_workspace(api, state, volume, &next.options));
@@ -104,15 +105,15 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         .filter(|_| is_workspace)
         .map(|why| format!("preempted: {why}"));
     let mut view = VolumeView {
-        owner: None,
-        shared: false,
+        owner: ownership.owner.map(str::to_owned),
+        shared: ownership.is_shared,
         name: name.name.clone(),
         tenant: name.tenant.clone(),
         kind: name.kind,
         state: state_of(state, volume, unsaved.is_some(), !readers.is_empty()),
         created_ms: record.created.0,
         image: record.image.as_ref().map(|image| image.name.clone()),
-        last_lease: status.writer,
+        last_lease: status.writer.filter(is_visible),
         gpus: gpus(state, own, next.as_ref().map(|next| &next.order)),
         stopped_because: preempted.or_else(|| stopped_because(state, own?)),
         lease,
@@ -120,8 +121,10 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         ssh: is_workspace
             .then(|| crate::ssh::command(state, &name.tenant, &name.name))
             .flatten(),
-        links: links.unwrap_or_default(),
-        readers,
+        links: links
+            .filter(|_| is_workspace || !caller.is_member())
+            .unwrap_or_default(),
+        readers: readers.into_iter().filter(is_visible).collect(),
         bytes: volume.head().map_or(0, |shard| shard.bytes),
         billed_bytes: state.snapshot_bytes(files).saturating_add(archive_bytes),
         snapshot: status
@@ -130,12 +133,8 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
         saved_ms: status.saved.0,
         dirty_on: status.dirty.map(|copy| node_name(state, copy.node)),
         unsaved,
-        rollback: status.rollback.map(|lost| RollbackView {
-            node: node_name(state, lost.node),
-            at_ms: lost.at.0,
-            files_from_ms: lost.files_from.0,
-        }),
-        recovered: recovered.map(|one| one.id).collect(),
+        rollback: rollback(state, volume),
+        recovered: recovered(volume),
         over_quota: usage.over_quota.contains(&name.tenant),
         deleted_at_ms: status.unpaid.as_ref().map(|unpaid| unpaid.deadline.0),
         mirror: record.mirror.clone(),
@@ -145,6 +144,21 @@ fn build(api: &Api, caller: &Caller, reading: &Reading, usage: &Usage<'_>, volum
     };
     view.warnings = warnings(state, volume, &view);
     view
+}
+
+fn recovered(volume: VolumeRef<'_>) -> Vec<u64> {
+    let all = volume.files.list.iter().filter(|one| one.name == RECOVERED);
+    all.map(|one| one.id)
+        .filter(|id| Some(*id) != volume.status.head)
+        .collect()
+}
+
+fn rollback(state: &State, volume: VolumeRef<'_>) -> Option<RollbackView> {
+    volume.status.rollback.map(|lost| RollbackView {
+        node: node_name(state, lost.node),
+        at_ms: lost.at.0,
+        files_from_ms: lost.files_from.0,
+    })
 }
 
 fn state_of(state: &State, volume: VolumeRef<'_>, is_unsaved: bool, is_read: bool) -> VolumeState {

@@ -1,0 +1,56 @@
+//! What a caller may use within a tenant.
+
+use holdfast_proto::customer::CustomerProblem;
+use holdfast_proto::fields::Entity;
+use holdfast_proto::id::{LeaseId, TenantId};
+use holdfast_proto::service::ServiceName;
+use holdfast_proto::tenant::Role;
+use holdfast_proto::volume::VolumeName;
+use holdfast_storage::machine::State;
+
+use super::Caller;
+use crate::problem::Failure;
+
+impl Caller {
+    pub(crate) fn is_member(&self) -> bool {
+        self.role == Role::Member
+    }
+
+    pub(crate) fn reject_member(&self) -> Result<(), Failure> {
+        match self.is_member() {
+            true => Err(Failure::refused(CustomerProblem::AdministratorOnly.into(), None)),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether it may see what all of a tenant's users have in common, such as the quota, prices and balance.
+    pub(crate) fn sees_common(&self, tenant: &TenantId) -> bool {
+        self.sees_all() || self.tenant.as_ref() == Some(tenant)
+    }
+
+    /// Whether it has an owner's rights over something of its tenant. Only members are limited.
+    pub(crate) fn acts_for(&self, state: &State, owner: Option<&str>) -> bool {
+        !self.is_member() || (owner.is_some() && owner == state.user_of(self.token))
+    }
+
+    /// Whether it may use an entity that is known to be its tenant's.
+    pub(crate) fn is_admitted(&self, state: &State, entity: &Entity) -> bool {
+        !self.is_member()
+            || state
+                .user_of(self.token)
+                .is_some_and(|user| state.ownership(entity).admits(user))
+    }
+
+    /// The lease may have left the state, or be a volume's ID.
+    pub(crate) fn sees_lease(&self, state: &State, tenant: &TenantId, lease: LeaseId) -> bool {
+        self.sees_common(tenant) && self.is_admitted(state, &Entity::Lease(lease))
+    }
+
+    pub(crate) fn sees_volume(&self, state: &State, name: &VolumeName) -> bool {
+        self.sees_common(&name.tenant) && self.is_admitted(state, &Entity::Volume(name.clone()))
+    }
+
+    pub(crate) fn sees_service(&self, state: &State, ServiceName { tenant, name }: &ServiceName) -> bool {
+        self.sees_common(tenant) && self.is_admitted(state, &Entity::Service(tenant.clone(), name.clone()))
+    }
+}

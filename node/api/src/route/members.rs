@@ -1,0 +1,89 @@
+//! The routes that members may call. Every other route that takes a token rejects them.
+//!
+//! Before a route is listed here, its handler must limit what it reads to the caller's own and shared resources. The state machine
+//! checks only commands.
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+
+use super::Route;
+use super::openapi::verb;
+use crate::auth::Caller;
+use crate::problem::Failure;
+
+/// Methods, and paths below `/v1/`. Those of workspaces also stand for volumes and saved images.
+#[rustfmt::skip]
+const OPEN: &[(&str, &str)] = &[
+    ("get", "cluster state nodes gpus cluster/replicas telemetry queue transfers reservations events events/recent"),
+    ("get", "tariff pricing offers recipes images templates templates/{name} ssh secrets storage"),
+    ("get", "tenants tenants/{tenant}/account accounts usage members top-ups/methods"),
+    ("get post", "session tokens ssh-keys leases workspaces services"),
+    ("get put", "profile"),
+    ("post", "quotes quotes/compare previews uploads"),
+    ("put", "shares uploads/chunks"),
+    ("put delete", "secrets/{name}"),
+    ("delete", "tokens/{token} ssh-keys/{name}"),
+
+    ("get delete", "leases/{lease} leases/{lease}/checkpoints"),
+    ("get", "leases/{lease}/events leases/{lease}/logs leases/{lease}/bill leases/{lease}/preview leases/{lease}/series"),
+    ("get", "leases/{lease}/connect leases/{lease}/files leases/{lease}/links leases/{lease}/checkpoints/archive"),
+    ("post", "leases/{lease}/renew leases/{lease}/resize leases/{lease}/migrate leases/{lease}/links/{port}/ticket"),
+    ("delete", "leases/{lease}/storage"),
+
+    ("get delete", "workspaces/{name}"),
+    ("get post delete", "workspaces/{name}/snapshots"),
+    ("get", "workspaces/{name}/files workspaces/{name}/import"),
+    ("post", "workspaces/{name}/start workspaces/{name}/stop workspaces/{name}/fork workspaces/{name}/save-image"),
+    ("post", "workspaces/{name}/restore workspaces/{name}/mirror/check"),
+    ("put", "workspaces/{name}/mirror"),
+    ("delete", "workspaces/{name}/snapshots/{snapshot}"),
+
+    ("get delete", "services/{service}"),
+    ("post", "services/{service}/update services/{service}/rollback services/{service}/ticket services/{service}/keys"),
+    ("delete", "services/{service}/keys/{token}"),
+];
+
+pub(super) fn is_open(route: &Route) -> bool {
+    let path = route
+        .path
+        .replace("/v1/volumes", "/v1/workspaces")
+        .replace("/v1/saved-images", "/v1/workspaces");
+    let has = |list: &str, word: &str| list.split(' ').any(|listed| listed == word);
+    path.strip_prefix("/v1/").is_some_and(|path| {
+        OPEN.iter()
+            .any(|(methods, paths)| has(methods, verb(&route.method)) && has(paths, path))
+    })
+}
+
+pub(super) async fn guard(State(is_open): State<bool>, request: Request, next: Next) -> Result<Response, Failure> {
+    // An old state would admit a member to what is no longer shared.
+    let mut query = request.uri().query().unwrap_or_default().split('&');
+    if !is_open || query.any(|pair| pair.starts_with("at=")) {
+        request
+            .extensions()
+            .get::<Caller>()
+            .map_or(Ok(()), Caller::reject_member)?;
+    }
+    Ok(next.run(request).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_open_route_exists() {
+        let table = crate::route::table();
+        for (methods, paths) in OPEN {
+            for path in paths.split(' ').map(|path| format!("/v1/{path}")) {
+                let exists = |method| {
+                    table
+                        .iter()
+                        .any(|route| route.path == path && verb(&route.method) == method)
+                };
+                assert!(methods.split(' ').all(exists), "{methods} {path}");
+            }
+        }
+    }
+}
