@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_base::bearer::Bearer;
 use holdfast_base::env::{Clock, OsClock};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{TenantId, TokenId};
 use holdfast_proto::service::ServiceName;
 use holdfast_proto::tenant::{AccessToken, Role};
@@ -22,6 +23,8 @@ const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 pub(crate) enum Scope {
     Service(ServiceName),
     Tenant(TenantId),
+    /// The services that a member of this tenant owns, and shared ones.
+    Member(TenantId),
     All,
 }
 
@@ -32,10 +35,11 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn may_call(&self, service: &ServiceName) -> bool {
+    pub(crate) fn may_call(&self, state: &State, service: &ServiceName) -> bool {
         match &self.scope {
             Scope::Service(own) => own == service,
             Scope::Tenant(tenant) => *tenant == service.tenant,
+            Scope::Member(_) => may_use_service(state, self.key, service),
             Scope::All => true,
         }
     }
@@ -43,7 +47,9 @@ impl Caller {
     /// The tenant among whose services `model` chooses; `default` for an operator, as in the API.
     pub(crate) fn tenant(&self) -> &str {
         match &self.scope {
-            Scope::Service(ServiceName { tenant, .. }) | Scope::Tenant(tenant) => tenant.as_str(),
+            Scope::Service(ServiceName { tenant, .. }) | Scope::Tenant(tenant) | Scope::Member(tenant) => {
+                tenant.as_str()
+            }
             Scope::All => "default",
         }
     }
@@ -110,11 +116,35 @@ pub(crate) fn remove_credentials(headers: &mut HeaderMap) {
     }
 }
 
-/// Whether a token may sign a browser in to a tenant's hosts.
-pub(crate) fn may_sign_in(state: &State, id: TokenId, tenant: &TenantId) -> bool {
-    valid_token(state, id).is_some_and(|token| {
-        token.role == Role::Operator || (token.role == Role::Tenant && token.tenant.as_ref() == Some(tenant))
+/// Whether an access token may use a tenant's lease or service.
+pub(crate) fn may_use(state: &State, id: TokenId, tenant: &TenantId, entity: impl FnOnce() -> Entity) -> bool {
+    valid_token(state, id).is_some_and(|token| match token.role {
+        Role::Operator => true,
+        _ if token.tenant.as_ref() != Some(tenant) => false,
+        Role::Member => state
+            .user_of(id)
+            .is_some_and(|user| state.ownership(&entity()).admits(user)),
+        role => role == Role::Tenant,
     })
+}
+
+fn entity_of(service: &ServiceName) -> Entity {
+    Entity::Service(service.tenant.clone(), service.name.clone())
+}
+
+pub(crate) fn may_use_service(state: &State, id: TokenId, service: &ServiceName) -> bool {
+    may_use(state, id, &service.tenant, || entity_of(service))
+}
+
+/// Returns the API keys that members created for a service that is no longer shared with them.
+pub(crate) fn suspended_keys(state: &State, service: &ServiceName) -> Vec<TokenId> {
+    let entity = entity_of(service);
+    let is_denied = |user: &str| !state.ownership(&entity).admits(user) && state.is_restricted(&service.tenant, user);
+    let owners = state.fields_of(&entity).key_owners.iter().flatten();
+    owners
+        .filter(|(_, user)| is_denied(user))
+        .map(|(key, _)| *key)
+        .collect()
 }
 
 /// Returns an access token that is neither revoked nor expired.
@@ -130,6 +160,7 @@ pub(crate) fn judge_token(state: &State, bearer: &Bearer) -> Result<Caller, Erro
     let scope = match (token.role, &token.tenant) {
         (Role::Operator, _) => Scope::All,
         (Role::Tenant, Some(tenant)) => Scope::Tenant(tenant.clone()),
+        (Role::Member, Some(tenant)) => Scope::Member(tenant.clone()),
         _ => return Err(Error::Forbidden),
     };
     Ok(Caller { key: bearer.id, scope })

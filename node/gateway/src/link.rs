@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use holdfast_base::env::{Clock, OsClock};
 use holdfast_net::{Channel, Class};
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Fence, LeaseId, NodeId, TenantId, TokenId};
 use holdfast_storage::machine::State;
 use hyper::header::{HOST, HeaderValue};
@@ -25,7 +26,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use self::loopback::Loopback;
 pub(crate) use self::page::Page;
-use crate::auth::{may_sign_in, valid_token};
+use crate::auth::{may_use, valid_token};
 use crate::context::{Context, TenantSlots};
 use crate::headers::FORWARDED_FOR;
 pub(crate) use crate::host_name::is_service_label;
@@ -88,7 +89,9 @@ impl Visit {
         let lease = owner.lease.filter(|lease| lease.end_reason().is_none()).ok_or(gone)?;
         let mut ports = state.lease_fields(lease.id()).ports.iter().flatten();
         let public = ports.find(|linked| linked.port == port).ok_or(Page::Unknown)?.public;
-        let is_entitled = self.token.is_some_and(|token| may_sign_in(state, token, owner.tenant));
+        let is_entitled = self
+            .token
+            .is_some_and(|token| may_use(state, token, owner.tenant, || Entity::Lease(lease.id())));
         if !public && !is_entitled {
             return Err(Page::SignedOut);
         }

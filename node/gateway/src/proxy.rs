@@ -80,7 +80,7 @@ async fn handle(
     }
     let caller = authenticate(context, &head.headers).await;
     let (endpoint, principal, payload, mount) = match head.uri.path() {
-        "/v1/models" if head.method == Method::GET => return models(&context.routes(), &caller?, origin).map(own),
+        "/v1/models" if head.method == Method::GET => return models(context, &caller?, origin).map(own),
         path if path.starts_with("/v1/") => {
             let caller = caller?;
             let payload = context.spool.receive(body, caller.tenant(), false).await?;
@@ -136,8 +136,9 @@ async fn forward(
     // The body may have taken minutes to arrive.
     if let Some(id) = principal.id()
         && !context.routes().keys.contains_key(&id)
+        && !auth::may_use_service(&context.parts.source.state(), id, &endpoint.name)
     {
-        auth::valid_token(&context.parts.source.state(), id).ok_or(auth::INVALID)?;
+        return Err(auth::INVALID);
     }
     let upgrade = head.extensions.remove::<OnUpgrade>();
     let mut ticket = Ticket::open(endpoint.clone(), principal, payload.bytes / BYTES_PER_TOKEN);
@@ -174,7 +175,7 @@ fn admit(
     caller: &Result<Caller, Error>,
     name: &str,
 ) -> Result<(Arc<Endpoint>, Principal), Error> {
-    let with_key = |caller: &Caller| Ok((by_name(routes, caller, name)?, Principal::Key(caller.key)));
+    let with_key = |caller: &Caller| Ok((by_name(context, routes, caller, name)?, Principal::Key(caller.key)));
     caller
         .as_ref()
         .map_err(Error::clone)
@@ -211,22 +212,22 @@ fn identify(context: &Context, routes: &Routes, bearer: &Bearer) -> Result<Calle
     }
 }
 
-fn by_name(routes: &Routes, caller: &Caller, name: &str) -> Result<Arc<Endpoint>, Error> {
-    // Another tenant's service looks like none.
-    let is_visible =
-        |endpoint: &&Arc<Endpoint>| caller.scope == Scope::All || endpoint.name.tenant.as_str() == caller.tenant();
-    let endpoint = routes.endpoints.get(name).filter(is_visible).ok_or(Error::Service)?;
-    caller
-        .may_call(&endpoint.name)
-        .then(|| endpoint.clone())
-        .ok_or(Error::Forbidden)
+fn by_name(context: &Context, routes: &Routes, caller: &Caller, name: &str) -> Result<Arc<Endpoint>, Error> {
+    let endpoint = routes.endpoints.get(name).ok_or(Error::Service)?;
+    match &caller.scope {
+        _ if caller.may_call(&context.parts.source.state(), &endpoint.name) => Ok(endpoint.clone()),
+        Scope::Service(own) if own.tenant == endpoint.name.tenant => Err(Error::Forbidden),
+        // Another tenant's service looks like none, and so does a colleague's private one.
+        _ => Err(Error::Service),
+    }
 }
 
 /// Lists the values of `model` that the caller can use, without waking any service.
-fn models(routes: &Routes, caller: &Caller, origin: Option<&HeaderValue>) -> Result<Response<Bytes>, Error> {
+fn models(context: &Context, caller: &Caller, origin: Option<&HeaderValue>) -> Result<Response<Bytes>, Error> {
+    let routes = context.routes();
     let own = routes
         .of_tenant(caller.tenant())
-        .filter(|endpoint| caller.may_call(&endpoint.name));
+        .filter(|endpoint| caller.may_call(&context.parts.source.state(), &endpoint.name));
     let (allowed, denied): (Vec<_>, Vec<_>) = own.partition(|endpoint| cors::check(endpoint, origin).is_ok());
     if allowed.is_empty() && !denied.is_empty() {
         return Err(Error::Origin);

@@ -8,6 +8,7 @@ use holdfast_proto::service::{Service, ServiceName};
 use holdfast_storage::machine::State;
 use holdfast_storage::machine::service::Phase;
 
+use crate::auth::suspended_keys;
 use crate::endpoint::{Endpoint, Target};
 use crate::upstream::{Connect, Dial, Local};
 
@@ -75,8 +76,10 @@ impl Routes {
             next.first_targets
                 .extend(targets.first().map(|target| (name.clone(), target.clone())));
             endpoint.update(service.clone(), targets);
+            let suspended = suspended_keys(state, name);
+            let keys = service.keys.iter().filter(|(id, _)| !suspended.contains(id));
             next.keys
-                .extend(service.keys.iter().map(|(id, key)| (*id, (key.secret, name.clone()))));
+                .extend(keys.map(|(id, key)| (*id, (key.secret, name.clone()))));
             next.hosts.insert(endpoint.label.clone(), endpoint.clone());
             next.endpoints.insert(path, endpoint);
         }
@@ -103,8 +106,15 @@ impl Routes {
     }
 
     /// Returns the service that a request's `model` selects. A name goes before an alias.
-    pub(crate) fn by_model(&self, tenant: &str, model: &str) -> Option<&Arc<Endpoint>> {
+    pub(crate) fn by_model(
+        &self,
+        tenant: &str,
+        model: &str,
+        may_call: impl Fn(&ServiceName) -> bool,
+    ) -> Option<&Arc<Endpoint>> {
         let has_alias = |endpoint: &&Arc<Endpoint>| endpoint.service().settings.model.as_deref() == Some(model);
-        (self.endpoints.get(&format!("{tenant}/{model}"))).or_else(|| self.of_tenant(tenant).find(has_alias))
+        let is_allowed = |endpoint: &&Arc<Endpoint>| may_call(&endpoint.name);
+        let named = self.endpoints.get(&format!("{tenant}/{model}")).filter(is_allowed);
+        named.or_else(|| self.of_tenant(tenant).filter(has_alias).find(is_allowed))
     }
 }

@@ -12,7 +12,7 @@ use holdfast_net::Class;
 use holdfast_proto::service::{ScalingSignal, ServiceAction, ServiceName};
 use holdfast_storage::machine::service::Phase;
 
-use crate::auth::valid_token;
+use crate::auth::may_use_service;
 use crate::autoscale::{Autoscaler, Fleet, LATENCY_GOAL_MS, Load, PERIOD_MS, Report, scheduled_minimum};
 use crate::context::Context;
 use crate::lock;
@@ -56,8 +56,8 @@ fn end_revoked(context: &Context) {
     for endpoint in routes.endpoints.values() {
         lock(&endpoint.live).callers.retain(|key, revoked| {
             // Read under the lock: these are at least as new as whatever admitted a request before.
-            let is_valid =
-                context.routes().keys.contains_key(key) || valid_token(&context.parts.source.state(), *key).is_some();
+            let is_valid = context.routes().keys.contains_key(key)
+                || may_use_service(&context.parts.source.state(), *key, &endpoint.name);
             if !is_valid {
                 revoked.cancel();
             }

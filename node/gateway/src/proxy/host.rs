@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Request, Response};
 
 use super::{authenticate, cors, find, finish, forward, own};
-use crate::auth::{Principal, may_sign_in};
+use crate::auth::{Principal, may_use_service};
 use crate::context::Context;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
@@ -68,7 +68,7 @@ async fn admit(context: &Context, endpoint: &Arc<Endpoint>, headers: &HeaderMap)
     let signed_in = || {
         let cookie = browser::cookie(headers, link::COOKIE).filter(|_| endpoint.access() == Access::SignedIn)?;
         let token = link::signed_in(context, &endpoint.label, cookie)?;
-        may_sign_in(&context.parts.source.state(), token, &endpoint.name.tenant).then_some(Principal::Browser(token))
+        may_use_service(&context.parts.source.state(), token, &endpoint.name).then_some(Principal::Browser(token))
     };
     let look = |routes: &Routes| match super::admit(context, routes, &caller, &name) {
         Ok((found, principal)) => Arc::ptr_eq(&found, endpoint).then_some(principal).ok_or(Error::Service),

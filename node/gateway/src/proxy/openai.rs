@@ -46,18 +46,23 @@ pub(super) async fn route(
     payload: &Payload,
 ) -> Result<Arc<Endpoint>, Error> {
     if let Scope::Service(own) = &caller.scope {
-        return by_name(&context.routes(), caller, &own.to_string());
+        return by_name(context, &context.routes(), caller, &own.to_string());
     }
     let boundary = multipart::boundary(&head.headers);
     if let Some(model) = payload.model(boundary).await.or_else(|| model_in(&head.uri)) {
         let look = |routes: &Routes| {
-            let found = routes.by_model(caller.tenant(), &model).cloned();
+            let found = routes
+                .by_model(caller.tenant(), &model, |name| {
+                    caller.may_call(&context.parts.source.state(), name)
+                })
+                .cloned();
             found.ok_or_else(|| Error::Model(model.clone()))
         };
         return find(context, look).await;
     }
     let routes = context.routes();
-    let services = Vec::from_iter(routes.of_tenant(caller.tenant()));
+    let mut services = Vec::from_iter(routes.of_tenant(caller.tenant()));
+    services.retain(|endpoint| caller.may_call(&context.parts.source.state(), &endpoint.name));
     match (&services[..], object(head.uri.path())) {
         ([only], object) if object.is_some() || boundary.is_some() || payload.bytes == 0 => Ok(Arc::clone(only)),
         (_, Some(path)) => Box::pin(owner(context, &routes, &services, headers::host(&head.headers), path)).await,
