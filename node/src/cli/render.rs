@@ -35,6 +35,28 @@ pub fn table(width: u16, head: &[&str], rows: impl IntoIterator<Item = Vec<Strin
     table.trim_fmt() + "\n"
 }
 
+/// A resource's owner, and whether it is shared; empty if neither applies.
+pub(super) fn owner(owner: Option<&str>, is_shared: bool) -> String {
+    Vec::from_iter(owner.into_iter().chain(is_shared.then_some("(shared)"))).join(" ")
+}
+
+/// A table with an owner column after the name and the tenant, if any row has an [`owner`].
+pub(super) fn owned_table(
+    width: u16,
+    head: &[&str],
+    rows: impl Iterator<Item = Vec<String>>,
+    owners: impl Iterator<Item = String> + Clone,
+) -> String {
+    if owners.clone().all(|owner| owner.is_empty()) {
+        return table(width, head, rows);
+    }
+    let rows = rows.zip(owners).map(|(mut row, owner)| {
+        row.insert(2, owner);
+        row
+    });
+    table(width, &[&head[..2], &["owner"], &head[2..]].concat(), rows)
+}
+
 /// A point in time, in a time zone, with its offset.
 pub fn when(ms: u64, zone: &TimeZone) -> String {
     let instant = i64::try_from(ms)

@@ -42,6 +42,7 @@ enum Grouping {
     Model,
     Plan,
     Lease,
+    User,
 }
 
 /// Arguments of `holdfast invoice`.

@@ -91,12 +91,15 @@ pub fn table(console: &Console<'_>, leases: &[LeaseView]) -> String {
             render::command(&lease.command),
         ]
     });
-    render::table(
+    render::owned_table(
         console.width,
         &[
             "lease", "tenant", "status", "devices", "on", "charged", "name", "command",
         ],
         rows,
+        leases
+            .iter()
+            .map(|lease| render::owner(lease.owner.as_deref(), lease.shared)),
     )
 }
 
@@ -202,7 +205,7 @@ pub(super) fn notice(console: &Console<'_>, shown: &LeaseWithNotice) -> Option<S
     )
 }
 
-fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 7] {
+fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str, String); 8] {
     let lease = &shown.lease;
     // The end reason would be `capped` or `released`.
     let status = match shown.notice.as_ref().filter(|_| lease.end_reason.is_some()) {
@@ -213,6 +216,7 @@ fn state_rows(console: &Console<'_>, shown: &LeaseWithNotice) -> [(&'static str,
     [
         ("lease", lease.id.to_string()),
         ("tenant", lease.tenant.to_string()),
+        ("owner", render::owner(lease.owner.as_deref(), lease.shared)),
         (
             "label",
             lease.label.as_ref().map(ToString::to_string).unwrap_or_default(),

@@ -77,6 +77,8 @@ pub enum RoleWord {
     ReadOnly,
     /// Access to /metrics only, for Prometheus.
     Metrics,
+    /// A member's own access, for their scripts.
+    Member,
 }
 
 impl CreateArgs {
@@ -87,6 +89,7 @@ impl CreateArgs {
             RoleWord::Tenant => Some(Role::Tenant),
             RoleWord::Subscriber => Some(Role::Subscriber),
             RoleWord::ReadOnly => Some(Role::ReadOnly),
+            RoleWord::Member => Some(Role::Member),
             RoleWord::Metrics => Some(Role::Metrics),
             _ => None,
         };
@@ -181,7 +184,7 @@ pub async fn token(command: TokenCommand, client: &Client, console: &mut Console
                         token.note.clone(),
                     ];
                     if has_owners {
-                        row.push(token.person.clone().unwrap_or_default());
+                        row.push(token.person.clone().or(token.owner.clone()).unwrap_or_default());
                         row.push(token.parent.map(|parent| parent.to_string()).unwrap_or_default());
                     }
                     row

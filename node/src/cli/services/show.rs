@@ -6,7 +6,7 @@ use holdfast_proto::billing::display;
 use holdfast_proto::service::{RequestCounts, ScalingSignal};
 
 use super::super::console::Console;
-use super::super::render::{command, fields, length, table, when, word};
+use super::super::render::{command, fields, length, owned_table, owner, table, when, word};
 use super::super::show::money;
 use super::settings::schedule_text;
 
@@ -90,7 +90,11 @@ pub(super) fn list(console: &Console<'_>, list: &ServiceList) -> String {
     let head = [
         "SERVICE", "TENANT", "STATUS", "READY", "RANGE", "REVISION", "REQUESTS", "PER HOUR",
     ];
-    table(console.width, &head, list.services.iter().map(row))
+    let owners = list
+        .services
+        .iter()
+        .map(|view| owner(view.owner.as_deref(), view.shared));
+    owned_table(console.width, &head, list.services.iter().map(row), owners)
 }
 
 fn revision(view: &ServiceView) -> String {
@@ -165,6 +169,7 @@ fn summary(console: &Console<'_>, view: &ServiceView) -> String {
         .find_map(|minute| minute.p50_ms.zip(minute.p99_ms));
     let pairs = [
         ("service", format!("{} of tenant {}", view.name, view.tenant)),
+        ("owner", owner(view.owner.as_deref(), view.shared)),
         ("status", view.status.clone()),
         ("problem", view.problem.clone().unwrap_or_default()),
         (

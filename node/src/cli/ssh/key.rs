@@ -152,6 +152,7 @@ fn table(console: &Console<'_>, list: &SshKeyList) -> String {
         let by = key
             .person
             .clone()
+            .or(key.owner.clone())
             .or(key.token.map(|token| token.to_string()))
             .unwrap_or_default();
         let status = if key.active { "active" } else { "inactive" };

@@ -58,6 +58,10 @@ pub(in crate::cli) fn replicas(snapshot: &SnapshotView) -> String {
     }
 }
 
+fn owner(view: &VolumeView) -> String {
+    render::owner(view.owner.as_deref(), view.shared)
+}
+
 fn age(view: &VolumeView) -> String {
     format!("{} ago", render::length(view.as_of_ms.saturating_sub(view.saved_ms)))
 }
@@ -98,7 +102,7 @@ pub(super) fn workspaces(console: &Console<'_>, views: &[VolumeView]) -> String 
             note(view),
         ]
     };
-    render::table(console.width, &head, views.iter().map(row))
+    render::owned_table(console.width, &head, views.iter().map(row), views.iter().map(owner))
 }
 
 pub(super) fn volumes(console: &Console<'_>, views: &[VolumeView]) -> String {
@@ -118,7 +122,7 @@ pub(super) fn volumes(console: &Console<'_>, views: &[VolumeView]) -> String {
             note(view),
         ]
     };
-    render::table(console.width, &head, views.iter().map(row))
+    render::owned_table(console.width, &head, views.iter().map(row), views.iter().map(owner))
 }
 
 pub(in crate::cli) fn images(console: &Console<'_>, views: &[VolumeView]) -> String {
@@ -133,7 +137,7 @@ pub(in crate::cli) fn images(console: &Console<'_>, views: &[VolumeView]) -> Str
             note(view),
         ]
     };
-    render::table(console.width, &head, views.iter().map(row))
+    render::owned_table(console.width, &head, views.iter().map(row), views.iter().map(owner))
 }
 
 pub(super) fn snapshots(console: &Console<'_>, list: &SnapshotList) -> String {
@@ -180,6 +184,7 @@ pub(super) fn details(console: &Console<'_>, view: &VolumeView) -> String {
     let mut rows = vec![
         (kind.as_str(), view.name.to_string()),
         ("tenant", view.tenant.to_string()),
+        ("owner", owner(view)),
         (
             "state",
             word(&view.state) + &join(reason.map(|why| format!(" ({why})"))),
