@@ -71,17 +71,19 @@ function EditPrices({ pricing: { tariff, scheduled }, model, done }: Props & { m
 }
 
 export function Differences({ label, now, later }: { label: string; now: Pricing; later: Pricing }): JSX.Element {
+  // An amount stays on one line.
+  const value = (text = "–"): JSX.Element => <span class={/^\S{1,14}$/.test(text) ? "whole" : "address"}>{text}</span>;
   return (
     <PagedTable
       label={label}
       rows={differences(now, later)}
       rowKey={({ name }) => name}
-      limit={25}
+      limit={20}
       empty={t("The scheduled tariff equals the current one.")}
       columns={[
         { title: t("Item"), cell: ({ name }) => name },
-        { title: t("Current value"), name: true, cell: ({ now }) => <span class="address">{now ?? "–"}</span> },
-        { title: t("New value"), name: true, cell: ({ later }) => <strong class="address">{later ?? "–"}</strong> },
+        { title: t("Current value"), name: true, cell: ({ now }) => value(now) },
+        { title: t("New value"), name: true, cell: ({ later }) => <strong>{value(later)}</strong> },
       ]}
     />
   );

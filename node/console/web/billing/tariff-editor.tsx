@@ -42,6 +42,8 @@ function orderOf({ pricing, models }: Base, typed: Typed): Order {
   };
   const currency = (typed.currency ?? pricing.tariff.currency).toUpperCase().replace("RMB", "CNY");
   let [tariff, policy] = [{ ...pricing.tariff, currency, version: pricing.tariff.version + 1 }, pricing.policy];
+  // A GPU that is added later must not rent for its dollar price in yuan.
+  if (currency !== pricing.tariff.currency) tariff.prices = tariff.prices.filter(({ model }) => models.includes(model));
   for (const { name, label, model, plan } of priceInputs(models)) {
     const micros = parsed(name, label, (text) => (text ? parseAmount(text, currency) : null));
     if (micros !== undefined) tariff = changed(tariff, tariff.version, model, new Map([[plan, micros]]));
@@ -126,9 +128,12 @@ function Review({ pricing, order, back }: { pricing: Pricing; order: Order; back
     <Card title={order.effective_ms ? t("Scheduled for {time}", { time: time(order.effective_ms) }) : t("Changes")}>
       {currency !== pricing.tariff.currency && (
         <p class="banner">
-          {t("Nothing is converted. Prices keep their numbers in {currency}, and balances stay in the old currency.", {
-            currency,
-          })}
+          {t(
+            "Nothing is converted. Prices keep their numbers in {currency}, and balances stay in the old currency. Models that the cluster lacks lose their prices.",
+            {
+              currency,
+            },
+          )}
         </p>
       )}
       {scheduled && (

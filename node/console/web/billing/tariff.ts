@@ -66,11 +66,11 @@ export function differences(now: Pricing, then: Pricing): { name: string; now?: 
   const settings = (pricing: Pricing): Map<string, string> => {
     const { prices, currency } = pricing.tariff;
     const title = (plan: Plan): string => t(PLANS.find(([known]) => known === plan)?.[1] ?? "Plan");
-    // A new currency changes every price, so those with a new number come first.
-    const isKept = ({ model, plan }: Schemas["Price"]): number =>
-      Number(price(now.tariff, model, plan) === price(then.tariff, model, plan));
+    // A new currency removes most prices, which would bury those that stay.
+    const isRemoved = ({ model, plan }: Schemas["Price"]): number =>
+      Number(price(then.tariff, model, plan) === undefined);
     const listed = prices
-      .toSorted((one, other) => isKept(one) - isKept(other))
+      .toSorted((one, other) => isRemoved(one) - isRemoved(other))
       .map((price): [string, string] => [
         `${price.model} · ${title(price.plan)}`,
         money(price.micros_per_device_hour, currency, true),

@@ -42,21 +42,25 @@ function columns(leases: LeaseView[]): (Column<LeaseView> | false)[] {
       <a href={link(`/leases/${id}`)}>{label ?? id}</a> {label && <span class="muted">{id}</span>}
     </span>
   );
+  const hasOwners = !seesAll() && leases.some(({ owner }) => owner);
   const cost = (lease: LeaseView): string => money(lease.so_far_micros ?? lease.charged_micros, lease.currency);
   return [
-    { title: t("Lease"), cell: name },
+    { title: t("Lease"), cell: name, name: true },
     { title: t("Status"), cell: (lease) => <LeaseStatus lease={lease} /> },
     seesAll() && { title: t("Tenant"), cell: (lease) => lease.tenant, minor: true },
-    !seesAll() &&
-      leases.some(({ owner }) => owner) && {
-        title: t("Owner"),
-        cell: (lease) => <Owner {...lease} />,
-        minor: true,
-        name: true,
-      },
+    hasOwners && {
+      title: t("Owner"),
+      cell: (lease) => <Owner {...lease} />,
+      minor: true,
+      name: true,
+    },
     { title: t("GPUs"), cell: (lease) => <span class="whole">{gpus(lease)}</span>, minor: true },
     { title: t("Plan"), cell: (lease) => <span class="whole">{word(lease.plan)}</span>, minor: true },
-    { title: t("Nodes"), cell: (lease) => places(lease.members.map(({ label }) => label)) || "–", minor: true },
+    !hasOwners && {
+      title: t("Nodes"),
+      cell: (lease) => places(lease.members.map(({ label }) => label)) || "–",
+      minor: true,
+    },
     { title: t("Requested"), cell: (lease) => <span class="whole">{time(lease.requested_ms)}</span>, minor: true },
     { title: t("Cost"), cell: cost, numeric: true },
   ];

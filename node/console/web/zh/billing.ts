@@ -366,8 +366,8 @@ export const billing = {
   "Takes effect": "生效时间",
   "In your time zone. If empty, it applies at once.": "按本地时区。留空则立即生效。",
   Changes: "变更内容",
-  "Nothing is converted. Prices keep their numbers in {currency}, and balances stay in the old currency.":
-    "不会进行汇率换算。价格数值不变，改以 {currency} 计价；余额仍保留为原币种。",
+  "Nothing is converted. Prices keep their numbers in {currency}, and balances stay in the old currency. Models that the cluster lacks lose their prices.":
+    "不会进行汇率换算。价格数值不变，改以 {currency} 计价；余额仍保留为原币种。集群中没有的型号，其价格将被删除。",
   "This discards the tariff scheduled for {time}.": "原定于 {time} 生效的价目表将被丢弃。",
   "Existing leases and reservations keep their prices and tax rate. Invoice settings apply to the open month.":
     "现有租约和预留沿用原价格及税率。账单设置自本月起生效。",
