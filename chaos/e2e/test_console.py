@@ -57,6 +57,11 @@ def button(within, name):
     return within.get_by_role("button", name=name, exact=True)
 
 
+def tab(page, name):
+    page.get_by_role("tab", name=name).click()
+    return page.get_by_role("tabpanel", name=name)
+
+
 def sign_in_as(page, name):
     page.goto("/")
     page.get_by_role("link", name="Sign in with Test SSO").click()
@@ -150,17 +155,22 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
     expect(logs).to_contain_text(MARKUP)
     lease = cluster.json("show", "tune")["id"]
 
-    button(page, "Open terminal").click()
+    button(tab(page, "Terminal"), "Open terminal").click()
     expect(page.locator(".xterm-rows")).to_contain_text(re.compile("[$#]"))
     page.keyboard.type("echo $((6 * 7)) $HOLDFAST_LEASE\n")
     expect(page.locator(".xterm-rows")).to_contain_text(f"42 {lease}")
 
+    tab(page, "Timeline")
+    expect(tab(page, "Terminal")).to_contain_text(f"42 {lease}")
+
+    tab(page, "Timeline")
     lost = cluster.node_of(lease)
     lost.power_off()
     expect(page.get_by_role("list", name="Interruptions")).to_contain_text(f"Failover from {lost.name}")
-    expect(logs).to_contain_text("epoch=2")
+    expect(tab(page, "Logs")).to_contain_text("epoch=2")
     expect(page.get_by_label("Lease status")).to_have_text("running")
     lost.start()
+    tab(page, "Timeline")
     findings += inspect(page, "lease")
 
     button(page, "Release").click()
@@ -171,7 +181,7 @@ def test_a_tenant_launches_watches_a_failover_and_opens_the_invoice(page, cluste
     page.get_by_role("link", name=re.compile(r"^\w+ 20\d\d$")).first.click()
     page.get_by_role("button", name=f"Explain {lease}, GPU time").first.click()
     button(page, "Show events").first.click()
-    expect(page.get_by_role("region", name="Events behind the charge")).to_contain_text("lease-charged")
+    expect(page.get_by_role("region", name="Events behind the charge")).to_contain_text("Lease charged")
     findings += inspect(page, "invoice")
     assert findings == []
     assert page.evaluate("window.notReloaded")

@@ -15,7 +15,7 @@ from browser import new_page, sign_in
 from cluster import TIMEOUT, Cluster, wait
 from services import call
 from tenancy import SCRATCH_MIB, Tenant, await_sandboxes, configure
-from test_console import MARKUP, button, inspect
+from test_console import MARKUP, button, inspect, tab
 
 
 @pytest.fixture(scope="module")
@@ -114,8 +114,11 @@ def test_a_workspace_is_created_moved_forked_restored_and_deleted(page, tenant, 
     reaches(page, "实验", "running")
     assert shell(tenant, "cat notes", "实验") == "two\n"
     page.get_by_role("link", name="lease-").click()
-    expect(page.get_by_role("main")).to_contain_text(re.compile("No GPU.*without a GPU.*CPU.* time so far", re.S))
-    expect(page.get_by_role("main")).not_to_contain_text(re.compile("GPU activity|GPU time|would lose|NaN"))
+    expect(page.get_by_role("main")).to_contain_text("No GPU")
+    expect(page.get_by_role("tab", name="GPUs")).to_have_count(0)
+    for name, text in [("Timeline", "without a GPU"), ("Files", "No checkpoints"), ("Cost", "memory time so far")]:
+        expect(tab(page, name)).to_contain_text(text)
+        expect(page.get_by_role("main")).not_to_contain_text(re.compile("GPU activity|GPU time|would lose|NaN"))
     assert inspect(page, "lease-no-gpu") == []
 
     page.get_by_role("link", name="Workspace 实验").click()
@@ -191,6 +194,7 @@ def test_a_lost_node_shows_as_a_rollback_and_a_failed_gpu_as_a_restart(page, ten
     reaches(page, "dev", "running")
     assert inspect(page, "workspace-rollback") == []
     page.get_by_role("link", name="lease-").click()
+    tab(page, "Timeline")
     gpu, order = (
         cluster.json("show", "dev", env=tenant.env)["members"][0]["devices"][0],
         {"grade": "quarantined", "reason": "test"},
