@@ -48,6 +48,9 @@ pub enum CustomerAction {
         is_mapped: bool,
         /// The verified address, and the language for a person who has none yet.
         contact: Contact,
+        /// See [`member::Membership::subject`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        subject: Option<(String, String)>,
     },
     /// An administrator adds a user to a tenant, or changes one.
     SetMember(TenantId, String, MemberChange),

@@ -269,7 +269,7 @@ impl Policy {
         named! {
             tax_included sla_objective_ppm sla_tiers lost_work_max new_tenant_credit_limit_micros
             new_tenant_devices_max time_zone utc_offsets language first_invoice_number seller_tax_id tenant_tax_ids
-            due_days credit_notes gpu_hours csv_bom cpu keep_unpaid
+            due_days credit_notes gpu_hours csv_bom cpu keep_unpaid trial_credit_micros
         }
     }
 

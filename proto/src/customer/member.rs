@@ -39,6 +39,9 @@ named! {
         pub devices_max: Option<u32>,
         /// Their latest sign-in.
         pub signed_in: Option<Timestamp>,
+        /// Hashes of the issuer and of the account that signed in, so that an address which passes to another person gives no access.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub subject: Option<(String, String)>,
     }
 
     /// Changes to a user. Unset members keep their values, and the greatest number removes a limit.

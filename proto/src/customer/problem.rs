@@ -3,7 +3,7 @@
 use crate::json_archive::{self, archive_as_json};
 
 named! {
-    /// The cause of a rejection.
+    /// The cause of a rejection. A service's status quotes these texts, so they are hashed.
     #[derive(Copy, thiserror::Error)]
     #[serde(rename_all = "kebab-case")]
     #[non_exhaustive]

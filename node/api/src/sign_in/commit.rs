@@ -16,7 +16,7 @@ use holdfast_storage::machine::{Machine, State};
 
 use super::choice::{self, Choice, Intent};
 use super::error::SignInError;
-use super::identity::Identity;
+use super::identity::{Identity, hash, is_same_name};
 use crate::Api;
 use crate::problem::Failure;
 use crate::read::{Reading, fresh};
@@ -51,7 +51,18 @@ pub(super) async fn session(
     let choice = choice::choose(&reading.state, who, intent).inspect_err(SignInError::log)?;
     let is_mapped = matches!(choice, Choice::Rule(_));
     let (person, role, tenant, project) = match choice {
-        Choice::Rule(rule) => (who.person.clone(), rule.role, rule.tenant.clone(), rule.project.clone()),
+        Choice::Rule(rule) => {
+            // An invitation in other letter case has the member's limits, or their removal.
+            let tenants = rule
+                .tenant
+                .iter()
+                .filter(|tenant| rule.role == Role::Member && reading.state.membership(tenant, &who.person).is_none());
+            let known = tenants
+                .flat_map(|tenant| reading.state.members_of(tenant))
+                .find(|(user, _)| is_same_name(user, &who.person));
+            let person = known.map_or(who.person.as_str(), |(user, _)| user).to_owned();
+            (person, rule.role, rule.tenant.clone(), rule.project.clone())
+        }
         Choice::Seat(seat) => (seat.user.to_owned(), seat.role(), Some(seat.tenant.clone()), None),
     };
     let bearer = Bearer::draw(parts.entropy.as_ref());
@@ -72,6 +83,12 @@ pub(super) async fn session(
             person,
             is_mapped,
             contact,
+            subject: api.oidc.as_ref().map(|provider| {
+                (
+                    hash("holdfast issuer", provider.settings.issuer.as_str()),
+                    who.subject.clone(),
+                )
+            }),
         })),
         false => Setting::SignIn { token, person },
     };

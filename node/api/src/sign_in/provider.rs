@@ -293,7 +293,7 @@ async fn post(
     let secret = secret_file.map(std::fs::read).transpose();
     let secret =
         secret.map_err(|error| SignInError::Misconfigured(format!("cannot read the client secret: {error}")))?;
-    let secret = secret.map(|bytes| text::decode(&bytes).trim().to_owned());
+    let secret = secret.map(|bytes| text::decode(&bytes).trim_start_matches('\u{feff}').trim().to_owned());
     let methods = discovery.metadata.token_endpoint_auth_methods_supported();
     let takes_post = methods.is_some_and(|methods| methods.contains(&CoreClientAuthMethod::ClientSecretPost));
     let (mut request, mut form) = (discovery.http.0.post(url.clone()), form.to_vec());

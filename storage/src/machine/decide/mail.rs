@@ -92,11 +92,15 @@ impl Batch {
         };
         match event {
             Event::SpendAlerted(alert) if alert.scope == Scope::Funds && needs_warning(state, alert) => {
-                self.add(
-                    &alert.tenant,
-                    administrators(state, &alert.tenant),
-                    &low_balance(state, alert),
-                );
+                // One waiting warning for each address bounds the outbox while the mail server is down.
+                let mut recipients = administrators(state, &alert.tenant);
+                for (_, mail) in state
+                    .outbox_of(&alert.tenant)
+                    .filter(|(_, mail)| matches!(mail.topic, MailTopic::LowBalance { .. }))
+                {
+                    recipients.retain(|contact| contact.email.as_ref() != Some(&mail.to));
+                }
+                self.add(&alert.tenant, recipients, &low_balance(state, alert));
             }
             Event::LeaseEnding {
                 lease: id,
@@ -190,21 +194,17 @@ impl Batch {
     }
 }
 
-/// A stop has a message of its own, and a warning that still waits makes another useless.
+/// A stop has a message of its own.
 fn needs_warning(state: &State, alert: &Alert) -> bool {
     let tenant = &alert.tenant;
-    let is_low = match alert.level {
+    match alert.level {
         Level::Ok => false,
         Level::Low | Level::Critical => true,
         Level::Exhausted => {
             state.volumes().any(|volume| volume.name.tenant == *tenant)
                 && state.placed_leases().all(|lease| lease.requested.tenant != *tenant)
         }
-    };
-    is_low
-        && !state
-            .outbox_of(tenant)
-            .any(|(_, mail)| matches!(mail.topic, MailTopic::LowBalance { .. }))
+    }
 }
 
 fn low_balance(state: &State, alert: &Alert) -> MailTopic {

@@ -49,6 +49,7 @@ pub(super) fn enter(
     person: &str,
     is_mapped: bool,
     contact: &Contact,
+    subject: Option<&(String, String)>,
 ) -> Result<(), Rejection> {
     let tenant = token
         .tenant
@@ -57,7 +58,13 @@ pub(super) fn enter(
     let (state, tenant) = (draft.state(), tenant.ok_or(CustomerProblem::MemberUnknown)?);
     let (known, is_admin) = (state.membership(tenant, person), token.role == Role::Tenant);
     let mut member = known.cloned().unwrap_or_default();
-    let is_invited = known.is_some() && !member.is_mapped && member.is_admin == is_admin;
+    // After a change of provider, the name is all that is left to go by.
+    let is_other = member
+        .subject
+        .as_ref()
+        .zip(subject)
+        .is_some_and(|(old, new)| old.0 == new.0 && old.1 != new.1);
+    let is_invited = known.is_some() && !is_other && !member.is_mapped && member.is_admin == is_admin;
     if member.status == MembershipStatus::Removed || !(is_mapped || is_invited) {
         return Err(CustomerProblem::MemberUnknown.into());
     }
@@ -70,6 +77,7 @@ pub(super) fn enter(
     revoke_other_role(draft, tenant, person, is_admin);
     (member.status, member.signed_in) = (MembershipStatus::Active, Some(draft.at()));
     (member.is_admin, member.is_mapped) = (is_admin, is_mapped);
+    member.subject = subject.cloned();
     store(draft, tenant, person, member);
     let email = contact.email.clone();
     mail::set_contact(draft, Entity::Person(person.to_owned()), Contact { email, language });
@@ -93,7 +101,7 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         Box::new((*state.books.account(tenant)).clone()),
     );
     if member.status == MembershipStatus::Removed {
-        (member.status, member.is_admin) = (MembershipStatus::Invited, member.is_admin && member.is_mapped);
+        member.devices_max = std::mem::take(&mut member).devices_max;
     }
     if let Some(is_admin) = change.is_admin.filter(|is_admin| *is_admin != member.is_admin) {
         if member.is_mapped {

@@ -11,7 +11,7 @@ use holdfast_proto::service::{ServiceAction, ServiceName};
 use holdfast_proto::setting::Setting;
 use holdfast_proto::tenant::{Principal, Role};
 use holdfast_proto::version::SELF_SERVICE;
-use holdfast_proto::volume::{VolumeAction, VolumeName};
+use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName};
 
 use super::super::State;
 use super::super::draft::Draft;
@@ -112,6 +112,13 @@ impl Member<'_> {
 
     fn may_change(&self, name: &ServiceName, action: &ServiceAction, owner: Option<&str>) -> Result<(), Rejection> {
         if let ServiceAction::Create { template, .. } = action {
+            // Gateways prefer a service's name to another's model, so it would get that one's requests.
+            let mut others = self.state.services_of(self.tenant);
+            if others.any(|(_, other)| other.settings.model.as_deref() == Some(name.name.as_str())) {
+                return Err(Rejection::ServiceExists {
+                    service: name.to_string(),
+                });
+            }
             return self.may_launch(&template.fields, Some(self.user));
         }
         self.may_use(&service_entity(name))?;
@@ -164,6 +171,15 @@ impl Member<'_> {
                 }
                 _ => self.may_use(&Entity::Volume(name.clone())),
             },
+            // A shared image replaces the registry's image of its name, also in administrators' workloads.
+            Setting::Customer(action)
+                if matches!(
+                    **action,
+                    CustomerAction::Share(_, Resource::Volume(VolumeKind::Image, _), true)
+                ) =>
+            {
+                Err(CustomerProblem::AdministratorOnly.into())
+            }
             Setting::Customer(action) if let CustomerAction::Share(tenant, resource, _) = &**action => {
                 self.owns(&entity_of(tenant, resource))
             }

@@ -32,6 +32,7 @@ pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Resu
     } = receipt.clone();
     if payment
         .receipt
+        .as_ref()
         .is_some_and(|known| (known.micros, &known.tenant, &known.currency) == (micros, &tenant, &currency))
     {
         return Ok(());
@@ -44,7 +45,13 @@ pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Resu
         reference: reference.to_owned(),
         note,
     };
-    account::transact(draft, &transaction, None)?;
+    match account::transact(draft, &transaction, None) {
+        // An operator has credited it by hand. Its refunds and disputes still count.
+        Err(Rejection::ReferenceUsed { .. })
+            if payment.receipt.is_none()
+                && receipt.currency == draft.state().currency(draft.state().cluster.tariff) => {}
+        result => result?,
+    }
     payment.receipt = Some(receipt.clone());
     payment
         .reversals

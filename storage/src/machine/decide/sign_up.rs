@@ -82,7 +82,8 @@ pub(super) fn apply(draft: &mut Draft, person: &str, asked: &Application, contac
     (application.status, application.created) = (ApplicationStatus::Pending, draft.at());
     mail::set_contact(draft, Entity::Person(person.to_owned()), contact.clone());
     if is_open {
-        approve(draft, person, &mut application);
+        // An account without a verified address costs nothing to make again.
+        approve(draft, person, &mut application, contact.email.is_some());
     }
     store(draft, person, application);
     Ok(())
@@ -96,7 +97,7 @@ pub(super) fn review(draft: &mut Draft, person: &str, is_approved: bool) -> Resu
     let mut application = open.ok_or(CustomerProblem::ApplicationUnknown)?.clone();
     application.status = ApplicationStatus::Rejected;
     if is_approved {
-        approve(draft, person, &mut application);
+        approve(draft, person, &mut application, true);
         mail::to_administrators(draft, &application.tenant, &MailTopic::Approved);
     }
     store(draft, person, application);
@@ -109,7 +110,7 @@ fn store(draft: &mut Draft, person: &str, application: Application) {
     });
 }
 
-fn approve(draft: &mut Draft, person: &str, application: &mut Application) {
+fn approve(draft: &mut Draft, person: &str, application: &mut Application, may_try: bool) {
     let (state, policy) = (draft.state(), draft.state().current_policy());
     let had_trial = state.applications().any(|(_, other)| {
         other.status == ApplicationStatus::Approved
@@ -121,7 +122,7 @@ fn approve(draft: &mut Draft, person: &str, application: &mut Application) {
     let (tenant, uid) = (unused_name(state, &application.tenant), job::next_uid(state));
     let trial = policy
         .trial_credit_micros
-        .filter(|micros| *micros > 0 && !had_trial)
+        .filter(|micros| *micros > 0 && may_try && !had_trial)
         .map(|micros| {
             let item = Item::account(tenant.clone(), state.currency(state.cluster.tariff).to_owned());
             Entry::new(

@@ -18,8 +18,11 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
     let or = |key, default| words.opt(key).unwrap_or(default);
     let (tenant, currency, micros) = (or("tenant", "blue"), or("currency", "USD"), micros(or("amount", "0"))?);
     let value: Value = serde_json::from_str(&world.json(or("value", "{}"))).unwrap();
-    let contact =
-        json!({ "email": format!("{subject}@{}", or("domain", "example.com")), "language": or("language", "en") });
+    let email = words
+        .opt("unverified")
+        .is_none()
+        .then(|| format!("{subject}@{}", or("domain", "example.com")));
+    let contact = json!({ "email": email, "language": or("language", "en") });
     let token = json!({ "token": tenant_token(words.opt("session").unwrap_or(subject)), "secret": Digest::default(),
         "role": or("role", "member"), "tenant": tenant, "note": "", "expires": world.now_ms + 86_400_000 });
     let action = match verb.as_str() {
@@ -28,7 +31,8 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
             "identities": [words.opt("identity").unwrap_or(subject)] }, contact] }),
         "approve" | "reject" => json!({ "review": [subject, verb == "approve"] }),
         "enter" => {
-            json!({ "enter": { "token": token, "person": subject, "is_mapped": or("by", "rule") == "rule", "contact": contact } })
+            json!({ "enter": { "token": token, "person": subject, "is_mapped": or("by", "rule") == "rule", "contact": contact,
+                "subject": words.opt("subject").and_then(|text| text.split_once('/')) } })
         }
         "set" => json!({ "set-member": [tenant, subject, value] }),
         "token" => json!({ "member-token": [subject, token] }),
