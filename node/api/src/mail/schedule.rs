@@ -82,7 +82,7 @@ impl Schedule {
         match fault {
             None => (self.server, self.accepted_ms) = (Backoff::default(), now_ms),
             Some(Fault::Recipient) => {}
-            Some(Fault::Unclear) if age_ms > UNCLEAR_MS_MAX && others_pass => {}
+            Some(Fault::Unclear | Fault::Message) if age_ms > UNCLEAR_MS_MAX && others_pass => {}
             Some(fault) => {
                 if fault == Fault::Server {
                     self.server_failed(now_ms);
