@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use holdfast_api::backend::JobError;
 use holdfast_base::identity::ca::NodeKey;
 use holdfast_base::identity::secret::Secret;
+use holdfast_proto::customer::member::split_secret;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{LeaseId, TenantId};
 use holdfast_proto::job::Job;
@@ -139,10 +140,19 @@ impl<'a> Owner<'a> {
 
     /// Returns the stored names of those of these credentials that are set.
     pub(crate) fn credentials(self, state: &State, names: &[&str]) -> Vec<String> {
-        names
+        let mut stored = Vec::from_iter(
+            names
+                .iter()
+                .filter_map(|name| state.credential_for(self.tenant, self.user, name)),
+        );
+        // A member's own key must not be combined with the tenant's session token or endpoint.
+        if stored
             .iter()
-            .filter_map(|name| state.credential_for(self.tenant, self.user, name))
-            .collect()
+            .any(|name| matches!(split_secret(name), ("AWS_ACCESS_KEY_ID", Some(_))))
+        {
+            stored.retain(|name| !BUCKET_VARIABLES.contains(&name.as_str()));
+        }
+        stored
     }
 
     /// Returns the stored names of what a job's nodes need: its secrets, and the credentials for its image and its buckets.
