@@ -46,6 +46,22 @@ struct Request {
     span_ms: u64,
 }
 
+/// The request for the free bytes on a node's disk.
+const FREE_DISK: &str = "free-disk";
+
+/// Returns `None` if the node is unreachable, or too old to know the request.
+pub(crate) async fn free_disk(api: &Api, node: NodeId) -> Option<u64> {
+    if node == api.parts().node {
+        let footprint = api.parts().footprint.clone();
+        return tokio::task::spawn_blocking(move || footprint.measure().free_bytes)
+            .await
+            .ok();
+    }
+    let request = frame::encode_payload(KIND, &serde_json::to_vec(FREE_DISK).ok()?);
+    let call = api.peers.transport.get()?.call(node, Class::Control, request);
+    decode(&timeout(Duration::from_millis(WAIT_MS), call).await.ok()?.ok()?)
+}
+
 /// A request for the output of a check's last run.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct CheckLog {
@@ -275,6 +291,10 @@ impl Service for Responder {
         }
         let respond = move || {
             let api = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;
+            if decode::<String>(&request).as_deref() == Some(FREE_DISK) {
+                let free = api.parts().footprint.measure().free_bytes;
+                return Ok(frame::encode_payload(KIND, free.to_string().as_bytes()));
+            }
             let request = decode(&request).ok_or_else(|| Refusal("malformed request".to_owned()))?;
             let json = serde_json::to_vec(&report(api, &request)).map_err(|error| Refusal(error.to_string()))?;
             Ok(frame::encode_payload(KIND, &json))

@@ -9,7 +9,7 @@ use holdfast_storage::machine::State;
 use tokio::sync::Mutex;
 
 use crate::read::Reading;
-use crate::{Api, offer};
+use crate::{Api, offer, peer};
 
 /// Every GPU is visited at most this often.
 const AGE_MS_MAX: u64 = 2_000;
@@ -32,7 +32,7 @@ pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
     let (clock, state) = (&api.parts().clock, &reading.state);
     let mut cached = api.catalog.0.lock().await;
     if clock.boot_ms() >= cached.0 {
-        let mut shares = least_shares(state, &free_disk(api).await);
+        let mut shares = least_shares(state, &free_disk(api, state).await);
         let offers = offer::offers(state, None, reading.now).into_iter();
         let models = offers.filter_map(|offer| shares.remove(&offer.model).map(|share| (offer, share)));
         *cached = (clock.boot_ms() + AGE_MS_MAX, models.collect());
@@ -40,11 +40,24 @@ pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
     cached.1.clone()
 }
 
-/// Returns the free bytes of the nodes for which they are known.
-async fn free_disk(api: &Api) -> BTreeMap<NodeId, u64> {
-    let footprint = api.parts().footprint.clone();
-    let disk = tokio::task::spawn_blocking(move || footprint.measure()).await;
-    BTreeMap::from_iter(disk.ok().map(|disk| (api.parts().node, disk.free_bytes)))
+/// Returns the free bytes of one node with each model.
+async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, u64> {
+    let mut nodes = BTreeMap::new();
+    for node in state.present_nodes().filter(|node| node.takes_work()) {
+        nodes.extend(
+            state
+                .devices_of(node.spec.node)
+                .map(|slot| (slot.device.model.clone(), slot.node)),
+        );
+    }
+    let calls = nodes
+        .into_values()
+        .map(|node| async move { Some((node, peer::free_disk(api, node).await?)) });
+    futures_util::future::join_all(calls)
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, u64>) -> BTreeMap<Name, Share> {
