@@ -172,7 +172,7 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
     me = visit()
     page, email = me.page, f"stranger-{me.language}@example.com"
     page.goto("/")
-    expect(me.main).to_contain_text(re.compile(r"H100.*¥18\.80.*¥7\.50.*¥13\.16.*¥11\.28.*GiB"))
+    expect(me.main).to_contain_text(re.compile(r"H100.*¥18\.80.*GiB.*¥7\.50.*¥13\.16.*¥11\.28"))
     me.inspect("public")
     began = time.monotonic()
     me.click("Sign up")
