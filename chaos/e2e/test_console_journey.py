@@ -1,6 +1,6 @@
 """From stranger to paying customer in Chromium, in both languages. Set SCREENSHOTS to a directory to keep pictures.
 
-With HOLDFAST_QUICK, only the journey runs, in Chinese, and opens Jupyter once.
+With HOLDFAST_QUICK, console.sh runs only the journey, in Chinese, and opens Jupyter once.
 """
 
 import os
@@ -26,7 +26,6 @@ from tenancy import await_sandboxes
 from test_console import CONSOLE, MARKUP
 
 QUICK = bool(os.environ.get("HOLDFAST_QUICK"))
-SLOW = pytest.mark.skipif(QUICK, reason="HOLDFAST_QUICK is set")
 # A B200 uses up a small balance in seconds.
 TARIFF = """
 currency = "CNY"
@@ -153,7 +152,7 @@ class Visitor:
             return links.run_cell(jupyter, code)
 
 
-@pytest.fixture(params=[pytest.param("en", marks=SLOW), "zh"])
+@pytest.fixture(params=["en", "zh"])
 def visit(site, request):
     """Opens browsers, whose pages must throw nothing and pass every inspection."""
     faults = []
@@ -238,7 +237,6 @@ def test_a_stranger_pays_works_runs_out_of_money_and_continues(site, visit, tmp_
         expect(me.main).to_contain_text(text)
 
 
-@SLOW
 def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, visit, tmp_path):
     admin, member = visit(), visit()
     team, email = f"team-{admin.language}", f"colleague-{admin.language}@example.com"
@@ -318,7 +316,6 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
     member.sees("Your session was revoked. Sign in again.")
 
 
-@SLOW
 def test_an_operator_requires_approval_and_sees_what_needs_attention(site, visit, request):
     request.addfinalizer(lambda: site.shop.storefront(name="Example GPU", sign_up="open"))
     operator, me = visit(), visit()
