@@ -163,9 +163,10 @@ def test_no_route_reaches_a_colleagues_private_resources(cluster, team):
     for more in [{"resume_from": leases[1]}, {"from_workspace": NAME}, *({"job": job} for job in jobs)]:
         for path in ("/v1/leases", "/v1/previews"):
             assert bob.http("POST", path, ORDER | more)[0] in (404, 422), (path, more)
+    assert "administrators" in ann.fails("share", "image", IMAGE)[1]
     for kind, name in {"workspace": NAME, "volume": VOLUME, "image": IMAGE, "service": NAME, "secret": NAME}.items():
         bob.fails("share", kind, name)
-        ann.ok("share", kind, name)
+        (admin if kind == "image" else ann).ok("share", kind, name)
     ann.ok("release", leases[2])
     assert bob.run(f"echo ${NAME}", "--secret", NAME).strip() == CONTENT
     # A shared volume does not reveal the private lease that writes it.
