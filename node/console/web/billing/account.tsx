@@ -78,7 +78,7 @@ export function AccountFigures({ account }: { account: Account }): JSX.Element {
             t("Balance in {currency}", { currency }),
             <Balance key={currency} micros={micros} currency={currency} />,
           ]),
-          [t("Spent this month"), money(account.billed_micros ?? account.spent_micros, currency)],
+          [t("Month before tax"), money(account.billed_micros ?? account.spent_micros, currency)],
           [t("Hourly rate"), rate(account.micros_per_hour, currency)],
           [t("Money lasts"), blocked ? t("Nothing left") : lasts(account)],
         ]}

@@ -71,7 +71,7 @@ function List(): JSX.Element {
                 cell: ({ account }) => rate(account.micros_per_hour, account.currency),
               },
               {
-                title: t("Spent this month"),
+                title: t("Month before tax"),
                 numeric: true,
                 minor: true,
                 cell: ({ account }) => money(account.billed_micros ?? account.spent_micros, account.currency),

@@ -19,7 +19,7 @@ function Everyone({ customers }: { customers: Customer[] }): JSX.Element | null 
     <Amounts
       items={[
         [
-          t("Spent this month"),
+          t("Month before tax"),
           money(
             total(customers, ({ account }) => account.billed_micros ?? account.spent_micros),
             currency,

@@ -61,7 +61,7 @@ export const billing = {
   "Funds or a budget have run out. New leases are rejected.": "资金或预算已用尽，新租约将被拒绝。",
   Balance: "余额",
   "Balance in {currency}": "{currency} 余额",
-  "Spent this month": "本月消费",
+  "Month before tax": "本月消费（税前）",
   "Hourly rate": "每小时费用",
   "Money lasts": "预计可用",
   "Nothing left": "已用尽",
