@@ -12,6 +12,7 @@ use holdfast_client::wire::workspace::{
     CopyOrder, RestoreOrder, SavedImageList, SnapshotList, VolumeList, VolumeOrder, VolumeView, WorkspaceList,
     WorkspaceStart,
 };
+use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{RequestId, TenantId};
 use holdfast_proto::volume::{VolumeAction, VolumeKind, VolumeName, VolumeSource};
 use serde::Deserialize;
@@ -162,6 +163,11 @@ async fn copy(
     let mut defaults = Defaults::of(find_for(&state, caller, &source)?.record);
     if kind == VolumeKind::Image {
         defaults.start = WorkspaceStart::default();
+    }
+    // A member's command must not get the secrets and volumes that its names have for the copy's owner.
+    let author = state.ownership(&Entity::Volume(source.clone())).owner;
+    if author != state.user_of(caller.token) && author.is_some_and(|user| state.is_restricted(&source.tenant, user)) {
+        defaults.start.0.remove("job");
     }
     // Nobody has asked to publish the copy.
     if let Some(serde_json::Value::Array(mut ports)) = defaults.start.0.remove("public_ports") {
