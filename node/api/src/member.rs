@@ -30,6 +30,7 @@ use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
 use crate::read::{Reading, fresh, off_runtime};
 use crate::secret::ListQuery;
+use crate::sign_in::is_same_name;
 use crate::{Api, report, token};
 
 pub(crate) fn command(action: CustomerAction) -> Command {
@@ -37,10 +38,14 @@ pub(crate) fn command(action: CustomerAction) -> Command {
     Command::Set { setting }
 }
 
-/// Returns a typed name as it is stored. Email addresses are lowercase, as at sign-in.
+/// Returns a typed name as it is stored. A new email address is stored in lowercase.
 fn user_name(api: &Api, tenant: &TenantId, typed: &str) -> String {
+    let state = api.parts().committed.state();
     match typed.trim() {
-        _ if api.parts().committed.state().membership(tenant, typed).is_some() => typed.to_owned(),
+        _ if state.membership(tenant, typed).is_some() => typed.to_owned(),
+        name if let Some((user, _)) = state.members_of(tenant).find(|(user, _)| is_same_name(user, name)) => {
+            user.to_owned()
+        }
         address if address.contains('@') => address.to_lowercase(),
         name => name.to_owned(),
     }
