@@ -9,6 +9,7 @@ pub mod carriage;
 mod checkpoints;
 pub mod clock;
 pub mod cluster;
+mod customers;
 mod devices;
 mod fleet;
 pub mod gates;
@@ -189,6 +190,8 @@ struct Ended {
 
 /// Worlds in 1,000 that have a commitment and a prepaid tenant.
 const RENTERS_PER_1000: u64 = 300;
+/// Worlds in 1,000 in which people sign up and pay.
+const CUSTOMERS_PER_1000: u64 = 200;
 
 async fn live(options: Options, plan: Plan, judge: Judge) -> Ended {
     // A mutant's trap counts on the places of its voters.
@@ -265,6 +268,9 @@ fn start_clients(cluster: &Cluster, count: u64) -> Vec<runtime::JoinHandle<()>> 
         .collect();
     if count > 0 && cluster.has_volumes() {
         clients.push(runtime::spawn_on(Host::WORLD, workspaces::run(cluster.clone())));
+    }
+    if count > 0 && cluster.mutant.is_none() && runtime::stream("customers", &[]).chance(CUSTOMERS_PER_1000) {
+        clients.push(runtime::spawn_on(Host::WORLD, customers::run(cluster.clone())));
     }
     for (number, speed_ms) in SUBSCRIBERS {
         runtime::spawn_on(

@@ -1,0 +1,179 @@
+//! A tenant that signs up, with members, a payment provider that repeats and reorders its reports, and a mail server.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use holdfast_proto::billing::policy::Language;
+use holdfast_proto::command::{Command, Envelope};
+use holdfast_proto::customer::CustomerAction;
+use holdfast_proto::customer::mail::Contact;
+use holdfast_proto::customer::member::{MemberChange, Resource};
+use holdfast_proto::customer::payment::{Receipt, Reversal};
+use holdfast_proto::customer::sign_up::{Application, SignUpMode, Storefront};
+use holdfast_proto::fields::Fields;
+use holdfast_proto::id::{Digest, NodeId, TokenId};
+use holdfast_proto::lease::Plan;
+use holdfast_proto::tenant::{AccessToken, Principal, Role};
+use holdfast_proto::time::Span;
+use holdfast_proto::version::SELF_SERVICE;
+use holdfast_storage::machine::State;
+
+use super::cluster::Cluster;
+use super::{heal, people};
+use crate::random::Stream;
+use crate::runtime;
+use crate::workload::{client, setup};
+
+const TENANT: &str = "customer";
+const USERS: [&str; 2] = ["a", "b"];
+/// Each member's limit.
+const DEVICES_MAX: u32 = 2;
+/// Far from the IDs of other tokens.
+const TOKENS_FROM: u64 = 1 << 55;
+/// The amount of every payment and reversal.
+const MICROS: u64 = 100_000;
+
+pub(super) async fn run(cluster: Cluster) {
+    let mut draws = runtime::stream("customer", &[]);
+    while !cluster.is_closed() {
+        let leader = heal::leader(&cluster).map(|(node, live)| (node, live.state()));
+        if let Some((node, state)) = leader.filter(|(_, state)| state.cluster.level >= SELF_SERVICE) {
+            if let Err(problem) = check(&state) {
+                return cluster.judge.violate("customers", problem);
+            }
+            if let Some(envelope) = next(&state, node, &mut draws) {
+                // The outcome shows in the state.
+                let _ = runtime::timeout(Duration::from_secs(3), people::propose_there(&cluster, &envelope)).await;
+            }
+        }
+        runtime::sleep(Duration::from_millis(60)).await;
+    }
+}
+
+/// The ledger has each reported amount once, and members keep to their limit.
+fn check(state: &State) -> Result<(), String> {
+    let tenant = setup::name(TENANT);
+    let kept = state.payments().filter(|(_, payment)| {
+        payment.receipt.is_some() && payment.reversals.values().all(|reversal| reversal.is_returned)
+    });
+    let kept: BTreeSet<_> = kept.map(|(reference, _)| reference).collect();
+    let statements = state.books.statements().filter(|(_, of, ..)| **of == tenant);
+    let paid: i64 = statements.map(|(.., totals)| totals.paid_micros).sum();
+    if u64::try_from(paid) != Ok(kept.len() as u64 * MICROS) {
+        return Err(format!("the ledger has {paid} for the payments {kept:?}"));
+    }
+    let over = USERS
+        .iter()
+        .find(|user| state.devices_of_user(&tenant, user) > DEVICES_MAX);
+    over.map_or(Ok(()), |user| Err(format!("member {user} exceeds its limit")))
+}
+
+fn contact(user: &str) -> Contact {
+    Contact {
+        email: Some(format!("{user}@example.com")),
+        language: Language::Zh,
+    }
+}
+
+fn next(state: &State, node: NodeId, draws: &mut Stream) -> Option<Envelope> {
+    let (tenant, user) = (setup::name(TENANT), (*draws.pick(&USERS)?).to_owned());
+    let by_operator = |action: CustomerAction| Some(setup::of_operator(node, action.into()));
+    let (payment, currency) = (
+        format!("provider:{}", draws.below(8)),
+        state.currency(state.cluster.tariff).to_owned(),
+    );
+    let action = match draws.below(20) {
+        _ if state.storefront().is_none() => {
+            let mut settings = Storefront::default();
+            (settings.sign_up, settings.email) = (SignUpMode::Open, true);
+            return by_operator(CustomerAction::SetStorefront(settings));
+        }
+        _ if !state.tenants.contains_key(&tenant) => CustomerAction::SignUp(
+            "founder".to_owned(),
+            Application::new(tenant, vec![user]),
+            contact("founder"),
+        ),
+        _ if !state.is_member(&tenant, &user) => {
+            let mut change = MemberChange::default();
+            (change.devices_max, change.budget_micros) = (Some(DEVICES_MAX), Some(draws.below(MICROS)));
+            return by_operator(CustomerAction::SetMember(tenant, user, change));
+        }
+        0 => return by_operator(CustomerAction::RemoveMember(tenant, user)),
+        1..=4 => CustomerAction::Pay(
+            payment,
+            Receipt {
+                tenant,
+                micros: MICROS,
+                currency,
+                note: String::new(),
+            },
+        ),
+        5..=7 => CustomerAction::Reverse {
+            reference: format!("dispute-{payment}"),
+            payment,
+            reversal: Reversal {
+                micros: MICROS,
+                currency,
+                is_dispute: true,
+                is_returned: draws.chance(300),
+            },
+        },
+        8 => CustomerAction::MailDone(state.outbox_of(&tenant).map(|(id, _)| id.clone()).collect()),
+        _ => return as_member(state, node, user, draws),
+    };
+    Some(setup::of_node(node, action.into()))
+}
+
+/// Signs a member in, or has it act on a lease that may be its colleague's.
+fn as_member(state: &State, node: NodeId, user: String, draws: &mut Stream) -> Option<Envelope> {
+    let (tenant, role) = (setup::name(TENANT), Role::Member);
+    let Some((&token, _)) = state
+        .access_tokens
+        .iter()
+        .find(|(id, access)| !access.revoked && state.user_of(**id) == Some(&user))
+    else {
+        let token = AccessToken {
+            token: TokenId(TOKENS_FROM + state.applied.index),
+            secret: Digest([3; 32]),
+            role,
+            tenant: Some(tenant),
+            project: None,
+            note: String::new(),
+            expires: Some(state.applied.stamp.plus(Span::seconds(3_600))),
+        };
+        let action = CustomerAction::Enter {
+            token,
+            contact: contact(&user),
+            person: user,
+            is_mapped: false,
+            subject: None,
+        };
+        return Some(setup::of_node(node, action.into()));
+    };
+    let leases = Vec::from_iter(
+        state
+            .live_leases()
+            .filter(|lease| lease.requested.tenant == tenant)
+            .map(|lease| lease.id()),
+    );
+    let command = match draws.below(4) {
+        0 => Command::ReleaseLease {
+            lease: *draws.pick(&leases)?,
+        },
+        1 => CustomerAction::Share(tenant.clone(), Resource::Lease(*draws.pick(&leases)?), true).into(),
+        _ => {
+            let (mut lease, mut fields) = (client::lease(1, draws.below(3_000), 0, false), Fields::default());
+            (lease.tenant, lease.request.devices_max) = (tenant.clone(), DEVICES_MAX + 1);
+            (lease.terms.plan, fields.notify) = (Plan::OnDemand, Some(true));
+            Command::CreateLease(Box::new(lease)).with_fields(fields)
+        }
+    };
+    Some(Envelope {
+        principal: Principal::Bearer {
+            token,
+            role,
+            tenant: Some(tenant),
+        },
+        ..setup::of_node(node, command)
+    })
+}
