@@ -63,6 +63,8 @@ RELATIONAL = re.compile(
     "|^no template is named|^(template|number of ports|bytes of the (title|command|setup)) is "
     "|other than a lease ID$|^(volume|workspace) .* is (mounted|written|used) |is mounted twice$"
     "|for a lease without GPUs$|^the (size|number of leases) without GPUs is |^priority for tenant "
+    # The grammars of addresses and URLs.
+    "|expected one email address|^(url|terms_url|support|domain) is "
     "|^SSH key is |^invalid field `public_key`|must be a volume's name or an absolute path$"
     "|^stall timeout .* for a session or a service$|on-demand for an unbilled lease$|^an unbilled lease has no price"
 )

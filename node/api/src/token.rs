@@ -69,7 +69,7 @@ pub async fn create(
         }
         TokenOrder::Access { role: Role::Member, .. } if !caller.is_member() => {
             let detail = "a member's token belongs to a user; create it with `holdfast member invite USER --token`";
-            Err(Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "out-of-range", detail))
+            Err(Failure::not_allowed(detail))
         }
         TokenOrder::Access { .. } if uses.is_some() => Err(Failure::bad_request("uses: applies only to join tokens")),
         TokenOrder::Access {

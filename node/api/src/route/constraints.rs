@@ -190,10 +190,22 @@ fn link_rules() -> Vec<Rule> {
     ]
 }
 
+#[rustfmt::skip]
+fn customer_rules() -> Vec<Rule> {
+    vec![
+        ("BillingPolicy", "trial_credit_micros", range(0, CAP_MICROS_MAX)),
+        ("Storefront", "sign_ups_per_hour", range(1, u32::MAX)),
+        ("Storefront", "name", json!({ "pattern": r"^\s*[^\x00-\x1f\x7f-\x9f]{0,80}\s*$" })),
+        ("MailTestOrder", "to", json!({ "pattern": ".@." })),
+        ("ContactOrder", "email", json!({ "pattern": ".@." })),
+    ]
+}
+
 fn rules() -> impl Iterator<Item = Rule> {
     [
         lease_rules(),
         cluster_rules(),
+        customer_rules(),
         link_rules(),
         pricing_rules(),
         service_rules(),
@@ -287,6 +299,12 @@ pub(super) fn apply(schemas: &mut Value) {
     schemas["LimitsOrder"]["minProperties"] = json!(1);
     schemas["ReservationOrder"]["anyOf"] = json!([{ "required": ["duration_ms"] }, { "required": ["months"] }]);
     schemas["BillingPolicy"]["additionalProperties"] = json!(false);
+    schemas["Storefront"]["additionalProperties"] = json!(false);
+    schemas["ShareOrder"]["anyOf"] = json!([
+        { "properties": { "kind": { "const": "lease" }, "name": named("LeaseId") } },
+        { "properties": { "kind": { "enum": ["workspace", "volume", "image", "service"] }, "name": named("Name") } },
+        { "properties": { "kind": { "const": "secret" } } },
+    ]);
     // The strict form omits it.
     if let Some(required) = schemas["CloudEvent"]["required"].as_array_mut() {
         required.retain(|member| member != "timems");

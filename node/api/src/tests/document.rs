@@ -304,6 +304,41 @@ pub(super) async fn furnished() -> (Arc<World>, LeaseId, LeaseId) {
     (world, lease, ending)
 }
 
+/// Whether an operation cannot succeed in the furnished world.
+fn fails(method: &str, path: &str) -> bool {
+    // A token that does not exist cannot be revoked, and this world admits nobody.
+    matches!(
+        (method, path),
+        ("delete", "/v1/tokens/{token}" | "/v1/services/{service}/keys/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
+            // This world stores no checkpoints.
+            | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
+            | ("delete", "/v1/leases/{lease}/storage")
+            // Nor snapshots; the workspaces suite covers these.
+            | ("get", "/v1/workspaces/{name}/files" | "/v1/volumes/{name}/files")
+            | ("get", "/v1/workspaces/{name}/import" | "/v1/volumes/{name}/import")
+            | ("post", "/v1/workspaces/{name}/restore" | "/v1/volumes/{name}/restore")
+            | ("delete", "/v1/workspaces/{name}/snapshots/{snapshot}" | "/v1/volumes/{name}/snapshots/{snapshot}")
+            // It runs no workloads and has no key for secrets; the containers suite covers these.
+            | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
+            | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
+            | ("get", "/v1/storage") | ("delete", "/v1/storage/{files}")
+            // Its only voter cannot be spared; the fleet suite covers these.
+            | ("post" | "delete", "/v1/maintenance")
+            // Nor can it be removed; `test_replicas.py` covers this.
+            | ("post", "/v1/nodes/{node}/abandon")
+            // It has no link domain; the workspaces and services suites cover these.
+            | ("post", "/v1/leases/{lease}/links/{port}/ticket" | "/v1/services/{service}/ticket")
+            // It has no SMTP server.
+            | ("post", "/v1/mail/test")
+            // It has no payment provider; the customers suite covers these.
+            | ("post", "/v1/top-ups" | "/v1/payments/stripe" | "/v1/payments/callback/{provider}")
+            // It has no identity provider.
+            | ("post", "/v1/sign-ups/{person}/approve" | "/v1/sign-ups/{person}/reject") | ("put", "/v1/profile")
+            | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
+            | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")
+    )
+}
+
 #[tokio::test]
 async fn every_documented_operation_answers_as_it_is_documented() {
     let (world, lease, ending) = furnished().await;
@@ -337,40 +372,9 @@ async fn every_documented_operation_answers_as_it_is_documented() {
             );
             let kind = kind.split(';').next().unwrap();
             let bytes = response.bytes().await.unwrap();
-            // A token that does not exist cannot be revoked, and this world admits nobody.
-            let fails = matches!(
-                (method.as_str(), path.as_str()),
-                ("delete", "/v1/tokens/{token}" | "/v1/services/{service}/keys/{token}" | "/v1/nodes/{node}") | ("post", "/v1/join")
-                    // This world stores no checkpoints.
-                    | ("get", "/v1/leases/{lease}/checkpoints/archive") | ("delete", "/v1/leases/{lease}/checkpoints")
-                    | ("delete", "/v1/leases/{lease}/storage")
-                    // Nor snapshots; the workspaces suite covers these.
-                    | ("get", "/v1/workspaces/{name}/files" | "/v1/volumes/{name}/files")
-                    | ("get", "/v1/workspaces/{name}/import" | "/v1/volumes/{name}/import")
-                    | ("post", "/v1/workspaces/{name}/restore" | "/v1/volumes/{name}/restore")
-                    | ("delete", "/v1/workspaces/{name}/snapshots/{snapshot}" | "/v1/volumes/{name}/snapshots/{snapshot}")
-                    // It runs no workloads and has no key for secrets; the containers suite covers these.
-                    | ("get", "/v1/leases/{lease}/connect" | "/v1/leases/{lease}/files")
-                    | ("post", "/v1/uploads") | ("put", "/v1/uploads/chunks" | "/v1/secrets/{name}")
-                    | ("get", "/v1/storage") | ("delete", "/v1/storage/{files}")
-                    // Its only voter cannot be spared; the fleet suite covers these.
-                    | ("post" | "delete", "/v1/maintenance")
-                    // Nor can it be removed; `test_replicas.py` covers this.
-                    | ("post", "/v1/nodes/{node}/abandon")
-                    // It has no link domain; the workspaces and services suites cover these.
-                    | ("post", "/v1/leases/{lease}/links/{port}/ticket" | "/v1/services/{service}/ticket")
-                    // It has no SMTP server.
-                    | ("post", "/v1/mail/test")
-                    // It has no payment provider; the customers suite covers these.
-                    | ("post", "/v1/top-ups" | "/v1/payments/stripe" | "/v1/payments/callback/{provider}")
-                    // It has no identity provider.
-                    | ("post", "/v1/sign-ups/{person}/approve" | "/v1/sign-ups/{person}/reject") | ("put", "/v1/profile")
-                    | ("get", "/v1/sign-in/oidc" | "/v1/sign-in/oidc/callback")
-                    | ("post", "/v1/sign-in/device" | "/v1/sign-in/device/token")
-            );
             assert_eq!(
                 status.is_success(),
-                !fails,
+                !fails(method, path),
                 "{method} {path}: {status} {}",
                 String::from_utf8_lossy(&bytes)
             );
