@@ -37,7 +37,8 @@ fn by_limit(out: &mut Exposition, all: &[AccountView], name: &str, help: &str, v
     out.family(name, Kind::Gauge, help);
     // Suspending or closing a tenant that will not pay ends the alert about it.
     for account in all.iter().filter(|account| account.status == Status::Active) {
-        for limit in &account.limits {
+        // Members' budgets are the tenant's own concern.
+        for limit in account.limits.iter().filter(|limit| limit.user.is_none()) {
             let kind = match limit.kind {
                 SpendLimitKind::Funds => "funds",
                 SpendLimitKind::Budget => "budget",
