@@ -585,7 +585,11 @@ async fn speak(command: Command, client: &holdfast_client::Client, console: &mut
 }
 
 /// Runs a command about customers or money.
-async fn business(command: Command, client: &holdfast_client::Client, console: &mut Console<'_>) -> Result<(), CliError> {
+async fn business(
+    command: Command,
+    client: &holdfast_client::Client,
+    console: &mut Console<'_>,
+) -> Result<(), CliError> {
     match command {
         Command::Storefront(command) => command.run(client, console).await,
         Command::SignUp(command) => command.run(client, console).await,

@@ -19,8 +19,9 @@ use holdfast_client::wire::account::{
 use holdfast_client::wire::cluster::Applied;
 use holdfast_client::wire::problem::code;
 use holdfast_proto::billing::Action;
-use holdfast_proto::billing::account::{AccountChange, Budget, Scope};
+use holdfast_proto::billing::account::{AccountChange, Budget, Level, Scope};
 use holdfast_proto::billing::ledger::Book;
+use holdfast_proto::billing::money::round;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::command::Command;
 use holdfast_proto::customer::CustomerAction;
@@ -250,7 +251,7 @@ fn views_for(caller: &Caller, reading: &Reading, only: Option<&TenantId>) -> Res
             .retain(|limit| limit.kind == SpendLimitKind::Funds || is_own(limit.user.as_deref()));
         let runways = account.limits.iter().filter_map(|limit| limit.lasts_ms);
         account.lasts_ms = runways.chain(account.lasts_ms).min();
-        let spent = crate::report::spent_by_user(state, now, &account.tenant)?;
+        let spent = state.spent_by_user(&account.tenant, now);
         account.spent_micros = state
             .user_of(caller.token)
             .and_then(|user| spent.get(user).copied())
@@ -271,6 +272,10 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         Scope::Budget | Scope::Member(_) => (SpendLimitKind::Budget, None),
         Scope::Project(project) => (SpendLimitKind::Budget, Some(project.clone())),
     };
+    // A stop can leave a remainder that is shown as zero.
+    let is_empty = gauge.scope == Scope::Funds
+        && gauge.micros_per_hour == 0
+        && round(gauge.left_micros, state.currency(state.cluster.tariff)) <= 0;
     SpendLimitView {
         kind,
         user: match &gauge.scope {
@@ -283,6 +288,10 @@ fn limit(state: &Machine, gauge: &Gauge) -> SpendLimitView {
         micros_per_hour: gauge.micros_per_hour,
         lasts_ms: gauge.runway().map(|runway| runway.0),
         stop: gauge.stops,
-        level: gauge.level(state.current_policy().stop_notice),
+        level: if is_empty {
+            Level::Exhausted
+        } else {
+            gauge.level(state.current_policy().stop_notice)
+        },
     }
 }

@@ -31,7 +31,7 @@ use crate::problem::Failure;
 use crate::read::{Reading, fresh, off_runtime};
 use crate::secret::ListQuery;
 use crate::sign_in::is_same_name;
-use crate::{Api, report, token};
+use crate::{Api, token};
 
 pub(crate) fn command(action: CustomerAction) -> Command {
     let setting = Box::new(Setting::Customer(Box::new(action)));
@@ -77,16 +77,16 @@ pub(crate) async fn list(
             currency: state.currency(state.cluster.tariff).to_owned(),
             trusted: state.sandbox_uid(&tenant).is_none(),
             sign_in_url,
-            members: views(&caller, &reading, &tenant)?,
+            members: views(&caller, &reading, &tenant),
             tenant,
         }))
     })
     .await
 }
 
-fn views(caller: &Caller, reading: &Reading, tenant: &TenantId) -> Result<Vec<TenantMember>, Failure> {
+fn views(caller: &Caller, reading: &Reading, tenant: &TenantId) -> Vec<TenantMember> {
     let (state, now) = (&*reading.state, reading.now);
-    let (spent, account) = (report::spent_by_user(state, now, tenant)?, state.books.account(tenant));
+    let (spent, account) = (state.spent_by_user(tenant, now), state.books.account(tenant));
     let mut devices = BTreeMap::<_, u32>::new();
     for lease in state.live_leases().filter(|lease| lease.requested.tenant == *tenant) {
         *devices.entry(state.owner_of(lease.id().index)).or_default() += lease.devices;
@@ -118,7 +118,7 @@ fn views(caller: &Caller, reading: &Reading, tenant: &TenantId) -> Result<Vec<Te
         spent_micros: spent.get(user).copied().unwrap_or(0),
         budget_micros: account.members.get(user).copied(),
     });
-    Ok(views.collect())
+    views.collect()
 }
 
 /// Invites a user, also a removed one, or changes their role and limits.
@@ -139,6 +139,11 @@ pub(crate) async fn set(
     change.devices_max = order.devices_max.map(|most| most.unwrap_or(u32::MAX));
     change.budget_micros = order.budget_micros.map(|most| most.unwrap_or(u64::MAX));
     let user = user_name(&api, &tenant, &user);
+    if user.contains('@') && user.contains([',', ';', ' ', '<']) {
+        return Err(Failure::bad_request(
+            "expected one email address, without a display name",
+        ));
+    }
     let action = CustomerAction::SetMember(tenant, user, change);
     Ok(issue(&api, &caller, request, command(action)).await?.applied())
 }

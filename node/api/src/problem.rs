@@ -64,6 +64,10 @@ impl Failure {
         ) {
             failure = failure.saying("; `holdfast cluster status` shows whether cluster time is wrong");
         }
+        if rejection == CustomerProblem::OwnerOnly.into() {
+            failure =
+                failure.saying("; sharing excludes the owner's secrets, and spending by a member who has a limit");
+        }
         failure.0.index = index;
         failure.0.rejection = Some(rejection);
         failure

@@ -19,7 +19,7 @@ use serde::Deserialize;
 
 use self::ledger::Ledger;
 pub(crate) use self::ledger::{sum, unreadable};
-pub(crate) use self::usage::{grouping_names, spent_by_user};
+pub(crate) use self::usage::grouping_names;
 use crate::problem::Failure;
 
 /// How a report is rendered.

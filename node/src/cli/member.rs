@@ -250,11 +250,14 @@ async fn set(change: Change, client: &Client, console: &mut Console<'_>) -> Resu
     }
     // The request would invite a misspelt or removed user.
     let (list, name) = (change.user.of.members(client).await?, &change.user.name);
+    let order = change.order();
+    let only_lifts =
+        order.role.is_none() && order.devices_max.flatten().is_none() && order.budget_micros.flatten().is_none();
     let mut present = list
         .members
         .iter()
-        .filter(|member| member.status != MembershipStatus::Removed);
-    if !present.any(|member| member.user == *name || (name.contains('@') && member.user == name.to_lowercase())) {
+        .filter(|member| only_lifts || member.status != MembershipStatus::Removed);
+    if !present.any(|member| member.user == *name || (name.contains('@') && member.user.eq_ignore_ascii_case(name))) {
         return Err(CliError::NotTaken(format!(
             "no member is named {}; see `holdfast member list`",
             plain(name)

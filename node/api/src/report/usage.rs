@@ -7,9 +7,6 @@ use holdfast_client::wire::report::{UsageReport, UsageRow};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind, Record, Subject};
 use holdfast_proto::billing::money::{WHOLE_PPM, scale, signed};
 use holdfast_proto::billing::month::Month;
-use holdfast_proto::id::TenantId;
-use holdfast_proto::time::Timestamp;
-use holdfast_storage::machine::State;
 use holdfast_storage::machine::billing::tally::Tally;
 
 use super::ledger::{Ledger, Scope};
@@ -161,26 +158,6 @@ pub(super) fn report(
         is_final: books.is_closed(*months.end()),
         rows: rows.collect(),
     })
-}
-
-/// Returns what each user of a tenant has spent in the open month, as budgets count it. Blocks on the disk.
-pub(crate) fn spent_by_user(
-    state: &State,
-    now: Timestamp,
-    tenant: &TenantId,
-) -> Result<BTreeMap<String, i64>, Failure> {
-    let (ledger, currency) = (Ledger::open(state, now)?, state.currency(state.cluster.tariff));
-    let (tenant, project, mut spent) = (Some(tenant.clone()), None, BTreeMap::<String, i64>::new());
-    ledger.visit(ledger.month, &Scope { tenant, project }, |record| {
-        if let Record::Entry(entry) = record
-            && entry.item.currency == currency
-            && let Some(user) = entry.item.subject.index().and_then(|index| state.owner_of(index))
-        {
-            let sum = spent.entry(user.to_owned()).or_default();
-            *sum = sum.saturating_add(entry.amount_micros);
-        }
-    })?;
-    Ok(spent)
 }
 
 fn columns(by: &[Grouping], figures: [&'static str; 3]) -> Vec<Column<'static>> {

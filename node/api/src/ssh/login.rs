@@ -130,9 +130,7 @@ impl KeyLogin {
         }
         let key = state.ssh_key(tenant, name).filter(|key| key.public_key() == self.key);
         let key = key.ok_or_else(|| format!("SSH key {name} was removed"))?;
-        let token = state
-            .ssh_key_token(tenant, key, token_time(&self.api))
-            .map(|access| Caller::of(access));
+        let token = state.ssh_key_token(tenant, key, token_time(&self.api)).map(Caller::of);
         token.ok_or_else(|| format!("the token of SSH key {name} was revoked or has expired"))
     }
 

@@ -128,6 +128,26 @@ impl State {
             .unwrap_or_default()
     }
 
+    /// Returns what each user of a tenant has spent in the open month, as budgets count it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn spent_by_user(&self, tenant: &TenantId, at: Timestamp) -> BTreeMap<String, i64> {
+        let (own, currency) = (|other: &TenantId| other == tenant, self.currency(self.cluster.tariff));
+        let flows = self.flows(at, &self.accruals(at, &own), &own);
+        let spent = self.members_of(tenant).map(|(user, _)| {
+            let posted = self
+                .books
+                .user_spend
+                .get(&(tenant.clone(), user.to_owned(), currency.to_owned()));
+            let flow = flows.get(&(tenant.clone(), Scope::Member(user.to_owned())));
+            (
+                user.to_owned(),
+                narrow(i128::from(posted.copied().unwrap_or(0)) + flow.map_or(0, |flow| flow.accrued)),
+            )
+        });
+        spent.collect()
+    }
+
     pub(in crate::machine) fn spender<'a>(&'a self, lease: &'a Lease) -> Spender<'a> {
         (lease.requested.project.as_ref(), self.owner_of(lease.id().index))
     }

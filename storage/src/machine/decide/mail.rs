@@ -92,32 +92,27 @@ impl Batch {
         };
         match event {
             Event::SpendAlerted(alert) if alert.scope == Scope::Funds && needs_warning(state, alert) => {
-                // One waiting warning for each address bounds the outbox while the mail server is down.
-                let mut recipients = administrators(state, &alert.tenant);
-                for (_, mail) in state
-                    .outbox_of(&alert.tenant)
-                    .filter(|(_, mail)| matches!(mail.topic, MailTopic::LowBalance { .. }))
-                {
-                    recipients.retain(|contact| contact.email.as_ref() != Some(&mail.to));
-                }
-                self.add(&alert.tenant, recipients, &low_balance(state, alert));
+                self.add(
+                    &alert.tenant,
+                    unwarned(state, &alert.tenant),
+                    &low_balance(state, alert),
+                );
             }
             Event::LeaseEnding {
                 lease: id,
                 reason: EndReason::Capped,
-            } if let Some(lease) = state.leases.get(id) => {
-                if state
-                    .notice_of(lease)
-                    .is_some_and(|notice| notice.cause == Some(Cause::Funds) && notice.stop <= state.applied.stamp)
-                {
-                    let (tenant, label) = (&lease.requested.tenant, lease.requested.label.as_ref());
-                    let names = vec![label.map_or_else(|| id.to_string(), ToString::to_string)];
-                    self.add(
-                        tenant,
-                        with_owner(tenant, state.owner_of(id.index)),
-                        &MailTopic::Stopped { names, more: 0 },
-                    );
-                }
+            } if let Some(lease) = state.leases.get(id)
+                && let Some(notice) = state.notice_of(lease)
+                && notice.cause == Some(Cause::Funds)
+                && notice.stop <= state.applied.stamp =>
+            {
+                let (tenant, label) = (&lease.requested.tenant, lease.requested.label.as_ref());
+                let names = vec![label.map_or_else(|| id.to_string(), ToString::to_string)];
+                self.add(
+                    tenant,
+                    with_owner(tenant, state.owner_of(id.index)),
+                    &MailTopic::Stopped { names, more: 0 },
+                );
             }
             Event::VolumeUnpaid(notice) if notice.stage != UnpaidStage::Cancelled => {
                 let (tenant, volumes) = (&notice.volume.tenant, vec![(**notice).clone()]);
@@ -205,6 +200,17 @@ fn needs_warning(state: &State, alert: &Alert) -> bool {
                 && state.placed_leases().all(|lease| lease.requested.tenant != *tenant)
         }
     }
+}
+
+/// One waiting warning for each address bounds the outbox while the mail server is down.
+fn unwarned<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
+    let mut recipients = administrators(state, tenant);
+    for (_, mail) in state.outbox_of(tenant) {
+        if matches!(mail.topic, MailTopic::LowBalance { .. }) {
+            recipients.retain(|contact| contact.email.as_ref() != Some(&mail.to));
+        }
+    }
+    recipients
 }
 
 fn low_balance(state: &State, alert: &Alert) -> MailTopic {

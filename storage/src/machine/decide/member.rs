@@ -100,7 +100,12 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         known.unwrap_or_default(),
         Box::new((*state.books.account(tenant)).clone()),
     );
-    if member.status == MembershipStatus::Removed {
+    // An administrator lifts a removed user's limits in order to start their workspaces.
+    let only_lifts = matches!(
+        (change.is_admin, change.devices_max, change.budget_micros),
+        (None, Some(u32::MAX), None | Some(u64::MAX)) | (None, None, Some(u64::MAX))
+    );
+    if member.status == MembershipStatus::Removed && !only_lifts {
         member.devices_max = std::mem::take(&mut member).devices_max;
     }
     if let Some(is_admin) = change.is_admin.filter(|is_admin| *is_admin != member.is_admin) {

@@ -17,9 +17,8 @@ pub(super) fn fold(state: &mut State, record: &EventRecord) {
     let Some(name) = record.event.service() else { return };
     match &record.event {
         Event::ServiceDeleted(_) => {
-            state
-                .fields
-                .remove(&Entity::Service(name.tenant.clone(), name.name.clone()));
+            let entity = Entity::Service(name.tenant.clone(), name.name.clone());
+            state.fields.remove(&entity);
             return drop(state.services.remove(name));
         }
         Event::ServiceConfigured(configured) if !state.services.contains_key(name) => {
