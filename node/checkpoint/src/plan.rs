@@ -12,6 +12,7 @@ mod series;
 mod tests;
 mod undecided;
 mod warning;
+mod write_order;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::framework::{self, Proof, declares};
 use super::group::{Group, Item, Key, Order};
+use super::write_order::WriteOrder;
 use crate::names::{self, COMMIT_MARKER};
 use crate::record::Origin;
 use crate::scan::{Age, SETTLED_MS};
@@ -35,7 +36,8 @@ pub(super) struct Series {
     usual: Option<BTreeSet<String>>,
     /// Whether all its committed saves in place wrote the optimizer after the model.
     optimizer_last: Option<bool>,
-    /// Since when steps have lacked one of those.
+    write_order: WriteOrder,
+    /// Since when steps have lacked a usual file.
     short_since_ms: Option<u64>,
     /// The most per-process files in a step of this attempt.
     processes: usize,
@@ -65,6 +67,9 @@ impl Series {
         if !group.files.is_empty() && !group.is_new() {
             for (_, is_last) in optimizers(group).filter(|_| key.step.is_none()) {
                 *self.optimizer_last.get_or_insert(true) &= is_last;
+            }
+            if key.step.is_none() && *proof == Ok(Proof::Plain) {
+                self.write_order.learn(group);
             }
             if key.order() > self.saved {
                 let found = weights(group);
@@ -102,7 +107,11 @@ impl Series {
             .filter(|_| framework::rewritten(group));
         // Numbered files cannot be set aside, and overwrite nothing.
         let waits = gang.ended || (gang.reviewed && (key.directory.is_some() || stale.is_some()));
-        match absent.as_deref().or(stale.map(Item::path)) {
+        match absent
+            .as_deref()
+            .or(stale.map(Item::path))
+            .or_else(|| self.write_order.awaited(group))
+        {
             Some(path) if waits || gang.now_ms < *self.short_since_ms.get_or_insert(gang.now_ms) + SHORT_MS => Err(
                 format!("it has no new {}, unlike earlier checkpoints", names::split(path).1),
             ),

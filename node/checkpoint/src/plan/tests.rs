@@ -290,6 +290,51 @@ fn a_model_is_not_paired_with_the_optimizer_of_a_save_that_was_missed() {
 }
 
 #[test]
+fn a_save_in_place_waits_for_the_file_that_has_ended_earlier_saves() {
+    for (early, last) in [
+        ("0/actor.pt", "0/critic.pt"),
+        ("0/run/net.pth", "0/run/opt.pth"),
+        ("0/model.pt 0/optim.pt", "0/scheduler.pt"),
+    ] {
+        let (mut job, all) = (Job::new(1), format!("{early} {last}"));
+        for _ in 0..2 {
+            job.write(&all);
+            assert_eq!(job.after(5), all);
+        }
+        for torn in [early, &format!("{all} {early}")] {
+            job.write(torn);
+            assert_eq!(job.after(30), "");
+            job.write(last);
+            assert_eq!(job.after(5), all);
+        }
+        // The job has stopped writing it.
+        for seconds in [65, 5] {
+            job.write(early);
+            assert_eq!(job.after(seconds), all);
+        }
+    }
+}
+
+#[test]
+fn occasional_files_and_the_order_of_shards_delay_no_save() {
+    for saves in [
+        ["0/last.pt 0/best.pt", "0/last.pt 0/best.pt", "0/last.pt"],
+        ["0/net.pt 0/vocab.pkl", "0/net.pt", "0/net.pt"],
+        [
+            "0/rank0.pt 0/rank1.pt",
+            "0/rank0.pt 0/rank1.pt",
+            "0/rank1.pt 0/rank0.pt",
+        ],
+    ] {
+        let mut job = Job::new(1);
+        for save in saves {
+            job.write(save);
+            assert_eq!(job.after(5).split(' ').count(), 2, "{save}");
+        }
+    }
+}
+
+#[test]
 fn shards_overwritten_in_place_are_never_mixed() {
     for (first, partial, rest) in [
         ("0/rank0.pt 1/rank1.pt", "0/rank0.pt", "1/rank1.pt"),
