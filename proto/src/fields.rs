@@ -219,6 +219,10 @@ fields! {
     application: Box<Application> = version::SELF_SERVICE;
     /// Tenant: the person whose sign-up created it.
     founder: String = version::SELF_SERVICE;
+    /// Tenant: the trial credit that it got, in the currency of its first invoice.
+    trial_micros: u64 = version::SELF_SERVICE;
+    /// Tenant: when it was last sent email about low funds.
+    warned: Timestamp = version::SELF_SERVICE;
     /// Person or tenant: where email goes.
     contact: Box<Contact> = version::SELF_SERVICE;
     /// Member: their status and limits.

@@ -50,6 +50,13 @@ named! {
             /// The number of the others.
             more: u32,
         },
+        /// Leases were stopped because a budget is spent.
+        OverBudget {
+            /// The names or IDs of the first ones.
+            names: Vec<String>,
+            /// The number of the others.
+            more: u32,
+        },
         /// Unpaid volumes will be deleted, or have been.
         Unpaid {
             /// The first ones.

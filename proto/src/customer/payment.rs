@@ -6,6 +6,9 @@ use crate::id::TenantId;
 
 /// Most refunds and disputes of one payment.
 pub const REVERSALS_MAX: usize = 256;
+/// Money that cannot be credited is owed back to its payer. It is stored as a reversal named `CAUSE:TENANT` of the payment
+/// `uncredited:REFERENCE`, which never gets a receipt: it is replicated, and posts nothing.
+pub const UNCREDITED: &str = "uncredited";
 
 named! {
     /// Money that a provider has received for a tenant.

@@ -1,8 +1,8 @@
 //! Queries over the storefront, people, tenants' members, online payments and the outbox.
 
 use holdfast_proto::customer::mail::{Contact, Mail, MailId};
-use holdfast_proto::customer::member::Membership;
-use holdfast_proto::customer::payment::OnlinePayment;
+use holdfast_proto::customer::member::{Membership, MembershipStatus};
+use holdfast_proto::customer::payment::{OnlinePayment, Reversal, UNCREDITED};
 use holdfast_proto::customer::sign_up::{Application, Storefront};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::{Cursor, LeaseId, TenantId};
@@ -41,6 +41,20 @@ impl State {
     #[must_use]
     pub fn contact_of(&self, person: &str) -> Option<&Contact> {
         self.fields_of(&Entity::Person(person.to_owned())).contact.as_deref()
+    }
+
+    /// An invitation alone gives no address, or any tenant could send email to any person.
+    pub(super) fn address_of(&self, tenant: &TenantId, user: &str) -> Option<&Contact> {
+        let is_active = self.membership(tenant, user)?.status == MembershipStatus::Active;
+        self.contact_of(user).filter(|_| is_active)
+    }
+
+    /// Returns who gets email about a tenant's account.
+    #[must_use]
+    pub fn administrators_of<'a>(&'a self, tenant: &'a TenantId) -> Vec<&'a Contact> {
+        let users = self.members_of(tenant).filter(|(_, member)| member.is_admin);
+        let contacts = users.filter_map(|(user, _)| self.address_of(tenant, user));
+        contacts.chain(self.tenant_fields(tenant).contact.as_deref()).collect()
     }
 
     /// Returns a user of a tenant, also a removed one.
@@ -117,6 +131,13 @@ impl State {
                 Entity::Payment(reference) => Some((reference.as_str(), fields.payment.as_deref()?)),
                 _ => None,
             })
+    }
+
+    /// Returns what the provider received, for a payment that was once rejected.
+    #[must_use]
+    pub fn rejected_payment(&self, reference: &str) -> Option<&Reversal> {
+        let fields = self.fields_of(&Entity::Payment(format!("{UNCREDITED}:{reference}")));
+        fields.payment.as_ref()?.reversals.values().next()
     }
 
     /// Returns a tenant's undelivered messages, oldest first.

@@ -146,7 +146,8 @@ fn approve(draft: &mut Draft, person: &str, application: &mut Application, may_t
         (fields.sandboxed, fields.uid) = (Some(true), Some(uid))
     });
     fields::change(draft, Entity::Tenant(tenant.clone()), |fields| {
-        (fields.fractions, fields.founder) = (Some(false), Some(person.to_owned()))
+        (fields.fractions, fields.founder) = (Some(false), Some(person.to_owned()));
+        fields.trial_micros = trial.as_ref().map(|entry| entry.amount_micros.unsigned_abs());
     });
     let (mut account, mut founder) = (Box::<Account>::default(), Membership::default());
     account.credit_limit_micros = Some(0);
