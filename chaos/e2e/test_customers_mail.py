@@ -104,6 +104,27 @@ def test_a_tenant_hears_of_each_step_from_a_low_balance_to_deleted_files(shop, s
     await_empty(cluster)
 
 
+def test_a_member_hears_of_each_stop_and_is_not_asked_to_pay(shop, smtp):
+    shop.storefront(sign_up="open")
+    admin, cluster, name = shop.sign_up("payer@example.com"), shop.cluster, "member@example.com"
+    cluster.ok("tenant", "set", admin.tenant, "--trusted")
+    cluster.ok("credit", "add", admin.tenant, 100, "--reference", "team")
+    admin.ok("PUT", f"/v1/members/{name}", {})
+    member = shop.sign_in(name, tenant=admin.tenant)
+    for subject, cause in [
+        ("by a budget", ["member", "set", name, "--budget", 0, "--tenant", admin.tenant]),
+        ("for lack of funds", ["credit", "charge", admin.tenant, 100, "--reference", "team-spent"]),
+    ]:
+        cluster.ok("member", "set", name, "--budget", 50, "--tenant", admin.tenant)
+        lease = cluster.ok(*lease_args("exec sleep 600", "--detach"), env={"HOLDFAST_TOKEN": member.token}).strip()
+        cluster.reaches(lease, "active")
+        cluster.ok(*cause)
+        text = smtp.wait(name, subject).text
+        assert lease in text and "top-up\n" not in text
+    assert "/#/top-up\n" in smtp.wait("payer@example.com", "for lack of funds").text
+    await_empty(cluster)
+
+
 def test_names_stay_text_in_headers(shop, smtp):
     name = '算力 "A", <b@example.com>; Bcc: c@example.com \\ =?utf-8?q?x?='
     for index, given in enumerate([name, name[3:]]):

@@ -4,7 +4,7 @@ use holdfast_client::segment;
 use holdfast_proto::billing::display::amount;
 use holdfast_proto::billing::month::Month;
 use holdfast_proto::billing::policy::Language;
-use holdfast_proto::customer::mail::{Mail, MailTopic};
+use holdfast_proto::customer::mail::{Contact, Mail, MailTopic};
 use holdfast_proto::id::{LeaseId, Name, TenantId};
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::time::Timestamp;
@@ -34,15 +34,23 @@ pub(super) struct Letter {
 pub(super) struct Writer<'a> {
     state: &'a State,
     language: Language,
+    /// The reader may top up.
+    may_pay: bool,
 }
 
 impl<'a> Writer<'a> {
     pub(super) fn new(state: &'a State, language: Language) -> Self {
-        Self { state, language }
+        Self {
+            state,
+            language,
+            may_pay: true,
+        }
     }
 
-    pub(super) fn letter(&self, tenant: &TenantId, mail: &Mail) -> Letter {
+    pub(super) fn letter(mut self, tenant: &TenantId, mail: &Mail) -> Letter {
         let at = mail.created;
+        let is_reader = |contact: &Contact| contact.email.as_ref() == Some(&mail.to);
+        self.may_pay = self.state.administrators_of(tenant).into_iter().any(is_reader);
         let content = match &mail.topic {
             MailTopic::LowBalance {
                 left_micros,
@@ -50,6 +58,7 @@ impl<'a> Writer<'a> {
                 currency,
             } => self.low_balance(tenant, at, *left_micros, *micros_per_hour, currency),
             MailTopic::Stopped { names, more } => self.stopped(tenant, at, names, *more),
+            MailTopic::OverBudget { names, more } => self.over_budget(tenant, at, names, *more),
             MailTopic::Unpaid { volumes, more } => self.unpaid(tenant, volumes, *more),
             MailTopic::Invoice { month, currency } => self.invoice(tenant, *month, currency),
             MailTopic::Ended {
@@ -136,6 +145,28 @@ impl<'a> Writer<'a> {
         ];
         (
             say!(self, "Workloads stopped for lack of funds", "余额用尽，任务已停止"),
+            paragraphs,
+        )
+    }
+
+    fn over_budget(&self, tenant: &TenantId, at: Timestamp, names: &[String], more: u32) -> Content {
+        let time = self.time(at);
+        let paragraphs = vec![
+            say!(
+                self,
+                "A monthly budget in the account {tenant} is spent, so these workloads were stopped at {time}:",
+                "账户 {tenant} 的一项月度预算已用尽，以下任务已于 {time} 停止："
+            ),
+            self.list(names.iter().cloned(), more),
+            say!(
+                self,
+                "Stopping a workspace keeps its files. You can start it again next month, or once the budget is raised.",
+                "停止工作区不会删除其中的文件，提高预算后或下个月即可重新启动。"
+            ),
+            self.link(say!(self, "Console:", "控制台："), ""),
+        ];
+        (
+            say!(self, "Workloads stopped by a budget", "预算用尽，任务已停止"),
             paragraphs,
         )
     }
@@ -247,7 +278,14 @@ impl<'a> Writer<'a> {
     }
 
     fn top_up(&self) -> String {
-        self.link(say!(self, "Top up:", "充值："), "top-up")
+        match self.may_pay {
+            true => self.link(say!(self, "Top up:", "充值："), "top-up"),
+            false => say!(
+                self,
+                "Ask an administrator of the account to top up.",
+                "请联系账户管理员充值。"
+            ),
+        }
     }
 
     /// Empty if the console has no public address.

@@ -53,7 +53,9 @@ async fn suggest_top_up(account: &AccountView, client: &Client, console: &mut Co
             .is_ok_and(|offer| !offer.methods.is_empty())
     {
         let tenant = &account.tenant;
-        console.tell(&format!("Add funds with `holdfast top-up AMOUNT --tenant {tenant}`."));
+        console.tell(&format!(
+            "An administrator can add funds with `holdfast top-up AMOUNT --tenant {tenant}`."
+        ));
     }
 }
 

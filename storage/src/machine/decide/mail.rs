@@ -6,12 +6,12 @@ use holdfast_proto::billing::account::{Alert, Cause, Level, Scope};
 use holdfast_proto::billing::policy::Language;
 use holdfast_proto::customer::CustomerProblem;
 use holdfast_proto::customer::mail::{Contact, LISTED_MAX, Mail, MailId, MailTopic, OUTBOX_MAX};
-use holdfast_proto::customer::member::MembershipStatus;
 use holdfast_proto::event::Event;
 use holdfast_proto::fields::Entity;
 use holdfast_proto::id::TenantId;
 use holdfast_proto::lease::EndReason;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::time::Span;
 use holdfast_proto::volume::UnpaidStage;
 
 use super::super::State;
@@ -20,6 +20,8 @@ use super::{fields, shape};
 
 /// RFC 5321's limit.
 const ADDRESS_BYTES_MAX: usize = 254;
+/// A tenant that pays in small amounts is always low on funds. Only an imminent stop is reported more often.
+const LOW_INTERVAL: Span = Span::seconds(24 * 3_600);
 
 pub(super) fn check_contact(contact: &Contact) -> Result<(), Rejection> {
     contact.email.iter().try_for_each(|email| {
@@ -36,22 +38,10 @@ fn is_on(state: &State) -> bool {
     state.storefront().is_some_and(|settings| settings.email)
 }
 
-/// An invitation alone gives no address, or any tenant could send email to any person.
-fn address_of<'a>(state: &'a State, tenant: &TenantId, user: &str) -> Option<&'a Contact> {
-    let is_active = state.membership(tenant, user)?.status == MembershipStatus::Active;
-    state.contact_of(user).filter(|_| is_active)
-}
-
-fn administrators<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
-    let users = state.members_of(tenant).filter(|(_, member)| member.is_admin);
-    let contacts = users.filter_map(|(user, _)| address_of(state, tenant, user));
-    contacts.chain(state.tenant_fields(tenant).contact.as_deref()).collect()
-}
-
 /// The owner of a lease, or the tenant's address for a lease without one.
 fn requester<'a>(state: &'a State, tenant: &TenantId, owner: Option<&str>) -> Option<&'a Contact> {
     let contact = match owner {
-        Some(user) => address_of(state, tenant, user),
+        Some(user) => state.address_of(tenant, user),
         None => state.tenant_fields(tenant).contact.as_deref(),
     };
     contact.filter(|contact| contact.email.is_some())
@@ -65,7 +55,7 @@ pub(super) fn check_reachable(draft: &Draft, tenant: &TenantId) -> Result<(), Re
 pub(super) fn to_administrators(draft: &mut Draft, tenant: &TenantId, topic: &MailTopic) {
     if is_on(draft.state()) {
         let mut batch = Batch::default();
-        batch.add(tenant, administrators(draft.state(), tenant), topic);
+        batch.add(tenant, draft.state().administrators_of(tenant), topic);
         batch.emit(draft);
     }
 }
@@ -86,7 +76,8 @@ struct Batch(BTreeMap<(TenantId, String), (Language, Vec<MailTopic>)>);
 impl Batch {
     fn follow<'a>(&mut self, state: &'a State, event: &'a Event) {
         let with_owner = |tenant: &'a TenantId, owner: Option<&str>| {
-            administrators(state, tenant)
+            state
+                .administrators_of(tenant)
                 .into_iter()
                 .chain(requester(state, tenant, owner))
         };
@@ -103,16 +94,16 @@ impl Batch {
                 reason: EndReason::Capped,
             } if let Some(lease) = state.leases.get(id)
                 && let Some(notice) = state.notice_of(lease)
-                && notice.cause == Some(Cause::Funds)
+                && let Some(cause @ (Cause::Funds | Cause::Budget)) = notice.cause
                 && notice.stop <= state.applied.stamp =>
             {
                 let (tenant, label) = (&lease.requested.tenant, lease.requested.label.as_ref());
                 let names = vec![label.map_or_else(|| id.to_string(), ToString::to_string)];
-                self.add(
-                    tenant,
-                    with_owner(tenant, state.owner_of(id.index)),
-                    &MailTopic::Stopped { names, more: 0 },
-                );
+                let topic = match cause {
+                    Cause::Funds => MailTopic::Stopped { names, more: 0 },
+                    _ => MailTopic::OverBudget { names, more: 0 },
+                };
+                self.add(tenant, with_owner(tenant, state.owner_of(id.index)), &topic);
             }
             Event::VolumeUnpaid(notice) if notice.stage != UnpaidStage::Cancelled => {
                 let (tenant, volumes) = (&notice.volume.tenant, vec![(**notice).clone()]);
@@ -128,7 +119,7 @@ impl Batch {
                     let currency = currency.to_owned();
                     self.add(
                         tenant,
-                        administrators(state, tenant),
+                        state.administrators_of(tenant),
                         &MailTopic::Invoice { month, currency },
                     );
                 }
@@ -173,6 +164,12 @@ impl Batch {
     fn emit(self, draft: &mut Draft) {
         for ((tenant, to), (language, topics)) in self.0 {
             for topic in topics {
+                if matches!(topic, MailTopic::LowBalance { .. }) {
+                    let now = draft.at();
+                    fields::change(draft, Entity::Tenant(tenant.clone()), |fields| {
+                        fields.warned = Some(now)
+                    });
+                }
                 let id = MailId {
                     tenant: tenant.clone(),
                     cursor: draft.cursor(),
@@ -194,7 +191,11 @@ fn needs_warning(state: &State, alert: &Alert) -> bool {
     let tenant = &alert.tenant;
     match alert.level {
         Level::Ok => false,
-        Level::Low | Level::Critical => true,
+        Level::Low => state
+            .tenant_fields(tenant)
+            .warned
+            .is_none_or(|last| last.plus(LOW_INTERVAL) <= state.applied.stamp),
+        Level::Critical => true,
         Level::Exhausted => {
             state.volumes().any(|volume| volume.name.tenant == *tenant)
                 && state.placed_leases().all(|lease| lease.requested.tenant != *tenant)
@@ -204,7 +205,7 @@ fn needs_warning(state: &State, alert: &Alert) -> bool {
 
 /// One waiting warning for each address bounds the outbox while the mail server is down.
 fn unwarned<'a>(state: &'a State, tenant: &'a TenantId) -> Vec<&'a Contact> {
-    let mut recipients = administrators(state, tenant);
+    let mut recipients = state.administrators_of(tenant);
     for (_, mail) in state.outbox_of(tenant) {
         if matches!(mail.topic, MailTopic::LowBalance { .. }) {
             recipients.retain(|contact| contact.email.as_ref() != Some(&mail.to));
@@ -232,7 +233,10 @@ fn merge(earlier: &mut MailTopic, topic: &MailTopic) -> bool {
         }
     }
     match (earlier, topic) {
-        (MailTopic::Stopped { names, more }, MailTopic::Stopped { names: added, .. }) => extend(names, more, added),
+        (MailTopic::Stopped { names, more }, MailTopic::Stopped { names: added, .. })
+        | (MailTopic::OverBudget { names, more }, MailTopic::OverBudget { names: added, .. }) => {
+            extend(names, more, added)
+        }
         (MailTopic::Unpaid { volumes, more }, MailTopic::Unpaid { volumes: added, .. })
             if volumes[0].stage == added[0].stage =>
         {
