@@ -236,6 +236,27 @@ def test_uncredited_money_is_listed_until_it_is_settled(cluster, stripe, payer):
     assert (payer.balance(), payer.uncredited()) == (3, [])
 
 
+def test_a_payment_that_was_credited_by_hand_is_refunded_in_proportion(cluster, stripe, payer):
+    stripe.sessions[url := payer.top_up()].update(currency="eur")
+    assert stripe.deliver(paid := stripe.complete(url))[0] == 422
+    stripe.deliver(stripe.event("refund.created", stripe.refund(url, 1000)))
+    cluster.ok("credit", "add", payer.name, 60, "--reference", payer.uncredited()[0]["reference"])
+    assert (stripe.deliver(paid), payer.balance(), payer.uncredited()) == (RECORDED, 48, [])
+    stripe.deliver(stripe.event("refund.created", stripe.refund(url, 4000)))
+    assert payer.balance() == 0
+
+
+@pytest.mark.parametrize(("verb", "balance"), [("add", 50), ("charge", -50)])
+def test_another_entry_with_its_reference_swallows_no_payment(cluster, stripe, payer, verb, balance):
+    paid, other = stripe.complete(url := payer.top_up()), Payer.create(cluster)
+    reference = f"stripe:{stripe.sessions[url]['payment_intent']}"
+    cluster.ok("credit", verb, other.name, 50, "--reference", reference, "--note", "a mistake")
+    assert stripe.deliver(paid)[1]["code"] == "reference-used"
+    cluster.ok("credit", "add", payer.name, 50, "--reference", payer.uncredited()[0]["reference"])
+    assert stripe.deliver(paid) == stripe.deliver(stripe.event("refund.created", stripe.refund(url, 100))) == RECORDED
+    assert (payer.balance(), other.balance(), payer.uncredited()) == (49, balance, [])
+
+
 def test_a_callback_only_adds_credit(payer):
     link = payer.cli("top-up", "19.9", "--method", "Bank").stdout.strip()
     values = [payer.name, "19.90", "1990", "USD", "https://gpu.example/#/top-up?result=paid"]

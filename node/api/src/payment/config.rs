@@ -7,11 +7,11 @@ use holdfast_base::identity::secret::Secret;
 use holdfast_base::money::Money;
 use holdfast_base::text;
 use holdfast_proto::billing::money::minor_unit;
+use holdfast_proto::customer::payment::UNCREDITED;
 use reqwest::Url;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use super::ledger::UNCREDITED;
 use super::{stripe, unavailable};
 use crate::problem::Failure;
 

@@ -1,7 +1,4 @@
 //! Commits verified payments and reversals.
-//!
-//! Money that cannot be credited is owed back to its payer. It is stored as a reversal named `CAUSE:TENANT` of the payment
-//! `uncredited:REFERENCE`, which never gets a receipt: it is replicated, and posts nothing.
 
 use axum::http::StatusCode;
 use holdfast_client::wire::problem::code;
@@ -9,7 +6,7 @@ use holdfast_consensus::Outcome;
 use holdfast_proto::billing::account::REFERENCE_BYTES_MAX;
 use holdfast_proto::command::{Command, by_node};
 use holdfast_proto::customer::CustomerAction;
-use holdfast_proto::customer::payment::{OnlinePayment, Receipt, Reversal};
+use holdfast_proto::customer::payment::{OnlinePayment, Receipt, Reversal, UNCREDITED};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::rejection::Rejection;
 use holdfast_proto::setting::Setting;
@@ -20,7 +17,6 @@ use super::wire::UncreditedPayment;
 use crate::Api;
 use crate::problem::Failure;
 
-pub(super) const UNCREDITED: &str = "uncredited";
 /// Most uncredited payments that are stored per provider; every node keeps them in memory. Further ones are only logged.
 const UNCREDITED_MAX: usize = 1_000;
 
@@ -46,6 +42,17 @@ pub(super) fn find<'a>(state: &'a State, reference: &str) -> Option<&'a OnlinePa
 
 pub(super) fn receipt<'a>(state: &'a State, reference: &str) -> Option<&'a Receipt> {
     find(state, reference)?.receipt.as_ref()
+}
+
+/// The reference under which a payment is kept if its own is taken. No provider's reference has a space.
+fn second(reference: &str) -> String {
+    format!("{reference} 2")
+}
+
+/// Returns the reference under which a provider's payment is known.
+pub(super) fn resolve(state: &State, reference: String) -> String {
+    let second = second(&reference);
+    state.rejected_payment(&second).map_or(reference, |_| second)
 }
 
 pub(super) fn check_version(state: &State) -> Result<(), Failure> {
@@ -86,10 +93,14 @@ pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), F
         micros,
         currency,
     } = received;
-    if let Some(result) = repeat(api, received) {
-        return result;
+    if is_credited(api, received) {
+        return Ok(());
     }
     let attempt = async {
+        if receipt(&api.parts().committed.state(), reference).is_some() {
+            let reference = reference.clone();
+            return Err(Failure::refused(Rejection::ReferenceUsed { reference }, None));
+        }
         checked?;
         let receipt = Receipt {
             tenant: tenant.parse()?,
@@ -101,39 +112,38 @@ pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), F
     };
     let Err(failure) = attempt.await else { return Ok(()) };
     let problem = failure.problem();
+    let mut kept = reference.clone();
     if matches!(problem.rejection, Some(Rejection::ReferenceUsed { .. })) {
-        // Without a receipt, an operator has recorded it.
         crate::read::fresh(api).await?;
-        return repeat(api, received).unwrap_or(Ok(()));
+        if is_credited(api, received) {
+            return Ok(());
+        }
+        kept = second(reference);
     }
     tracing::error!(?reference, ?tenant, micros, ?currency, cause = ?problem.detail, "cannot credit a payment");
     if problem.code != code::OUTCOME_UNKNOWN {
-        keep_uncredited(api, received, &problem.code).await?;
+        keep_uncredited(api, &kept, received, &problem.code).await?;
     }
     Err(failure)
 }
 
-/// Returns the result for a reference that has been credited.
-fn repeat(api: &Api, received: &Received) -> Option<Result<(), Failure>> {
-    let (state, reference) = (api.parts().committed.state(), received.reference.clone());
-    let known = receipt(&state, &reference)?;
-    let is_same = received.tenant.parse().ok() == Some(known.tenant.clone())
-        && (known.micros, &known.currency) == (received.micros, &received.currency);
-    if !is_same {
-        tracing::error!(
-            ?reference,
-            "a provider has reported different payments with one reference"
-        );
-        return Some(Err(Failure::refused(Rejection::ReferenceUsed { reference }, None)));
-    }
-    Some(Ok(()))
+/// Whether a payment is in the ledger as reported, or was rejected and has since been credited by an operator.
+fn is_credited(api: &Api, received: &Received) -> bool {
+    let (state, amount) = (api.parts().committed.state(), (received.micros, &received.currency));
+    [&received.reference, &second(&received.reference)]
+        .into_iter()
+        .any(|reference| {
+            let rejected = state.rejected_payment(reference);
+            receipt(&state, reference).is_some_and(|known| {
+                (received.tenant.parse().ok().as_ref() == Some(&known.tenant)
+                    && (known.micros, &known.currency) == amount)
+                    || rejected.is_some_and(|rejected| rejected.micros == received.micros)
+            })
+        })
 }
 
-async fn keep_uncredited(api: &Api, received: &Received, cause: &str) -> Result<(), Failure> {
-    let (state, payment) = (
-        api.parts().committed.state(),
-        format!("{UNCREDITED}:{}", received.reference),
-    );
+async fn keep_uncredited(api: &Api, reference: &str, received: &Received, cause: &str) -> Result<(), Failure> {
+    let (state, payment) = (api.parts().committed.state(), format!("{UNCREDITED}:{reference}"));
     let count = uncredited(&state)
         .filter(|other| method_of(&other.reference) == method_of(&received.reference))
         .count();

@@ -7,11 +7,8 @@ use std::sync::{Mutex, PoisonError};
 
 use axum::extract::State;
 use axum::response::Response;
-use holdfast_proto::billing::Action;
-use holdfast_proto::billing::account::{Movement, Transaction};
 use holdfast_proto::billing::ledger::Record;
 use holdfast_proto::customer::payment::OnlinePayment;
-use holdfast_proto::rejection::Rejection;
 use holdfast_proto::tenant::Role;
 use holdfast_storage::machine::state::State as Machine;
 
@@ -19,7 +16,6 @@ use super::ledger;
 use super::wire::{PaymentList, PaymentView, UncreditedPayment};
 use crate::Api;
 use crate::auth::Caller;
-use crate::command::rehearse;
 use crate::problem::Failure;
 use crate::read::{Reading, off_runtime};
 use crate::report::unreadable;
@@ -64,7 +60,7 @@ pub(crate) async fn list(State(api): State<Api>, caller: Caller, reading: Readin
         api.payments.dates.fill(state, &mut payments).map_err(unreadable)?;
         payments.sort_by_key(|payment| Reverse(payment.at_ms));
         let uncredited = ledger::uncredited(state)
-            .filter(|payment| caller.role == Role::Operator && !is_settled(&api, &caller, state, payment))
+            .filter(|payment| caller.role == Role::Operator && !is_settled(state, payment))
             .collect();
         Ok(reading.answer(&PaymentList { payments, uncredited }))
     })
@@ -97,21 +93,8 @@ fn reversed(payment: &OnlinePayment, is_dispute: bool) -> u64 {
 }
 
 /// Whether the money has since gone back to its payer, or into the ledger.
-fn is_settled(api: &Api, operator: &Caller, state: &Machine, payment: &UncreditedPayment) -> bool {
+fn is_settled(state: &Machine, payment: &UncreditedPayment) -> bool {
     let returned =
         ledger::find(state, &payment.reference).map_or(0, |known| reversed(known, false) + reversed(known, true));
-    // A dry run finds a used reference without reading the ledger from disk.
-    let is_recorded = state.tenants.keys().next().is_some_and(|tenant| {
-        let probe = Transaction {
-            tenant: tenant.clone(),
-            movement: Movement::Payment,
-            micros: 1,
-            currency: String::new(),
-            reference: payment.reference.clone(),
-            note: String::new(),
-        };
-        rehearse(api, operator, state, Action::Post(probe).into())
-            .is_err_and(|failure| matches!(failure.problem().rejection, Some(Rejection::ReferenceUsed { .. })))
-    });
-    is_recorded || returned >= payment.amount_micros
+    ledger::receipt(state, &payment.reference).is_some() || returned >= payment.amount_micros
 }

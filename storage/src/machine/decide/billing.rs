@@ -13,7 +13,7 @@ use holdfast_proto::version::BILLING;
 use super::super::billing::review::metered_at;
 use super::super::draft::Draft;
 use super::fees::post;
-use super::{account, shape, tariff};
+use super::{account, payment, shape, tariff};
 
 /// Most months that one tick closes one by one; it bounds the work after the clock was set far ahead.
 const MONTHS_MAX: u32 = 120;
@@ -25,7 +25,10 @@ pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -
         Action::CancelTariff => tariff::cancel(draft),
         Action::AnnounceSpot { model, micros } => tariff::announce(draft, model, *micros),
         Action::SetAccount { tenant, change } => account::set(draft, tenant, change),
-        Action::Post(transaction) => account::transact(draft, transaction, tax_ppm),
+        Action::Post(transaction) => {
+            account::transact(draft, transaction, tax_ppm)?;
+            payment::adopt(draft, transaction)
+        }
         Action::Import(batch) => import(draft, batch),
         Action::Rewind { to, overbilled } => super::rewind::decide(draft, *to, overbilled),
         Action::Tick => {

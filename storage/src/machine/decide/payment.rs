@@ -2,11 +2,12 @@
 
 use holdfast_proto::billing::account::{Movement, REFERENCE_BYTES_MAX, Transaction};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
-use holdfast_proto::billing::money::signed;
-use holdfast_proto::customer::payment::{OnlinePayment, REVERSALS_MAX, Receipt, Reversal};
+use holdfast_proto::billing::money::{minor_unit, round, scale, signed};
+use holdfast_proto::customer::payment::{OnlinePayment, REVERSALS_MAX, Receipt, Reversal, UNCREDITED};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::limits::CAP_MICROS_MAX;
 use holdfast_proto::rejection::Rejection;
+use holdfast_proto::version::SELF_SERVICE;
 
 use super::super::draft::Draft;
 use super::{account, fees, fields, shape};
@@ -23,7 +24,7 @@ fn check_reference(reference: &str) -> Result<(), Rejection> {
 }
 
 pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Result<(), Rejection> {
-    let mut payment = load(draft, reference)?;
+    let payment = load(draft, reference)?;
     let Receipt {
         tenant,
         micros,
@@ -45,19 +46,50 @@ pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Resu
         reference: reference.to_owned(),
         note,
     };
-    match account::transact(draft, &transaction, None) {
-        // An operator has credited it by hand. Its refunds and disputes still count.
-        Err(Rejection::ReferenceUsed { .. })
-            if payment.receipt.is_none()
-                && receipt.currency == draft.state().currency(draft.state().cluster.tariff) => {}
-        result => result?,
-    }
-    payment.receipt = Some(receipt.clone());
-    payment
-        .reversals
-        .retain(|_, reversal| reversal.currency == receipt.currency);
-    settle(draft, reference, payment);
+    account::transact(draft, &transaction, None)?;
+    receive(draft, reference, payment, receipt.clone());
     Ok(())
+}
+
+/// Takes an operator's payment under `METHOD:ID` for that provider's, so that its refunds and disputes count.
+pub(super) fn adopt(draft: &mut Draft, posted: &Transaction) -> Result<(), Rejection> {
+    let reference = posted.reference.trim();
+    let is_online = reference
+        .split_once(':')
+        .is_some_and(|(method, _)| method != UNCREDITED);
+    if is_online && posted.movement == Movement::Payment && draft.level() >= SELF_SERVICE {
+        let receipt = Receipt {
+            tenant: posted.tenant.clone(),
+            micros: posted.micros,
+            currency: posted.currency.clone(),
+            note: posted.note.clone(),
+        };
+        receive(draft, reference, load(draft, reference)?, receipt);
+    }
+    Ok(())
+}
+
+fn receive(draft: &mut Draft, reference: &str, mut payment: OnlinePayment, receipt: Receipt) {
+    payment.reversals.retain(|_, reversal| {
+        convert(draft, reference, &receipt, reversal);
+        reversal.currency == receipt.currency
+    });
+    payment.receipt = Some(receipt);
+    settle(draft, reference, payment);
+}
+
+/// An operator may credit a rejected payment with another amount or currency. A reversal takes back the same share of that.
+fn convert(draft: &Draft, of: &str, receipt: &Receipt, reversal: &mut Reversal) {
+    let rejected = draft.state().rejected_payment(of);
+    if let Some(received) = rejected.filter(|received| received.currency == reversal.currency) {
+        let share = scale(receipt.micros, reversal.micros.min(received.micros), received.micros);
+        let rounded = round(signed(share), &receipt.currency);
+        reversal.micros = rounded
+            .max(minor_unit(&receipt.currency))
+            .unsigned_abs()
+            .min(receipt.micros);
+        reversal.currency.clone_from(&receipt.currency);
+    }
 }
 
 pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &Reversal) -> Result<(), Rejection> {
@@ -65,12 +97,12 @@ pub(super) fn reverse(draft: &mut Draft, of: &str, reference: &str, reversal: &R
     check_reference(reference)?;
     shape::within("amount in micro-units", reversal.micros, 1..=CAP_MICROS_MAX)?;
     shape::within("bytes of the currency", reversal.currency.len(), 3..=3)?;
-    if let Some(receipt) = payment
-        .receipt
-        .as_ref()
-        .filter(|receipt| receipt.currency != reversal.currency)
-    {
-        return Err(shape::out_of_range("currency", &reversal.currency, &receipt.currency));
+    let mut reversal = reversal.clone();
+    if let Some(receipt) = &payment.receipt {
+        convert(draft, of, receipt, &mut reversal);
+        if receipt.currency != reversal.currency {
+            return Err(shape::out_of_range("currency", &reversal.currency, &receipt.currency));
+        }
     }
     let known = payment
         .reversals

@@ -40,7 +40,7 @@ pub(super) fn command(world: &World, words: &Words) -> Result<Command, String> {
         "share" => json!({ "share": [tenant, value, subject == "on"] }),
         "pay" => json!({ "pay": [subject, { "tenant": tenant, "micros": micros, "currency": currency, "note": "" }] }),
         "take" | "return" => {
-            json!({ "reverse": { "payment": "pi", "reference": subject, "reversal": { "micros": micros,
+            json!({ "reverse": { "payment": or("of", "pi"), "reference": subject, "reversal": { "micros": micros,
             "currency": currency, "is_dispute": subject == "dispute", "is_returned": verb == "return" } } })
         }
         _ => json!({ "mail-done": Vec::from_iter(world.machine.state().outbox_of(&name(subject)?).map(|(id, _)| id)) }),
@@ -125,4 +125,27 @@ fn a_colleagues_spending_does_not_shorten_a_members_budget() {
             .0,
         3_600_000
     );
+}
+
+#[test]
+fn low_funds_are_reported_once_a_day_and_an_imminent_stop_always() {
+    let mut desk = Desk::new(100_000, "8xh100", "h100:36", 22);
+    desk.say("customer enter admin role=tenant");
+    desk.say("customer storefront - value={'email':true}");
+    desk.say("customer pay pi amount=100");
+    desk.start("devices=1 grace=1", "n1:0");
+    for (line, messages) in [
+        ("set-account change={'credit-limit':0}", 1),
+        ("customer take refund amount=99.9", 1),
+        ("customer pay second amount=100", 0),
+        ("customer take dispute of=second amount=100", 1),
+    ] {
+        desk.say(line);
+        assert_eq!(
+            desk.state().outbox_of(&name("blue").unwrap()).count(),
+            messages,
+            "{line}"
+        );
+        desk.say("customer delivered blue");
+    }
 }

@@ -99,7 +99,8 @@ async fn reverse(api: &Api, client: &Client<'_>, object: &Value, is_dispute: boo
     let Some(intent) = object["payment_intent"].as_str() else {
         return Ok(false);
     };
-    let (payment, state) = (format!("{ID}:{intent}"), api.parts().committed.state());
+    let state = api.parts().committed.state();
+    let payment = ledger::resolve(&state, format!("{ID}:{intent}"));
     // A reversal lacks the session's metadata. Its payment is another shop's, or has yet to be reported.
     if ledger::find(&state, &payment).is_none() && !is_ours(&state, &client.session_of(intent).await?) {
         return Ok(false);
