@@ -1,10 +1,9 @@
 //! The list of invoices, from the totals that the state keeps in memory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use holdfast_client::wire::report::{InvoiceList, InvoiceTotals};
-use holdfast_proto::billing::ledger::{Kind, Record};
-use holdfast_proto::billing::money::{round, tax};
+use holdfast_proto::billing::money::{round, scale, signed, tax};
 use holdfast_proto::billing::month::Month;
 use holdfast_storage::machine::billing::Statement;
 
@@ -77,6 +76,7 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
             subtotal_micros: subtotal,
             tax_micros,
             paid_micros: totals.paid_micros,
+            trial_micros: 0,
             closing_balance_micros: *balance,
             number: books.invoice_number(month, tenant, currency).map(str::to_owned),
             due: None,
@@ -84,37 +84,31 @@ pub(super) fn list(ledger: &Ledger<'_>, scope: &Scope, only: Option<Month>) -> I
         });
     }
     mark_due(ledger, &mut invoices);
-    exclude_trials(ledger, only, &mut invoices);
+    separate_trials(ledger, &mut invoices);
     invoices.retain(|totals| only.is_none_or(|only| only == totals.month));
     InvoiceList { invoices }
 }
 
-/// Takes trial credit, which is no cash, out of what was paid. The totals do not separate it, so this reads the records of
-/// each month in which a listed tenant signed up. Blocks on the disk.
-fn exclude_trials(ledger: &Ledger<'_>, only: Option<Month>, invoices: &mut [InvoiceTotals]) {
-    let (mut seen, mut trials) = (BTreeSet::new(), BTreeMap::new());
-    let firsts = invoices.iter().filter(|totals| seen.insert(totals.tenant.clone()));
-    let sign_ups = firsts.filter(|totals| ledger.state.tenant_fields(&totals.tenant).founder.is_some());
-    let months: BTreeSet<Month> = sign_ups.map(|totals| totals.month).collect();
-    for month in months
-        .into_iter()
-        .filter(|month| only.is_none_or(|only| only == *month))
-    {
-        let read = ledger.state.books.records(month, |record| {
-            if let Record::Entry(entry) = record
-                && entry.kind == Kind::TrialCredit
-            {
-                trials.insert((month, entry.item.tenant, entry.item.currency), entry.amount_micros);
-            }
-        });
-        // The list must outlive its records.
-        if let Err(error) = read {
-            tracing::warn!(%month, %error, "cannot read billing records; trial credit is listed as paid");
-        }
-    }
+/// Trial credit is no cash. It is taken out of what was paid, and counts as spent before any payment.
+fn separate_trials(ledger: &Ledger<'_>, invoices: &mut [InvoiceTotals]) {
+    let mut trials = BTreeMap::new();
     for totals in invoices {
-        let trial = trials.get(&(totals.month, totals.tenant.clone(), totals.currency.clone()));
-        totals.paid_micros = totals.paid_micros.saturating_add(trial.copied().unwrap_or(0));
+        let Some(granted) = ledger.state.tenant_fields(&totals.tenant).trial_micros else {
+            continue;
+        };
+        let (currency, left) = trials.entry(totals.tenant.clone()).or_insert_with(|| {
+            totals.paid_micros = totals.paid_micros.saturating_sub(signed(granted));
+            (totals.currency.clone(), granted)
+        });
+        let gross = u64::try_from(totals.subtotal_micros.saturating_add(totals.tax_micros)).unwrap_or(0);
+        if *currency == totals.currency && gross > 0 {
+            let spent = gross.min(*left);
+            *left -= spent;
+            totals.trial_micros = round(
+                signed(scale(totals.subtotal_micros.unsigned_abs(), spent, gross)),
+                currency,
+            );
+        }
     }
 }
 

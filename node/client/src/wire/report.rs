@@ -261,6 +261,9 @@ pub struct InvoiceTotals {
     pub tax_micros: i64,
     /// Payments less payouts.
     pub paid_micros: i64,
+    /// The part of the subtotal that trial credit paid for.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub trial_micros: i64,
     /// The balance after this invoice, its tax and its payments; negative when the tenant owes money.
     pub closing_balance_micros: i64,
     /// Its consecutive number.

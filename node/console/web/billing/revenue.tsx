@@ -8,6 +8,17 @@ import { type Totals, useInvoices } from "./invoices";
 import { Amounts, byCurrency, lastYear, total } from "./parts";
 import { apiLink, Breakdown, Months, PeriodChoice, period } from "./report";
 
+/** The part of the revenue for which nobody has paid, if there is any. */
+export function trialFigures(invoices: Totals[]): [label: string, value: string][] {
+  const sums = byCurrency(invoices.filter((row) => row.trial_micros)).map(([currency, rows]) =>
+    money(
+      total(rows, (row) => row.trial_micros ?? 0),
+      currency,
+    ),
+  );
+  return sums.length ? [[t("Of which trial credit"), sums.join(" + ")]] : [];
+}
+
 function Figures({ invoices }: { invoices: Totals[] }): JSX.Element {
   const { month, through } = period();
   const first = month === "current" ? (lastYear().at(-1) ?? "") : month;
@@ -25,6 +36,7 @@ function Figures({ invoices }: { invoices: Totals[] }): JSX.Element {
                 currency,
               ),
             ],
+            ...trialFigures(rows),
             [
               t("Tax"),
               money(

@@ -5,6 +5,7 @@ import { useQuery } from "../api/query";
 import { useInvoices } from "../billing/invoices";
 import { byCurrency, total } from "../billing/parts";
 import { Months } from "../billing/report";
+import { trialFigures } from "../billing/revenue";
 import { money, number, rate, share } from "../format";
 import { link } from "../location";
 import { holders, useGpus } from "../operator/inventory";
@@ -18,7 +19,8 @@ type Figure = [label: string, value: string];
 function income(accounts: Schemas["AccountView"][], invoices: Schemas["InvoiceTotals"][]): Figure[] {
   const [first] = accounts;
   if (!first) return [];
-  const sums = byCurrency(invoices.filter(({ month }) => month === first.month)).map(([currency, rows]) =>
+  const current = invoices.filter(({ month }) => month === first.month);
+  const sums = byCurrency(current).map(([currency, rows]) =>
     money(
       total(rows, (row) => row.subtotal_micros),
       currency,
@@ -27,6 +29,7 @@ function income(accounts: Schemas["AccountView"][], invoices: Schemas["InvoiceTo
   const hourly = total(accounts, (account) => account.micros_per_hour);
   return [
     [t("Revenue this month"), sums.join(" + ") || money(0, first.currency)],
+    ...trialFigures(current),
     [t("Tenants now spend"), rate(hourly, first.currency)],
   ];
 }

@@ -175,6 +175,7 @@ export const billing = {
   "Tenants billed": "计费租户数",
   "Charges before tax, net of credits and refunds. Months are in the billing time zone.":
     "税前金额，已扣除补偿和退款。月份按计费时区计算。",
+  "Of which trial credit": "其中试用额度",
   "Revenue by month": "月度收入",
   "Revenue by tenant": "各租户收入",
   "Revenue by GPU model": "各 GPU 型号收入",
@@ -335,7 +336,7 @@ export const billing = {
   "One on each line, such as blue = GB123456789.": "每行一项，格式为“租户 = 税号”。",
   "New tenants": "新租户",
   "0 for prepaid. Those who sign up are always prepaid.": "0 表示预付费。自助注册的租户始终为预付费。",
-  "Trial credit": "试用金",
+  "Trial credit": "试用额度",
   "Given once to each person who signs up.": "每位注册用户仅赠送一次。",
   Discounts: "优惠",
   "Commitment discounts by months": "包期优惠（按月数）",
