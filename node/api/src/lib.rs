@@ -335,6 +335,14 @@ impl Api {
         self
     }
 
+    /// Advertises no more disk than a workload may use on this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_scratch_limit(self, mib: Option<u64>) -> Self {
+        self.peers.scratch_mib.get_or_init(|| mib);
+        self
+    }
+
     /// Gives links addresses, if the gateway has a domain for them.
     #[doc(hidden)]
     #[must_use]

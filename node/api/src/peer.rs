@@ -49,13 +49,22 @@ struct Request {
 /// The request for the free bytes on a node's disk.
 const FREE_DISK: &str = "free-disk";
 
+/// A node's free bytes, and the configured limit on one workload's.
+pub(crate) type FreeDisk = (u64, Option<u64>);
+
+fn own_free_disk(api: &Api) -> FreeDisk {
+    let limit = api.peers.scratch_mib.get().copied().flatten();
+    (
+        api.parts().footprint.measure().free_bytes,
+        limit.map(|mib| mib.saturating_mul(1 << 20)),
+    )
+}
+
 /// Returns `None` if the node is unreachable, or too old to know the request.
-pub(crate) async fn free_disk(api: &Api, node: NodeId) -> Option<u64> {
+pub(crate) async fn free_disk(api: &Api, node: NodeId) -> Option<FreeDisk> {
     if node == api.parts().node {
-        let footprint = api.parts().footprint.clone();
-        return tokio::task::spawn_blocking(move || footprint.measure().free_bytes)
-            .await
-            .ok();
+        let api = api.clone();
+        return tokio::task::spawn_blocking(move || own_free_disk(&api)).await.ok();
     }
     let request = frame::encode_payload(KIND, &serde_json::to_vec(FREE_DISK).ok()?);
     let call = api.peers.transport.get()?.call(node, Class::Control, request);
@@ -134,6 +143,7 @@ pub(crate) struct Peers {
     pub(crate) transport: OnceLock<Arc<dyn Transport>>,
     pub(crate) telemetry: OnceLock<SharedTelemetry>,
     pub(crate) check_logs: OnceLock<PathBuf>,
+    pub(crate) scratch_mib: OnceLock<Option<u64>>,
     entries: watch::Sender<BTreeMap<NodeId, Entry>>,
     calls: Semaphore,
     retries: Semaphore,
@@ -145,6 +155,7 @@ impl Default for Peers {
             transport: OnceLock::new(),
             telemetry: OnceLock::new(),
             check_logs: OnceLock::new(),
+            scratch_mib: OnceLock::new(),
             entries: watch::Sender::default(),
             calls: Semaphore::new(CALLS_MAX),
             retries: Semaphore::new(CALLS_MAX),
@@ -292,7 +303,7 @@ impl Service for Responder {
         let respond = move || {
             let api = self.0.get().ok_or_else(|| Refusal("the node is starting".to_owned()))?;
             if decode::<String>(&request).as_deref() == Some(FREE_DISK) {
-                let free = api.parts().footprint.measure().free_bytes;
+                let free = serde_json::json!(own_free_disk(api));
                 return Ok(frame::encode_payload(KIND, free.to_string().as_bytes()));
             }
             let request = decode(&request).ok_or_else(|| Refusal("malformed request".to_owned()))?;

@@ -41,7 +41,7 @@ pub(super) async fn models(api: &Api, reading: &Reading) -> Models {
 }
 
 /// Returns the free bytes of one node with each model.
-async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, u64> {
+async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, peer::FreeDisk> {
     let mut nodes = BTreeMap::new();
     for node in state.present_nodes().filter(|node| node.takes_work()) {
         nodes.extend(
@@ -60,7 +60,7 @@ async fn free_disk(api: &Api, state: &State) -> BTreeMap<NodeId, u64> {
         .collect()
 }
 
-fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, u64>) -> BTreeMap<Name, Share> {
+fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, peer::FreeDisk>) -> BTreeMap<Name, Share> {
     let mut shares = BTreeMap::<Name, Share>::new();
     for node in state.present_nodes() {
         let Some(inventory) = &node.inventory else { continue };
@@ -69,7 +69,7 @@ fn least_shares(state: &State, free_disk: &BTreeMap<NodeId, u64>) -> BTreeMap<Na
         // By default, one workload may fill at most half of a disk.
         let disk_bytes = free_disk
             .get(&node.spec.node)
-            .map(|free| two_digits(free / gpus.len().max(2) as u64));
+            .map(|(free, limit)| two_digits(free / gpus.len().max(2) as u64).min(limit.unwrap_or(u64::MAX)));
         for gpu in gpus {
             let part = |whole: u32| scale(whole.into(), gpu.memory_mib.into(), all_mib.max(1)) as u32;
             let (cpu_milli, memory_mib) = (part(inventory.cpu_milli), part(inventory.memory_mib));
