@@ -70,13 +70,37 @@ def test_a_sign_up_creates_one_restricted_tenant(shop):
     assert (founder.session["user"], founder.session["note"]) == ("Blue@example.com", "single sign-on")
     [tenant] = founder.ok("GET", "/v1/tenants")["tenants"]
     assert (tenant["trusted"], tenant["devices_max"]) == (False, 2)
-    assert shop.sign_up("blue@example.com").tenant == shop.sign_in("Blue@example.com").tenant == founder.tenant
+    # Another account at the provider, with the same address.
+    with fails("member-unknown"):
+        shop.sign_up("blue@example.com")
+    enrol(shop, "Blue@example.com", email="blue@example.com")
+    assert shop.sign_up("Blue@example.com").tenant == shop.sign_in("Blue@example.com").tenant == founder.tenant
     assert founder.balance() == TRIAL
     assert founder.ok("GET", "/v1/profile")["language"] == "zh"
     founder.ok("PUT", "/v1/profile", {"language": "en"})
     assert founder.ok("GET", "/v1/profile")["language"] == "en"
     assert shop.sign_up("研发@example.com").tenant.startswith("team-")
     assert shop.sign_up("a--very.long_x.name.indeed@example.com").tenant.startswith("a-very-long-x-")
+
+
+def test_a_founder_with_a_new_account_is_invited_again(shop):
+    tenant = shop.sign_up(name := "recreated@example.com").tenant
+    enrol(shop, "new-account", email=name)
+    shop.cluster.ok("member", "remove", name.upper(), "--tenant", tenant)
+    shop.cluster.ok("member", "invite", name, "--role", "admin", "--tenant", tenant)
+    assert shop.sign_in("new-account", tenant=tenant).balance() == TRIAL
+
+
+def test_trial_credit_is_no_payment_and_allows_few_members(shop):
+    founder = shop.sign_up("trial@example.com")
+    statuses = [founder.http("PUT", f"/v1/members/m{index}", {})[0] for index in range(20)]
+    assert [status == 200 for status in statuses] == [True] * 19 + [False]
+    shop.cluster.ok("credit", "add", founder.tenant, 10, "--reference", "first")
+    founder.ok("PUT", "/v1/members/m19", {})
+    for spent in (3_000_000, TRIAL):
+        shop.cluster.ok("credit", "charge", founder.tenant, 3, "--reference", spent)
+        [invoice] = founder.ok("GET", "/v1/invoices")["invoices"]
+        assert (invoice["trial_micros"], invoice["paid_micros"]) == (spent, 10_000_000)
 
 
 def test_one_mailbox_gets_one_trial(shop):

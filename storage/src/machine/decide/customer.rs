@@ -26,7 +26,7 @@ pub(super) fn decide(draft: &mut Draft, who: &Principal, action: &CustomerAction
         } => member::enter(draft, token, person, *is_mapped, contact, subject.as_ref())?,
         CustomerAction::SetMember(tenant, user, change) => member::set(draft, tenant, user, change)?,
         CustomerAction::MemberToken(user, token) => member::issue_token(draft, who, user, token)?,
-        CustomerAction::RemoveMember(tenant, user) => member::remove(draft, tenant, user)?,
+        CustomerAction::RemoveMember(tenant, user) => member::remove(draft, who, tenant, user)?,
         CustomerAction::Share(tenant, resource, is_shared) => owner::share(draft, tenant, resource, *is_shared)?,
         CustomerAction::SetAddress(tenant, address) => {
             account::set(draft, tenant, &AccountChange::Address(address.clone()))?

@@ -180,11 +180,20 @@ pub(super) fn issue_token(
 }
 
 /// Ends a user's access. Their workloads and files stay, under their limits, for an administrator to deal with.
-pub(super) fn remove(draft: &mut Draft, tenant: &TenantId, user: &str) -> Result<(), Rejection> {
+pub(super) fn remove(draft: &mut Draft, who: &Principal, tenant: &TenantId, user: &str) -> Result<(), Rejection> {
     let state = draft.state().clone();
     let known = find(&state, tenant, user).filter(|member| member.status != MembershipStatus::Removed);
     let mut member = known.ok_or(CustomerProblem::MemberUnknown)?;
-    check_administered(&state, tenant, user)?;
+    // An operator can replace a founder who has lost their account at the identity provider.
+    if !matches!(
+        who,
+        Principal::Bearer {
+            role: Role::Operator,
+            ..
+        }
+    ) {
+        check_administered(&state, tenant, user)?;
+    }
     member.status = MembershipStatus::Removed;
     store(draft, tenant, user, member);
     revoke(draft, tenant, user, |_| true, true);
