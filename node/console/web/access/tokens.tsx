@@ -26,7 +26,7 @@ function Revoke({ token, done }: { token: Token; done: () => void }): JSX.Elemen
   };
   return (
     <DialogButton label={t("Revoke")} title={token.note || token.id} look="small danger" submit={submit}>
-      <p>{t("{token} stops working at once. This cannot be undone.", { token: token.id })}</p>
+      <p>{t("{token} stops working at once. This cannot be undone.", { token: token.note || token.id })}</p>
       {token.role === "tenant" && !token.person && !token.parent && (
         <p>{t("The tokens that it created are revoked too.")}</p>
       )}

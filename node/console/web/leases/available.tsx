@@ -59,7 +59,9 @@ function Model({ offer, currency, listed }: ModelProps): JSX.Element {
         {listed && (
           <p class="muted">
             {[
-              t("{count} CPU cores", { count: number(listed.cpu_milli / 1_000, { maximumFractionDigits: 2 }) }),
+              t("{count} CPU cores", {
+                count: number(listed.cpu_milli / 1_000, { maximumSignificantDigits: 3, roundingMode: "floor" }),
+              }),
               t("{size} memory", { size: bytes(listed.host_memory_mib * 2 ** 20) }),
               listed.disk_bytes && t("{size} disk", { size: bytes(listed.disk_bytes) }),
             ]

@@ -93,7 +93,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
         ? t("Placed on {nodes} at {rate}", { nodes, rate: rate(data.micros_per_hour, currency) })
         : t("Placed on {nodes}", { nodes });
       const from = data.restore && checkpointLabel(data.restore.step, context.checkpoint);
-      return from ? t("{placed}, resuming from checkpoint {name}", { placed, name: from }) : placed;
+      return from ? t("{placed}, resuming from {name}", { placed, name: from }) : placed;
     },
     "allocation-prepared": () => t("{node} is ready to start", { node }),
     "start-accepted": () => t("All nodes are ready for attempt {attempt}", { attempt }),

@@ -54,7 +54,7 @@ function Recovery({ outage, now, lease, name }: Omit<Story, "lines"> & { outage:
         <span class="muted">{time(cause.at_ms)}</span>
       </p>
       <p>
-        {outcome()} {restored && t("Resumed from checkpoint {name}.", { name: restored })}
+        {outcome()} {restored && t("Resumed from {name}.", { name: restored })}
       </p>
     </li>
   );
