@@ -1,7 +1,6 @@
 """The console in a real browser, on three nodes. Set SCREENSHOTS to a directory to keep a picture of every page."""
 
 import json
-import os
 import re
 import subprocess
 from pathlib import Path
@@ -9,7 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from browser import chromium, new_page, sign_in
+from browser import chromium, inspect, new_page, sign_in
 from cluster import Cluster, wait
 from identity_provider import IdentityProvider, Person
 
@@ -67,32 +66,6 @@ def sign_in_as(page, name):
     page.get_by_role("link", name="Sign in with Test SSO").click()
     page.get_by_label("Name").fill(name)
     button(page, "Sign in").click()
-
-
-def inspect(page, name):
-    """Returns what axe finds serious in either theme, and whether the page is wider than a phone."""
-    expect(page.get_by_role("heading", level=1)).to_be_visible()
-    expect(page.locator(".loading")).to_have_count(0)
-    if not page.evaluate("'axe' in window"):
-        page.evaluate((CONSOLE / "node_modules/axe-core/axe.min.js").read_text())
-    found = []
-    for theme, other in [("light", "Dark theme"), ("dark", "Light theme")]:
-        if directory := os.environ.get("SCREENSHOTS"):
-            page.screenshot(path=f"{directory}/{name}-{theme}.png", full_page=True)
-        only = {} if theme == "light" else {"runOnly": ["color-contrast"]}
-        report = page.evaluate("only => axe.run({resultTypes: ['violations'], ...only})", only)
-        serious = [rule for rule in report["violations"] if rule["impact"] in ("serious", "critical")]
-        found += [(name, theme, rule["id"], rule["nodes"][0]["html"]) for rule in serious]
-        button(page, other).dispatch_event("click")
-    size = page.viewport_size
-    page.set_viewport_size({"width": 390, "height": 800})
-    page.evaluate("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
-    if directory:
-        page.screenshot(path=f"{directory}/{name}-phone.png", full_page=True)
-    if page.evaluate("document.documentElement.scrollWidth") > 390:
-        found.append((name, "wider than a phone"))
-    page.set_viewport_size(size)
-    return found
 
 
 def test_the_source_fits_the_api(cluster):

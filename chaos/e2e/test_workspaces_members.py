@@ -72,6 +72,19 @@ def test_each_member_has_secrets_of_their_own(team):
     assert one.ok(*echo) == "tenant"
 
 
+def test_a_fork_does_not_ask_for_the_secrets_that_a_colleague_named(team):
+    _, one, two = team
+    for member in (one, two):
+        member.ok("secret", "set", "KEY", "private")
+    one.ok("workspace", "create", "dev", "1xh100", "--yes", "--secret", "KEY")
+    one.ok("exec", "dev", "--", "touch", "file")
+    one.ok("workspace", "stop", "dev")
+    share(one, "workspace", "dev")
+    two.ok("workspace", "fork", "dev", "copy")
+    two.ok("workspace", "start", "copy", "--yes")
+    assert two.ok("exec", "copy", "--", "sh", "-c", "ls file; echo ${KEY-unset}") == "file\nunset\n"
+
+
 def test_sandboxes_share_no_cache_files_processes_or_ports(team, cluster):
     admin, one, two = team
     admin.run("touch /holdfast/cache/admin")
@@ -127,6 +140,9 @@ def test_buckets_and_mirrors_use_the_owners_keys(team, tmp_path):
         url = (bucket := Bucket(endpoint)).url
         sign_in(one, endpoint)
         bucket.put("in", b"text")
+        # The tenant's settings are not combined with a member's key.
+        admin.ok("secret", "set", "AWS_SESSION_TOKEN", "not valid\nin a header")
+        share(admin, "secret", "AWS_SESSION_TOKEN")
         one.run("cp in out", "--input", f"{url}/in:in", "--output", f"out:{url}/out")
         assert bucket.get("out") == b"text"
         one.ok("volume", "create", "data", "--mirror", mirror := f"{url}/mirror")
