@@ -297,20 +297,26 @@ fn a_save_in_place_waits_for_the_file_that_has_ended_earlier_saves() {
         ("0/model.pt 0/optim.pt", "0/scheduler.pt"),
     ] {
         let (mut job, all) = (Job::new(1), format!("{early} {last}"));
+        job.write("0/vocab.pkl");
+        job.after(5);
+        let whole = format!("{all} 0/vocab.pkl");
+        // The second round learns the order again.
         for _ in 0..2 {
-            job.write(&all);
-            assert_eq!(job.after(5), all);
-        }
-        for torn in [early, &format!("{all} {early}")] {
-            job.write(torn);
-            assert_eq!(job.after(30), "");
-            job.write(last);
-            assert_eq!(job.after(5), all);
-        }
-        // The job has stopped writing it.
-        for seconds in [65, 5] {
-            job.write(early);
-            assert_eq!(job.after(seconds), all);
+            for _ in 0..3 {
+                job.write(&all);
+                assert_eq!(job.after(5), whole);
+            }
+            for torn in [early, &format!("{all} {early}")] {
+                job.write(torn);
+                assert_eq!(job.after(30), "");
+                job.write(last);
+                assert_eq!(job.after(5), whole);
+            }
+            // The job has stopped writing it.
+            for seconds in [65, 5] {
+                job.write(early);
+                assert_eq!(job.after(seconds), whole);
+            }
         }
     }
 }
@@ -327,7 +333,7 @@ fn occasional_files_and_the_order_of_shards_delay_no_save() {
         ],
     ] {
         let mut job = Job::new(1);
-        for save in saves {
+        for save in [0, 1, 1, 1, 2].map(|index| saves[index]) {
             job.write(save);
             assert_eq!(job.after(5).split(' ').count(), 2, "{save}");
         }
