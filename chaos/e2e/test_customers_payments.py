@@ -251,10 +251,27 @@ def test_another_entry_with_its_reference_swallows_no_payment(cluster, stripe, p
     paid, other = stripe.complete(url := payer.top_up()), Payer.create(cluster)
     reference = f"stripe:{stripe.sessions[url]['payment_intent']}"
     cluster.ok("credit", verb, other.name, 50, "--reference", reference, "--note", "a mistake")
+    assert stripe.deliver(stripe.event("refund.created", stripe.refund(url, 200))) == RECORDED
     assert stripe.deliver(paid)[1]["code"] == "reference-used"
     cluster.ok("credit", "add", payer.name, 50, "--reference", payer.uncredited()[0]["reference"])
     assert stripe.deliver(paid) == stripe.deliver(stripe.event("refund.created", stripe.refund(url, 100))) == RECORDED
-    assert (payer.balance(), other.balance(), payer.uncredited()) == (49, balance, [])
+    assert (payer.balance(), other.balance(), payer.uncredited()) == (47, balance, [])
+
+
+def test_an_operators_amount_for_an_unreported_payment_stands(cluster, stripe, payer):
+    paid = stripe.complete(url := payer.top_up())
+    cluster.ok("credit", "add", payer.name, 48, "--reference", f"stripe:{stripe.sessions[url]['payment_intent']}")
+    assert stripe.deliver(stripe.event("refund.created", stripe.refund(url, 2500))) == stripe.deliver(paid) == RECORDED
+    assert (payer.balance(), payer.uncredited()) == (24, [])
+
+
+def test_every_payment_under_a_reused_reference_is_listed_once(cluster, payer):
+    assert payer.callback(currency="EUR")[0] == 422
+    assert cluster.cli("credit", "charge", payer.name, 1, "--reference", payer.uncredited()[0]["reference"]).returncode
+    assert payer.callback() == RECORDED
+    for change in [{"tenant": f"{payer.name}x"}, {"amount_micros": 8_000_000}] * 2:
+        assert payer.callback(**change)[1]["code"] == "reference-used"
+    assert [one["amount_micros"] for one in payer.uncredited()] == [7_000_000, 8_000_000]
 
 
 def test_a_callback_only_adds_credit(payer):

@@ -43,6 +43,8 @@ named! {
     pub struct OnlinePayment {
         /// Unset while only reversals have been reported.
         pub receipt: Option<Receipt>,
+        /// An operator recorded the receipt, so the provider may know better.
+        pub is_manual: bool,
         /// By reference.
         pub reversals: BTreeMap<String, Reversal>,
     }

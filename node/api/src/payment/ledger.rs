@@ -44,15 +44,60 @@ pub(super) fn receipt<'a>(state: &'a State, reference: &str) -> Option<&'a Recei
     find(state, reference)?.receipt.as_ref()
 }
 
-/// The reference under which a payment is kept if its own is taken. No provider's reference has a space.
-fn second(reference: &str) -> String {
-    format!("{reference} 2")
+/// The references under which a payment may be kept: its own, then those for when that is taken. No provider's has a space.
+fn slots(reference: &str) -> impl Iterator<Item = String> {
+    let numbered = (2..=UNCREDITED_MAX + 2).map(move |number| format!("{reference} {number}"));
+    std::iter::once(reference.to_owned()).chain(numbered)
 }
 
-/// Returns the reference under which a provider's payment is known.
-pub(super) fn resolve(state: &State, reference: String) -> String {
-    let second = second(&reference);
-    state.rejected_payment(&second).map_or(reference, |_| second)
+/// Returns the reference under which a payment is known, if its provider never reuses one.
+pub(super) fn resolve(state: &State, reference: &str) -> String {
+    let second = slots(reference)
+        .nth(1)
+        .filter(|slot| state.rejected_payment(slot).is_some());
+    second.unwrap_or_else(|| reference.to_owned())
+}
+
+impl Received {
+    /// Names its record as uncredited money.
+    fn name(&self, cause: &str) -> String {
+        let mut name = format!("{cause}:{}", self.tenant.escape_debug());
+        name.truncate(name.floor_char_boundary(REFERENCE_BYTES_MAX));
+        name
+    }
+
+    fn is_for(&self, receipt: &Receipt) -> bool {
+        self.tenant.parse().ok().as_ref() == Some(&receipt.tenant)
+    }
+
+    /// Whether it is the payment that was rejected under a reference. The provider may have corrected its currency since.
+    fn is_kept_as(&self, state: &State, slot: &str) -> bool {
+        let mut kept = find(state, &format!("{UNCREDITED}:{slot}"))
+            .into_iter()
+            .flat_map(|payment| &payment.reversals);
+        kept.any(|(name, owed)| {
+            owed.micros == self.micros && name.split_once(':').is_some_and(|(cause, _)| *name == self.name(cause))
+        })
+    }
+
+    /// Returns the first slot, after `skipped` ones, that is free or holds this payment.
+    fn slot(&self, state: &State, skipped: usize) -> String {
+        let fits = |slot: &String| state.rejected_payment(slot).is_none() || self.is_kept_as(state, slot);
+        slots(&self.reference)
+            .skip(skipped)
+            .find(fits)
+            .unwrap_or_else(|| self.reference.clone())
+    }
+
+    /// Whether it is in the ledger as reported, or was rejected and has since been credited by an operator.
+    fn is_credited(&self, state: &State) -> bool {
+        let is_same =
+            |known: &Receipt| self.is_for(known) && (known.micros, &known.currency) == (self.micros, &self.currency);
+        let is_settled = |slot: &String| self.is_kept_as(state, slot) && receipt(state, slot).is_some();
+        receipt(state, &self.reference).is_some_and(is_same)
+            || is_settled(&self.reference)
+            || is_settled(&self.slot(state, 1))
+    }
 }
 
 pub(super) fn check_version(state: &State) -> Result<(), Failure> {
@@ -93,7 +138,7 @@ pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), F
         micros,
         currency,
     } = received;
-    if is_credited(api, received) {
+    if received.is_credited(&api.parts().committed.state()) {
         return Ok(());
     }
     let attempt = async {
@@ -112,34 +157,34 @@ pub(super) async fn credit(api: &Api, received: &Received, checked: Result<(), F
     };
     let Err(failure) = attempt.await else { return Ok(()) };
     let problem = failure.problem();
-    let mut kept = reference.clone();
-    if matches!(problem.rejection, Some(Rejection::ReferenceUsed { .. })) {
-        crate::read::fresh(api).await?;
-        if is_credited(api, received) {
+    let is_taken = matches!(problem.rejection, Some(Rejection::ReferenceUsed { .. }));
+    if is_taken {
+        let state = crate::read::fresh(api).await?.state;
+        if received.is_credited(&state) {
             return Ok(());
         }
-        kept = second(reference);
+        // An operator has credited this tenant another amount for it, such as one without fees. Refunds need the provider's.
+        let manual =
+            find(&state, reference).filter(|known| known.is_manual && state.rejected_payment(reference).is_none());
+        if manual
+            .and_then(|known| known.receipt.as_ref())
+            .is_some_and(|known| received.is_for(known))
+        {
+            tracing::warn!(
+                ?reference,
+                micros,
+                ?currency,
+                "an operator has credited this payment with another amount"
+            );
+            return keep_uncredited(api, reference, received, &problem.code).await;
+        }
     }
+    let kept = received.slot(&api.parts().committed.state(), is_taken.into());
     tracing::error!(?reference, ?tenant, micros, ?currency, cause = ?problem.detail, "cannot credit a payment");
     if problem.code != code::OUTCOME_UNKNOWN {
         keep_uncredited(api, &kept, received, &problem.code).await?;
     }
     Err(failure)
-}
-
-/// Whether a payment is in the ledger as reported, or was rejected and has since been credited by an operator.
-fn is_credited(api: &Api, received: &Received) -> bool {
-    let (state, amount) = (api.parts().committed.state(), (received.micros, &received.currency));
-    [&received.reference, &second(&received.reference)]
-        .into_iter()
-        .any(|reference| {
-            let rejected = state.rejected_payment(reference);
-            receipt(&state, reference).is_some_and(|known| {
-                (received.tenant.parse().ok().as_ref() == Some(&known.tenant)
-                    && (known.micros, &known.currency) == amount)
-                    || rejected.is_some_and(|rejected| rejected.micros == received.micros)
-            })
-        })
 }
 
 async fn keep_uncredited(api: &Api, reference: &str, received: &Received, cause: &str) -> Result<(), Failure> {
@@ -150,8 +195,7 @@ async fn keep_uncredited(api: &Api, reference: &str, received: &Received, cause:
     if count >= UNCREDITED_MAX || find(&state, &payment).is_some() {
         return Ok(());
     }
-    let mut reference = format!("{cause}:{}", received.tenant.escape_debug());
-    reference.truncate(reference.floor_char_boundary(REFERENCE_BYTES_MAX));
+    let reference = received.name(cause);
     let reversal = Reversal {
         micros: received.micros,
         currency: received.currency.clone(),

@@ -25,10 +25,7 @@ pub(super) fn decide(draft: &mut Draft, action: &Action, tax_ppm: Option<u32>) -
         Action::CancelTariff => tariff::cancel(draft),
         Action::AnnounceSpot { model, micros } => tariff::announce(draft, model, *micros),
         Action::SetAccount { tenant, change } => account::set(draft, tenant, change),
-        Action::Post(transaction) => {
-            account::transact(draft, transaction, tax_ppm)?;
-            payment::adopt(draft, transaction)
-        }
+        Action::Post(transaction) => payment::post(draft, transaction, tax_ppm),
         Action::Import(batch) => import(draft, batch),
         Action::Rewind { to, overbilled } => super::rewind::decide(draft, *to, overbilled),
         Action::Tick => {

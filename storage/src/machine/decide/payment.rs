@@ -2,7 +2,7 @@
 
 use holdfast_proto::billing::account::{Movement, REFERENCE_BYTES_MAX, Transaction};
 use holdfast_proto::billing::ledger::{Entry, Item, Kind};
-use holdfast_proto::billing::money::{minor_unit, round, scale, signed};
+use holdfast_proto::billing::money::{minor_unit, scale, signed};
 use holdfast_proto::customer::payment::{OnlinePayment, REVERSALS_MAX, Receipt, Reversal, UNCREDITED};
 use holdfast_proto::fields::Entity;
 use holdfast_proto::limits::CAP_MICROS_MAX;
@@ -51,9 +51,14 @@ pub(super) fn pay(draft: &mut Draft, reference: &str, receipt: &Receipt) -> Resu
     Ok(())
 }
 
-/// Takes an operator's payment under `METHOD:ID` for that provider's, so that its refunds and disputes count.
-pub(super) fn adopt(draft: &mut Draft, posted: &Transaction) -> Result<(), Rejection> {
+/// Posts an operator's entry. A payment under `METHOD:ID` is taken for that provider's, so that its refunds and disputes count.
+pub(super) fn post(draft: &mut Draft, posted: &Transaction, tax_ppm: Option<u32>) -> Result<(), Rejection> {
     let reference = posted.reference.trim();
+    if posted.movement != Movement::Payment && draft.state().rejected_payment(reference).is_some() {
+        let reference = reference.to_owned();
+        return Err(Rejection::ReferenceUsed { reference });
+    }
+    account::transact(draft, posted, tax_ppm)?;
     let is_online = reference
         .split_once(':')
         .is_some_and(|(method, _)| method != UNCREDITED);
@@ -64,7 +69,9 @@ pub(super) fn adopt(draft: &mut Draft, posted: &Transaction) -> Result<(), Rejec
             currency: posted.currency.clone(),
             note: posted.note.clone(),
         };
-        receive(draft, reference, load(draft, reference)?, receipt);
+        let mut payment = load(draft, reference)?;
+        payment.is_manual = true;
+        receive(draft, reference, payment, receipt);
     }
     Ok(())
 }
@@ -83,11 +90,9 @@ fn convert(draft: &Draft, of: &str, receipt: &Receipt, reversal: &mut Reversal) 
     let rejected = draft.state().rejected_payment(of);
     if let Some(received) = rejected.filter(|received| received.currency == reversal.currency) {
         let share = scale(receipt.micros, reversal.micros.min(received.micros), received.micros);
-        let rounded = round(signed(share), &receipt.currency);
-        reversal.micros = rounded
-            .max(minor_unit(&receipt.currency))
-            .unsigned_abs()
-            .min(receipt.micros);
+        // Rounded down, so that the parts do not exceed the whole.
+        let unit = minor_unit(&receipt.currency).unsigned_abs();
+        reversal.micros = (share - share % unit).max(unit).min(receipt.micros);
         reversal.currency.clone_from(&receipt.currency);
     }
 }

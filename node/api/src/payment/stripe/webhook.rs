@@ -99,12 +99,23 @@ async fn reverse(api: &Api, client: &Client<'_>, object: &Value, is_dispute: boo
     let Some(intent) = object["payment_intent"].as_str() else {
         return Ok(false);
     };
-    let state = api.parts().committed.state();
-    let payment = ledger::resolve(&state, format!("{ID}:{intent}"));
-    // A reversal lacks the session's metadata. Its payment is another shop's, or has yet to be reported.
-    if ledger::find(&state, &payment).is_none() && !is_ours(&state, &client.session_of(intent).await?) {
-        return Ok(false);
+    let (reference, state) = (format!("{ID}:{intent}"), api.parts().committed.state());
+    // A reversal lacks the session's metadata. Its payment is another shop's, or must be reported first to name the tenant.
+    let known = ledger::find(&state, &reference);
+    if known.is_none_or(|known| known.is_manual) {
+        let session = client.session_of(intent).await?;
+        if is_ours(&state, &session) {
+            // A rejected payment is kept, and can be reversed too.
+            if let Err(failure) = pay(api, &session).await
+                && failure.problem().status >= 500
+            {
+                return Err(failure);
+            }
+        } else if known.is_none() {
+            return Ok(false);
+        }
     }
+    let payment = ledger::resolve(&read::fresh(api).await?.state, &reference);
     let (micros, currency) = money(object, "amount")?;
     let is_returned = matches!(
         text(object, "status")?,
