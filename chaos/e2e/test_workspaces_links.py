@@ -250,7 +250,7 @@ def test_the_built_in_templates_install_themselves_and_are_closed_to_local_users
     lease = renter.start("sleep 3600", *flags)
     with links.browser(cluster.nodes[0]) as context:
         page = links.visit(context, open_locally(renter, lease, "--local-port=0"))
-        assert links.run_cell(page, "6 * 7") == "42"
+        assert links.run_cell(page, "import pip; 6 * 7") == "42"
         page.goto(ticket(renter, lease, "tensorboard"))
         expect(page).to_have_title("TensorBoard", timeout=links.INSTALL_TIMEOUT)
         write = "from tensorboard.summary import Writer; w = Writer('runs/a'); w.add_scalar('loss', 1, 1); w.close()"

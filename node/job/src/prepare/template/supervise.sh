@@ -28,7 +28,7 @@ need_apt() {
 need_pip() {
     ! python3 -c 'import importlib.metadata as m, sys; m.version(sys.argv[1])' "$1" 2>/dev/null || return 0
     echo "holdfast: installing $1"
-    # Debian's python3-venv has pip only as a wheel.
+    # Debian's python3-venv has pip only as a wheel. It is installed too, for a notebook's %pip.
     _wheel=$(find /usr/share/python-wheels -name 'pip-*.whl' 2>/dev/null | head -n 1)
     if python3 -c 'import pip' 2>/dev/null; then
         _wheel=
@@ -40,7 +40,7 @@ need_pip() {
         set -- --user "$@"
     fi
     PYTHONPATH=${_wheel:-$PYTHONPATH} PIP_BREAK_SYSTEM_PACKAGES=1 PIP_ROOT_USER_ACTION=ignore \
-        python3 -m pip install --quiet --no-compile "$@"
+        python3 -m pip install --quiet --no-compile "$@" ${_wheel:+"$_wheel"}
 }
 
 while :; do
