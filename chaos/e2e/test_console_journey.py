@@ -6,6 +6,7 @@ With HOLDFAST_QUICK, console.sh runs only the journey, in Chinese, and opens Jup
 import os
 import random
 import re
+import shlex
 import shutil
 import tempfile
 import time
@@ -19,7 +20,7 @@ from playwright.sync_api import expect
 import links
 from browser import inspect, new_page
 from cluster import wait
-from customers import open_shop
+from customers import device_login, open_shop
 from smtp import SmtpServer
 from stripe_mock import StripeMock
 from tenancy import await_sandboxes
@@ -270,6 +271,12 @@ def test_an_administrator_invites_limits_shares_with_and_removes_a_member(site, 
         expect(member.page.locator(".loading")).to_have_count(0)
     assert [url for url in failed if "/v1/previews" not in url] == []
 
+    member.go("Tokens")
+    words = shlex.split(member.page.get_by_text("holdfast login hfi.").inner_text())
+    member.inspect("tokens")
+    code, output = device_login(site.shop.cluster, email, {"HOLDFAST_CONFIG": str(tmp_path / "cli")}, *words[2:])
+    assert code == 0 and f"role member, tenant {team}" in output, output
+
     for who in (member, admin):
         who.go("Secrets")
         who.click("Set secret")
@@ -357,7 +364,11 @@ def test_an_operator_requires_approval_and_sees_what_needs_attention(site, visit
     paid = site.stripe.complete(list(site.stripe.sessions)[-1])
     paid["data"]["object"]["currency"] = "usd"
     site.stripe.deliver(paid)
+    me.pay("20.00")
+    dispute = site.stripe.dispute(list(site.stripe.sessions)[-1], 2000)
+    site.stripe.deliver(site.stripe.event("charge.dispute.created", dispute, status="needs_response"))
     operator.go("Home")
+    operator.sees("Disputed payments from the last 120 days")
     operator.sees("Emails that cannot be delivered")
     site.smtp.sender_reply = None
     operator.click("Payments received but not credited")

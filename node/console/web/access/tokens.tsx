@@ -11,6 +11,7 @@ import { DialogButton } from "../ui/form";
 import { Badge, Page } from "../ui/layout";
 import { Loaded } from "../ui/states";
 import { Pager, Table, usePaging } from "../ui/table";
+import { CliLogin } from "./cli-login";
 import { CreateToken } from "./create-token";
 
 type Token = Schemas["TokenView"];
@@ -72,6 +73,7 @@ export function Tokens(): JSX.Element {
       )}
       actions={!session.value?.parent && <CreateToken done={tokens.reload} />}
     >
+      <CliLogin />
       <div class="filters">
         <Choice label={t("Status")} name="state" options={[...states, ["all", t("All")]]} />
         {isOperator() && <TenantChoice />}

@@ -14,17 +14,24 @@ import { Empty, Failure, Loading } from "../ui/states";
 
 export const SLOWLY = { everyMs: 15_000 };
 
+/** Card networks usually accept a dispute for this long. */
+const DISPUTE_MS = 120 * 86_400_000;
+
 type Item = [text: Text, count: number | undefined, tone: Tone, path: string];
 
 async function selfService(): Promise<Item[]> {
   if (!isOperator()) return [];
-  const [{ sign_ups }, { uncredited }, mail] = await Promise.all([
+  const [{ sign_ups }, { payments, uncredited }, mail] = await Promise.all([
     body(api.GET("/v1/sign-ups")),
     body(api.GET("/v1/payments")),
     body(api.GET("/v1/mail")),
   ]);
+  const disputed = payments.filter(
+    ({ disputed_micros, at_ms }) => disputed_micros && (at_ms ?? 0) > Date.now() - DISPUTE_MS,
+  );
   return [
     ["Payments received but not credited", uncredited.length, "bad", "/payments"],
+    ["Disputed payments from the last 120 days", disputed.length, "warn", "/payments"],
     ["Emails that cannot be delivered", isStuck(mail) ? mail.queued : 0, "bad", "/storefront"],
     [
       "Sign-ups waiting for approval",

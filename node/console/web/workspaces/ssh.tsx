@@ -58,7 +58,7 @@ export function CopySsh({ workspace }: { workspace: View }): JSX.Element {
       <DialogButton label={t("Copy SSH")} confirm={t("Add key and copy")} title={t("Add SSH key")} submit={submit}>
         <p>{t("Store your public key once, for every workspace of {tenant}.", { tenant })}</p>
         <KeyField />
-        <p>{t("Or use the CLI, which needs no set-up:")}</p>
+        <p>{t("Or sign in to the CLI from the Tokens page. It needs no key:")}</p>
         <Copyable text={command(workspace, "ssh")} />
       </DialogButton>
     );

@@ -3,7 +3,7 @@ import type { JSX } from "preact";
 import type { Schemas } from "../api/client";
 import { withoutCommands } from "../api/errors";
 import type { LiveEvent } from "../api/live";
-import { bytes, duration, money, rate } from "../format";
+import { bytes, duration, money, rate, time } from "../format";
 import { shellWords } from "../leases/order";
 import { seesAll } from "../session";
 import { t, word } from "../text";
@@ -90,10 +90,14 @@ export function Figures({ workspace, list }: { workspace: View; list?: boolean }
   );
 }
 
-export function Warnings({ of: { warnings } }: { of: View }): JSX.Element {
+export function Warnings({ of: { warnings, deleted_at_ms: at } }: { of: View }): JSX.Element {
+  // A deletion is the first warning.
+  const reasons = at
+    ? [t("it will be deleted on {time} without a top-up", { time: time(at) }), ...warnings.slice(1)]
+    : warnings;
   return (
     <>
-      {warnings.map((reason) => (
+      {reasons.map((reason) => (
         <p key={reason} class="callout warn">
           {t("Warning: {reason}", { reason: withoutCommands(reason) })}
         </p>
@@ -110,7 +114,9 @@ export function Notices({ workspace }: { workspace: View }): JSX.Element {
       <Warnings of={workspace} />
       {waits && <p class="callout warn">{t("Waiting: {reason}", { reason: withoutCommands(waits) })}</p>}
       {progress && <p class="callout busy">{t("Latest report: {progress}", { progress })}</p>}
-      {stopped && <p class="muted">{t("Stopped: {reason}", { reason: word(withoutCommands(stopped)) })}</p>}
+      {stopped && (
+        <p class="muted">{t("Reason for the last stop: {reason}", { reason: word(withoutCommands(stopped)) })}</p>
+      )}
     </>
   );
 }

@@ -307,6 +307,7 @@ export const billing = {
   "Copy the token now. It is not shown again.": "请立即复制令牌，它不会再次显示。",
   "Your new token": "您的新令牌",
   Invitation: "邀请",
+  "Sign in to the CLI": "登录命令行工具",
   "To use the CLI, run holdfast login and paste this invitation. It contains the token.":
     "如需使用命令行，请运行 holdfast login 并粘贴此邀请。邀请中包含令牌。",
   "It expires on {time}.": "将于 {time} 到期。",

@@ -5,6 +5,7 @@ export const home = {
   "Sign-ups waiting for approval": "待审核的注册申请",
   "Nodes that are down": "离线的节点",
   "GPUs that are not healthy": "状态异常的 GPU",
+  "Disputed payments from the last 120 days": "近 120 天内有争议的付款",
   "Overdue invoices": "逾期账单",
   "Cordoned nodes": "已停止调度的节点",
   "Needs attention": "待处理事项",

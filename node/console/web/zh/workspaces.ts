@@ -22,7 +22,8 @@ export const workspaces = {
   "{time} ago": "{time}前",
   "Up to date": "已全部保存",
   "No snapshot": "无快照",
-  "Stopped: {reason}": "已停止：{reason}",
+  "Reason for the last stop: {reason}": "上次停止的原因：{reason}",
+  "it will be deleted on {time} without a top-up": "如不充值，将于 {time} 删除",
   "Logs and terminal": "日志和终端",
   "Billed storage": "计费存储量",
   Mirror: "存储桶副本",
@@ -70,7 +71,7 @@ export const workspaces = {
     "即 ~/.ssh/id_ed25519.pub 的内容。如果没有，请运行 ssh-keygen。",
   "Paste the one line of a .pub file, never a private key. Nothing was sent.":
     "请粘贴 .pub 文件中的那一行，切勿粘贴私钥。未发送任何内容。",
-  "Or use the CLI, which needs no set-up:": "也可以使用命令行工具，无需配置：",
+  "Or sign in to the CLI from the Tokens page. It needs no key:": "也可以通过“令牌”页面登录命令行工具，无需密钥：",
   "This key loses access to every lease of {tenant}.": "此密钥将无法再访问 {tenant} 的任何租约。",
   Volumes: "存储卷",
   "Create volume": "创建存储卷",
