@@ -92,7 +92,7 @@ export function Tokens(): JSX.Element {
                   title: t("Role"),
                   cell: ({ kind, role }) => (kind === "join" ? t("joins a {role}", { role: word(role) }) : word(role)),
                 },
-                {
+                (isOperator() || page.tokens.some((token) => token.project)) && {
                   title: t("Scope"),
                   minor: true,
                   cell: ({ tenant, project }) => [tenant, project].filter(Boolean).join(" / ") || t("Whole cluster"),

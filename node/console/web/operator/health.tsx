@@ -35,8 +35,8 @@ function Risks({ gpus }: Schemas["FleetHealth"]): JSX.Element {
         },
         { title: t("Node"), cell: ({ node }) => node, minor: true },
         { title: t("Status"), cell: status },
-        { title: t("Score"), cell: ({ score }) => score, numeric: true },
-        { title: t("Evidence"), cell: ({ evidence }) => evidence.join("; ") },
+        { title: t("Score"), cell: ({ score }) => score, numeric: true, minor: true },
+        { title: t("Evidence"), cell: ({ evidence }) => evidence.join("; "), name: true },
       ]}
     />
   );
