@@ -139,7 +139,7 @@ impl<'a> Writer<'a> {
             say!(
                 self,
                 "Stopping a workspace keeps its files. After a top-up, you can start it again.",
-                "停止工作区不会删除其中的文件，充值后即可重新启动。"
+                "停止工作空间不会删除其中的文件，充值后即可重新启动。"
             ),
             self.top_up(),
         ];
@@ -161,7 +161,7 @@ impl<'a> Writer<'a> {
             say!(
                 self,
                 "Stopping a workspace keeps its files. You can start it again next month, or once the budget is raised.",
-                "停止工作区不会删除其中的文件，提高预算后或下个月即可重新启动。"
+                "停止工作空间不会删除其中的文件，提高预算后或下个月即可重新启动。"
             ),
             self.link(say!(self, "Console:", "控制台："), ""),
         ];
@@ -177,7 +177,7 @@ impl<'a> Writer<'a> {
         let lines = volumes.iter().map(|notice| {
             let (name, time) = (&notice.volume.name, self.time(notice.deadline));
             match notice.volume.kind {
-                VolumeKind::Workspace => say!(self, "Workspace {name}: {time}", "工作区 {name}：{time}"),
+                VolumeKind::Workspace => say!(self, "Workspace {name}: {time}", "工作空间 {name}：{time}"),
                 VolumeKind::Image => say!(self, "Saved image {name}: {time}", "镜像 {name}：{time}"),
                 _ => say!(self, "Volume {name}: {time}", "数据卷 {name}：{time}"),
             }

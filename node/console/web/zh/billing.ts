@@ -418,7 +418,7 @@ export const billing = {
   "The name does not match. Nothing was changed.": "名称不匹配，未做任何更改。",
   "Close tenant": "关闭租户",
   "This revokes its tokens, and permanently deletes its services, workspaces, volumes, images, checkpoints and outputs.":
-    "将撤销其令牌，并永久删除其服务、工作区、存储卷、镜像、检查点和输出。",
+    "将撤销其令牌，并永久删除其服务、工作空间、存储卷、镜像、检查点和输出。",
   "End its leases and commitments first. Its invoices and its balance of {amount} remain.":
     "请先结束其租约和包期。账单及余额 {amount} 会保留。",
   Members: "成员",

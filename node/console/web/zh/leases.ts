@@ -296,7 +296,7 @@ export const leases = {
   "An upload is limited to 100,000 files and 10 GiB.": "每次最多上传 100,000 个文件、10 GiB。",
   "The upload did not complete. Add the files again.": "上传未完成，请重新添加文件。",
   "Booked for": "申请时长",
-  "For Jupyter or SSH, create a workspace.": "如需使用 Jupyter 或 SSH，请创建工作区。",
+  "For Jupyter or SSH, create a workspace.": "如需使用 Jupyter 或 SSH，请创建工作空间。",
   "Add files": "添加文件",
   "Add a directory": "添加目录",
   "Remove all": "全部移除",

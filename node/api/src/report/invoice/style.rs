@@ -23,7 +23,7 @@ const CHINESE: &[(&str, &str)] = &[
     ("{} discount", "优惠 {}"), ("{} off {}", "优惠 {}（原价 {}）"), ("corrects {}", "冲减 {}"), ("{} included", "含{}"),
     ("CPU and memory time", "CPU 与内存时长"),
     ("GPU time", "GPU 时长"), ("Grace period", "宽限期"), ("Top-up to the minimum charge", "补足最低消费"),
-    ("Workspace storage", "工作区存储"), ("Image storage", "镜像存储"), ("Volume storage", "数据卷存储"),
+    ("Workspace storage", "工作空间存储"), ("Image storage", "镜像存储"), ("Volume storage", "数据卷存储"),
     ("Reserved GPUs", "预留 GPU"), ("Cancellation fee", "取消费用"), ("Checkpoint and output storage", "检查点与输出存储"),
     ("Cross-zone transfer", "跨可用区传输"), ("Credit for reclaimed spot GPUs", "竞价 GPU 回收补偿"), ("SLA credit", "SLA 补偿"),
     ("Credit for work lost in a failover", "故障转移进度损失补偿"), ("Refund", "退款"), ("Refund for {}", "{} 账期退款"),
