@@ -84,11 +84,11 @@ def test_a_sign_up_creates_one_restricted_tenant(shop):
 
 
 def test_a_founder_with_a_new_account_is_invited_again(shop):
-    shop.storefront(url=f"https://{shop.cluster.nodes[0].address}")
     tenant = shop.sign_up(name := "recreated@example.com").tenant
     enrol(shop, "new-account", email=name)
     shop.cluster.ok("member", "remove", name.upper(), "--tenant", tenant)
-    shop.cluster.ok("member", "invite", name, "--role", "admin", "--tenant", tenant)
+    worker = shop.cluster.nodes[1].address
+    shop.cluster.ok("member", "invite", name, "--role", "admin", "--tenant", tenant, "--address", worker)
     assert shop.sign_in("new-account", tenant=tenant).balance() == TRIAL
 
 

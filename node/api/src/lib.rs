@@ -95,6 +95,7 @@ mod unauthenticated;
 mod upload;
 mod volume;
 mod volume_files;
+mod voter;
 pub mod webhook;
 mod worker;
 mod workspace;

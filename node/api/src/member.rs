@@ -31,7 +31,7 @@ use crate::problem::Failure;
 use crate::read::{Reading, fresh, off_runtime};
 use crate::secret::ListQuery;
 use crate::sign_in::is_same_name;
-use crate::{Api, token};
+use crate::{Api, token, voter};
 
 pub(crate) fn command(action: CustomerAction) -> Command {
     let setting = Box::new(Setting::Customer(Box::new(action)));
@@ -66,6 +66,9 @@ pub(crate) async fn list(
     let (state, tenant) = (reading.state.clone(), tenant_of(&caller, of.tenant)?);
     if !state.tenants.contains_key(&tenant) {
         return Err(Failure::refused(Rejection::TenantUnknown { tenant }, None));
+    }
+    if api.oidc.is_none() && state.may_invite(&tenant) && !voter::is_voter(&api) {
+        return voter::relay(&api, request).await;
     }
     let origin = state.storefront().and_then(|storefront| storefront.url.clone());
     let sign_in_url = origin

@@ -36,6 +36,7 @@ pub(crate) use self::provider::Provider;
 use self::provider::Seed;
 use crate::auth::cookie::{self, Cookie};
 use crate::problem::Failure;
+use crate::voter::is_voter;
 use crate::{Api, body, invitation};
 
 /// Time that a person has at the provider's pages.
@@ -45,7 +46,7 @@ const SIGN_IN_WITHIN_S: u64 = 900;
 #[utoipa::path(get, path = "/v1/sign-in", tag = "sign-in",
     responses((status = 200, description = "Sign-in methods", body = SignInMethods)))]
 pub async fn methods(State(api): State<Api>, request: Request) -> Response {
-    if !relay::is_voter(&api)
+    if !is_voter(&api)
         && let Ok(response) = relay::to_voter(&api, request).await
         && response.status().is_success()
     {
@@ -79,7 +80,7 @@ pub async fn callback(State(api): State<Api>, request: Request) -> Response {
 #[utoipa::path(post, path = "/v1/sign-in/device", tag = "sign-in",
     responses((status = 200, description = "The page to open, and the code to poll with", body = DeviceSignIn)))]
 pub async fn start_device(State(api): State<Api>, request: Request) -> Result<Response, Failure> {
-    if !relay::is_voter(&api) {
+    if !is_voter(&api) {
         return relay::to_voter(&api, request).await;
     }
     let seed = Seed::draw(api.parts().entropy.as_ref());
@@ -91,7 +92,7 @@ pub async fn start_device(State(api): State<Api>, request: Request) -> Result<Re
     params(("tenant" = Option<String>, Query, description = "The tenant to sign in to, which accepts its invitation")),
     responses((status = 200, description = "The token, or that there is none yet", body = DeviceStatus)))]
 pub async fn poll_device(State(api): State<Api>, request: Request) -> Result<Response, Failure> {
-    if !relay::is_voter(&api) {
+    if !is_voter(&api) {
         return relay::to_voter(&api, request).await;
     }
     // Only the console shows the terms of service.
@@ -113,7 +114,7 @@ pub async fn poll_device(State(api): State<Api>, request: Request) -> Result<Res
 }
 
 async fn start_in_browser(api: &Api, request: Request) -> Result<Response, Failure> {
-    if !relay::is_voter(api) {
+    if !is_voter(api) {
         return relay::to_voter(api, request).await;
     }
     let seed = Seed::draw(api.parts().entropy.as_ref()).with(&intent(&request)?);
@@ -133,7 +134,7 @@ struct Callback {
 }
 
 async fn finish_in_browser(api: &Api, request: Request) -> Result<Response, Failure> {
-    if !relay::is_voter(api) {
+    if !is_voter(api) {
         return relay::to_voter(api, request).await;
     }
     let (provider, redirect_uri) = (provider(api)?, redirect_uri(&request));

@@ -219,7 +219,7 @@ async fn invite(args: InviteArgs, client: &Client, console: &mut Console<'_>) ->
     let list = user.of.members(client).await?;
     let link = list.sign_in_url.filter(|_| !args.token && args.life.is_none());
     if link.is_none() && matches!(args.change.role, Some(RoleWord::Admin)) {
-        let advice = "an admin joins through single sign-on at the storefront's URL; without both, use `holdfast token create --role tenant`";
+        let advice = "an admin joins through single sign-on; without it, use `holdfast token create --role tenant`";
         return Err(CliError::Usage(advice.to_owned()));
     }
     args.change.apply(client).await?;

@@ -8,11 +8,12 @@ use holdfast_proto::billing::money::minor_unit;
 
 use super::config::read_secrets;
 use super::ledger::{self, Received};
+use super::off;
 use super::signature::{self, SECRET_PREFIX};
 use super::top_up::check_amount;
 use super::wire::{PaymentAcknowledgement, PaymentCallback};
-use super::{is_voter, off, relay};
 use crate::problem::Failure;
+use crate::voter::{is_voter, relay};
 use crate::{Api, body, read};
 
 /// With its prefixes, it must fit the ledger's reference.

@@ -19,11 +19,12 @@ use holdfast_storage::machine::state::State as Machine;
 
 use super::config::{PLACEHOLDERS, Provider, Settings};
 use super::wire::{TopUpMethod, TopUpMethods, TopUpOrder, TopUpPage};
-use super::{invalid_amount, is_voter, ledger, off, relay, stripe};
+use super::{invalid_amount, ledger, off, stripe};
 use crate::auth::Caller;
 use crate::body::Named;
 use crate::order::{OfTenant, tenant_of};
 use crate::problem::Failure;
+use crate::voter::{is_voter, relay};
 use crate::{Api, body, read};
 
 /// Checkout Sessions per tenant, voter and window. This slows card testing, and protects the account's rate limit.

@@ -22,11 +22,6 @@ const BROWSER_HOST: &str = "holdfast-browser-host";
 /// Time for a voter to talk to the provider and commit the session.
 const TIMEOUT: Duration = Duration::from_secs(25);
 
-pub(super) fn is_voter(api: &Api) -> bool {
-    let parts = api.parts();
-    parts.committed.state().cluster.voters.contains(&parts.node)
-}
-
 /// The host and port that the browser addressed.
 pub(super) fn browser_host(request: &Request) -> &str {
     let relayed = request.headers().get(BROWSER_HOST).and_then(|host| host.to_str().ok());

@@ -15,8 +15,9 @@ use crate::payment::config::read_secrets;
 use crate::payment::ledger::{self, Received};
 use crate::payment::signature::{self, SECRET_PREFIX};
 use crate::payment::wire::PaymentAcknowledgement;
-use crate::payment::{invalid_amount, is_voter, off, relay};
+use crate::payment::{invalid_amount, off};
 use crate::problem::Failure;
+use crate::voter::{is_voter, relay};
 use crate::{Api, body, read};
 
 #[derive(Deserialize)]
