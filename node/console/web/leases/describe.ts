@@ -118,7 +118,7 @@ export function describe(event: { type: string; data: unknown }, context: Contex
     "lease-charged": () =>
       currency ? t("Charged {amount}", { amount: money(data.amount_micros, currency) }) : t("Charged"),
     "checkpoint-committed": () =>
-      t("Checkpoint {name} stored on {nodes}", {
+      t("Checkpoint stored on {nodes}: {name}", {
         name: checkpointLabel(data.checkpoint.step, context.checkpoint),
         nodes: places(data.checkpoint.holders.map((holder) => name(holder))),
       }),

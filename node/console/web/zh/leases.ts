@@ -110,7 +110,7 @@ export const leases = {
   "Ended: {reason}, exit code {code}": "已结束：{reason}，退出码 {code}",
   "Charged {amount}": "已计费 {amount}",
   Charged: "已计费",
-  "Checkpoint {name} stored on {nodes}": "检查点 {name} 已保存到 {nodes}",
+  "Checkpoint stored on {nodes}: {name}": "检查点 {name} 已保存到 {nodes}",
   "Checkpoint {name} was not saved: {reason}": "检查点 {name} 未能保存：{reason}",
   "Warning: {reason}": "警告：{reason}",
   "Download {name}": "下载 {name}",
