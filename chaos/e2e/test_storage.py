@@ -13,6 +13,13 @@ def storage(tenant):
     return json.loads(tenant.ok("--json", "storage", "show"))
 
 
+def without_garbage(shown):
+    """Nodes collect what no lease uses in the background, so that amount can fall between two reads."""
+    own = [node for node in shown["nodes"] if node["cache_bytes"] or node["image_bytes"]]
+    used = shown["used_bytes"] - sum(node["unused_upload_bytes"] for node in own)
+    return shown | {"used_bytes": used, "nodes": [node | {"unused_upload_bytes": 0} for node in own]}
+
+
 def test_a_tenant_sees_every_kind_of_file_and_deletes_it(tenant, rental, image):
     (tenant.project / "data").write_bytes(os.urandom(MIB))
     script = """
@@ -36,7 +43,7 @@ def test_a_tenant_sees_every_kind_of_file_and_deletes_it(tenant, rental, image):
     other = Tenant(rental, f"{tenant.name}-other")
     other.fails("storage", "delete", lease)
     other.fails("storage", "show", "--tenant", tenant.name)
-    assert storage(tenant) == shown
+    assert without_garbage(storage(tenant)) == without_garbage(shown)
     assert "--yes" in tenant.fails("storage", "delete", "--all")[1]
     first, second = (tenant.start("echo 1 >/tmp/left") for _ in range(2))
     for ended in (first, second):
