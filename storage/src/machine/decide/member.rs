@@ -112,7 +112,9 @@ pub(super) fn set(draft: &mut Draft, tenant: &TenantId, user: &str, change: &Mem
         if member.is_mapped {
             return Err(CustomerProblem::RoleMapped.into());
         }
-        check_administered(state, tenant, user)?;
+        if !is_admin {
+            check_administered(state, tenant, user)?;
+        }
         member.is_admin = is_admin;
     }
     member.devices_max = change
