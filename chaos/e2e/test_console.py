@@ -263,6 +263,13 @@ def test_an_operator_sees_gpu_risks_and_utilization(page, cluster):
     assert findings + inspect(page, "utilization") == []
 
 
+def test_a_dropped_request_does_not_stop_the_page_from_loading(page, cluster):
+    sign_in(page, cluster.token("operator"))
+    page.route("**/v1/session", lambda route: route.abort("connectionreset"), times=2)
+    page.reload()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Home")
+
+
 def test_an_operator_cordons_a_node_and_sees_the_quorum_go_and_return(page, cluster):
     sign_in(page, cluster.token("operator"))
     page.goto("/#/nodes/n1")

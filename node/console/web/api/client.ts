@@ -28,7 +28,7 @@ export const noQuorum = signal(false);
 /** The last rejection of the session itself. */
 export const rejected = signal<ApiError | null>(null);
 
-const WRITE_ATTEMPTS = 3;
+const ATTEMPTS = 3;
 
 export function pause(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
@@ -66,16 +66,17 @@ async function read(request: Request): Promise<Response> {
 /** Like `fetch`, but throws an `ApiError`. A write is repeated under one request id, so it takes effect once. */
 export async function send(request: Request): Promise<Response> {
   request.headers.set("holdfast-csrf", "1");
-  if (request.method === "GET") return read(request);
-  if (!request.headers.has("holdfast-request-id")) request.headers.set("holdfast-request-id", requestId());
+  const isRead = request.method === "GET";
+  if (!isRead && !request.headers.has("holdfast-request-id")) request.headers.set("holdfast-request-id", requestId());
   for (let attempts = 1; ; ) {
     try {
-      return await attempt(request);
+      return await (isRead ? read(request) : attempt(request));
     } catch (error) {
-      const passing = error instanceof ApiError && [0, 503, 504].includes(error.status);
+      // A browser drops its requests when the network changes.
+      const passing = error instanceof ApiError && (isRead ? [0] : [0, 503, 504]).includes(error.status);
       // A snapshot takes as long as its files need.
       const pending = passing && error.code === "snapshot-pending";
-      if (!passing || (!pending && attempts === WRITE_ATTEMPTS) || noQuorum.peek()) throw error;
+      if (!passing || (!pending && attempts === ATTEMPTS) || noQuorum.peek()) throw error;
       await pause(pending ? 500 : 500 * attempts++);
     }
   }
