@@ -489,6 +489,7 @@ fn perform(command: Command, daemon: &dyn Daemon, console: &mut Console<'_>) -> 
         Command::Doctor(args) => doctor::doctor(args, console),
         Command::Replay(args) => done(replay::replay(args, console)),
         Command::Service(ServiceCommand::Simulate(args)) => done(services::simulate::simulate(&args, console)),
+        Command::Run(args) if args.dry_run => done(run::dry_run(&args, console)),
         Command::Tco(args) => done(tco::tco(&args, console)),
         Command::Recipe { command } => done(recipe::recipe(command, console)),
         Command::Fit(args) => done(runtime()?.block_on(fit::fit(*args, console))),

@@ -44,7 +44,7 @@ pub struct JobArgs {
     env_file: Vec<PathBuf>,
     /// Download an object or a prefix before the start; repeatable.
     #[arg(long, value_name = "s3://BUCKET/KEY:PATH", value_parser = input)]
-    input: Vec<Input>,
+    pub(super) input: Vec<Input>,
     /// Keep a path: in another zone at the end, or in a bucket periodically and at the end; repeatable.
     #[arg(long, value_name = "PATH[:s3://BUCKET/KEY]", value_parser = output_arg)]
     pub(super) output: Vec<OutputArg>,

@@ -16,7 +16,7 @@ use super::lease::{self, LeaseArgs, Run};
 use super::upload::Upload;
 
 pub(super) const RUN_HELP: &str = "\
-Uploads the files that .gitignore and .holdfastignore do not exclude, then behaves as `holdfast lease`, except that the \
+Uploads the files that Git tracks or does not ignore, unless .holdfastignore excludes them, then behaves as `holdfast lease`, except that the \
 workload's stdout and stderr stay separate and stdin is forwarded to rank 0.
 
 A job file has the long flags as keys, and `gpus` and `command`; flags on the command line win:
@@ -40,8 +40,26 @@ pub struct RunArgs {
     /// With --from, also upload the current directory over the copy.
     #[arg(long, conflicts_with_all = ["no_upload", "folder"])]
     upload: bool,
+    /// List the files that would be uploaded, and lease nothing; needs no other argument.
+    #[arg(long)]
+    pub(super) dry_run: bool,
     #[command(flatten)]
     lease: LeaseArgs,
+}
+
+impl RunArgs {
+    fn project(&self, console: &Console<'_>) -> Result<Option<Upload>, CliError> {
+        let uploads = self.upload || !(self.no_upload || self.from.is_some());
+        if !uploads || self.lease.folder.is_some() {
+            return Ok(None);
+        }
+        let (directory, job) = (std::env::current_dir().map_err(CliError::Io)?, &self.lease.job);
+        Upload::of_project(&directory, &job.input, &job.volume, console).map(Some)
+    }
+}
+
+pub(super) fn dry_run(args: &RunArgs, console: &mut Console<'_>) -> Result<(), CliError> {
+    args.project(console)?.unwrap_or_default().list(console)
 }
 
 pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Console<'_>) -> Result<u8, CliError> {
@@ -51,9 +69,9 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         .first()
         .and_then(|program| program.rsplit('/').next());
     args.lease.job.mpi |= matches!(program, Some("mpirun" | "mpiexec"));
-    let uploads = args.upload || !(args.no_upload || args.from.is_some());
+    // Before the prompt, so that an oversized directory is rejected at once.
+    let project = args.project(console)?.inspect(|project| project.warn(console));
     args.lease.job.workspace = args.from;
-    let project = (uploads && args.lease.folder.is_none()).then(std::env::current_dir);
     if let Some(volume) = args
         .lease
         .job
@@ -65,10 +83,7 @@ pub(super) async fn run(mut args: RunArgs, client: &Client, console: &mut Consol
         ));
     }
     let run = Run {
-        // Before the prompt, so that an oversized directory is rejected at once.
-        project: project
-            .map(|directory| Upload::of_project(&directory.map_err(CliError::Io)?, console))
-            .transpose()?,
+        project,
         quiet: args.lease.job.quiet,
     };
     lease::submit(args.lease, Some(run), client, console)
@@ -108,7 +123,7 @@ pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result
     };
     let is_service = run.get_name() != "run";
     let Some(file) = given.get_one::<PathBuf>("file") else {
-        return Ok(arguments);
+        return Ok(complete_dry_run(given, arguments));
     };
     let invalid = |error: document::Error| CliError::Usage(format!("{}: {error}", file.display()));
     let source = text::read(file)?;
@@ -149,6 +164,20 @@ pub(super) fn expand_file(root: Command, mut arguments: Vec<OsString>) -> Result
         arguments.extend([OsString::from("--")].into_iter().chain(command));
     }
     Ok(arguments)
+}
+
+/// Fills in the required arguments that `run --dry-run` does not use.
+fn complete_dry_run(given: &ArgMatches, mut arguments: Vec<OsString>) -> Vec<OsString> {
+    if let Ok(Some(true)) = given.try_get_one::<bool>("dry_run")
+        && let Some(at) = arguments.iter().position(|word| word == "--dry-run")
+    {
+        for (id, word) in [("devices", "none"), ("length", "--for=1h")] {
+            if !given.contains_id(id) {
+                arguments.insert(at + 1, word.into());
+            }
+        }
+    }
+    arguments
 }
 
 /// Finds a flag by a key in any case, with dashes or underscores, singular or plural.

@@ -1,13 +1,16 @@
 //! Sends a project directory or an image archive: only the chunks that the node lacks.
 
+mod git;
 mod ignore_files;
+mod links;
+mod project;
+mod report;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use holdfast_client::Client;
 use holdfast_client::wire::job::{CHUNKS_BYTES_MAX, UploadOrder, UploadStatus};
@@ -15,11 +18,10 @@ use holdfast_job::stored_as;
 use holdfast_job::tree::{Entry, Kind};
 use holdfast_proto::checkpoint::{Chunk, Shard};
 use holdfast_proto::id::Name;
-use holdfast_proto::job::{CHUNK_BYTES, FILES_MAX, UPLOAD_BYTES_MAX};
+use holdfast_proto::job::{CHUNK_BYTES, Input, Volume};
 use holdfast_transfer::manifest::digest_of;
 use reqwest::Method;
 
-use self::ignore_files::CrIgnores;
 use super::console::Console;
 use super::error::CliError;
 use super::render;
@@ -33,10 +35,12 @@ const BATCH_BYTES: usize = CHUNKS_BYTES_MAX / 4;
 /// The node holds chunks for ten minutes after it was last told of them.
 const ROUND_MS: u64 = 5 * 60_000;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Upload {
     /// Each entry with its local path.
     files: Vec<(PathBuf, Entry)>,
+    /// How the upload differs from the project.
+    warnings: Vec<String>,
 }
 
 fn describe(local: &Path, path: PathBuf, found: &fs::Metadata) -> io::Result<Option<(PathBuf, Entry)>> {
@@ -68,7 +72,13 @@ fn bytes_of(entry: &Entry) -> u64 {
 }
 
 impl Upload {
-    pub(super) fn of_project(directory: &Path, console: &Console<'_>) -> Result<Self, CliError> {
+    /// Scans a project, whose symlinks may lead into `inputs` and `volumes`. Call [`Self::warn`] before any charge.
+    pub(super) fn of_project(
+        directory: &Path,
+        inputs: &[Input],
+        volumes: &[Volume],
+        console: &Console<'_>,
+    ) -> Result<Self, CliError> {
         let home = (console.env)("HOME").and_then(|home| Path::new(&home).canonicalize().ok());
         if directory.parent().is_none() || Some(directory) == home.as_deref() {
             let advice = "run this in a project directory, or pass --no-upload";
@@ -77,45 +87,14 @@ impl Upload {
                 directory.display()
             )));
         }
-        // Outside a repository, the directories above have no say.
-        let repository = directory.ancestors().find(|above| above.join(".git").exists());
-        let (in_repository, top) = (repository.is_some(), repository.unwrap_or(directory).to_owned());
-        let cr_ignores = Arc::new(Mutex::new(CrIgnores::default()));
-        let shared = cr_ignores.clone();
-        let included = move |entry: &ignore::DirEntry| {
-            let is_directory = entry.file_type().is_some_and(|kind| kind.is_dir());
-            let mut cr_ignores = shared.lock().unwrap_or_else(PoisonError::into_inner);
-            entry.file_name() != ".git" && !cr_ignores.excludes(&top, entry.path(), is_directory)
-        };
-        let mut walk = ignore::WalkBuilder::new(directory);
-        walk.hidden(false)
-            .ignore(false)
-            .git_global(false)
-            .parents(in_repository)
-            .require_git(in_repository);
-        walk.add_custom_ignore_filename(IGNORE_FILE)
-            .filter_entry(included)
-            .sort_by_file_name(Ord::cmp);
-        let mut upload = Self { files: Vec::new() };
-        for entry in walk.build().take(FILES_MAX + 2) {
-            let entry = entry.map_err(|error| CliError::Io(io::Error::other(error)))?;
-            // An ignore file that is half understood would upload what it was meant to exclude.
-            if let Some(error) = entry.error() {
-                return Err(CliError::Usage(error.to_string()));
-            }
-            let local = entry.path();
-            let path = local.strip_prefix(directory).unwrap_or(local).to_owned();
-            let described = local.symlink_metadata().and_then(|found| describe(local, path, &found));
-            upload
-                .files
-                .extend(described.map_err(CliError::at(local))?.filter(|_| entry.depth() > 0));
-        }
-        if let Some(error) = cr_ignores.lock().unwrap_or_else(PoisonError::into_inner).error.take() {
-            return Err(CliError::Usage(error));
-        }
-        upload.within_limits(&format!(
-            "exclude files in {IGNORE_FILE}, and pass data with --input or --volume"
-        ))
+        let advice = format!("exclude files in {IGNORE_FILE}, and pass data with --input or --volume");
+        let mut upload = project::scan(directory, console.env)?.within_limits(&advice)?;
+        let mounts = volumes.iter().map(|volume| volume.target.as_str());
+        let provided: Vec<_> = inputs.iter().map(|input| input.path.as_str()).chain(mounts).collect();
+        upload
+            .warnings
+            .extend(links::warnings(directory, &upload.files, &provided));
+        Ok(upload)
     }
 
     pub(super) fn of_file(file: &Path) -> Result<Self, CliError> {
@@ -132,13 +111,14 @@ impl Upload {
         };
         Self {
             files: vec![(file.to_owned(), entry)],
+            warnings: Vec::new(),
         }
         .within_limits("push the image to a registry")
     }
 
     /// Takes local files under the given names, whatever ignore files say.
     pub(super) fn of_files(files: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Result<Self, CliError> {
-        let mut upload = Self { files: Vec::new() };
+        let mut upload = Self::default();
         for (local, path) in files {
             let described = local.metadata().and_then(|found| describe(&local, path, &found));
             upload.files.extend(described.map_err(CliError::at(&local))?);
@@ -158,19 +138,6 @@ impl Upload {
 
     fn bytes(&self) -> u64 {
         self.files.iter().map(|(_, entry)| bytes_of(entry)).sum()
-    }
-
-    fn within_limits(self, advice: &str) -> Result<Self, CliError> {
-        let (bytes, limit) = (render::size(self.bytes()), render::size(UPLOAD_BYTES_MAX));
-        let problem = match self.files.iter().max_by_key(|(_, entry)| bytes_of(entry)) {
-            _ if self.files.len() > FILES_MAX => format!("has more than {FILES_MAX} files"),
-            Some((largest, _)) if self.bytes() > UPLOAD_BYTES_MAX => format!(
-                "is {bytes}, and the limit is {limit} (largest file: {})",
-                largest.display()
-            ),
-            _ => return Ok(self),
-        };
-        Err(CliError::Usage(format!("the upload {problem}; {advice}")))
     }
 
     /// Returns the list for the node, and where each chunk is.
@@ -222,16 +189,7 @@ impl Upload {
                 .upload(Method::POST, &format!("/v1/uploads{query}"), list.clone())
                 .await?;
             if let Some(upload) = status.upload {
-                let count = self
-                    .files
-                    .iter()
-                    .filter(|(_, entry)| entry.kind != Kind::Directory)
-                    .count();
-                let files = if count == 1 {
-                    "1 file".to_owned()
-                } else {
-                    format!("{count} files")
-                };
+                let files = self.file_count();
                 if !quiet {
                     console.tell(&format!(
                         "Uploaded {files} ({}, {} new)",
@@ -306,7 +264,7 @@ mod tests {
                 fs::create_dir_all(file.parent().unwrap()).unwrap();
                 fs::write(file, format!("{start}{}", lines.replace(';', end))).unwrap();
             }
-            let upload = Console::of_process(|console| Upload::of_project(project.path(), console)).unwrap();
+            let upload = Console::of_process(|console| Upload::of_project(project.path(), &[], &[], console)).unwrap();
             let paths: Vec<_> = upload
                 .files
                 .iter()

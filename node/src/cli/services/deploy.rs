@@ -348,8 +348,9 @@ impl DeployArgs {
         let project = directory
             .transpose()
             .map_err(CliError::Io)?
-            .map(|directory| Upload::of_project(&directory, console))
+            .map(|directory| Upload::of_project(&directory, &order.job.inputs, &order.job.volumes, console))
             .transpose()?
+            .inspect(|project| project.warn(console))
             .or(self.files);
         let archive = archive.map(|file| Upload::of_file(&file)).transpose()?;
         if !yes && before.is_none_or(|before| price_terms(before) != price_terms(&order)) {

@@ -1,56 +1,87 @@
-//! Ignore files with CR line ends, which the `ignore` crate reads as one long pattern.
+//! Parses ignore files and matches paths against them.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::rc::Rc;
 
 use holdfast_base::text;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
-/// The patterns of such files, by directory.
-#[derive(Default)]
-pub(super) struct CrIgnores {
-    by_directory: BTreeMap<PathBuf, Gitignore>,
-    /// The first invalid pattern.
-    pub(super) error: Option<String>,
+use super::IGNORE_FILE;
+use crate::cli::error::CliError;
+
+/// Git has POSIX character classes, and the `ignore` crate does not.
+const CLASSES: [(&str, &str); 12] = [
+    ("[:alnum:]", "0-9A-Za-z"),
+    ("[:alpha:]", "A-Za-z"),
+    ("[:blank:]", " \t"),
+    ("[:cntrl:]", "\x01-\x1f\x7f"),
+    ("[:digit:]", "0-9"),
+    ("[:graph:]", "\"-~!"),
+    ("[:lower:]", "a-z"),
+    ("[:print:]", " -~"),
+    ("[:punct:]", ":-@!-.[-`{-~"),
+    ("[:space:]", " \t-\r"),
+    ("[:upper:]", "A-Z"),
+    ("[:xdigit:]", "0-9A-Fa-f"),
+];
+
+/// A stack of ignore files, in which the last match wins.
+#[derive(Clone, Default)]
+pub(super) struct Patterns {
+    files: Vec<Rc<Gitignore>>,
+    pub(super) ignores_case: bool,
 }
 
-impl CrIgnores {
-    /// Whether they exclude `path`. Directories above `top` have no say, and the deepest match wins.
-    pub(super) fn excludes(&mut self, top: &Path, path: &Path, is_directory: bool) -> bool {
-        for directory in path.ancestors().skip(1).take_while(|above| above.starts_with(top)) {
-            if !self.by_directory.contains_key(directory) {
-                let patterns = read(directory).unwrap_or_else(|error| {
-                    self.error
-                        .get_or_insert(format!("an ignore file in {}: {error}", directory.display()));
-                    Gitignore::empty()
-                });
-                self.by_directory.insert(directory.to_owned(), patterns);
+impl Patterns {
+    /// Whether `path` is excluded, or `None` if no pattern matches.
+    pub(super) fn excludes(&self, path: &Path, is_directory: bool) -> Option<bool> {
+        let mut matches = self.files.iter().rev().map(|file| file.matched(path, is_directory));
+        matches.find(|found| !found.is_none()).map(|found| found.is_ignore())
+    }
+
+    /// Adds `file`, if it exists, relative to `base`. Omits the patterns that match everything in the directory `spared`.
+    pub(super) fn add(&mut self, base: &Path, file: &Path, spared: Option<&Path>) -> Result<(), CliError> {
+        if !file.is_file() {
+            return Ok(());
+        }
+        let bytes = std::fs::read(file).map_err(CliError::at(file))?;
+        // An ignore file that is half understood would upload what it was meant to exclude.
+        let invalid = |error: ignore::Error| CliError::Usage(format!("{}: {error}", file.display()));
+        let mut builder = GitignoreBuilder::new(base);
+        builder.case_insensitive(self.ignores_case).map_err(invalid)?;
+        for line in lines(text::decode(&bytes).trim_start_matches('\u{feff}')) {
+            if spared.is_some_and(|directory| matches_everything(base, line, directory)) {
+                continue;
             }
-            let found = self.by_directory[directory].matched(path, is_directory);
-            if !found.is_none() {
-                return found.is_ignore();
+            let line = CLASSES
+                .iter()
+                .fold(line.to_owned(), |line, (name, range)| line.replace(name, range));
+            let added = builder.add_line(None, &line).map(drop);
+            // To Git, braces are literal, and a trailing backslash matches nothing.
+            if line.contains(['{', '}']) {
+                let _ = builder.add_line(None, &line.replace('{', "\\{").replace('}', "\\}"));
+            }
+            if file.ends_with(IGNORE_FILE) || !line.contains(['{', '}', '\\']) {
+                added.map_err(invalid)?;
             }
         }
-        false
+        self.files.push(Rc::new(builder.build().map_err(invalid)?));
+        Ok(())
     }
 }
 
-fn read(directory: &Path) -> Result<Gitignore, ignore::Error> {
-    // The walk itself reports a file that cannot be read.
-    let files = [".gitignore", super::IGNORE_FILE].map(|name| directory.join(name));
-    let files = files.map(|file| {
-        file.is_file()
-            .then(|| std::fs::read(file).ok())
-            .flatten()
-            .unwrap_or_default()
-    });
-    let texts = files.map(|bytes| text::decode(text::without_bom(&bytes)).replace("\r\n", "\n"));
-    let mut patterns = GitignoreBuilder::new(directory);
-    // Both, so that a `!` in the second still overrides the first.
-    if texts.iter().any(|text| text.contains('\r')) {
-        for line in texts.iter().flat_map(|text| text.split(['\r', '\n'])) {
-            patterns.add_line(None, line)?;
-        }
-    }
-    patterns.build()
+/// Splits at LF, CRLF and CR, except for the CR in the usual patterns for macOS's `Icon\r` files.
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().flat_map(|line| {
+        let is_whole = line == "Icon\r" || line.contains("\r]");
+        line.split(move |c| c == '\r' && !is_whole)
+    })
+}
+
+fn matches_everything(base: &Path, line: &str, directory: &Path) -> bool {
+    let pattern = GitignoreBuilder::new(base)
+        .add_line(None, line)
+        .and_then(|builder| builder.build());
+    // Only a wildcard matches this name.
+    pattern.is_ok_and(|pattern| pattern.matched(directory.join("\0\0"), true).is_ignore())
 }
