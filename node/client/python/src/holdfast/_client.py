@@ -90,7 +90,7 @@ class Client:
         """
         order = _order.build(gpus, duration, command, options)
         if directory is not None:
-            order["job"]["upload"] = _upload.upload(self._transport, directory, options.get("tenant"))
+            order["job"]["upload"] = _upload.upload(self._transport, directory, options.get("tenant"), order["job"])
         accepted = self._transport.call("POST", "/v1/leases", body=order, request_id=checked_request_id(request_id))
         return str(accepted["lease"])
 

@@ -4,6 +4,9 @@ import json
 import os
 import stat
 import time
+import warnings
+from collections import Counter
+from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -12,11 +15,15 @@ from blake3 import blake3
 
 from ._errors import TransferError
 from ._ignore import walk
+from ._symlinks import unresolved
 from ._transport import PAUSE, Params, Transport
 
 CHUNK_BYTES = 1 << 20
 BATCH_BYTES = 4 << 20
 FILES_MAX = 100_000
+# Far enough past the limit to find the directories that cause it, without reading a whole dataset.
+SCANNED_MAX = 2 * FILES_MAX
+WARNINGS_MAX = 10
 BYTES_MAX = 10 << 30
 # Seconds. A node holds chunks for ten minutes after they were last listed.
 ROUND = 300.0
@@ -27,14 +34,43 @@ TIMEOUT = 35.0
 Places = dict[str, tuple[Path, int]]
 
 
-def _scan(root: Path) -> tuple[list[dict[str, Any]], Places]:
+def _heaviest(weights: dict[Path, int], root: Path, unit: Callable[[int], str]) -> str:
+    """Names the three heaviest top-level directories, each narrowed to a subdirectory that has 90 % of its weight."""
+    totals: Counter[tuple[str, ...]] = Counter()
+    for path, weight in weights.items():
+        parts = path.parts[len(root.parts) : -1] or (".",)
+        for depth in range(len(parts)):
+            totals[parts[: depth + 1]] += weight
+    tops = [parts for parts, _ in totals.most_common() if len(parts) == 1][:3]
+    narrowed = [
+        max(parts for parts in totals if parts[:1] == top and totals[parts] >= 0.9 * totals[top])
+        for top in tops
+        if totals[top] > totals[tops[0]] / 20
+    ]
+    return ", ".join(f"{unit(totals[parts])} in {'/'.join(parts)}/" for parts in narrowed)
+
+
+def _check_limits(root: Path, found: dict[Path, os.stat_result]) -> None:
+    sizes = {path: status.st_size for path, status in found.items() if stat.S_ISREG(status.st_mode)}
+    if len(found) > FILES_MAX:
+        bound = "" if len(found) < SCANNED_MAX else "at least "
+        cause = _heaviest(dict.fromkeys(found, 1), root, lambda count: f"{bound}{count}")
+    elif sum(sizes.values()) > BYTES_MAX:
+        cause = _heaviest(sizes, root, lambda size: f"{size / (1 << 30):.1f} GiB")
+        cause += f"; largest file: {max(sizes, key=sizes.__getitem__)}"
+    else:
+        return
+    limits = f"{FILES_MAX} files or {BYTES_MAX >> 30} GiB"
+    raise TransferError(f"{root} has more than {limits} ({cause}); exclude some in .holdfastignore")
+
+
+def _scan(root: Path, job: dict[str, Any], notes: list[str]) -> tuple[list[dict[str, Any]], Places]:
     if root == root.parent or root == Path.home().resolve():
         raise TransferError(f"not uploading {root}, which may hold your keys; pass a project directory")
-    found = {path: path.lstat() for path in islice(walk(root), FILES_MAX + 1)}
-    size = sum(status.st_size for status in found.values() if stat.S_ISREG(status.st_mode))
-    if len(found) > FILES_MAX or size > BYTES_MAX:
-        limits = f"{FILES_MAX} files or {BYTES_MAX >> 30} GiB"
-        raise TransferError(f"{root} has more than {limits}; exclude some in .holdfastignore")
+    found = {path: path.lstat() for path in islice(walk(root, notes), SCANNED_MAX)}
+    _check_limits(root, found)
+    if not found and any(path.name != ".git" for path in root.iterdir()):
+        notes.append("every file in this directory is ignored, so nothing is uploaded")
     entries = []
     places: Places = {}
     for path, status in found.items():
@@ -48,6 +84,7 @@ def _scan(root: Path) -> tuple[list[dict[str, Any]], Places]:
             entries.append(entry | {"link": path.readlink().as_posix()})
         elif stat.S_ISREG(status.st_mode):
             entries.append(entry | {"chunks": _hash(path, status.st_size, places)})
+    notes.extend(unresolved(root, entries, job))
     return entries, places
 
 
@@ -85,9 +122,16 @@ def _send(transport: Transport, params: Params, missing: list[dict[str, Any]], p
                 return
 
 
-def upload(transport: Transport, directory: str | os.PathLike[str], tenant: str | None) -> Any:
+def upload(
+    transport: Transport, directory: str | os.PathLike[str], tenant: str | None, job: dict[str, Any] | None = None
+) -> Any:
     """Returns the `job.upload` of an order once it is replicated, or `None` for an empty directory."""
-    entries, places = _scan(Path(directory).expanduser().resolve())
+    notes: list[str] = []
+    entries, places = _scan(Path(directory).expanduser().resolve(), job or {}, notes)
+    if len(notes) > WARNINGS_MAX:
+        notes[WARNINGS_MAX:] = [f"and {len(notes) - WARNINGS_MAX} more; `holdfast run --dry-run` lists them"]
+    for note in notes:
+        warnings.warn("".join(c if c.isprintable() else "\ufffd" for c in note), stacklevel=3)
     listing, params = json.dumps({"entries": entries}).encode(), {"tenant": tenant}
     while entries:
         status = transport.send("POST", "/v1/uploads", params, listing, timeout=TIMEOUT).json()
