@@ -63,7 +63,7 @@ impl Files {
 fn written_bytes(run: &Path) -> Option<u64> {
     let identity: Identity = record::read(run, IDENTITY_FILE).ok()??;
     let mut pids = identity.group.pids();
-    if pids.is_empty() {
+    if identity.group.seats.is_empty() {
         pids.extend(procfs::descendants(identity.pid).ok()?.into_keys());
     }
     // A process's counter includes the children that it has reaped.

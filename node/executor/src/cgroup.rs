@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{io, thread};
@@ -28,6 +29,9 @@ const CONTROLLERS: [&str; 4] = ["freezer", "memory", "cpu", "pids"];
 /// Processes and threads per lease. Eight ranks with 16 DataLoader workers each and a thread per core on 256 cores need
 /// about half of it.
 pub(crate) const PIDS_PER_LEASE: u64 = 65_536;
+
+/// Tries at creating a group while other leases end.
+const CREATE_TRIES: u32 = 32;
 
 /// Pause between two looks at a state that the kernel is changing.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
@@ -223,7 +227,7 @@ impl Group {
             .into_iter()
             .filter_map(|pid| Some((pid, open(pid)?)))
             .collect();
-        let still = self.pids();
+        let still = if held.is_empty() { Vec::new() } else { self.pids() };
         for (pid, handle) in held {
             if still.contains(&pid) {
                 let _ = pidfd_send_signal(handle, Signal::KILL);
@@ -392,7 +396,7 @@ fn make_dir(base: &Path, root: &str, name: &str, version: Version, controller: &
     let dir = base.join(root).join(name);
     let mut result = Ok(());
     // Another lease of this node may remove the empty root between our two steps.
-    for _ in 0..3 {
+    for _ in 0..CREATE_TRIES {
         result = fs::create_dir_all(&dir);
         if result.is_ok() {
             break;
@@ -436,6 +440,10 @@ fn remove_below(dir: &Path) {
 }
 
 fn sub_groups(dir: &Path) -> Vec<PathBuf> {
+    // Each subdirectory adds a link. Counting them is far cheaper than listing a cgroup's dozens of files.
+    if fs::metadata(dir).is_ok_and(|found| found.nlink() == 2) {
+        return Vec::new();
+    }
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))

@@ -4,6 +4,7 @@
 //! runs beside what the log asks (`diff`), writes its journal before it acts, and passes renewals on. The rule: a turn
 //! may be repeated at any time; nothing happens twice, because each step is taken from the difference that is left.
 
+mod launches;
 mod queued;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +34,6 @@ const REPORT_AGAIN_MS_MAX: u64 = 30_000;
 const SPENT_SLACK_MS: u64 = 1_000;
 /// How often processes without a record are looked for.
 const SURVEY_EVERY_MS: u64 = 10_000;
-/// Launches in one turn: each takes some 20 ms, and renewals must reach running work in between.
-const LAUNCHES_PER_TURN: usize = 8;
 /// Rounds of comparing and acting in one turn; what is left then is for the next turn.
 const ROUNDS: usize = 4;
 
@@ -112,6 +111,9 @@ pub struct Core<P> {
     told: BTreeMap<RunKey, (u64, Option<u64>)>,
     /// Reports made: when to make them again, and the gap until then.
     reported: BTreeMap<Step, (u64, u64)>,
+    launching: BTreeMap<RunKey, launches::Launch>,
+    /// The daemon is stopping, and begins no launch.
+    is_draining: bool,
     preparing: BTreeSet<RunKey>,
     ready: BTreeSet<RunKey>,
     /// Runs whose program is known to have executed.
@@ -169,6 +171,8 @@ impl<P: Processes> Core<P> {
             frozen_since: BTreeMap::new(),
             told: BTreeMap::new(),
             reported: BTreeMap::new(),
+            launching: BTreeMap::new(),
+            is_draining: false,
             preparing: BTreeSet::new(),
             ready: BTreeSet::new(),
             ran,
@@ -199,30 +203,26 @@ impl<P: Processes> Core<P> {
             .permit_until_ms
             .is_some_and(|until| inputs.now_ms < until);
         self.take_prepared(inputs.prepared, inputs.duties)?;
-        for (run, observed) in self.processes.poll(inputs.now_ms) {
-            self.observe(run, &observed)?;
-        }
+        let changes = self.processes.poll(inputs.now_ms);
+        self.take_changes(&changes)?;
         self.renew(inputs.authority)?;
         if permitted && inputs.now_ms >= self.next_survey_ms {
             self.survey(inputs.now_ms);
         }
         self.ready.retain(|run| awaited(inputs.duties, *run));
         let spent = inputs.authority.spent(inputs.now_ms);
-        let mut launches = 0;
+        let mut slots = self.launch_slots(inputs.now_ms);
         for _ in 0..ROUNDS {
             let steps = self.steps(inputs.duties, permitted, &spent);
             self.reported.retain(|step, _| steps.contains(step));
             let mut acted = false;
-            for step in steps {
-                if matches!(step, Step::Spawn(_)) {
-                    launches += 1;
-                    if launches > LAUNCHES_PER_TURN {
-                        continue;
-                    }
-                }
+            for step in &steps {
                 acted |= self.act(step, inputs.authority, inputs.duties, inputs.now_ms, &mut turn)?;
             }
-            if !acted {
+            let launched = self.spawn(&steps, slots, inputs.authority, inputs.duties, inputs.now_ms)?;
+            slots -= launched;
+            acted |= self.collect(&steps)?;
+            if !acted && launched == 0 {
                 break;
             }
         }
@@ -286,6 +286,23 @@ impl<P: Processes> Core<P> {
         Ok(())
     }
 
+    /// Takes the results of launches, and what has changed by itself.
+    fn take_changes(&mut self, changes: &[(RunKey, Observed)]) -> Result<(), JournalError> {
+        // One sync for all: the journal skips these entries when `ended` repeats them.
+        let end = |(run, observed): &(RunKey, Observed)| end_entry(*run, &actual_of(observed, false));
+        self.journal
+            .append(&changes.iter().filter_map(end).collect::<Vec<_>>())?;
+        for (run, observed) in changes {
+            if let Some(launch) = self.launching.remove(run) {
+                self.actual.insert(*run, actual_of(observed, true));
+                // Nothing has acknowledged the renewals that were sent during the launch.
+                self.told.insert(*run, launch.told);
+            }
+            self.observe(*run, observed)?;
+        }
+        Ok(())
+    }
+
     fn observe(&mut self, run: RunKey, observed: &Observed) -> Result<(), JournalError> {
         if let Observed::Running { frozen_ms, .. } = observed {
             self.frozen_ms.insert(run, *frozen_ms);
@@ -323,6 +340,7 @@ impl<P: Processes> Core<P> {
             .iter()
             .filter(|(_, a)| adopted(a))
             .map(|(run, _)| *run)
+            .chain(self.launching.keys().copied())
             .collect();
         for run in runs {
             let run_until_ms = authority.run_until_ms.get(&run.lease).copied();
@@ -350,13 +368,13 @@ impl<P: Processes> Core<P> {
     /// Carries a step out. True when the picture has changed by it.
     fn act(
         &mut self,
-        step: Step,
+        step: &Step,
         authority: &Authority,
         duties: &Duties,
         now_ms: u64,
         turn: &mut Turn,
     ) -> Result<bool, JournalError> {
-        match &step {
+        match step {
             Step::Prepare(run) => {
                 let Some(duty) = duty_of(duties, *run) else {
                     return Ok(false);
@@ -373,12 +391,13 @@ impl<P: Processes> Core<P> {
                 Ok(true)
             }
             Step::ReportPrepared(_) | Step::ReportStarted(_) | Step::ReportExited(..) => {
-                if self.due(&step, now_ms) {
-                    turn.commands.extend(self.command(&step));
+                if self.due(step, now_ms) {
+                    turn.commands.extend(self.command(step));
                 }
                 Ok(false)
             }
-            Step::Spawn(run) => self.spawn(*run, authority, duties, now_ms),
+            // Carried out in batches.
+            Step::Spawn(_) | Step::Collect(_) => Ok(false),
             Step::Adopt(run) => {
                 if let Some(Actual::Running { adopted, .. }) = self.actual.get_mut(run) {
                     *adopted = true;
@@ -414,50 +433,23 @@ impl<P: Processes> Core<P> {
                 }
                 Ok(gone)
             }
-            Step::Collect(run) => {
-                self.journal.append(&[Entry::Forgotten(*run)])?;
-                self.processes.discard(*run);
-                self.actual.remove(run);
-                self.ran.remove(run);
-                Ok(true)
-            }
         }
     }
 
-    fn spawn(
-        &mut self,
-        run: RunKey,
-        authority: &Authority,
-        duties: &Duties,
-        now_ms: u64,
-    ) -> Result<bool, JournalError> {
-        let (Some(duty), Some(deadline_ms)) = (duty_of(duties, run), authority.deadline_ms) else {
-            return Ok(false);
-        };
-        let run_until_ms = authority.run_until_ms.get(&run.lease).copied();
-        // A supervisor would start nothing then, and the node would get the blame. The log ends a lease whose time is up.
-        if deadline_ms <= now_ms || run_until_ms.is_some_and(|until| until <= now_ms) {
-            return Ok(false);
+    /// Forgets the runs that `steps` collect. True if there were any.
+    fn collect(&mut self, steps: &[Step]) -> Result<bool, JournalError> {
+        let runs = steps.iter().filter_map(|step| match step {
+            Step::Collect(run) => Some(*run),
+            _ => None,
+        });
+        let forgotten: Vec<Entry> = runs.clone().map(Entry::Forgotten).collect();
+        self.journal.append(&forgotten)?;
+        for run in runs {
+            self.processes.discard(run);
+            self.actual.remove(&run);
+            self.ran.remove(&run);
         }
-        // The intention is durable before the act: whatever happens next, this attempt is never spawned again.
-        self.journal.append(&[Entry::Spawning(run)])?;
-        let mut spec = self.outfit.spec(
-            run,
-            duty,
-            &self.folder_of(run),
-            Until {
-                deadline_ms,
-                run_until_ms,
-            },
-        );
-        if let Some(gpus) = &self.gpus {
-            gpus.name_devices(&duty.work.allocation.devices, &mut spec.env);
-        }
-        let observed = self.processes.launch(run, &spec);
-        self.actual.insert(run, actual_of(&observed, true));
-        self.told.insert(run, (deadline_ms, run_until_ms));
-        self.observe(run, &observed)?;
-        Ok(true)
+        Ok(!forgotten.is_empty())
     }
 
     fn folder_of(&self, run: RunKey) -> PathBuf {

@@ -28,7 +28,7 @@ pub enum Actual {
         /// It was told to end.
         ending: bool,
     },
-    /// Its supervisor does not answer.
+    /// Its supervisor does not answer, or is still being launched.
     Silent,
     /// Nothing of it is left.
     Ended(Exit),
@@ -289,8 +289,19 @@ impl Member<'_> {
 
     /// Whether no process of this lease exists here.
     fn is_free(&self) -> bool {
-        let lives = |(run, actual): (&RunKey, &Actual)| run.lease == self.lease && !matches!(actual, Actual::Ended(_));
-        !self.picture.actual.iter().any(lives) && !self.strays()
+        self.runs().all(|(_, actual)| matches!(actual, Actual::Ended(_))) && !self.strays()
+    }
+
+    /// This lease's runs. The node may remember thousands of others.
+    fn runs(&self) -> impl Iterator<Item = (&RunKey, &Actual)> {
+        let first = RunKey {
+            epoch: Epoch(0),
+            ..self.key(Attempt(0))
+        };
+        self.picture
+            .actual
+            .range(first..)
+            .take_while(move |(run, _)| run.lease == first.lease)
     }
 
     /// Whether an earlier attempt of this placement still exists here. The log takes it for the last one when a peer has
@@ -314,8 +325,8 @@ impl Member<'_> {
     /// Runs of this placement other than its last attempt are ended: a newer attempt is in the log (V4).
     fn end_older(&self, steps: &mut Vec<Step>) {
         let last = self.last();
-        for (run, actual) in self.picture.actual {
-            if run.lease == self.lease && run.epoch == self.epoch && *run != last {
+        for (run, actual) in self.runs() {
+            if run.epoch == self.epoch && *run != last {
                 end(*run, actual, steps);
             }
         }

@@ -52,7 +52,8 @@ fn running(folder: &Path) -> io::Result<Identity> {
 
 /// Whether a run's processes exist.
 pub fn is_running(folder: &Path) -> bool {
-    running(folder).is_ok()
+    // Callers scan every run on the node, and most have ended.
+    !folder.join(record::EXIT_FILE).exists() && running(folder).is_ok()
 }
 
 /// The pids in a run's cgroup.

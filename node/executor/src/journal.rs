@@ -117,7 +117,23 @@ impl Journal {
         if new.is_empty() {
             return Ok(());
         }
-        let bytes = encode(&new);
+        self.write(&new)?;
+        if self.end > COMPACT_BYTES {
+            let rewritten = rewrite(self.disk.as_ref(), &self.folder, &self.runs);
+            self.failed = rewritten.is_err();
+            (self.file, self.end) = rewritten?;
+        }
+        Ok(())
+    }
+
+    /// Writes and syncs one record, or several if one would be too long to read back.
+    fn write(&mut self, entries: &[Entry]) -> Result<(), JournalError> {
+        let bytes = encode(entries);
+        if bytes.len() > RECORD_BYTES_MAX && entries.len() > 1 {
+            return entries
+                .chunks(entries.len().div_ceil(2))
+                .try_for_each(|half| self.write(half));
+        }
         let written = self
             .file
             .write_at(&bytes, self.end)
@@ -127,11 +143,6 @@ impl Journal {
             return Err(JournalError::Write(self.folder.join(FILE), error));
         }
         self.end += bytes.len() as u64;
-        if self.end > COMPACT_BYTES {
-            let rewritten = rewrite(self.disk.as_ref(), &self.folder, &self.runs);
-            self.failed = rewritten.is_err();
-            (self.file, self.end) = rewritten?;
-        }
         Ok(())
     }
 }

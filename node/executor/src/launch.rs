@@ -1,6 +1,6 @@
 //! Starting a supervisor for an attempt.
 //!
-//! Called by the executor's own thread (never by a tokio worker). The folder of an attempt is made once and claimed
+//! A launch blocks, so the executor gives each a thread. The folder of an attempt is made once and claimed
 //! once, so a launch that is repeated, after a crash in the middle too, finds what the first one did. The rule: the
 //! same attempt is never started twice on this node.
 

@@ -40,6 +40,12 @@ pub trait Processes: Send {
     /// Starts a run, once: a second call finds the first one's. Returns when the program executes or cannot.
     fn launch(&mut self, run: RunKey, spec: &Spec) -> Observed;
 
+    /// Starts a run like [`Self::launch`], but may return `None` at once and leave the result to [`Self::poll`]. Until then,
+    /// orders for the run return [`Observed::Silent`].
+    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
+        Some(self.launch(run, spec))
+    }
+
     /// Gives an order.
     fn order(&mut self, run: RunKey, order: Order) -> Observed;
 

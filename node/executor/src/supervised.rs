@@ -1,12 +1,17 @@
 //! The real processes: one supervisor per run, launched, attached, ordered, waited for.
 //!
-//! Used by the executor's thread only; calls block for at most the answer time of one supervisor. The rule: what a
-//! supervisor does not answer is looked up again by its records, never guessed.
+//! Used by the executor's thread only. An order blocks for at most the answer time of one supervisor; launches, forced stops
+//! and the clean-up after a dead supervisor run in the background. What a supervisor does not answer is looked up in its
+//! records, never guessed.
+
+mod background;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_proto::billing::runtime::RunTime;
@@ -14,8 +19,9 @@ use holdfast_proto::placement::Exit;
 use holdfast_proto::time::Span;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use self::background::Background;
 use crate::assignment::RunKey;
-use crate::attach::{Attached, Found, Lost, attach, attach_in, recorded, unknown};
+use crate::attach::{AttachError, Attached, Found, Lost, attach, attach_in, recorded, unknown};
 use crate::launch::Launcher;
 use crate::processes::{Observed, Processes, exit_of, run_time_of, running};
 use crate::procfs;
@@ -23,7 +29,7 @@ use crate::supervisor::clock;
 use crate::supervisor::control::{ControlError, Status};
 use crate::supervisor::lifecycle::Order;
 use crate::supervisor::progress::Progress;
-use crate::supervisor::record::{self, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity};
+use crate::supervisor::record::{self, EXIT_FILE, ExitRecord, IDENTITY_FILE, Identity, ORDER_FILE, SOCKET_FILE};
 use crate::supervisor::setup::SETUP_FILE;
 use crate::supervisor::spec::Spec;
 
@@ -35,6 +41,17 @@ pub const TRASH_DIR: &str = "trash";
 const SILENT_TIMEOUT: Duration = Duration::from_millis(30);
 /// How often it is tried.
 const SILENT_EVERY_MS: u64 = 1_000;
+/// How long a stop waits for a supervisor that is starting or recording its exit, and the time between forced stops.
+const FORCE_AFTER_MS: u64 = 5_000;
+
+/// The result of a launch, or of reading a run's records.
+#[derive(Debug)]
+enum Outcome {
+    Found(Found),
+    LaunchFailed(String),
+    /// Unreadable records, or processes that do not die.
+    Unknown(AttachError),
+}
 
 /// A supervisor as this daemon holds it.
 #[derive(Debug)]
@@ -62,6 +79,14 @@ pub struct Supervised {
     /// then until its results are saved.
     unwatched_ms: BTreeMap<RunKey, u64>,
     next_silent_ms: u64,
+    /// A run with a step here is neither in `held` nor in `unresolved`.
+    background: Background<Outcome>,
+    /// The deadline of each launch in progress.
+    launching: BTreeMap<RunKey, u64>,
+    /// Runs whose last outcome was unknown.
+    unresolved: BTreeSet<RunKey>,
+    /// For each run that could not take a stop order, when it is next killed from outside.
+    force_ms: BTreeMap<RunKey, u64>,
 }
 
 impl Supervised {
@@ -73,7 +98,16 @@ impl Supervised {
             held: BTreeMap::new(),
             unwatched_ms: BTreeMap::new(),
             next_silent_ms: 0,
+            background: Background::new(),
+            launching: BTreeMap::new(),
+            unresolved: BTreeSet::new(),
+            force_ms: BTreeMap::new(),
         }
+    }
+
+    /// Moves slow steps to other threads, which write to `wake` when they finish.
+    pub(crate) fn use_threads(&mut self, wake: Arc<UnixStream>) {
+        self.background.wake = Some(wake);
     }
 
     /// Waits until a supervisor ends, `wake` is readable, or the time is up.
@@ -84,12 +118,38 @@ impl Supervised {
         let _ = poll(&mut fds, PollTimeout::from(timeout_ms));
     }
 
+    fn has_file(&self, run: RunKey, name: &str) -> bool {
+        self.launcher.folder_of(&run.to_string()).join(name).exists()
+    }
+
     fn look(&mut self, run: RunKey, timeout: Duration) -> Observed {
-        let found = attach_in(&self.launcher.folder_of(&run.to_string()), &procfs::boot_id(), timeout);
-        match found {
-            Ok(found) => self.take(run, found),
-            // Unreadable records, or work that does not die: unknown is not ended.
-            Err(error) => {
+        let outcome = inspect(&self.launcher.folder_of(&run.to_string()), timeout);
+        self.settle(run, outcome)
+    }
+
+    /// Looks at a run again. Without an exit record that may mean killing what is left of it, so `poll` gets the result.
+    fn look_again(&mut self, run: RunKey) -> Option<Observed> {
+        if self.background.wake.is_none() || self.has_file(run, EXIT_FILE) {
+            return Some(self.look(run, SILENT_TIMEOUT));
+        }
+        self.held.remove(&run);
+        self.unresolved.remove(&run);
+        let folder = self.launcher.folder_of(&run.to_string());
+        self.background.start(run, move || inspect(&folder, SILENT_TIMEOUT));
+        None
+    }
+
+    fn settle(&mut self, run: RunKey, outcome: Outcome) -> Observed {
+        self.launching.remove(&run);
+        self.unresolved.remove(&run);
+        match outcome {
+            Outcome::Found(found) => self.take(run, found),
+            // The stop may have caused the failure, so it does not count against the node.
+            Outcome::LaunchFailed(_) if self.force_ms.contains_key(&run) => self.gone(run, Exit::NotStarted),
+            Outcome::LaunchFailed(text) => self.gone(run, Exit::LaunchFailed(text)),
+            Outcome::Unknown(error) => {
+                self.held.remove(&run);
+                self.unresolved.insert(run);
                 tracing::error!(%run, error = %chain(&error), "cannot determine the status of a run");
                 Observed::Silent
             }
@@ -99,6 +159,7 @@ impl Supervised {
     fn take(&mut self, run: RunKey, found: Found) -> Observed {
         match found {
             Found::Running(attached, status) => {
+                self.force_ms.remove(&run);
                 self.held.insert(run, Held::Attached(attached));
                 observed(&status)
             }
@@ -114,25 +175,66 @@ impl Supervised {
 
     fn gone(&mut self, run: RunKey, exit: Exit) -> Observed {
         self.held.remove(&run);
+        self.force_ms.remove(&run);
         if exit != Exit::Vanished {
             self.unwatched_ms.entry(run).or_insert(0);
         }
         Observed::Ended(exit)
     }
 
-    /// Ends a run whose supervisor does not take orders.
-    fn force(&mut self, run: RunKey) -> Observed {
-        let mut known: BTreeSet<String> = self.held.keys().map(ToString::to_string).collect();
-        known.remove(&run.to_string());
-        for stray in unknown(self.launcher.folder(), &self.group_root, &known) {
-            if stray.run == run.to_string()
-                && let Err(error) = stray.end()
-            {
-                tracing::error!(%run, error = %chain(&error), "cannot terminate a run");
-                return Observed::Silent;
+    /// Leaves an order for a supervisor that does not listen yet. A stop is never replaced.
+    fn leave_order(&mut self, run: RunKey, order: Order) {
+        if let (Order::Deadline { until_boot_ms, .. }, Some(deadline_ms)) = (order, self.launching.get_mut(&run)) {
+            // After a gap between renewals the lease may run elsewhere, so a later one must not revive the launch.
+            if clock::boot_ms() >= *deadline_ms {
+                return;
             }
+            *deadline_ms = until_boot_ms;
         }
-        self.look(run, SILENT_TIMEOUT)
+        if !self.force_ms.contains_key(&run) {
+            // Whether or not it is read, the order is repeated once the launch has a result.
+            let _ = record::write_atomic(&self.launcher.folder_of(&run.to_string()), ORDER_FILE, &order);
+        }
+    }
+
+    /// Kills a run whose supervisor does not take orders. Its end is then noticed like any other.
+    fn force(&mut self, run: RunKey) {
+        let now_ms = clock::boot_ms();
+        let is_busy = self.launching.contains_key(&run) || !self.has_file(run, SOCKET_FILE);
+        let first_ms = if is_busy { now_ms + FORCE_AFTER_MS } else { now_ms };
+        if now_ms < *self.force_ms.entry(run).or_insert(first_ms) {
+            return;
+        }
+        self.force_ms.insert(run, now_ms + FORCE_AFTER_MS);
+        let (folder, group_root) = (self.launcher.folder().to_owned(), self.group_root.clone());
+        self.background.detach(move || {
+            for stray in unknown(&folder, &group_root, &BTreeSet::new()) {
+                if stray.run == run.to_string()
+                    && let Err(error) = stray.end()
+                {
+                    tracing::error!(%run, error = %chain(&error), "cannot terminate a run");
+                }
+            }
+        });
+    }
+}
+
+fn inspect(folder: &Path, timeout: Duration) -> Outcome {
+    attach_in(folder, &procfs::boot_id(), timeout).map_or_else(Outcome::Unknown, Outcome::Found)
+}
+
+fn launch(launcher: &Launcher, spec: &Spec) -> Outcome {
+    let text = match launcher.launch(spec) {
+        Ok(found) => return Outcome::Found(found),
+        Err(error) => chain(&error),
+    };
+    // Whether anything runs is asked of the records, not of the error.
+    let folder = launcher.folder_of(&spec.run);
+    match attach(&folder) {
+        Ok(Found::NotStarted | Found::Lost(Lost::BeforeStart)) => Outcome::LaunchFailed(text),
+        Ok(found) => Outcome::Found(found),
+        Err(_) if !folder.exists() => Outcome::LaunchFailed(text),
+        Err(error) => Outcome::Unknown(error),
     }
 }
 
@@ -161,25 +263,41 @@ impl Processes for Supervised {
     }
 
     fn launch(&mut self, run: RunKey, spec: &Spec) -> Observed {
-        let text = match self.launcher.launch(spec) {
-            Ok(found) => return self.take(run, found),
-            Err(error) => chain(&error),
-        };
-        // Whether anything runs is asked of the records, not of the error.
-        match attach(&self.launcher.folder_of(&run.to_string())) {
-            Ok(Found::NotStarted | Found::Lost(Lost::BeforeStart)) => self.gone(run, Exit::LaunchFailed(text)),
-            Ok(found) => self.take(run, found),
-            Err(_) if !self.launcher.folder_of(&run.to_string()).exists() => self.gone(run, Exit::LaunchFailed(text)),
-            Err(_) => Observed::Silent,
+        let outcome = launch(&self.launcher, spec);
+        self.settle(run, outcome)
+    }
+
+    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
+        if self.background.wake.is_none() {
+            return Some(self.launch(run, spec));
         }
+        let (launcher, spec) = (self.launcher.clone(), Arc::new(spec.clone()));
+        self.launching.insert(run, spec.deadline_boot_ms);
+        self.background.start(run, move || launch(&launcher, &spec));
+        None
     }
 
     fn order(&mut self, run: RunKey, order: Order) -> Observed {
+        let is_launching = self.launching.contains_key(&run);
+        if is_launching {
+            self.leave_order(run, order);
+        }
         let sent = match self.held.get_mut(&run) {
             Some(Held::Attached(attached)) => attached.send(Some(order)),
-            Some(Held::Silent(_)) if matches!(order, Order::Stop { .. } | Order::Kill) => return self.force(run),
-            Some(Held::Silent(_)) => return Observed::Silent,
-            None => return self.look(run, SILENT_TIMEOUT),
+            None if !is_launching => {
+                let is_followed = self.background.is_pending(run) || self.unresolved.contains(&run);
+                return if is_followed {
+                    Observed::Silent
+                } else {
+                    self.look(run, SILENT_TIMEOUT)
+                };
+            }
+            Some(Held::Silent(_)) | None => {
+                if matches!(order, Order::Stop { .. } | Order::Kill) {
+                    self.force(run);
+                }
+                return Observed::Silent;
+            }
         };
         match sent {
             Ok(status) => observed(&status),
@@ -188,8 +306,11 @@ impl Processes for Supervised {
                 self.look(run, SILENT_TIMEOUT)
             }
             Err(error) => {
-                tracing::warn!(%run, error = %chain(&error), "supervisor is not responding");
-                self.look(run, SILENT_TIMEOUT)
+                // A supervisor removes its socket when its workload has ended.
+                if self.has_file(run, SOCKET_FILE) {
+                    tracing::warn!(%run, error = %chain(&error), "supervisor is not responding");
+                }
+                self.look_again(run).unwrap_or(Observed::Silent)
             }
         }
     }
@@ -211,11 +332,16 @@ impl Processes for Supervised {
             .zip(&fds)
             .filter(|((_, held), fd)| fd.any() == Some(true) || (retry && matches!(held, Held::Silent(_))))
             .map(|((run, _), _)| *run)
+            .chain(self.unresolved.iter().copied().filter(|_| retry))
             .collect();
-        changed
-            .into_iter()
-            .map(|run| (run, self.look(run, SILENT_TIMEOUT)))
-            .collect()
+        let mut changes = Vec::new();
+        for run in changed {
+            changes.extend(self.look_again(run).map(|observed| (run, observed)));
+        }
+        for (run, outcome) in self.background.finished() {
+            changes.push((run, self.settle(run, outcome)));
+        }
+        changes
     }
 
     fn unknown(&mut self, known: &BTreeSet<RunKey>) -> Vec<String> {
@@ -252,6 +378,7 @@ impl Processes for Supervised {
 
     fn discard(&mut self, run: RunKey) {
         self.held.remove(&run);
+        self.unresolved.remove(&run);
         self.unwatched_ms.remove(&run);
         let folder = self.launcher.folder_of(&run.to_string());
         if let Err(error) = remove(&folder) {
@@ -281,9 +408,13 @@ fn ended_run_time(directory: &Path, now_ms: u64) -> Option<RunTime> {
 }
 
 fn remove(folder: &Path) -> std::io::Result<()> {
-    // A stranger's tree can be too deep for the stack and too large to wait for. Whoever wrote the setup empties the trash.
-    if let (true, Some(parent), Some(name)) = (folder.join(SETUP_FILE).exists(), folder.parent(), folder.file_name()) {
-        return fs::rename(folder, parent.join(TRASH_DIR).join(name));
+    // A tree can be too large to wait for. Whoever made the trash empties it.
+    if let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) {
+        let moved = fs::rename(folder, parent.join(TRASH_DIR).join(name));
+        // A stranger's tree can also be too deep for the stack.
+        if moved.is_ok() || folder.join(SETUP_FILE).exists() {
+            return moved;
+        }
     }
     match fs::remove_dir_all(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),

@@ -135,8 +135,7 @@ fn start(folder: &Path) -> Result<ExitCode, SuperviseError> {
         Side::Child => {
             drop(ready);
             rlimits::raise();
-            let mut supervisor = Supervisor::prepare(folder, spec, setup, tell_ready)?;
-            supervisor.run();
+            Supervisor::prepare(folder, spec, setup, tell_ready)?.run();
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -268,13 +267,17 @@ impl Supervisor {
         })
     }
 
-    fn run(&mut self) {
+    fn run(mut self) {
+        if let Ok(Some(order)) = record::read(&self.folder, record::ORDER_FILE) {
+            // Nothing runs yet, so there is nothing to carry out.
+            let _ = self.course.order(order, clock::boot_ms());
+        }
         self.tell_watch();
         if let Some(failure) = self.setup.failure.take() {
             self.launch_failed(failure, Some(blame::EXIT_NOT_EXECUTABLE));
         } else if self.course.may_launch(clock::boot_ms()) {
             self.tell_guard(ToGuard::Go);
-        } else {
+        } else if self.course.phase() == Phase::Launching {
             self.launch_failed("the deadline had passed before the program was started".into(), None);
         }
         loop {
@@ -501,7 +504,6 @@ impl Supervisor {
 
     /// One more round against what is left, until there is proof that nothing is.
     fn sweep(&mut self) {
-        self.reach.kill();
         if !self.guard_gone {
             // With a PID namespace this ends whatever is in it; without one, orphans now come to us.
             let _ = kill(self.guard, Signal::SIGKILL);
@@ -509,6 +511,8 @@ impl Supervisor {
         }
         if self.guard_gone && self.reach.is_empty() {
             self.course.emptied();
+        } else {
+            self.reach.kill();
         }
     }
 
@@ -535,14 +539,19 @@ impl Supervisor {
         }
     }
 
-    fn finish(&mut self, cause: EndCause) {
+    fn finish(mut self, cause: EndCause) {
         let ended_boot_ms = clock::boot_ms();
+        // The rest may be slow, and the daemon must not wait for an answer meanwhile.
+        let _ = fs::remove_file(self.folder.join(record::SOCKET_FILE));
+        drop(self.control);
         self.streams.drain();
         // Most runs have neither file.
         let _ = fs::remove_file(self.folder.join(SECRETS_FILE));
         self.streams
             .report(&fs::read_to_string(self.folder.join(NOTICE_FILE)).unwrap_or_default());
-        self.report_oom(NEVER);
+        if let Some(line) = self.oom.check(&self.reach.group, self.spec.limits.memory_bytes, NEVER) {
+            self.streams.report(&line);
+        }
         for _ in 0..REMOVE_ROUNDS {
             if self.reach.group.remove() {
                 break;
@@ -563,7 +572,6 @@ impl Supervisor {
             output_lost_bytes: self.streams.lost(),
             boot_id: procfs::boot_id(),
         };
-        let _ = fs::remove_file(self.folder.join(record::SOCKET_FILE));
         while let Err(error) = record::write_durable(&self.folder, record::EXIT_FILE, &record) {
             // A full disk may get room; a folder that was removed will not come back.
             if !self.folder.exists() {

@@ -1,7 +1,7 @@
 //! The executor's own thread: waits, looks, turns.
 //!
 //! `boot` starts it with what it needs to look at (the node lease and the applied state) and where its commands go.
-//! A thread and not a task, because it launches processes and waits for supervisors; what it repeats is a [`Cycle`],
+//! A thread and not a task, because it syncs its journal and waits for supervisors; what it repeats is a [`Cycle`],
 //! which the simulator repeats too. The rule: the permit is read
 //! before the duties, so that the duties are at least as new as the barrier that the permit has seen.
 
@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use holdfast_base::env::Clock;
 use holdfast_proto::command::Command;
@@ -32,13 +33,17 @@ use crate::supervised::Supervised;
 const TURN_EVERY_MS: u16 = 200;
 /// The same while nothing runs here and nothing shall: then only strays are looked for.
 const IDLE_TURN_EVERY_MS: u16 = 1_000;
+/// Pause between turns while many launches are in progress, so that their results share a turn and its syncs.
+const BATCH_PAUSE: Duration = Duration::from_millis(20);
+/// How long a stopping daemon waits for its launches. One that has no supervisor by then is retried as a new attempt.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the executor looks at and speaks to. Implemented where the parts are wired.
 pub trait Surroundings: Send + 'static {
     /// What the node lease permits now. Called before `duties`.
     fn authority(&mut self, now_ms: u64) -> Authority;
 
-    /// What the applied state asks of this node; `runs` are those that have a folder here.
+    /// What the applied state asks of this node; `runs` are those that have a folder here, in order.
     fn duties(&mut self, runs: &[RunKey]) -> Arc<Duties>;
 
     /// This node and the applied state, which says whose run times to report. Without them, none is reported.
@@ -203,15 +208,17 @@ pub struct Worker {
 impl Worker {
     /// Starts the thread.
     pub fn start(
-        core: Core<Supervised>,
+        mut core: Core<Supervised>,
         clock: Arc<dyn Clock>,
         surroundings: impl Surroundings,
     ) -> std::io::Result<Self> {
         let (wake, woken) = UnixStream::pair()?;
         wake.set_nonblocking(true)?;
         woken.set_nonblocking(true)?;
+        let wake = Arc::new(wake);
+        core.processes().use_threads(Arc::clone(&wake));
         // Full means that it is being woken already.
-        let waker = Waker::new(move || drop((&wake).write(&[1])));
+        let waker = Waker::new(move || drop((&*wake).write(&[1])));
         let stopping = Arc::new(AtomicBool::new(false));
         let work = Arc::new(Mutex::new(core.work()));
         let cycle = Cycle::new(core, surroundings, waker.clone());
@@ -292,19 +299,31 @@ struct Body<S> {
 impl<S: Surroundings> Body<S> {
     fn run(&mut self) -> Result<(), JournalError> {
         while !self.stopping.load(Ordering::Relaxed) {
-            let turned = self.cycle.turn(self.clock.boot_ms());
-            *self.work.lock().unwrap_or_else(PoisonError::into_inner) = self.cycle.core().work();
-            let wait_ms = match turned {
-                Ok(true) => TURN_EVERY_MS,
-                Ok(false) => IDLE_TURN_EVERY_MS,
-                Err(error) => {
-                    tracing::error!(%error, "executor stopping: cannot write its journal");
-                    return Err(error);
-                }
-            };
-            self.cycle.core().processes().wait(self.woken.as_fd(), wait_ms);
-            while matches!(self.woken.read(&mut [0; 64]), Ok(1..)) {}
+            let wait_ms = self.turn()?;
+            self.wait(wait_ms);
+        }
+        let began = Instant::now();
+        while self.cycle.core().drain_launches() && began.elapsed() < DRAIN_TIMEOUT {
+            self.wait(TURN_EVERY_MS);
+            self.turn()?;
         }
         Ok(())
+    }
+
+    /// Returns how long the next turn can wait.
+    fn turn(&mut self) -> Result<u16, JournalError> {
+        let turned = self.cycle.turn(self.clock.boot_ms());
+        *self.work.lock().unwrap_or_else(PoisonError::into_inner) = self.cycle.core().work();
+        let has_work =
+            turned.inspect_err(|error| tracing::error!(%error, "executor stopping: cannot write its journal"))?;
+        Ok(if has_work { TURN_EVERY_MS } else { IDLE_TURN_EVERY_MS })
+    }
+
+    fn wait(&mut self, timeout_ms: u16) {
+        if self.cycle.core().is_busy(self.clock.boot_ms()) {
+            thread::sleep(BATCH_PAUSE);
+        }
+        self.cycle.core().processes().wait(self.woken.as_fd(), timeout_ms);
+        while matches!(self.woken.read(&mut [0; 64]), Ok(1..)) {}
     }
 }

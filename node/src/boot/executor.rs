@@ -89,7 +89,7 @@ impl Surroundings for ExecutorSurroundings {
         self.notices.follow(&state, runs);
         let has_work = |lease| duties.members.keys().any(|(of, _)| *of == lease);
         self.keeper
-            .keep_leases(|lease| has_work(lease) || runs.iter().any(|run| run.lease == lease));
+            .keep_leases(|lease| runs.binary_search_by_key(&lease, |run| run.lease).is_ok() || has_work(lease));
         Arc::new(duties)
     }
 

@@ -3,6 +3,8 @@
 //! The log is a table in the test: it applies what the executor proposes, as the rules of the machine would. Waits are
 //! on conditions only.
 
+mod slow;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -101,6 +103,8 @@ fn work(script: &str, folder: &Path) -> Arc<Work> {
 struct Log {
     duties: Duties,
     renewed: bool,
+    /// Replaces the deadline of each renewal.
+    deadline_ms: Option<u64>,
     turns: u64,
     exits: Vec<(RunKey, Exit)>,
     started: Vec<RunKey>,
@@ -111,7 +115,8 @@ struct Around(Arc<Mutex<Log>>);
 
 impl Surroundings for Around {
     fn authority(&mut self, now_ms: u64) -> Authority {
-        let until = self.0.lock().unwrap().renewed.then_some(now_ms + TTL_MS);
+        let log = self.0.lock().unwrap();
+        let until = log.renewed.then_some(log.deadline_ms.unwrap_or(now_ms + TTL_MS));
         Authority {
             permit_until_ms: until,
             deadline_ms: until,
@@ -215,6 +220,10 @@ impl Node {
     }
 
     fn place(&self, script: &str) {
+        self.place_as(first().lease, script);
+    }
+
+    fn place_as(&self, lease: LeaseId, script: &str) {
         let duty = Duty {
             token: FencingToken::default(),
             standing: Standing::Waiting,
@@ -225,8 +234,8 @@ impl Node {
             work: work(script, self.folder.path()),
         };
         let mut log = self.log.lock().unwrap();
-        log.duties.members.insert((duty.work.requested.lease, Epoch(1)), duty);
-        log.duties.remembered.insert(LeaseId { cell: 0, index: 42 });
+        log.duties.members.insert((lease, Epoch(1)), duty);
+        log.duties.remembered.insert(lease);
         drop(log);
         self.wake();
     }

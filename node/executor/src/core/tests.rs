@@ -4,6 +4,7 @@
 use holdfast_proto::id::{DeviceId, Epoch, FencingToken, NodeId};
 use holdfast_storage::disk::memory::{Faults, MemoryDisk};
 
+use super::launches::{LAUNCHES_MAX, LAUNCHES_PER_TURN, SLOW_LAUNCH_MS};
 use super::*;
 use crate::assignment::{MemberRun, Part};
 use crate::diff::tests::work;
@@ -44,6 +45,8 @@ pub(crate) struct Model {
     pub(crate) changed: Vec<RunKey>,
     pub(crate) unknown: Vec<String>,
     pub(crate) calls: Vec<String>,
+    /// A launch lasts until the test sets its result.
+    is_slow: bool,
 }
 
 impl Model {
@@ -66,6 +69,13 @@ impl Processes for Model {
         assert_eq!(spec.validate(), Ok(()));
         self.calls.push(format!("launch {run} until {}", spec.deadline_boot_ms));
         self.runs.entry(run).or_insert(RUNNING).clone()
+    }
+
+    fn begin_launch(&mut self, run: RunKey, spec: &Spec) -> Option<Observed> {
+        if self.is_slow {
+            self.runs.insert(run, Observed::Silent);
+        }
+        Some(self.launch(run, spec)).filter(|_| !self.is_slow)
     }
 
     fn order(&mut self, run: RunKey, order: Order) -> Observed {
@@ -525,6 +535,68 @@ fn many_launches_are_spread_over_turns_so_that_renewals_get_through() {
     assert_eq!(world.core.actual().len(), 21);
 }
 
+#[test]
+fn a_launch_in_progress_is_renewed_and_then_stopped_with_its_grace() {
+    let mut world = World::new();
+    world.core.processes().is_slow = true;
+    world.duty(Standing::Current, 1, MemberRun::Accepted(ME));
+    assert_eq!(world.turn(), Turn::default());
+    world.authority.deadline_ms = Some(4_500);
+    world.turn();
+    assert_eq!(
+        world.calls(),
+        ["launch 0-42-e3-a1 until 4000", "deadline 0-42-e3-a1 4500"]
+    );
+
+    world.duty(Standing::Ending, 1, MemberRun::Accepted(ME));
+    assert_eq!(world.turn(), Turn::default(), "it may execute, so it keeps its GPUs");
+    assert_eq!(world.calls(), ["kill 0-42-e3-a1"]);
+
+    // The program had started, so neither order reached it.
+    world.core.processes().set(run(3, 1), RUNNING);
+    assert_eq!(world.turn().commands, [started()]);
+    assert_eq!(world.calls(), ["deadline 0-42-e3-a1 4500", "stop 0-42-e3-a1 30000"]);
+}
+
+#[test]
+fn slow_launches_give_up_their_slots() {
+    let mut world = World::new();
+    world.core.processes().is_slow = true;
+    let duty = world.duty(Standing::Current, 1, MemberRun::Accepted(ME)).clone();
+    for index in 100..200 {
+        world
+            .duties
+            .members
+            .insert((LeaseId::from_index(index), Epoch(1)), duty.clone());
+    }
+    for _ in 0..2 {
+        for _ in 0..5 {
+            world.turn();
+        }
+        assert_eq!(world.calls().len(), LAUNCHES_MAX);
+        world.now_ms += SLOW_LAUNCH_MS;
+    }
+    assert!(world.core.drain_launches());
+    world.turn();
+    assert!(world.calls().is_empty());
+}
+
+#[test]
+fn more_ends_than_fit_one_journal_record_survive_a_restart() {
+    let mut world = World::new();
+    world.authority.permit_until_ms = None;
+    for attempt in 0..2_000 {
+        world
+            .core
+            .processes()
+            .set(run(3, attempt), Observed::Ended(Exit::Code(0)));
+    }
+    world.turn();
+    world.core.processes().runs.clear();
+    world.restart(Incarnation(8));
+    assert_eq!(world.core.actual().len(), 2_000);
+}
+
 /// A small random number generator: the walk needs no quality.
 fn random(state: &mut u64, below: u64) -> u64 {
     *state = state
@@ -535,8 +607,9 @@ fn random(state: &mut u64, below: u64) -> u64 {
 
 #[test]
 fn on_any_walk_no_run_is_launched_twice_nor_without_a_permit_nor_beside_another_of_its_lease() {
-    for seed in 0..400 {
+    for seed in 0..800 {
         let mut world = World::new();
+        world.core.processes().is_slow = seed >= 400;
         let mut launched = BTreeSet::new();
         let (mut state, mut incarnation, mut attempt) = (seed, 7, 1);
         for _ in 0..120 {

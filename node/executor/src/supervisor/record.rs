@@ -22,6 +22,8 @@ pub const IDENTITY_FILE: &str = "supervisor.json";
 pub const EXIT_FILE: &str = "exit.json";
 /// File name of the control socket.
 pub const SOCKET_FILE: &str = "control.sock";
+/// The last order that the daemon gave during the launch. The supervisor reads it before it starts the program.
+pub(crate) const ORDER_FILE: &str = "order.json";
 /// Present once a supervisor has taken the folder: it is never taken twice.
 pub const CLAIM_FILE: &str = "claimed";
 /// The working directory of work that names none.

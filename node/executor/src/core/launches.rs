@@ -1,0 +1,87 @@
+//! Starts runs without waiting for them.
+//!
+//! A run is [`Actual::Silent`] until its launch has a result: it may execute, so it is neither reported nor replaced.
+
+use super::{Actual, Authority, Core, Duties, Entry, JournalError, Processes, RunKey, Step, Until, duty_of};
+
+/// Launches that one turn begins. They share one sync of the journal.
+pub(super) const LAUNCHES_PER_TURN: usize = 8;
+/// Launches that may compete for the CPU with each other and with the daemon.
+pub(super) const LAUNCHES_MAX: usize = 16;
+/// A launch that takes longer is waiting for something else, and no longer counts toward that limit.
+pub(super) const SLOW_LAUNCH_MS: u64 = 500;
+
+/// A launch in progress.
+#[derive(Debug)]
+pub(super) struct Launch {
+    began_ms: u64,
+    /// The deadline and the end of the lease's time in its spec.
+    pub told: (u64, Option<u64>),
+}
+
+impl<P: Processes> Core<P> {
+    /// Begins no further launch. Returns whether any is still in progress.
+    pub(crate) fn drain_launches(&mut self) -> bool {
+        self.is_draining = true;
+        !self.launching.is_empty()
+    }
+
+    /// Whether enough launches are in progress to keep the node busy for a moment.
+    pub(crate) fn is_busy(&self, now_ms: u64) -> bool {
+        self.recent_launches(now_ms) >= LAUNCHES_PER_TURN
+    }
+
+    /// How many launches this turn may begin.
+    pub(super) fn launch_slots(&self, now_ms: u64) -> usize {
+        let free = LAUNCHES_MAX.saturating_sub(self.recent_launches(now_ms));
+        if self.is_draining {
+            0
+        } else {
+            free.min(LAUNCHES_PER_TURN)
+        }
+    }
+
+    fn recent_launches(&self, now_ms: u64) -> usize {
+        let is_recent = |launch: &&Launch| now_ms < launch.began_ms + SLOW_LAUNCH_MS;
+        self.launching.values().filter(is_recent).count()
+    }
+
+    /// Begins up to `slots` of the launches among `steps`, and returns their number.
+    pub(super) fn spawn(
+        &mut self,
+        steps: &[Step],
+        slots: usize,
+        authority: &Authority,
+        duties: &Duties,
+        now_ms: u64,
+    ) -> Result<usize, JournalError> {
+        let launchable = |step: &Step| {
+            let &Step::Spawn(run) = step else { return None };
+            let until = Until {
+                deadline_ms: authority.deadline_ms?,
+                run_until_ms: authority.run_until_ms.get(&run.lease).copied(),
+            };
+            // Otherwise a supervisor would start nothing, and the node would get the blame. The log ends a lease whose time is up.
+            let has_time = now_ms < until.deadline_ms && until.run_until_ms.is_none_or(|end_ms| now_ms < end_ms);
+            has_time.then_some((run, duty_of(duties, run)?, until))
+        };
+        let batch: Vec<(RunKey, _, _)> = steps.iter().filter_map(launchable).take(slots).collect();
+        // The intention is durable before the act: whatever happens next, these attempts are never spawned again.
+        let intentions: Vec<Entry> = batch.iter().map(|(run, ..)| Entry::Spawning(*run)).collect();
+        self.journal.append(&intentions)?;
+        for (run, duty, until) in batch {
+            let told = (until.deadline_ms, until.run_until_ms);
+            let mut spec = self.outfit.spec(run, duty, &self.folder_of(run), until);
+            if let Some(gpus) = &self.gpus {
+                gpus.name_devices(&duty.work.allocation.devices, &mut spec.env);
+            }
+            self.actual.insert(run, Actual::Silent);
+            self.told.insert(run, told);
+            self.launching.insert(run, Launch { began_ms: now_ms, told });
+            if let Some(observed) = self.processes.begin_launch(run, &spec) {
+                self.take_changes(&[(run, observed)])?;
+            }
+        }
+        Ok(intentions.len())
+    }
+}

@@ -1,0 +1,142 @@
+//! Launches and clean-ups that last as long as the test wants, because a file that the supervisor reads is a FIFO.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+
+use holdfast_executor::supervisor::setup::{DEFAULTS_FILE, NOTICE_FILE};
+
+use super::*;
+
+/// The time that a launch has without a renewal.
+const SHORT_TTL_MS: u64 = 5_000;
+
+impl Node {
+    /// Starts a node with the first lease, and returns once its supervisor waits for the end of `file`.
+    fn blocked(name: &str, file: &str, ttl_ms: u64) -> (Self, File) {
+        let mut node = Self::new(name);
+        node.start(7);
+        let fifo = node.folder_of(first()).join(file);
+        fs::create_dir(node.folder_of(first())).unwrap();
+        assert!(
+            std::process::Command::new("mkfifo")
+                .arg(&fifo)
+                .status()
+                .unwrap()
+                .success()
+        );
+        node.log.lock().unwrap().deadline_ms = Some(OsClock.boot_ms() + ttl_ms);
+        node.place("touch $DIR/ran");
+        let open = || {
+            File::options()
+                .write(true)
+                .custom_flags(nix::libc::O_NONBLOCK)
+                .open(&fifo)
+                .ok()
+        };
+        let mut writer = wait_until("the supervisor to block", open);
+        writer.write_all(b"{}").unwrap();
+        (node, writer)
+    }
+
+    fn wait_turn(&self) {
+        let turns = self.log.lock().unwrap().turns;
+        wait_until("a whole turn", || {
+            self.wake();
+            (self.log.lock().unwrap().turns > turns + 1).then_some(())
+        });
+    }
+
+    /// Returns the new deadline.
+    fn renew(&self) -> u64 {
+        let deadline_ms = OsClock.boot_ms() + TTL_MS;
+        self.log.lock().unwrap().deadline_ms = Some(deadline_ms);
+        self.wait_turn();
+        deadline_ms
+    }
+
+    fn has_run(&self) -> bool {
+        self.folder.path().join("ran").exists()
+    }
+}
+
+#[test]
+fn a_blocked_launch_or_clean_up_holds_up_neither_launches_nor_renewals() {
+    for file in [DEFAULTS_FILE, NOTICE_FILE] {
+        let (node, writer) = Node::blocked("neighbour", file, TTL_MS);
+        let other = RunKey {
+            lease: LeaseId::from_index(43),
+            ..first()
+        };
+        node.place_as(other.lease, "exec sleep 1000");
+        wait_until("the other start", || {
+            node.log.lock().unwrap().started.contains(&other).then_some(())
+        });
+        let deadline_ms = node.renew();
+        wait_until("the renewal", || match attach(&node.folder_of(other)).unwrap() {
+            Found::Running(_, status) => (status.deadline_boot_ms == deadline_ms).then_some(()),
+            _ => None,
+        });
+        assert!(
+            !node.folder_of(first()).join("control.sock").exists(),
+            "no order can wait for an answer"
+        );
+        assert_eq!(node.log.lock().unwrap().exits, []);
+        drop(writer);
+        assert_eq!(node.wait_exit(), (first(), Exit::Code(0)));
+    }
+}
+
+#[test]
+fn a_launch_outlasts_its_first_deadline_only_if_renewals_had_no_gap() {
+    let (renewed, first_writer) = Node::blocked("renewed", DEFAULTS_FILE, SHORT_TTL_MS);
+    renewed.renew();
+    let (lapsed, second_writer) = Node::blocked("lapsed", DEFAULTS_FILE, SHORT_TTL_MS);
+    let deadline_ms = lapsed.log.lock().unwrap().deadline_ms.unwrap();
+    wait_until("both deadlines", || (OsClock.boot_ms() > deadline_ms).then_some(()));
+    lapsed.renew();
+    drop((first_writer, second_writer));
+    assert_eq!(renewed.wait_exit().1, Exit::Code(0));
+    assert!(matches!(lapsed.wait_exit().1, Exit::LaunchFailed(_)));
+    assert!(!lapsed.has_run());
+}
+
+#[test]
+fn a_stop_during_the_launch_keeps_the_program_from_starting() {
+    let (node, writer) = Node::blocked("cancel", DEFAULTS_FILE, TTL_MS);
+    node.change(|duty| duty.standing = Standing::Ending);
+    node.wait_turn();
+    node.renew();
+    drop(writer);
+    assert_eq!(node.wait_exit().1, Exit::Stopped);
+    assert!(!node.has_run());
+}
+
+#[test]
+fn a_stop_kills_a_launch_that_never_returns() {
+    let (node, _writer) = Node::blocked("hung", DEFAULTS_FILE, TTL_MS);
+    node.change(|duty| duty.standing = Standing::Ending);
+    assert_eq!(node.wait_exit().1, Exit::NotStarted);
+    assert_eq!(node.strays(), 0);
+}
+
+#[test]
+fn a_stop_during_the_clean_up_keeps_the_exit_code() {
+    let (node, writer) = Node::blocked("late", NOTICE_FILE, TTL_MS);
+    node.change(|duty| duty.standing = Standing::Ending);
+    node.wait_turn();
+    node.wait_turn();
+    drop(writer);
+    assert_eq!(node.wait_exit().1, Exit::Code(0));
+}
+
+#[test]
+fn a_launch_that_a_restarted_daemon_gave_up_never_starts_its_program() {
+    let (mut node, writer) = Node::blocked("orphan", DEFAULTS_FILE, TTL_MS);
+    node.stop();
+    node.start(8);
+    assert_eq!(node.wait_exit().1, Exit::Vanished);
+    drop(writer);
+    wait_until("nothing left", || (node.strays() == 0).then_some(()));
+    assert!(!node.has_run());
+}
