@@ -14,6 +14,7 @@
 #[macro_use]
 mod macros;
 
+pub mod array;
 pub mod billing;
 pub mod check;
 pub mod checkpoint;
@@ -28,6 +29,7 @@ pub mod event;
 pub mod fields;
 pub mod fleet;
 pub mod frame;
+pub mod gate;
 pub mod host;
 pub mod id;
 pub mod image;
